@@ -16,7 +16,7 @@ from typing import ClassVar, Self
 
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer
 from aiokafka.admin import AIOKafkaAdminClient, NewTopic
-from tests.support.servers.installing import kafka_jars
+from tests.support.installing import kafka_jars
 from tests.support.servers.kafka import KafkaCluster
 
 from benchmarks.broker import BATCH, Broker

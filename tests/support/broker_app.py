@@ -7,8 +7,7 @@ import os
 import signal
 import subprocess
 import sys
-import time
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -65,12 +64,6 @@ async def working(app: Reliamq) -> AsyncIterator[None]:
         tasks.start_soon(app.run_worker, stop)
         yield
         stop.set()
-
-
-async def eventually(condition: Callable[[], bool], seconds: float = 60) -> None:
-    with anyio.fail_after(seconds):
-        while not condition():
-            await anyio.sleep(0.02)
 
 
 async def publish(app: Reliamq, topic: str, numbers: range, accounts: int) -> None:
@@ -140,10 +133,3 @@ class Finished:
 
 
 TARGET = "tests.backends.all.service:app"
-
-
-def wait_until(condition: Callable[[], bool], seconds: float = 60) -> None:
-    deadline = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < deadline, "it did not happen in time"
-        time.sleep(0.1)

@@ -18,20 +18,20 @@ from sqlalchemy.orm import Session
 
 from reliamq import outbox
 from reliamq.database import open_sync_engine
-from tests.support.outbox import until
+from tests.support.waiting import eventually
 
 ON_POSTGRESQL = [
     *(("psycopg", kind) for kind in ("AsyncSession", "Session", "dbapi", "async psycopg", "asyncpg")),
     ("asyncpg", "AsyncSession"),
 ]
-ON_MARIADB = [
-    pytest.param("aiomysql", kind, marks=pytest.mark.xdist_group("mariadb")) for kind in ("AsyncSession", "dbapi")
+ON_MYSQL = [
+    pytest.param("aiomysql", kind, marks=pytest.mark.xdist_group("mysql")) for kind in ("AsyncSession", "dbapi")
 ]
 ON_SQLITE = [("sqlite", kind) for kind in ("AsyncSession", "dbapi")]
 
-server_connections = pytest.mark.parametrize(("database", "kind"), ON_POSTGRESQL + ON_MARIADB, indirect=["database"])
+server_connections = pytest.mark.parametrize(("database", "kind"), ON_POSTGRESQL + ON_MYSQL, indirect=["database"])
 all_connections = pytest.mark.parametrize(
-    ("database", "kind"), [*ON_POSTGRESQL, *ON_MARIADB, *ON_SQLITE], indirect=["database"]
+    ("database", "kind"), [*ON_POSTGRESQL, *ON_MYSQL, *ON_SQLITE], indirect=["database"]
 )
 
 
@@ -89,4 +89,4 @@ async def wait_for_blocked(engine: AsyncEngine, count: int = 1) -> None:
         async with engine.connect() as connection:
             return int(await connection.scalar(text(query)) or 0) >= count
 
-    await until(are_blocked)
+    await eventually(are_blocked)

@@ -7,16 +7,16 @@ from pathlib import Path
 import pytest
 from _pytest.mark.structures import ParameterSet
 
-__all__ = ["DRIVERS", "KINDS", "MARIADB", "database_url"]
+__all__ = ["DRIVERS", "KINDS", "MYSQL", "database_url"]
 
-MARIADB = pytest.param("aiomysql", marks=pytest.mark.xdist_group("mariadb"), id="mariadb")  # one server for the run
+MYSQL = pytest.param("aiomysql", marks=pytest.mark.xdist_group("mysql"), id="mysql")  # one server for the run
 KINDS: list[str | ParameterSet] = [
     "sqlite",
     "psycopg",
-    MARIADB,
-    pytest.param("psycopg-15", marks=pytest.mark.slow, id="postgresql-15"),
+    MYSQL,
+    pytest.param("psycopg-15", marks=pytest.mark.soak, id="postgresql-15"),
 ]
-DRIVERS: list[str | ParameterSet] = ["sqlite", "psycopg", "asyncpg", MARIADB]
+DRIVERS: list[str | ParameterSet] = ["sqlite", "psycopg", "asyncpg", MYSQL]
 
 
 def database_url(request: pytest.FixtureRequest, driver: str, folder: Path) -> str:
@@ -24,7 +24,7 @@ def database_url(request: pytest.FixtureRequest, driver: str, folder: Path) -> s
     if driver == "sqlite":
         return f"sqlite:///{folder}/app.db"
     if driver == "aiomysql":
-        return str(request.getfixturevalue("mariadb_url"))
+        return str(request.getfixturevalue("mysql_url"))
     fixture = "postgresql_15_url" if driver.endswith("-15") else "postgresql_url"
     url: str = request.getfixturevalue(fixture)
     return url.replace("postgresql:", f"postgresql+{driver.removesuffix('-15')}:")

@@ -5,24 +5,19 @@ from __future__ import annotations
 import re
 import subprocess
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import psutil
+
+from tests.support.waiting import wait_until
 
 __all__ = ["READY", "WAITING", "Dev", "is_running", "replace_in", "running_dev", "wait_until"]
 
 READY = "reliamq: running "
 WAITING = "reliamq: the application is not running"
 TIMEOUT_SECONDS = 100
-
-
-def wait_until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + TIMEOUT_SECONDS
-    while not condition():
-        assert time.monotonic() < deadline, "timed out"
-        time.sleep(0.05)
 
 
 def replace_in(file: Path, old: str, new: str) -> None:

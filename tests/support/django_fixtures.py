@@ -19,7 +19,7 @@ def matrix(*quick: str) -> pytest.MarkDecorator:
     """Run a test with the installed and the newest Django, on each database.  quick: those that are not slow."""
 
     def one(django: str, database: str) -> ParameterSet:
-        marks = [] if f"{django}-{database}" in quick else [pytest.mark.slow]
+        marks = [] if f"{django}-{database}" in quick else [pytest.mark.soak]
         return pytest.param(f"{django}-{database}", marks=marks)
 
     every = [one(django, database) for django in ("installed", "newest") for database in DRIVERS]

@@ -14,7 +14,7 @@ from pydantic import BaseModel
 
 from reliamq import Backoff, Reliamq
 from reliamq.settings import RelaySettings, Settings, WorkerSettings
-from tests.support.effort import slow
+from tests.support.tiers import soak
 
 QUICK = Backoff(attempts=3, first=timedelta(milliseconds=20), ceiling=timedelta(milliseconds=100))
 
@@ -38,7 +38,7 @@ def settings(broker: str, folder: Path, *, lease: float = 30.0, prefetch: int = 
     )
 
 
-@pytest.fixture(params=[*slow("memory"), "embedded"])  # the same, without a file
+@pytest.fixture(params=[*soak("memory"), "embedded"])  # the same, without a file
 def broker(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     return f"memory://{uuid.uuid4()}" if request.param == "memory" else f"embedded:///{tmp_path}/broker.db"
 
@@ -56,12 +56,6 @@ async def working(app: Reliamq) -> AsyncIterator[Callable[[], None]]:
         tasks.start_soon(app.run_worker, stop)
         yield stop.set
         stop.set()
-
-
-async def eventually(condition: Callable[[], bool], *, seconds: float = 15) -> None:
-    with anyio.fail_after(seconds):
-        while not condition():
-            await anyio.sleep(0.005)
 
 
 Working = Callable[[Reliamq], AbstractAsyncContextManager[Callable[[], None]]]

@@ -22,8 +22,7 @@ from reliamq.parts.chains import Chains, Place, fail, held_back, is_behind
 from reliamq.spi import Confirmation, Message, Outcome, Publisher
 from reliamq.topics import Topic
 from tests.support.databases import DRIVERS, KINDS, database_url
-
-PATIENCE_SECONDS = 30.0
+from tests.support.waiting import eventually
 
 
 class Order(BaseModel):
@@ -135,13 +134,6 @@ def firsts(numbers: Sequence[int]) -> list[int]:
     return list(dict.fromkeys(numbers))
 
 
-async def until(condition: Callable[[], Awaitable[bool]], *, seconds: float = PATIENCE_SECONDS) -> None:
-    """Wait for a condition; TimeoutError when it does not come."""
-    with anyio.fail_after(seconds):
-        while not await condition():
-            await anyio.sleep(0.02)
-
-
 @asynccontextmanager
 async def relaying(
     store: SqlOutboxStore, *publishers: Publisher, lease: float = 10.0, batch: int = 50
@@ -167,7 +159,7 @@ async def drain(store: SqlOutboxStore, *publishers: Publisher, lease: float = 10
         return (await store.status()).waiting == 0
 
     async with relaying(store, *publishers, lease=lease, batch=batch):
-        await until(empty)
+        await eventually(empty)
 
 
 @asynccontextmanager

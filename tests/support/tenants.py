@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
-import anyio
 from pydantic import BaseModel
 from sqlalchemy import text
 
 from reliamq.database import open_engine
-from tests.support.outbox import PATIENCE_SECONDS
 
 
 class Order(BaseModel):
@@ -23,9 +20,3 @@ async def sql(url: str, *statements: str) -> list[Any]:
     async with open_engine(url) as engine, engine.begin() as connection:
         results = [await connection.execute(text(statement)) for statement in statements]
         return list(results[-1].scalars()) if results[-1].returns_rows else []
-
-
-async def until(condition: Callable[[], object]) -> None:
-    with anyio.fail_after(PATIENCE_SECONDS):
-        while not condition():
-            await anyio.sleep(0.01)

@@ -21,4 +21,4 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         name, _, broker = item.name.partition("[")
         if item.path.parent == Path(__file__).parent and name in ON_REDIS and "redis" not in broker:
-            item.add_marker(pytest.mark.slow)
+            item.add_marker(pytest.mark.soak)

@@ -12,8 +12,9 @@ import pytest
 
 from reliamq import Reliamq, Settings
 from tests import ROOT
-from tests.support.broker_app import Broker, Order, eventually, publish
+from tests.support.broker_app import Broker, Order, publish
 from tests.support.tenants import sql
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 POISON = 250
@@ -68,13 +69,13 @@ async def test_of_a_batch_with_one_poison_message_all_others_take_effect_once(tm
     await check_batches(f"embedded:///{tmp_path}/broker.db", tmp_path, "orders", ("never",))
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_they_do_so_through_kills_on_the_embedded_broker(tmp_path: Path) -> None:
     """C2 C4"""
     await check_batches(f"embedded:///{tmp_path}/broker.db", tmp_path, "orders", DEATHS)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_they_do_so_through_kills_on_each_broker(broker: Broker, tmp_path: Path, topic: str) -> None:
     """C2 C4"""
     await check_batches(f"{broker.url}?{broker.shares}=2{broker.query}", tmp_path, topic, DEATHS)

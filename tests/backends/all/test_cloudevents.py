@@ -13,9 +13,10 @@ from pydantic import BaseModel
 
 from reliamq import CloudEvents, DeadLetter, Delivery, Reliamq, Topic
 from tests.backends.all.test_foreign_topics import NAMES, letters
-from tests.support.broker_app import Broker, eventually, make_app, working
+from tests.support.broker_app import Broker, make_app, working
 from tests.support.brokers import ON
 from tests.support.external_topics import Owner, Record
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 on_external_topics = pytest.mark.parametrize(

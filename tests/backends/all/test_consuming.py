@@ -17,14 +17,15 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from reliamq import Reliamq
 from reliamq.database import open_engine
 from tests.integrations.cli import RELIAMQ
-from tests.support.broker_app import Broker, Order, Service, eventually, make_app, publish, wait_until, working
+from tests.support.broker_app import Broker, Order, Service, make_app, publish, working
+from tests.support.waiting import eventually, wait_until
 
 pytestmark = pytest.mark.anyio
 
 # --- one worker ---------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow  # each broker has a short form of its own
+@pytest.mark.soak  # each broker has a short form of its own
 async def test_a_handler_that_takes_much_longer_than_its_lease_runs_once(
     broker: Broker, tmp_path: Path, topic: str
 ) -> None:

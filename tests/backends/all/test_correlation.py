@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 
 from reliamq import DeadLetter, DeadLetterRecord, Delivery
-from tests.support.broker_app import Broker, Order, eventually, make_app, working
+from tests.support.broker_app import Broker, Order, make_app, working
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 

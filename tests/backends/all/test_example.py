@@ -17,8 +17,9 @@ from pathlib import Path
 import pytest
 
 from tests.integrations.cli import RELIAMQ
-from tests.support.broker_app import Broker, wait_until
+from tests.support.broker_app import Broker
 from tests.support.docs import payments, titled
+from tests.support.waiting import wait_until
 
 SHOP = Path(__file__).with_name("shop")
 ORDERS = 60
@@ -84,14 +85,14 @@ def judge(folder: Path) -> None:
         assert charged == sorted(charged)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_the_shop_charges_each_order_once_and_in_order(broker: Broker, tmp_path: Path) -> None:
     folder = configured(tmp_path, broker.url)
     run_shop(folder)
     judge(folder)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_the_application_of_the_readme_runs_with_another_url(broker: Broker, topic: str, tmp_path: Path) -> None:
     for title in ("orders.py", "place.py", "reliamq.toml"):
         text = titled("quickstart.md", title).replace("embedded:///broker.db", broker.url)
@@ -102,7 +103,7 @@ def test_the_application_of_the_readme_runs_with_another_url(broker: Broker, top
         wait_until(lambda: payments(tmp_path) == [("ada", 5)])
 
 
-@pytest.mark.slow  # the tests of the manual run a similar one in a shorter form
+@pytest.mark.soak  # the tests of the manual run a similar one in a shorter form
 def test_the_shop_runs_without_a_server_as_it_is(tmp_path: Path) -> None:
     folder = configured(tmp_path, "embedded:///broker.db")
     run_shop(folder)

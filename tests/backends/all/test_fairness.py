@@ -13,9 +13,10 @@ import pytest
 from pydantic import BaseModel
 
 from reliamq import Delivery, Outage, Rate, Reliamq, Settings, Tenant
-from tests.support.broker_app import Broker, Order, eventually, make_app, working
+from tests.support.broker_app import Broker, Order, make_app, working
 from tests.support.brokers import on_redis
 from tests.support.servers.redis import RedisServers
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 OBSTACLES = {"rate": {"rate": Rate(20)}, "breaker": {"outage": Outage(on=ConnectionError, pause=timedelta(seconds=25))}}
@@ -120,7 +121,7 @@ async def publish_orders(app: Reliamq, topic: str, count: int) -> None:
             tasks.start_soon(app.topics[topic].publish, Order(number=number, account=str(number)))
 
 
-@pytest.mark.parametrize("obstacle", [pytest.param("rate", marks=pytest.mark.slow), "breaker"])
+@pytest.mark.parametrize("obstacle", [pytest.param("rate", marks=pytest.mark.soak), "breaker"])
 async def test_waiting_messages_without_a_key_do_not_block_the_other_handlers(
     broker: Broker, topic: str, tmp_path: Path, obstacle: str
 ) -> None:
@@ -138,7 +139,7 @@ async def test_waiting_messages_without_a_key_do_not_block_the_other_handlers(
     assert refunds[0] < 400
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_messages_that_left_the_read_ahead_buffer_return_without_a_counted_attempt(
     broker: Broker, topic: str, tmp_path: Path
 ) -> None:

@@ -10,9 +10,10 @@ from sqlalchemy.ext.asyncio import AsyncSession
 
 from reliamq import DeadLetter, Delivery
 from reliamq_redis.catalog.names import stream_of
-from tests.support.broker_app import Order, eventually, make_app, working
+from tests.support.broker_app import Order, make_app, working
 from tests.support.brokers import on_redis
 from tests.support.servers.redis import RedisServers
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("redis")]
 

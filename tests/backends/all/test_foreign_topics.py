@@ -27,10 +27,11 @@ from reliamq import CloudEvents, DeadLetter, Delivery, InBody, InHeader, Plain, 
 from reliamq.database import open_engine
 from reliamq.spi import DeadLetterRecord
 from tests import ROOT
-from tests.support.broker_app import Broker, eventually, make_app, working
+from tests.support.broker_app import Broker, make_app, working
 from tests.support.brokers import ON
-from tests.support.effort import slow
 from tests.support.external_topics import Invoice, Owner, Record
+from tests.support.tiers import soak
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 NAMES = ("kafka", "rabbitmq", "redis", "nats")
@@ -110,7 +111,7 @@ async def test_plain_messages_take_effect_once_and_what_failed_comes_again_witho
     await check_untouched(owner, settings, written)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_long_retry_gives_way_and_comes_again_to_its_group_alone(app: Reliamq, owner: Owner) -> None:
     """C6"""
     settings, invoices, seen, other = await owner.settings(), join(app, owner), list[tuple[int, int]](), list[int]()
@@ -181,7 +182,7 @@ async def test_cloudevents_are_read_in_both_modes_and_published_in_binary_mode(a
     assert {one.headers.get(owner.attribute_prefix + "id") for one in await owner.read()} == {"1", None, "ours"}
 
 
-@pytest.mark.parametrize("kills", slow(6))
+@pytest.mark.parametrize("kills", soak(6))
 async def test_workers_that_are_killed_handle_every_message_once_and_in_order(
     broker: Broker, owner: Owner, tmp_path: Path, kills: int
 ) -> None:

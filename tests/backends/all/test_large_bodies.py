@@ -22,7 +22,7 @@ BODY_BYTES = 20_000_000
 BACKLOG = 50
 MAX_GROWTH_BYTES = 16 * BODY_BYTES
 """Twice the usual growth. The handler's concurrency alone would allow 16 bodies, each with its decoded copy."""
-NETWORKED = [pytest.param(name, marks=[pytest.mark.xdist_group(name), pytest.mark.slow]) for name in ON]
+NETWORKED = [pytest.param(name, marks=[pytest.mark.xdist_group(name), pytest.mark.soak]) for name in ON]
 
 
 @asynccontextmanager

@@ -16,9 +16,10 @@ from reliamq import BrokerUnavailable, ConfigurationError, Reliamq
 from reliamq.backends import open_backend
 from reliamq.settings import Settings
 from reliamq.spi import Durability, TopicSpec
-from tests.support.broker_app import Broker, Order, eventually, working
-from tests.support.servers.nowhere import NOWHERE
+from tests.support.broker_app import Broker, Order, working
+from tests.support.servers.closed_port import CLOSED_ADDRESS
 from tests.support.servers.redis import RedisServers
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 
@@ -76,7 +77,7 @@ async def test_a_process_without_free_descriptors_does_not_blame_the_server(brok
 
 async def test_a_server_that_is_down_is_not_blamed_on_the_limit() -> None:
     with pytest.raises(BrokerUnavailable) as refused:
-        async with open_backend(f"kafka://{NOWHERE}").storage():
+        async with open_backend(f"kafka://{CLOSED_ADDRESS}").storage():
             pass
 
     assert "open files" not in str(refused.value)
@@ -84,7 +85,7 @@ async def test_a_server_that_is_down_is_not_blamed_on_the_limit() -> None:
 
 @pytest.mark.parametrize("scheme", ["kafka", "rabbitmq", "redis+cluster"])
 async def test_a_worker_does_not_start_if_its_subscriptions_cannot_fit(scheme: str) -> None:
-    app = app_with_groups(f"{scheme}://{NOWHERE}", 50)
+    app = app_with_groups(f"{scheme}://{CLOSED_ADDRESS}", 50)
     assert app.backend
 
     with pytest.raises(ConfigurationError) as refused, open_file_limit(spare=30) as limit, anyio.fail_after(30):

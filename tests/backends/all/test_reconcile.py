@@ -26,7 +26,7 @@ class Broker:
 
 
 def marks_of(name):
-    return [] if name == "embedded" else [pytest.mark.xdist_group(f"reconcile-{name}"), pytest.mark.slow]
+    return [] if name == "embedded" else [pytest.mark.xdist_group(f"reconcile-{name}"), pytest.mark.soak]
 
 
 @pytest.fixture(scope="module", params=[pytest.param(name, marks=marks_of(name)) for name in BROKERS])

@@ -96,7 +96,7 @@ async def test_the_backlog_has_exactly_the_unfinished_messages(stage):
 
 
 @pytest.mark.parametrize(
-    ("limit", "value"), [("MAX_LISTED_MESSAGES", 3), pytest.param("MAX_LISTED_BYTES", 0, marks=pytest.mark.slow)]
+    ("limit", "value"), [("MAX_LISTED_MESSAGES", 3), pytest.param("MAX_LISTED_BYTES", 0, marks=pytest.mark.soak)]
 )
 async def test_any_message_may_be_in_a_backlog_that_is_too_long_to_list(stage, monkeypatch, limit, value):
     monkeypatch.setattr(pending, limit, value)
@@ -109,7 +109,7 @@ async def test_any_message_may_be_in_a_backlog_that_is_too_long_to_list(stage, m
     assert backlog.oldest_seconds == math.inf
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_long_retry_is_in_the_backlog_on_its_whole_way(stage):
     message = stage.message(key=b"key")
     returned = anyio.Event()
@@ -181,16 +181,16 @@ async def test_a_group_that_may_be_on_another_broker_is_not_taken_for_a_wiped_on
     assert "memory of another process" in await read(local, backend=open_backend("memory://"))
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.xdist_group("rabbitmq")
-async def test_a_queue_without_a_quorum_is_not_taken_for_an_empty_one(whole_rabbitmq):
-    url = f"{whole_rabbitmq.url}?partitions=1&management_url={whole_rabbitmq.management_urls[-1]}"
+async def test_a_queue_without_a_quorum_is_not_taken_for_an_empty_one(breakable_rabbitmq):
+    url = f"{breakable_rabbitmq.url}?partitions=1&management_url={breakable_rabbitmq.management_urls[-1]}"
     stage = Stage(lambda: open_backend(url))
     message = stage.message()
     await stage.declare()
     await stage.publish(message)
 
-    for node in whole_rabbitmq.nodes[:-1]:
+    for node in breakable_rabbitmq.nodes[:-1]:
         node.kill()
     backlog = await read(stage)
 

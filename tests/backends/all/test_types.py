@@ -11,8 +11,9 @@ import pytest
 from pydantic import BaseModel
 
 from reliamq import Delivery, Reliamq, Topic
-from tests.support.broker_app import Broker, Order, eventually, make_app, working
+from tests.support.broker_app import Broker, Order, make_app, working
 from tests.support.docs import titled
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 
@@ -44,7 +45,7 @@ async def five_behind(app: Reliamq, orders: Topic[Any], count: int) -> None:
     assert seen == [0, 1, 2, 3, 4]
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_thousands_of_messages_without_a_handler_hold_up_no_others(
     broker: Broker, tmp_path: Path, topic: str
 ) -> None:
@@ -57,7 +58,7 @@ async def test_thousands_of_messages_without_a_handler_hold_up_no_others(
         assert await desk.list(topic=topic) == []
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_more_unknown_messages_than_a_window_holds_give_way_and_reach_the_new_version(
     broker: Broker, tmp_path: Path, topic: str
 ) -> None:
@@ -121,7 +122,7 @@ async def test_the_change_of_the_manual_is_rolled_out_without_a_dead_letter(
     await roll_out(f"embedded:///{tmp_path}/broker.db", tmp_path, "orders", monkeypatch, capsys)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_the_change_of_the_manual_is_rolled_out_on_each_broker(
     broker: Broker, tmp_path: Path, topic: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -10,9 +10,10 @@ from reliamq.encryption import Keyring
 from reliamq.serializers import Raw
 from reliamq.settings import ObjectStoreSettings
 from tests.backends.all.test_foreign_topics import letters
-from tests.support.broker_app import eventually, make_app, working
+from tests.support.broker_app import make_app, working
+from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.anyio, pytest.mark.slow]
+pytestmark = [pytest.mark.anyio, pytest.mark.soak]
 
 SECRET = b"diagnosis-" + b"measles"  # in two parts, because stack frames quote the source
 BODIES = {"empty": b"", "inline": b"\xff" + SECRET, "stored": b"\xff" + SECRET * 1000}

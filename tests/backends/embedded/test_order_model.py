@@ -18,8 +18,8 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, rule
 
 from reliamq.spi import Ack, Delivery, Release, Retry, Settlement, Subscription
 from reliamq_embedded.backend import EmbeddedBackend
-from tests.support.effort import examples
 from tests.support.partition_model import Model
+from tests.support.tiers import examples
 
 from .conftest import Clock, declare, message, publish, receive, topic
 

@@ -20,7 +20,7 @@ import pytest
 from reliamq.spi import Ack
 from reliamq_embedded.backend import EmbeddedBackend
 from reliamq_embedded.writelock import WriteLock
-from tests.support.effort import slow
+from tests.support.tiers import soak
 from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 
 from .conftest import LEASE, declare, message, publish, receive, texts
@@ -68,7 +68,7 @@ def declared(url: str) -> EmbeddedBackend:
     return backend
 
 
-@pytest.mark.parametrize("count", [3, *slow(8)])
+@pytest.mark.parametrize("count", [3, *soak(8)])
 def test_many_publish_and_as_many_consume_and_nothing_is_lost_doubled_or_out_of_order(
     file_url: str, tmp_path: Path, count: int
 ) -> None:
@@ -88,7 +88,7 @@ def test_many_publish_and_as_many_consume_and_nothing_is_lost_doubled_or_out_of_
             assert mine == sorted(mine), key
 
 
-@pytest.mark.parametrize("seed", [0, 1, *slow(2, 3)])
+@pytest.mark.parametrize("seed", [0, 1, *soak(2, 3)])
 def test_what_a_publisher_had_confirmed_is_there_after_it_was_killed(file_url: str, seed: int) -> None:
     backend = declared(file_url)
     process = Process("publish", file_url, "p", 1_000_000, random.Random(seed).choice([1, 16, 200]))

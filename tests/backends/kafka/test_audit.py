@@ -25,7 +25,7 @@ from reliamq_kafka.catalog.internal_topics import DELAYS_TOPIC, GROUPS_TOPIC, cr
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import Admin, Broker, Partition, group_id, open_admin
 from reliamq_kafka.wire.consumers import open_consumer
-from tests.support.servers.installing import kafka_jars, program
+from tests.support.installing import kafka_jars, program
 
 pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("kafka")]
 
@@ -192,7 +192,7 @@ async def test_a_group_without_a_position_is_named(admin: Admin, settings: Kafka
     ]
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_group_whose_offsets_kafka_forgot_is_named_and_the_command_takes_it_out(
     admin: Admin, settings: KafkaSettings
 ) -> None:
@@ -202,7 +202,7 @@ async def test_a_group_whose_offsets_kafka_forgot_is_named_and_the_command_takes
     (finding,) = await findings_on(admin, settings, TopicSpec(topic))
     assert (finding.severity, finding.subject) == (RISKS, f"group forgotten@{topic}")
 
-    java = f"{program('java', 'default-jre-headless')} -cp '{kafka_jars()}/*' org.apache.kafka.tools.ConsoleProducer"
+    java = f"{program('java', 'java')} -cp '{kafka_jars()}/*' org.apache.kafka.tools.ConsoleProducer"
     command = finding.fix[finding.fix.index("echo ") :].replace("kafka-console-producer.sh", java)
     await anyio.run_process(["/bin/sh", "-c", command])
 
@@ -303,7 +303,7 @@ async def test_a_broker_that_is_silent_is_unseen_and_the_others_are_judged(
 
 THREE = [Broker(1, "r1"), Broker(2, "r2"), Broker(3, "r3")]
 ONE_RACK = [replace(broker, rack="r1") for broker in THREE]
-NOWHERE = [replace(broker, rack=None) for broker in THREE]
+CLOSED_ADDRESS = [replace(broker, rack=None) for broker in THREE]
 WHOLE = Partition(0, 1, (1, 2, 3), (1, 2, 3))
 
 
@@ -313,7 +313,7 @@ WHOLE = Partition(0, 1, (1, 2, 3), (1, 2, 3))
         (WHOLE, THREE, []),
         (WHOLE, ONE_RACK, [(LOSES, "racks of replicas", "1")]),
         (WHOLE, [*ONE_RACK[:2], THREE[2]], [(RISKS, "racks of replicas", "2")]),
-        (WHOLE, NOWHERE, [(RISKS, "broker.rack", "not configured (brokers 1, 2, 3)")]),  # racks are not guessed
+        (WHOLE, CLOSED_ADDRESS, [(RISKS, "broker.rack", "not configured (brokers 1, 2, 3)")]),  # racks are not guessed
         (replace(WHOLE, in_sync=(1, 2)), THREE, [(RISKS, "replicas in sync", "2 of 3, without broker 3")]),
         (replace(WHOLE, in_sync=(1,)), THREE, [(LOSES, "replicas in sync", "too few: 1 of 3, without broker 2, 3")]),
         (

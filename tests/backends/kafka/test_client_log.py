@@ -10,13 +10,13 @@ import pytest
 from reliamq.parts import repeated_log
 from reliamq.spi import BrokerUnavailable
 from reliamq_kafka.backend import KafkaBackend
-from tests.support.servers.nowhere import NOWHERE
+from tests.support.servers.closed_port import CLOSED_ADDRESS
 
 pytestmark = pytest.mark.anyio
 
 
 async def fail_to_connect(times: int) -> None:
-    backend = KafkaBackend(f"kafka://{NOWHERE}")
+    backend = KafkaBackend(f"kafka://{CLOSED_ADDRESS}")
     for _ in range(times):
         with suppress(BrokerUnavailable):
             async with backend.storage():

@@ -17,9 +17,10 @@ from reliamq_kafka.settings import read_settings
 from reliamq_kafka.wire.admin import group_id, open_admin
 from reliamq_kafka.wire.progress import MAX_TRACKED_RECORDS
 from tests.backends.all.test_consuming import handle_slowly
-from tests.support.broker_app import Broker, Order, Service, eventually, make_app, publish, wait_until, working
+from tests.support.broker_app import Broker, Order, Service, make_app, publish, working
 from tests.support.brokers import on_kafka
 from tests.support.servers.kafka import KafkaCluster
+from tests.support.waiting import eventually, wait_until
 
 pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("kafka")]
 

@@ -19,7 +19,7 @@ from reliamq_kafka.catalog.tables import Row
 from reliamq_kafka.settings import KafkaSettings, read_settings
 from reliamq_kafka.wire.admin import open_admin
 from tests.backends.kafka.conftest import message
-from tests.support.servers.nowhere import NOWHERE
+from tests.support.servers.closed_port import CLOSED_ADDRESS
 
 pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("kafka")]
 
@@ -163,7 +163,7 @@ async def test_they_are_on_three_brokers_and_do_not_expire(settings: KafkaSettin
 
 
 async def test_a_cluster_that_cannot_be_reached_is_unavailable() -> None:
-    nowhere = read_settings(f"kafka://{NOWHERE}", {"request_timeout_seconds": 1})
+    nowhere = read_settings(f"kafka://{CLOSED_ADDRESS}", {"request_timeout_seconds": 1})
     with pytest.raises(BrokerUnavailable):
         async with open_dead_letters(nowhere):
             pass

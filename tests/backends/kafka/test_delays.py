@@ -34,8 +34,8 @@ from reliamq_kafka.wire.consumers import open_consumer
 from reliamq_kafka.wire.partition_queue import AddressedRecord
 from reliamq_kafka.wire.records import headers_of, message_of
 from tests.backends.kafka.conftest import PARTITIONS, create_topic, log_of, message
+from tests.support.servers.closed_port import CLOSED_ADDRESS
 from tests.support.servers.kafka import KafkaCluster
-from tests.support.servers.nowhere import NOWHERE
 
 pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("kafka")]
 
@@ -169,7 +169,7 @@ async def test_a_returned_message_can_be_postponed_again_and_says_only_the_newes
     assert len(second.headers) == len(first.headers)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_what_may_not_be_removed_holds_up_no_delay(
     settings: KafkaSettings, topic: str, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -207,7 +207,7 @@ async def test_a_group_that_stands_behind_the_end_of_a_log_made_anew_moves_all(
         await until(settings, topic, lambda log: len(log) == 1, 30)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_what_is_behind_one_that_cannot_be_stored_is_moved_once(
     settings: KafkaSettings, topic: str, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -267,7 +267,7 @@ async def test_the_order_of_equal_delays_is_kept(settings: KafkaSettings, topic:
     assert [int(one.value) for one in by_offset] == list(range(600))
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_mover_that_is_cancelled_anywhere_repeats_and_loses_nothing(
     settings: KafkaSettings, topic: str, name: str
 ) -> None:
@@ -426,9 +426,9 @@ async def test_what_would_not_fit_into_its_topic_again_is_not_taken(
     assert found.value == b"fine"
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_waits_without_a_leader_hold_up_no_others(
-    whole: KafkaCluster, settings: KafkaSettings, topic: str, name: str
+    breakable_kafka: KafkaCluster, settings: KafkaSettings, topic: str, name: str
 ) -> None:
     """Each wait has a partition of its own."""
     async with open_admin(settings) as admin:
@@ -436,12 +436,12 @@ async def test_waits_without_a_leader_hold_up_no_others(
         await admin.wait_for_leaders(name)
     async with open_delay_queue(settings, name) as delays:
         await postpone(delays, postponement(topic, "without a leader", 8), postponement(topic, "fine", 16))
-    whole.brokers[0].kill()  # which has the wait of eight seconds, and not that of sixteen
+    breakable_kafka.brokers[0].kill()  # which has the wait of eight seconds, and not that of sixteen
     async with open_delay_queue(settings, name):
         (found,) = await until(settings, topic, lambda log: len(log) == 1, 60)
         assert found.value == b"fine"
 
-        whole.brokers[0].start()
+        breakable_kafka.brokers[0].start()
         await until(settings, topic, lambda log: len(log) == 2, 60)
 
 
@@ -474,7 +474,7 @@ async def test_many_users_share_one_mover(settings: KafkaSettings, topic: str, n
 
 
 async def test_without_a_broker_nothing_is_called_stored(name: str) -> None:
-    settings = read_settings(f"kafka://{NOWHERE}", {"request_timeout_seconds": 1})
+    settings = read_settings(f"kafka://{CLOSED_ADDRESS}", {"request_timeout_seconds": 1})
     async with open_delay_queue(settings, f"not-{name}") as delays:
         with pytest.raises(BrokerUnavailable):
             await delays.postpone([postponement("t", "x", 1)], deadline=time.monotonic() + 2)

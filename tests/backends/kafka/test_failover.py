@@ -57,17 +57,17 @@ async def test_connecting_to_a_silent_broker_does_not_hold_up_the_partitions_of_
             proxies[0].heal()
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_publisher_leaves_a_frozen_broker_when_the_cluster_has_fenced_it(
-    whole: KafkaCluster, settings: KafkaSettings
+    breakable_kafka: KafkaCluster, settings: KafkaSettings
 ) -> None:
     topic = await create_topic(settings)
     keys = [f"key {number}" for number in range(12)]
 
-    async with open_publisher(read_settings(whole.url, NEVER_TIMING_OUT)) as publisher:
+    async with open_publisher(read_settings(breakable_kafka.url, NEVER_TIMING_OUT)) as publisher:
         await send_until_confirmed(publisher, [message(topic, "before", key) for key in keys])
         async with open_admin(settings) as admin:
-            frozen = whole.brokers[(await admin.wait_for_leaders(topic))[0].leader - 1]
+            frozen = breakable_kafka.brokers[(await admin.wait_for_leaders(topic))[0].leader - 1]
 
         frozen.pause()
         try:

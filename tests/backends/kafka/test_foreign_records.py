@@ -31,9 +31,10 @@ from reliamq_kafka.wire.consumers import open_consumer
 from reliamq_kafka.wire.private import known_positions
 from reliamq_kafka.wire.records import headers_of
 from tests.backends.kafka.conftest import message
-from tests.support.broker_app import Broker, Order, eventually, make_app, publish, working
+from tests.support.broker_app import Broker, Order, make_app, publish, working
 from tests.support.brokers import on_kafka
 from tests.support.servers.kafka import KafkaCluster
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("kafka")]
 
@@ -388,22 +389,22 @@ async def test_while_many_records_are_taken_apart_the_event_loop_goes_on(broker:
     assert max(gaps) < sum(gaps) / 2
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_leader_that_does_not_answer_holds_up_nobody_but_its_own(
-    whole: KafkaCluster, broker: Broker, wide: str
+    breakable_kafka: KafkaCluster, broker: Broker, wide: str
 ) -> None:
     for number in range(PARTITIONS):
         await write(broker, wide, NoText(1 << 20, 0), b"no text", [], partition=number)
 
     async with reader_of(broker, wide) as (consumer, positions):
-        whole.brokers[0].kill()
+        breakable_kafka.brokers[0].kill()
         values = await read_on(consumer, positions, PARTITIONS)
 
     assert {number: len(those) for number, those in values.items()} == dict.fromkeys(range(PARTITIONS), 1)
 
 
 async def test_a_leader_that_is_frozen_holds_up_the_others_for_a_moment_only(
-    whole: KafkaCluster, broker: Broker, wide: str
+    breakable_kafka: KafkaCluster, broker: Broker, wide: str
 ) -> None:
     for number in range(PARTITIONS):
         await write(broker, wide, NoText(1 << 20, 0), b"no text", [], partition=number)
@@ -411,13 +412,13 @@ async def test_a_leader_that_is_frozen_holds_up_the_others_for_a_moment_only(
     async with reader_of(broker, wide) as (consumer, positions):
         consumer.pause(*positions)
         await consumer.end_offsets(list(positions))  # now it is connected to every leader
-        whole.brokers[0].pause()
+        breakable_kafka.brokers[0].pause()
         consumer.resume(*positions)
         began = time.monotonic()
         values = await read_on(consumer, positions, 4)
         assert time.monotonic() - began < 6, "as long as a request may take"
 
-        whole.brokers[0].resume()
+        breakable_kafka.brokers[0].resume()
         values |= await read_on(consumer, positions, 2)
 
     assert {number: len(those) for number, those in values.items()} == dict.fromkeys(range(PARTITIONS), 1)

@@ -35,12 +35,13 @@ from reliamq_kafka.wire.admin import group_id, open_admin
 from tests.backends.all.test_foreign_topics import book_through_kills, invoice, letters
 from tests.backends.kafka.owner import KafkaOwner, open_owner, wait_for_leaders
 from tests.backends.kafka.test_permissions import ROLES, permit, url  # noqa: F401  # url is a fixture
-from tests.support.broker_app import Broker, eventually, make_app, working
+from tests.support.broker_app import Broker, make_app, working
 from tests.support.brokers import on_kafka
 from tests.support.docs import titled
 from tests.support.external_topics import Invoice, Record
-from tests.support.servers.installing import kafka_jars, program
+from tests.support.installing import kafka_jars, program
 from tests.support.servers.kafka import JAVA_OPTIONS, KafkaCluster
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("kafka")]
 MEBIBYTE = 1024 * 1024
@@ -94,9 +95,9 @@ def about(topic: str, findings: Sequence[Finding]) -> dict[str, tuple[Severity, 
             {"cleanup.policy": "compact,delete", "retention.bytes": "1000000"},
             ["cleanup.policy", "retention.ms", "retention.bytes"],
         ),
-        pytest.param({}, ["retention.ms"], marks=pytest.mark.slow),
-        pytest.param({"cleanup.policy": "compact"}, ["cleanup.policy"], marks=pytest.mark.slow),
-        pytest.param({"retention.ms": "-1"}, [], marks=pytest.mark.slow),
+        pytest.param({}, ["retention.ms"], marks=pytest.mark.soak),
+        pytest.param({"cleanup.policy": "compact"}, ["cleanup.policy"], marks=pytest.mark.soak),
+        pytest.param({"retention.ms": "-1"}, [], marks=pytest.mark.soak),
     ],
 )
 async def test_a_start_names_each_setting_that_removes_unread_records_and_goes_on(
@@ -112,7 +113,7 @@ async def test_a_start_names_each_setting_that_removes_unread_records_and_goes_o
     assert not any("adopt" in one.fix for one in findings)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_foreign_topic_with_a_single_replica_stops_a_start(
     app: Reliamq, kafka: KafkaCluster, topic: str
 ) -> None:
@@ -126,7 +127,7 @@ async def test_a_foreign_topic_with_a_single_replica_stops_a_start(
             pass
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_missing_foreign_topic_is_refused_and_nothing_is_created(
     app: Reliamq, settings: KafkaSettings, topic: str
 ) -> None:
@@ -139,7 +140,7 @@ async def test_a_missing_foreign_topic_is_refused_and_nothing_is_created(
         assert await admin.partition_counts([topic, return_topic(topic)]) == {}
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_new_groups_begin_with_the_earliest_record_or_after_the_latest(
     app: Reliamq, kafka: KafkaCluster, settings: KafkaSettings, topic: str
 ) -> None:
@@ -155,7 +156,7 @@ async def test_new_groups_begin_with_the_earliest_record_or_after_the_latest(
         assert [await admin.committed(group_id(topic, one.name), topic, [0]) for one in groups] == [{0: 0}, {0: 2}]
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_worker_needs_no_right_on_the_topic_but_to_read_it_and_its_settings(
     kafka: KafkaCluster,
     settings: KafkaSettings,
@@ -206,7 +207,7 @@ async def test_records_that_are_compressed_large_or_odd_are_read_and_hold_up_not
         await desk.drop(dead)  # other tests read all dead letters
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_tombstones_are_passed_over_as_the_page_says(app: Reliamq, kafka: KafkaCluster, topic: str) -> None:
     seen = collecting(app, topic, Plain(type=lambda one: Invoice if one.body else "deleted"), unknown="pass")
 
@@ -218,7 +219,7 @@ async def test_tombstones_are_passed_over_as_the_page_says(app: Reliamq, kafka: 
     assert await letters(app, topic, 0) == []
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_the_key_in_the_body_decides_what_waits_for_a_retry(
     app: Reliamq, kafka: KafkaCluster, topic: str
 ) -> None:
@@ -238,7 +239,7 @@ async def test_the_key_in_the_body_decides_what_waits_for_a_retry(
     assert seen == [3, 1, 2]
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_long_retry_of_a_record_that_is_too_large_to_come_again_gives_way_in_its_partition(
     app: Reliamq, kafka: KafkaCluster, topic: str
 ) -> None:
@@ -258,7 +259,7 @@ async def test_a_long_retry_of_a_record_that_is_too_large_to_come_again_gives_wa
     assert seen == [(2, 1), (1, 2)]
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_the_place_is_another_id_in_a_topic_that_was_made_anew(
     app: Reliamq, kafka: KafkaCluster, settings: KafkaSettings, topic: str
 ) -> None:
@@ -277,7 +278,7 @@ async def test_the_place_is_another_id_in_a_topic_that_was_made_anew(
     assert len({one.id for one in seen}) == len(seen) == 2
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_partition_that_is_added_under_a_worker_is_read_from_its_first_record(
     app: Reliamq, kafka: KafkaCluster, topic: str
 ) -> None:
@@ -304,7 +305,7 @@ async def remove_before(settings: KafkaSettings, topic: str, offset: int) -> Non
         await admin.delete_before(topic, {0: offset})
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_worker_starts_after_unread_records_were_removed_and_says_which(
     app: Reliamq, kafka: KafkaCluster, settings: KafkaSettings, topic: str, caplog: Any
 ) -> None:
@@ -322,7 +323,7 @@ async def test_a_worker_starts_after_unread_records_were_removed_and_says_which(
     assert f"group g@{topic}, partition 0: the records from 0 to 2 were removed" in caplog.text
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_running_worker_that_retention_overtakes_says_which_records_it_missed_and_goes_on(
     app: Reliamq, kafka: KafkaCluster, settings: KafkaSettings, topic: str, caplog: Any
 ) -> None:
@@ -347,7 +348,7 @@ async def test_a_running_worker_that_retention_overtakes_says_which_records_it_m
     assert said == [f"group g@{topic}, partition 0: {missed}"]
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_topic_that_was_reliamqs_own_loses_and_gains_no_record_once_it_is_foreign(
     app: Reliamq, broker: Broker, kafka: KafkaCluster, tmp_path: Path, topic: str
 ) -> None:
@@ -417,13 +418,18 @@ async def test_the_plain_client_of_the_page_writes_what_workers_read(
 async def java(kafka: KafkaCluster, command: str, topic: str, count: int) -> list[bytes]:
     """The invoices that ``Invoices.java`` prints."""
     source = Path(__file__).with_name("Invoices.java")
-    start = [program("javac", "default-jdk-headless").removesuffix("c"), *JAVA_OPTIONS, "-cp", f"{kafka_jars()}/*"]
+    start = [
+        program("java", "java"),
+        *JAVA_OPTIONS,
+        "-cp",
+        f"{kafka_jars()}/*",
+    ]
     done = await anyio.run_process([*start, source, command, ",".join(kafka.addresses), topic, str(count)], check=False)
     assert done.returncode == 0, done.stderr.decode()
     return [line for line in done.stdout.splitlines() if line.startswith(b"{")]
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_program_in_java_notices_nothing_while_killed_workers_book_its_invoices_once_and_in_order(
     broker: Broker, kafka: KafkaCluster, tmp_path: Path, topic: str
 ) -> None:

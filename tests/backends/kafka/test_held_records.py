@@ -16,7 +16,7 @@ from reliamq_kafka.consuming import external, membership
 from reliamq_kafka.consuming.external import ExternalMembership
 from reliamq_kafka.settings import read_settings
 from reliamq_kafka.wire.progress import Progress
-from tests.support.local_app import eventually
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 LOGS = {0: [b"known a", b"new b", b"known c", b"known d"], 1: [b"known e", b"known f", b"known g", b"known h"]}

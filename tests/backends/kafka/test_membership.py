@@ -89,15 +89,15 @@ async def test_a_member_does_not_leave_while_its_commit_is_not_answered(
         assert not subscription._membership.rebalancing, "it leaves"
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_partition_without_a_leader_holds_up_no_other_and_is_there_when_it_has_one(
-    whole: KafkaCluster, backend: KafkaBackend, settings: KafkaSettings
+    breakable_kafka: KafkaCluster, backend: KafkaBackend, settings: KafkaSettings
 ) -> None:
     """C1: whoever joined while a partition had none got nothing, and left again."""
     topic = await create_topic(settings, each_on_one_broker=True)
     await publish(settings, topic, 30)
     lengths = [len(part) for part in await log_of(settings, topic)]
-    whole.brokers[0].kill()
+    breakable_kafka.brokers[0].kill()
     async with open_admin(settings) as admin, asyncio.timeout(40):
         while (await admin.partitions(topic) or [])[0].leader >= 0:
             await asyncio.sleep(0.2)
@@ -106,7 +106,7 @@ async def test_a_partition_without_a_leader_holds_up_no_other_and_is_there_when_
         assert {delivery.position.partition("/")[0] for delivery in others} == {"1", "2"}
         assert await subscription.settle([Ack(one) for one in others]) == []
 
-        whole.brokers[0].start()
+        breakable_kafka.brokers[0].start()
         late = await receive(subscription, lengths[0])
         assert {delivery.position.partition("/")[0] for delivery in late} == {"0"}
         assert await subscription.settle([Ack(one) for one in late]) == []
@@ -138,11 +138,11 @@ async def test_a_stale_first_answer_of_a_new_coordinator_is_not_taken_for_a_rest
     assert "changed while disconnected" not in caplog.text
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_failovers_of_leaders_and_coordinators_repeat_no_message_and_report_no_loss(
-    whole: KafkaCluster, settings: KafkaSettings, topic: str, caplog: pytest.LogCaptureFixture
+    breakable_kafka: KafkaCluster, settings: KafkaSettings, topic: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    backend = KafkaBackend(whole.url, {"session_timeout_seconds": 120})
+    backend = KafkaBackend(breakable_kafka.url, {"session_timeout_seconds": 120})
     handled: list[str] = []
 
     async def consume(subscription: Subscription) -> None:
@@ -165,10 +165,10 @@ async def test_failovers_of_leaders_and_coordinators_repeat_no_message_and_repor
     async with backend.subscription(topic, "g", lease=LEASE) as subscription, asyncio.TaskGroup() as tasks:
         consuming = tasks.create_task(consume(subscription))
         await publish_and_wait(30)
-        for number, broker in enumerate(whole.brokers, 2):
+        for number, broker in enumerate(breakable_kafka.brokers, 2):
             await asyncio.to_thread(broker.kill)
-            await asyncio.to_thread(whole.start)
-            await asyncio.to_thread(whole.wait_until_whole)
+            await asyncio.to_thread(breakable_kafka.start)
+            await asyncio.to_thread(breakable_kafka.wait_until_healthy)
             await publish_and_wait(30 * number)
         consuming.cancel()
 
@@ -388,7 +388,7 @@ async def settle_in_spite_of_errors(
                 return await subscription.settle(settlements)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_member_of_hundreds_of_partitions_can_commit_them_all(
     backend: KafkaBackend, settings: KafkaSettings, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -27,10 +27,11 @@ from reliamq_kafka.wire.consumers import open_consumer
 from reliamq_kafka.wire.producers import open_producers
 from tests.backends.kafka.conftest import create_topic, log_of, message
 from tests.backends.kafka.test_membership import receive
-from tests.support.broker_app import Order, eventually, make_app, publish, working
+from tests.support.broker_app import Order, make_app, publish, working
 from tests.support.brokers import on_kafka
 from tests.support.servers.kafka import KafkaCluster
 from tests.support.servers.proxy import Proxy
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("kafka")]
 
@@ -155,18 +156,18 @@ async def test_a_commit_that_fails_after_its_caller_was_cancelled_is_not_an_unha
     gc.collect()
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_frozen_broker_holds_up_nobody_for_long_and_loses_nothing(
-    whole: KafkaCluster, settings: KafkaSettings
+    breakable_kafka: KafkaCluster, settings: KafkaSettings
 ) -> None:
     """P1 P5: it holds its connections and answers nothing; the others elect leaders without it."""
     topic = await create_topic(settings)
     async with open_publisher(settings) as publisher:
         for number in range(20):
             if number == 5:
-                whole.brokers[0].pause()
+                breakable_kafka.brokers[0].pause()
             if number == 15:
-                whole.brokers[0].resume()
+                breakable_kafka.brokers[0].resume()
             await send_until_confirmed(
                 publisher, [message(topic, f"{number:02}-{each}", f"key {each}") for each in range(8)]
             )
@@ -202,16 +203,16 @@ async def test_a_worker_whose_connections_are_cut_handles_everything_in_order(
         assert numbers == sorted(numbers)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_publisher_that_is_closed_while_replicas_are_missing_leaves_nothing_running(
-    whole: KafkaCluster, settings: KafkaSettings
+    breakable_kafka: KafkaCluster, settings: KafkaSettings
 ) -> None:
     """P7: its client would wait for them for ever, and write when they are back."""
     topic = await create_topic(settings)
     before = asyncio.all_tasks()
     async with open_publisher(settings) as publisher:
         await send_until_confirmed(publisher, [message(topic, "before")])
-        for broker in whole.brokers[1:]:
+        for broker in breakable_kafka.brokers[1:]:
             broker.kill()
         outcomes: Sequence[Outcome] = await publisher.send([message(topic, "in doubt")], deadline=time.monotonic() + 2)
         assert [type(one) for one in outcomes] == [InDoubt]

@@ -22,10 +22,10 @@ from reliamq_kafka.backend import KafkaBackend
 from reliamq_kafka.catalog.commands import grant_command
 from reliamq_kafka.settings import read_settings
 from tests.backends.kafka.issuer import CLIENT_ID, CLIENT_SECRET, Issuer, run_issuer
-from tests.support.servers.nowhere import NOWHERE
+from tests.support.servers.closed_port import CLOSED_ADDRESS
 
 pytestmark = pytest.mark.anyio
-BROKER = f"kafka://{NOWHERE}"
+BROKER = f"kafka://{CLOSED_ADDRESS}"
 OAUTH = {"mechanism": "OAUTHBEARER"}
 FROM_FILE = {**OAUTH, "password_file": "token"}
 CLIENT = {**OAUTH, "username": "shop", "password": "hidden-one"}
@@ -159,7 +159,7 @@ async def test_a_failing_issuer_is_an_outage_with_its_cause(
 
 async def test_an_unreachable_or_silent_issuer_is_an_outage(issuer: Issuer, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(BrokerUnavailable, match=r"the token issuer .*refused"):
-        await connect({**issuer.settings, "oauth_token_url": f"http://{NOWHERE}/token"})
+        await connect({**issuer.settings, "oauth_token_url": f"http://{CLOSED_ADDRESS}/token"})
 
     monkeypatch.setattr(oidc, "TIMEOUT_SECONDS", 0.1)
     issuer.responding.clear()

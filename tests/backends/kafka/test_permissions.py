@@ -192,7 +192,7 @@ async def test_whoever_may_not_see_every_group_removes_nothing(
 FEWER = [(role, right) for role in ("declares", "publishes", "works") for right in ROLES[role]]
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("role", "right"), FEWER, ids=[f"{role} without {' on '.join(right)}" for role, right in FEWER]
 )
@@ -225,7 +225,7 @@ COMMANDS = {
 
 
 @pytest.mark.parametrize(
-    "command", ["run", *(pytest.param(one, marks=pytest.mark.slow) for one in ("audit", "relay", "publish"))]
+    "command", ["run", *(pytest.param(one, marks=pytest.mark.soak) for one in ("audit", "relay", "publish"))]
 )
 async def test_a_command_without_a_right_ends_with_2_and_names_it(
     kafka: KafkaCluster, settings: KafkaSettings, url: str, command: str, tmp_path: Path

@@ -97,9 +97,9 @@ async def test_numbering_goes_on_from_nothing_after_two_thousand_million_records
         assert (producers.generation, numbers[TopicPartition(topic, 0)]) == (0, 5)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_what_a_broker_cannot_store_keeps_no_room_from_its_other_partitions(
-    whole: KafkaCluster, settings: KafkaSettings, monkeypatch: pytest.MonkeyPatch
+    breakable_kafka: KafkaCluster, settings: KafkaSettings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """P6"""
     monkeypatch.setattr("reliamq_kafka.wire.producers.MAX_IN_FLIGHT_BYTES", 100_000)
@@ -108,7 +108,7 @@ async def test_what_a_broker_cannot_store_keeps_no_room_from_its_other_partition
         for topic, least in zip(topics, "32", strict=True):
             await admin.create(NewTopic(topic, -1, -1, {0: [1, 2, 3]}, {"min.insync.replicas": least}))
             await admin.wait_for_leaders(topic)
-        whole.brokers[2].kill()
+        breakable_kafka.brokers[2].kill()
         stuck, sound = (Batch(MAX_BATCH_BYTES, 0) for _ in topics)
         assert all(batch.put(0, b"k", b"x" * 80_000, []) for batch in (stuck, sound))
         waiting = asyncio.create_task(producers.deliver(stuck, topics[0], 0))
@@ -117,12 +117,12 @@ async def test_what_a_broker_cannot_store_keeps_no_room_from_its_other_partition
         async with asyncio.timeout(30):
             assert await producers.deliver(sound, topics[1], 0) == 0
         assert not waiting.done()
-        await asyncio.to_thread(whole.start)
+        await asyncio.to_thread(breakable_kafka.start)
         async with asyncio.timeout(60):
             assert await waiting == 0
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_batches_that_are_too_much_for_one_request_are_stored(settings: KafkaSettings) -> None:
     """P6: the client puts all that it has for a broker into one, and a broker hangs up on 100 MiB."""
     topic, body = f"test-{uuid.uuid4()}", b"x" * 15_000_000
@@ -193,13 +193,13 @@ async def test_an_oversized_message_that_only_the_broker_notices_is_rejected_alo
 
 
 async def test_with_two_of_three_brokers_gone_nothing_is_confirmed_until_they_return(
-    whole: KafkaCluster, settings: KafkaSettings, topic: str
+    breakable_kafka: KafkaCluster, settings: KafkaSettings, topic: str
 ) -> None:
     """P1 P4 P5 P6: by the deadline each is in doubt or certainly not stored; repeated with its id it is stored once."""
     first, second = ([message(topic, f"{wave}{number}") for number in range(50)] for wave in "ab")
     async with open_publisher(settings) as publisher:
         await publisher.send([message(topic, "0")], deadline=soon())
-        for broker in whole.brokers[1:]:
+        for broker in breakable_kafka.brokers[1:]:
             broker.kill()
 
         async def gives_up(messages: list[Message]) -> set[type]:
@@ -212,7 +212,7 @@ async def test_with_two_of_three_brokers_gone_nothing_is_confirmed_until_they_re
         assert await gives_up(second) == {Rejection}  # not handed over while the first are in doubt
         assert await gives_up(first) == {InDoubt}
 
-        returning = asyncio.create_task(asyncio.to_thread(whole.start))
+        returning = asyncio.create_task(asyncio.to_thread(breakable_kafka.start))
         outcomes = await publisher.send([*first, *second], deadline=soon(120))
         await returning
         assert {type(one) for one in outcomes} == {Confirmation}
@@ -282,15 +282,15 @@ async def test_each_replay_of_a_dead_letter_is_stored(settings: KafkaSettings, t
     assert stored.count(b"x") == 2
 
 
-@pytest.mark.slow  # the proof kills one too
+@pytest.mark.soak  # the proof kills one too
 async def test_a_killed_leader_costs_time_and_no_message_and_no_order(
-    whole: KafkaCluster, settings: KafkaSettings, topic: str
+    breakable_kafka: KafkaCluster, settings: KafkaSettings, topic: str
 ) -> None:
     """P1 P5"""
     async with open_publisher(settings) as publisher:
         for number in range(30):
             if number == 10:
-                whole.brokers[0].kill()
+                breakable_kafka.brokers[0].kill()
             batch = [message(topic, f"{number:02}-{each}", f"key {each}") for each in range(10)]
             outcomes = await publisher.send(batch, deadline=soon(60))
             assert {type(one) for one in outcomes} == {Confirmation}

@@ -197,7 +197,7 @@ async def test_running_consumers_resume_from_the_offsets_of_a_restored_cluster(
     assert losses(caplog, group_id(grown, "g"))
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_producer_id_that_a_restored_cluster_assigns_twice_loses_no_message(server: RestorableKafka) -> None:
     """Kafka confirms a batch without storing it if the producer id, epoch and sequence number are known."""
     backend = backend_for(server)
@@ -214,7 +214,7 @@ async def test_a_producer_id_that_a_restored_cluster_assigns_twice_loses_no_mess
         assert await consume(subscription, "last") == ["from a new publisher", "from a running publisher", "last"]
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_an_offset_beyond_a_truncated_log_does_not_keep_the_application_from_starting(
     server: RestorableKafka,
 ) -> None:
@@ -237,7 +237,7 @@ async def test_an_offset_beyond_a_truncated_log_does_not_keep_the_application_fr
         assert await consume(subscription, "new") == ["new"]
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_long_retries_come_back_after_the_delay_topic_lost_its_tail(
     server: RestorableKafka, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -24,9 +24,10 @@ from reliamq_kafka.settings import KafkaSettings, read_settings
 from reliamq_kafka.wire.admin import open_admin
 from reliamq_kafka.wire.connections import open_connection
 from tests.backends.kafka.issuer import CLIENT_SECRET, Issuer, run_issuer
-from tests.support.broker_app import Order, eventually, working
+from tests.support.broker_app import Order, working
 from tests.support.servers.kafka import PASSWORD, ROTATING, SESSION_SECONDS, USER, KafkaCluster
 from tests.support.servers.proxy import Proxy
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("kafka")]
 ACCOUNTS = 5
@@ -140,7 +141,7 @@ async def test_tokens_are_renewed_also_across_an_outage_of_their_issuer(
     assert not any(secret in caplog.text for secret in (CLIENT_SECRET, *issuer.tokens))
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_running_process_reports_a_rejected_token_and_gets_a_new_one(
     kafka: KafkaCluster, issuer: Issuer, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -184,7 +185,7 @@ async def test_a_rejected_token_is_an_authentication_error_at_startup(
     assert token.rpartition(".")[2] not in str(caught.value) + caplog.text
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_connection_outlives_its_session(kafka: KafkaCluster) -> None:
     async def get_token() -> Credentials:
         return Credentials(kafka.sign_token(600), expires_at=time.time() + 600)
@@ -236,7 +237,7 @@ async def can_connect(settings: KafkaSettings) -> bool:
         return False
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_scram_password_rotates(kafka: KafkaCluster, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     file = tmp_path / "password"
     file.write_text(await set_password(kafka))

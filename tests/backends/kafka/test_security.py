@@ -16,8 +16,8 @@ from reliamq_kafka.publisher import open_publisher
 from reliamq_kafka.settings import KafkaSettings, read_settings
 from reliamq_kafka.wire.admin import open_admin
 from tests.backends.kafka.conftest import message
+from tests.support.servers.closed_port import CLOSED_ADDRESS
 from tests.support.servers.kafka import PASSWORD, USER, KafkaCluster
-from tests.support.servers.nowhere import NOWHERE
 
 pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("kafka")]
 MECHANISMS = ["PLAIN", "SCRAM-SHA-512"]
@@ -126,7 +126,7 @@ async def test_the_wrong_listener_is_said(kafka: KafkaCluster) -> None:
 
 
 async def test_nobody_there_and_no_such_host_are_said(kafka: KafkaCluster) -> None:
-    assert "connection refused" in str(await refusal(secure(kafka, hosts=[NOWHERE])))
+    assert "connection refused" in str(await refusal(secure(kafka, hosts=[CLOSED_ADDRESS])))
     assert "cannot resolve the host name" in str(await refusal(secure(kafka, hosts=["no-such-host.invalid:9092"])))
 
 

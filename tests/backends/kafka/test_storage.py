@@ -43,8 +43,8 @@ from reliamq_kafka.storage import storage as storage_module
 from reliamq_kafka.storage.storage import open_storage
 from reliamq_kafka.wire.admin import group_id, open_admin
 from tests.backends.kafka.conftest import PARTITIONS, log_of, message
+from tests.support.servers.closed_port import CLOSED_ADDRESS
 from tests.support.servers.kafka import KafkaCluster
-from tests.support.servers.nowhere import NOWHERE
 
 pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("kafka")]
 
@@ -283,7 +283,7 @@ async def test_a_group_whose_offsets_kafka_forgot_stays_known_and_begins_where_i
     assert await offsets(settings, asked.name, "g") == dict.fromkeys(range(PARTITIONS), 1)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_group_that_is_away_for_longer_than_kafka_keeps_positions_has_its_own(tmp_path: Path) -> None:
     """I1: a payout that runs once a month would be made again, because its processed ids are gone by then."""
     KafkaCluster.prepare(tmp_path)
@@ -385,8 +385,8 @@ async def test_a_clock_that_is_ahead_keeps_nobody_from_declaring_and_no_dead_let
 
 
 async def test_a_cluster_that_cannot_be_reached_is_unavailable() -> None:
-    nowhere = read_settings(f"kafka://{NOWHERE}", {"request_timeout_seconds": 1})
-    with pytest.raises(BrokerUnavailable, match=NOWHERE):
+    nowhere = read_settings(f"kafka://{CLOSED_ADDRESS}", {"request_timeout_seconds": 1})
+    with pytest.raises(BrokerUnavailable, match=CLOSED_ADDRESS):
         await declare(nowhere, spec("g"))
 
 

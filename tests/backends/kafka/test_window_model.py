@@ -14,8 +14,8 @@ from reliamq.parts.window import Entry
 from reliamq_kafka.consuming.window import ClockReading, PartitionWindow, entry_of
 from reliamq_kafka.wire.progress import MAX_CHARACTERS, MAX_TRACKED_RECORDS, Progress, decode, encode
 from reliamq_kafka.wire.records import Record
-from tests.support.effort import examples
 from tests.support.partition_model import Share
+from tests.support.tiers import examples
 
 
 @dataclass(frozen=True)

@@ -15,8 +15,9 @@ from reliamq.settings import Settings
 from reliamq.spi import Durability, GroupSpec, TopicSpec
 from reliamq_kafka.backend import KafkaBackend
 from reliamq_kafka.wire.admin import open_admin
-from tests.support.broker_app import Order, eventually, working
+from tests.support.broker_app import Order, working
 from tests.support.servers.restorable_kafka import RestorableKafka, run_restorable_kafka
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("wiped-kafka")]
 
@@ -104,7 +105,7 @@ async def test_workers_publishers_and_relays_declare_a_wiped_cluster_again(
         assert any(f"'{topic}'" in text and "replay" in text for text in errors)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_relay_keeps_the_rows_of_a_wiped_topic_that_it_cannot_declare(
     server: RestorableKafka, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -154,7 +155,7 @@ async def test_a_worker_is_not_ready_while_its_external_topic_is_missing(server:
             await wait_until(lambda: handled == {1})
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_deleted_topic_is_declared_again_with_its_number_of_partitions(server: RestorableKafka) -> None:
     backend = KafkaBackend(server.url)
 
@@ -169,7 +170,7 @@ async def test_a_deleted_topic_is_declared_again_with_its_number_of_partitions(s
     assert len(partitions or ()) == 5
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_group_that_is_newer_than_a_restored_snapshot_is_declared_again(
     server: RestorableKafka, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -18,7 +18,7 @@ from tests.backends.kafka.conftest import message
 from tests.support.broker_app import Order
 from tests.support.servers.zookeeper_kafka import ZookeeperKafka, run_zookeeper_kafka
 
-pytestmark = [pytest.mark.anyio, pytest.mark.slow]
+pytestmark = [pytest.mark.anyio, pytest.mark.soak]
 
 
 @pytest.fixture(scope="module")

@@ -12,7 +12,7 @@ from reliamq.testing.harness import bodies
 from tests.backends.nats.test_nats import check_works, stage_on
 from tests.support.servers.cluster import free_ports
 from tests.support.servers.nats import PORTS, configure, page, process_in, run_nats
-from tests.support.servers.process import wait_until
+from tests.support.servers.process import wait_for_servers
 
 pytestmark = [pytest.mark.anyio, pytest.mark.server]
 
@@ -72,7 +72,7 @@ async def test_a_jetstream_domain_is_reached_through_a_leaf_node(tmp_path: Path)
     with run_nats(tmp_path, f'leafnodes {{ listen: "127.0.0.1:{link}" }}', jetstream="domain: hub"):
         try:
             leaf.start()
-            wait_until(lambda: any(remote["subscriptions"] for remote in leaf_links(monitoring)), 60, [leaf])
+            wait_for_servers(lambda: any(remote["subscriptions"] for remote in leaf_links(monitoring)), 60, [leaf])
 
             stage = stage_on(f"nats://127.0.0.1:{port}?replicas=1&domain=hub")
             with anyio.fail_after(60):

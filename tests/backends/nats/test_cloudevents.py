@@ -14,10 +14,11 @@ from nats.js import JetStreamContext
 from reliamq import CloudEvents, Delivery
 from tests.backends.all.test_cloudevents import STRUCTURED, Ping, envelope, record_deliveries
 from tests.backends.nats.owner import open_owner
-from tests.support.broker_app import eventually, make_app, working
+from tests.support.broker_app import make_app, working
 from tests.support.brokers import on_nats
 from tests.support.external_topics import Record
 from tests.support.servers.nats import NatsCluster
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("nats")]
 

@@ -20,7 +20,7 @@ def one_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
         yield server.url
 
 
-@pytest.fixture(params=["three", pytest.param("one", marks=pytest.mark.slow)])
+@pytest.fixture(params=["three", pytest.param("one", marks=pytest.mark.soak)])
 def backend_url(request: pytest.FixtureRequest) -> str:
     if request.param == "one":
         return f"{request.getfixturevalue('one_server')}&{QUICK}"

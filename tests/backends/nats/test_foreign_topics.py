@@ -38,10 +38,11 @@ from reliamq_nats.connection import Connection
 from reliamq_nats.foreign import ExternalStream
 from reliamq_nats.settings import read_settings
 from tests.backends.nats.owner import open_owner
-from tests.support.broker_app import eventually, working
+from tests.support.broker_app import working
 from tests.support.docs import DOCS, titled
 from tests.support.external_topics import Invoice
 from tests.support.servers.nats import NatsCluster, OwnNats, run_nats
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("nats")]
 
@@ -260,7 +261,7 @@ async def test_a_stream_that_was_made_again_is_read_from_its_start_with_new_ids(
     assert losses_in(caplog) == ["was recreated"]
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_running_worker_follows_a_stream_that_is_made_again(
     stream: Stream, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -322,7 +323,7 @@ async def test_a_stream_that_ends_before_the_progress_of_a_group_is_an_error(str
         await with_stream(server.url, stream.name, lambda one: one.read(start + 5))
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_positions_outlast_restarts_of_the_server_and_changes_of_the_stream(tmp_path: Path) -> None:
     starts = set[int]()
     with run_nats(tmp_path) as server:
@@ -336,7 +337,7 @@ async def test_positions_outlast_restarts_of_the_server_and_changes_of_the_strea
     assert len(starts) == 1
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_positions_outlast_a_change_of_the_leader(nats: NatsCluster, topic: str) -> None:
     starts, leaders = set[int](), set[object]()
     async with open_owner(nats, topic) as owner, await plain_client.connect(nats.url.partition(",")[0]) as client:

@@ -18,7 +18,7 @@ PROGRAMS = {"18": postgresql_18, "15": postgresql_15, "17": postgresql_17, "pgbo
 
 
 @pytest.fixture(
-    scope="module", params=[pytest.param(one, marks=[pytest.mark.slow] * (one != "18")) for one in PROGRAMS]
+    scope="module", params=[pytest.param(one, marks=[pytest.mark.soak] * (one != "18")) for one in PROGRAMS]
 )
 def backend_url(request: pytest.FixtureRequest) -> Iterator[str]:
     pooled = request.param == "pgbouncer"

@@ -16,11 +16,12 @@ from reliamq.database import open_engine
 from reliamq.spi import Confirmation
 from tests.backends.postgresql.test_postgresql import Order, connected, stage_on
 from tests.backends.postgresql.test_server_settings import on_each_message, set_default
-from tests.support.broker_app import eventually, working
+from tests.support.broker_app import working
 from tests.support.servers.cluster import free_ports
 from tests.support.servers.pgbouncer import run_pgbouncer
 from tests.support.servers.postgresql import PORTS, PostgresqlServer, run_postgresql
 from tests.support.servers.proxy import Proxy
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.server]
 RETRIES = 4

@@ -28,9 +28,10 @@ from reliamq.spi import ConfigurationError, Confirmation, Durability, Durability
 from reliamq.testing.harness import Stage, bodies
 from reliamq_postgresql.tables import create_tables, metadata
 from tests import ROOT
-from tests.support.broker_app import eventually, working
+from tests.support.broker_app import working
 from tests.support.servers.cluster import certificate_with_key, free_ports
 from tests.support.servers.postgresql import PORTS, PostgresqlBroker, postgresql_15, run_postgresql, run_standby
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.server]
 PAGE = ROOT / "docs" / "brokers/postgresql.md"

@@ -229,7 +229,7 @@ async def test_a_queue_that_is_somebodys_own_loses_messages(
     assert (finding.severity, finding.found) == (LOSES, "exclusive to another connection")
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_the_command_makes_room_for_the_right_queue(
     rabbitmq: RabbitmqCluster, settings: RabbitmqSettings, topic: str
 ) -> None:
@@ -241,7 +241,7 @@ async def test_the_command_makes_room_for_the_right_queue(
     assert await found_on(settings, topic) == []
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_queues_with_few_members_are_named_and_the_command_mends_them(
     rabbitmq: RabbitmqCluster, settings: RabbitmqSettings
 ) -> None:

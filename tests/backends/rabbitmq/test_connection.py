@@ -16,8 +16,8 @@ from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.storage import open_storage
 from reliamq_rabbitmq.wire.client import Connection
 from reliamq_rabbitmq.wire.connection import close, open_connection, translate_errors
-from tests.support.broker_app import eventually
 from tests.support.servers.rabbitmq import RabbitmqCluster
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq")]
 

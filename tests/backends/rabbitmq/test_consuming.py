@@ -36,8 +36,9 @@ from reliamq_rabbitmq.wire.frames import header_table
 from reliamq_rabbitmq.wire.journal import open_journal
 from tests.backends.all.test_consuming import count_runs
 from tests.backends.rabbitmq.conftest import amqp_url, declare, delete_queue, drain, message, on_rabbitmq
-from tests.support.broker_app import Broker, Order, eventually, make_app, publish, working
+from tests.support.broker_app import Broker, Order, make_app, publish, working
 from tests.support.servers.rabbitmq import RabbitmqCluster
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq")]
 
@@ -68,7 +69,7 @@ def attempts_app(broker: Broker, folder: Path, topic: str, wait: timedelta) -> t
     return app, attempts
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_what_gives_way_for_long_leaves_its_lane_and_comes_back_with_its_attempts(
     broker: Broker, tmp_path: Path, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -158,7 +159,7 @@ async def test_a_queue_that_is_deleted_under_a_worker_is_reported_and_declared_a
     assert (queue["type"], queue["durable"], len(queue["members"])) == ("quorum", True, 3)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_queue_whose_end_the_broker_does_not_tell_is_missed_all_the_same(
     rabbitmq: RabbitmqCluster,
     broker: Broker,
@@ -283,7 +284,7 @@ async def test_a_handler_that_takes_longer_than_the_brokers_ack_timeout_runs_onc
     assert first == sorted(first), "its key waited for it"
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_retry_that_waits_longer_than_the_brokers_ack_timeout_keeps_its_place(
     impatient: RabbitmqCluster, settings: RabbitmqSettings
 ) -> None:
@@ -308,7 +309,7 @@ async def test_a_retry_that_waits_longer_than_the_brokers_ack_timeout_keeps_its_
     assert await drain(settings, topic, 0) == []
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_what_takes_longer_than_the_brokers_ack_timeout_is_kept_while_its_lane_is_wanted_elsewhere(
     impatient: RabbitmqCluster, settings: RabbitmqSettings
 ) -> None:
@@ -402,7 +403,7 @@ async def test_what_ends_while_a_lane_is_renewed_acknowledges_nothing_else(
     assert [one.body for one in await drain(settings, topic, 2)] == [b"2", b"3"]
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_member_that_took_over_from_a_dead_one_keeps_an_idle_lane(
     impatient: RabbitmqCluster, settings: RabbitmqSettings, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -63,20 +63,20 @@ async def test_more_dead_letters_than_a_reader_can_hold_are_listed_and_dropped_i
                 assert await dead_letters.remove(left) == len(left)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_after_its_node_has_died_dead_letters_are_stored_again(
-    whole_rabbitmq: RabbitmqCluster, settings: RabbitmqSettings, topic: str
+    breakable_rabbitmq: RabbitmqCluster, settings: RabbitmqSettings, topic: str
 ) -> None:
     async with open_dead_letters(settings) as dead_letters:
-        for number, node in enumerate(whole_rabbitmq.nodes):
+        for number, node in enumerate(breakable_rabbitmq.nodes):
             await anyio.to_thread.run_sync(node.kill)
-            await anyio.to_thread.run_sync(whole_rabbitmq.start)
+            await anyio.to_thread.run_sync(breakable_rabbitmq.start)
             with anyio.fail_after(60):
                 while True:
                     outcomes = await dead_letters.add([record_of(topic, f"{number}")], deadline=time.monotonic() + 10)
                     if isinstance(outcomes[0], Confirmation):
                         break
-            await anyio.to_thread.run_sync(whole_rabbitmq.wait_until_whole)
+            await anyio.to_thread.run_sync(breakable_rabbitmq.wait_until_healthy)
         found = await dead_letters.find(topic=topic)
 
     assert {one.message.body for one in found} == {b"0", b"1", b"2"}
@@ -101,7 +101,7 @@ async def test_who_looks_at_the_same_time_sees_all_of_it_one_after_another(
     assert counts == [20] * 6
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_thousands_of_them_are_found_and_removed(settings: RabbitmqSettings, topic: str) -> None:
     """More than a quorum queue gives to whoever sets no limit."""
     async with open_dead_letters(settings) as dead_letters:
@@ -118,11 +118,11 @@ async def test_thousands_of_them_are_found_and_removed(settings: RabbitmqSetting
 
 
 async def test_what_was_removed_is_gone_though_the_queue_heard_of_it_late(
-    whole_rabbitmq: RabbitmqCluster, settings: RabbitmqSettings, topic: str, monkeypatch: pytest.MonkeyPatch
+    breakable_rabbitmq: RabbitmqCluster, settings: RabbitmqSettings, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Else somebody would replay it a second time."""
     acknowledge = Journal.remove
-    others = whole_rabbitmq.nodes[1:]
+    others = breakable_rabbitmq.nodes[1:]
 
     async def while_the_others_are_frozen(self: Journal, tags: Sequence[int]) -> None:
         for node in others:

@@ -51,11 +51,12 @@ from tests.backends.all.test_foreign_topics import book_through_kills, invoice
 from tests.backends.rabbitmq.conftest import amqp_url, delete_queue, drain, message, on_rabbitmq
 from tests.backends.rabbitmq.owner import QUORUM, RabbitmqOwner, open_owner, settings_of
 from tests.backends.rabbitmq.test_audit import policy
-from tests.support.broker_app import eventually, make_app, working
+from tests.support.broker_app import make_app, working
 from tests.support.docs import titled
 from tests.support.external_topics import Invoice, Record
-from tests.support.servers.installing import node_modules, program
+from tests.support.installing import node_modules, program
 from tests.support.servers.rabbitmq import PASSWORD, RabbitmqCluster
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq")]
 
@@ -315,7 +316,7 @@ async def test_a_message_that_another_consumer_gives_back_is_not_taken_for_one_t
     assert [one.message.body for one in taken] == bodies[::-1]
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_worker_declares_its_own_deleted_queue_again_and_never_that_of_the_other_program(
     rabbitmq: RabbitmqCluster, settings: RabbitmqSettings, owner: RabbitmqOwner, name: str
 ) -> None:
@@ -387,7 +388,7 @@ async def test_a_policy_that_removes_messages_from_the_queue_of_another_program_
     assert found.subject.startswith(f"queue {owner.queue.name} under policy")
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_long_retry_leaves_the_queue_of_another_program_and_comes_again(
     app: Reliamq, owner: RabbitmqOwner
 ) -> None:
@@ -515,14 +516,14 @@ async def test_the_plain_client_of_the_manual_and_an_application_with_its_rights
 # --- a program in another language ------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_program_in_node_notices_nothing_while_killed_workers_handle_its_messages_once_and_in_order(
     rabbitmq: RabbitmqCluster, name: str, tmp_path: Path
 ) -> None:
     """C2 C3 I1: it publishes while they are killed, and the messages of a key have different routing keys."""
     count, variables = 1500, os.environ | {"NODE_PATH": str(node_modules("amqplib", AMQPLIB))}
     script = Path(__file__).with_name("owner.js")
-    command = [program("node", "nodejs"), str(script), amqp_url(rabbitmq), name, str(count)]
+    command = [program("node", "node"), str(script), amqp_url(rabbitmq), name, str(count)]
     owner: Any = SimpleNamespace(topic=name, plain_options={})
     async with await anyio.open_process(command, env=variables, stderr=None) as node:
         assert node.stdin is not None

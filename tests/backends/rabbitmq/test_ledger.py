@@ -128,7 +128,7 @@ async def test_what_a_former_member_wrote_and_comes_late_replaces_nothing(
         assert taken.failures == 3
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_lane_that_is_had_for_long_does_not_keep_its_whole_ledger_on_the_disk(
     rabbitmq: RabbitmqCluster, settings: RabbitmqSettings
 ) -> None:

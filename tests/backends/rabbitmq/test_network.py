@@ -33,10 +33,11 @@ from reliamq_rabbitmq.wire.connection import await_reply, open_connection, tempo
 from reliamq_rabbitmq.wire.servers import order_servers
 from tests.backends.rabbitmq.conftest import LANES, bodies, drain, message, on_rabbitmq
 from tests.backends.rabbitmq.test_publishing import outcome_of, outcomes_of
-from tests.support.broker_app import Order, eventually, make_app, publish, working
-from tests.support.effort import slow
+from tests.support.broker_app import Order, make_app, publish, working
 from tests.support.servers.proxy import Proxy
 from tests.support.servers.rabbitmq import RabbitmqCluster
+from tests.support.tiers import soak
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq")]
 
@@ -120,7 +121,7 @@ async def test_keys_stay_in_order_while_connections_are_cut_again_and_again(
         assert list(dict.fromkeys(came)) == [f"{wave:02}-{each}".encode() for wave in range(25)]
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_worker_whose_connections_are_cut_or_go_silent_has_each_effect_once(
     rabbitmq: RabbitmqCluster, proxies: Sequence[Proxy], tmp_path: Path, topic: str
 ) -> None:
@@ -376,7 +377,7 @@ async def alarm(cluster: RabbitmqCluster, kind: str) -> AsyncIterator[None]:
         cluster.evaluate(f"rpc:multicall({setting % usual})")
 
 
-@pytest.mark.parametrize("kind", ["memory", *slow("disk")])
+@pytest.mark.parametrize("kind", ["memory", *soak("disk")])
 async def test_while_an_alarm_is_on_publishers_wait_and_end_unconfirmed_and_after_it_all_flows(
     rabbitmq: RabbitmqCluster, settings: RabbitmqSettings, topic: str, kind: str
 ) -> None:
@@ -418,7 +419,7 @@ async def test_a_declaration_on_a_blocked_connection_times_out_and_succeeds_afte
         await declare(connection, 30)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_while_an_alarm_is_on_workers_work_off_what_is_there_also_those_that_start_in_it(
     rabbitmq: RabbitmqCluster, tmp_path: Path, topic: str
 ) -> None:
@@ -455,15 +456,15 @@ async def test_while_an_alarm_is_on_workers_work_off_what_is_there_also_those_th
     assert len(failed) == 22
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_node_that_freezes_costs_a_heartbeat_and_no_message(
-    whole_rabbitmq: RabbitmqCluster, settings: RabbitmqSettings, topic: str
+    breakable_rabbitmq: RabbitmqCluster, settings: RabbitmqSettings, topic: str
 ) -> None:
     """P2"""
     quick = settings.model_copy(update={"heartbeat_seconds": 1, "request_timeout_seconds": 3.0})
     async with publishing(quick) as publisher:
         assert await outcome_of(publisher, message(topic, "before")) == "confirmed"
-        node = whole_rabbitmq.nodes[1]
+        node = breakable_rabbitmq.nodes[1]
         node.pause()
         try:
             outcomes = await outcomes_of(

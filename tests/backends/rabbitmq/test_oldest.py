@@ -14,7 +14,7 @@ from tests.integrations.proving.test_prove import prove
 from tests.integrations.proving.test_prove_cluster import NONE_WRONG
 from tests.support.servers.rabbitmq import OldRabbitmqCluster
 
-pytestmark = [pytest.mark.slow, pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq-3.10")]
+pytestmark = [pytest.mark.soak, pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq-3.10")]
 
 
 @pytest.fixture(scope="session")

@@ -283,12 +283,12 @@ async def test_messages_of_a_key_are_stored_in_the_order_given_whatever_their_la
         assert numbers == list(range(each, 600, 17))
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_all_that_was_confirmed_is_there_after_all_nodes_were_killed_at_once(
-    whole_rabbitmq: RabbitmqCluster, settings: RabbitmqSettings
+    breakable_rabbitmq: RabbitmqCluster, settings: RabbitmqSettings
 ) -> None:
     """P1"""
-    await confirm_and_kill_all(whole_rabbitmq, settings, count=2_000)
+    await confirm_and_kill_all(breakable_rabbitmq, settings, count=2_000)
 
 
 async def confirm_and_kill_all(cluster: RabbitmqCluster, settings: RabbitmqSettings, count: int) -> None:
@@ -309,7 +309,7 @@ async def confirm_and_kill_all(cluster: RabbitmqCluster, settings: RabbitmqSetti
 
 
 async def test_without_a_majority_nothing_is_confirmed_and_when_it_returns_all_flows(
-    whole_rabbitmq: RabbitmqCluster, settings: RabbitmqSettings, topic: str
+    breakable_rabbitmq: RabbitmqCluster, settings: RabbitmqSettings, topic: str
 ) -> None:
     """P1 P2 P6"""
     async with open_publisher(settings) as sender, anyio.create_task_group() as tasks:
@@ -319,11 +319,11 @@ async def test_without_a_majority_nothing_is_confirmed_and_when_it_returns_all_f
         during = [message(topic, "during", f"k{number}") for number in range(50)]
         began = time.monotonic()
         try:
-            for node in whole_rabbitmq.nodes[:2]:
+            for node in breakable_rabbitmq.nodes[:2]:
                 node.pause()
             outcomes = await outcomes_of(publisher, during, timedelta(seconds=4))
         finally:
-            for node in whole_rabbitmq.nodes[:2]:
+            for node in breakable_rabbitmq.nodes[:2]:
                 node.resume()
         assert time.monotonic() - began < 10
         assert "confirmed" not in outcomes
@@ -335,9 +335,9 @@ async def test_without_a_majority_nothing_is_confirmed_and_when_it_returns_all_f
     assert stored[b"after"] >= 1
 
 
-@pytest.mark.slow  # the proof kills one too
+@pytest.mark.soak  # the proof kills one too
 async def test_a_nodes_death_costs_time_and_no_message(
-    whole_rabbitmq: RabbitmqCluster, settings: RabbitmqSettings, topic: str
+    breakable_rabbitmq: RabbitmqCluster, settings: RabbitmqSettings, topic: str
 ) -> None:
     """P1 P5"""
     confirmed: list[int] = []
@@ -352,13 +352,13 @@ async def test_a_nodes_death_costs_time_and_no_message(
 
         async with anyio.create_task_group() as publishing:
             publishing.start_soon(publish)
-            for node in whole_rabbitmq.nodes:
+            for node in breakable_rabbitmq.nodes:
                 before = len(confirmed)
                 while len(confirmed) < min(before + 50, 400):
                     await anyio.sleep(0.01)
                 await anyio.to_thread.run_sync(node.kill)
-                await anyio.to_thread.run_sync(whole_rabbitmq.start)
-                await anyio.to_thread.run_sync(whole_rabbitmq.wait_until_whole)
+                await anyio.to_thread.run_sync(breakable_rabbitmq.start)
+                await anyio.to_thread.run_sync(breakable_rabbitmq.wait_until_healthy)
         tasks.cancel_scope.cancel()
 
     stored = [int(one.body) for one in await drain(settings, topic, 400)]

@@ -18,8 +18,8 @@ from reliamq_rabbitmq.catalog.topology import count_shares
 from reliamq_rabbitmq.storage import RabbitmqStorage
 from reliamq_rabbitmq.wire.connection import open_connection
 from tests.backends.rabbitmq.conftest import drain, message
-from tests.support.broker_app import eventually
 from tests.support.servers.restorable_rabbitmq import RestorableRabbitmq, run_restorable_rabbitmq
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq-restore")]
 

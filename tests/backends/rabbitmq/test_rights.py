@@ -20,9 +20,10 @@ from reliamq import Reliamq, outbox
 from reliamq.database import open_engine
 from reliamq.settings import Settings
 from reliamq.spi import NotPermitted
-from tests.support.broker_app import eventually, working
+from tests.support.broker_app import working
 from tests.support.forked_cli import run_forked
 from tests.support.servers.rabbitmq import PASSWORD, RabbitmqCluster
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq")]
 

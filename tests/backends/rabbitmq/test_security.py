@@ -108,7 +108,7 @@ async def test_a_virtual_host_that_is_not_there_is_said(rabbitmq: RabbitmqCluste
     assert "no virtual host 'sh/op'" in str(error)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_limit_of_connections_is_waited_for_and_not_taken_for_a_missing_right(
     rabbitmq: RabbitmqCluster,
 ) -> None:

@@ -19,8 +19,8 @@ from reliamq.spi import Message
 from reliamq_rabbitmq.consuming.window import QueueEntry, ShareWindow
 from reliamq_rabbitmq.wire.attempts import decode_attempts_record, encode_attempts_record
 from reliamq_rabbitmq.wire.channel import Received
-from tests.support.effort import examples
 from tests.support.partition_model import Share
+from tests.support.tiers import examples
 
 PREFETCH = 8
 

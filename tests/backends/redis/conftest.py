@@ -20,7 +20,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         in_this_folder = item.path.parent == Path(__file__).parent and item.path.stem not in ALWAYS_ON_BOTH
         if in_this_folder and "redis" in item.name.partition("[")[2]:
-            item.add_marker(pytest.mark.slow)
+            item.add_marker(pytest.mark.soak)
 
 
 @pytest.fixture(params=[pytest.param(kind, marks=pytest.mark.xdist_group(kind)) for kind in KINDS])
@@ -34,10 +34,10 @@ def servers(request: pytest.FixtureRequest) -> RedisServers:
 @pytest.fixture
 def whole(servers: RedisServers) -> Iterator[RedisServers]:
     """The servers, whole, and mended after the test."""
-    servers.wait_until_whole()
+    servers.wait_until_healthy()
     yield servers
     servers.start()
-    servers.wait_until_whole()
+    servers.wait_until_healthy()
 
 
 @pytest.fixture

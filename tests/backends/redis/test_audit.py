@@ -39,7 +39,7 @@ from tests.backends.redis.test_sentinel_and_cluster import holder, migrate, prim
 from tests.support.broker_app import Order
 from tests.support.servers.cluster import PASSWORD, free_ports
 from tests.support.servers.own_redis import PORTS, OwnPair, OwnServer
-from tests.support.servers.process import wait_until
+from tests.support.servers.process import wait_for_servers
 from tests.support.servers.redis import RedisServers
 
 pytestmark = pytest.mark.anyio
@@ -195,7 +195,7 @@ async def test_a_start_waits_for_the_replica_of_a_primary_that_was_just_restarte
     pair.replica.process.kill()
     pair.primary.process.kill()
     pair.primary.process.start()
-    wait_until(pair.primary.answers, 30, [pair.primary.process])
+    wait_for_servers(pair.primary.answers, 30, [pair.primary.process])
     caplog.set_level(logging.WARNING, "reliamq.app")
 
     async with anyio.create_task_group() as tasks:

@@ -27,10 +27,10 @@ def deployments() -> Iterator[ParameterSet]:
         for deployment in DEPLOYMENTS:
             marks = [pytest.mark.xdist_group(kind)]
             if (kind, deployment) != ("valkey", "pair"):
-                marks.append(pytest.mark.slow)
+                marks.append(pytest.mark.soak)
             yield pytest.param((kind, deployment), marks=marks, id=f"{kind}-{deployment}")
     for kind in OLDEST:
-        yield pytest.param((kind, "own"), marks=[pytest.mark.xdist_group(kind), pytest.mark.slow], id=f"{kind}-pair")
+        yield pytest.param((kind, "own"), marks=[pytest.mark.xdist_group(kind), pytest.mark.soak], id=f"{kind}-pair")
 
 
 @pytest.fixture(scope="module")

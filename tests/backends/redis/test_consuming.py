@@ -23,10 +23,11 @@ from reliamq_redis.publisher import open_publisher
 from reliamq_redis.settings import RedisSettings
 from reliamq_redis.storage.storage import open_storage
 from tests.backends.redis.steps import LEASE, bodies, declare, drain, message, outcomes_of, publishing, soon
-from tests.support.broker_app import Order, Service, eventually, make_app, publish, wait_until, working
+from tests.support.broker_app import Order, Service, make_app, publish, working
 from tests.support.brokers import on_redis
 from tests.support.servers.proxy import Proxy
 from tests.support.servers.redis import RedisServers
+from tests.support.waiting import eventually, wait_until
 
 pytestmark = pytest.mark.anyio
 
@@ -256,7 +257,7 @@ async def test_a_member_that_lost_its_lane_changes_nothing_in_it(
     assert bodies(await drain(settings, topic, 1)) == {b"contested": 1}
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_handler_at_three_times_its_lease_runs_once_and_again_soon_after_its_worker_was_killed(
     servers: RedisServers, tmp_path: Path
 ) -> None:

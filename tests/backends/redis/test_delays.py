@@ -21,10 +21,11 @@ from reliamq_redis.consuming.subscription import open_subscription
 from reliamq_redis.publisher import open_publisher
 from reliamq_redis.settings import RedisSettings
 from tests.backends.redis.steps import LEASE, declare, drain, message, soon
-from tests.support.broker_app import Order, eventually, make_app, publish, working
+from tests.support.broker_app import Order, make_app, publish, working
 from tests.support.brokers import on_redis
 from tests.support.servers.proxy import Proxy
 from tests.support.servers.redis import RedisServers
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 MINUTE, DAYS = timedelta(minutes=1), timedelta(days=3)

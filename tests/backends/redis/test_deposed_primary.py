@@ -14,9 +14,9 @@ from reliamq_redis.publisher import open_publisher
 from reliamq_redis.settings import RedisSettings, read_settings
 from reliamq_redis.storage.storage import open_storage
 from tests.backends.redis.steps import LEASE, message, soon
-from tests.support.servers.cluster import answers, free_ports
+from tests.support.servers.cluster import free_ports, is_listening
 from tests.support.servers.own_redis import PORTS, OwnServer
-from tests.support.servers.process import ServerProcess, wait_until
+from tests.support.servers.process import ServerProcess, wait_for_servers
 from tests.support.servers.redis import ValkeyServers
 
 pytestmark = [pytest.mark.server, pytest.mark.anyio]
@@ -63,7 +63,7 @@ class SplitDeployment:
         process = ServerProcess(folder.name, folder, [ValkeyServers.server_program(), "sentinel.conf", "--sentinel"])
         self._stack.callback(process.kill)
         process.start()
-        wait_until(lambda: answers(port), 30, [process])
+        wait_for_servers(lambda: is_listening(port), 30, [process])
 
 
 @pytest.fixture

@@ -46,7 +46,7 @@ from tests.support.servers.redis import RedisServers
 pytestmark = pytest.mark.anyio
 LONG, SHORT, NONE = timedelta(seconds=30), timedelta(seconds=1), timedelta(0)
 KEEP = timedelta(hours=1)
-FAILING_OVER = [pytest.param(url, marks=pytest.mark.slow) for url in ("sentinel_url", "cluster_url")]
+FAILING_OVER = [pytest.param(url, marks=pytest.mark.soak) for url in ("sentinel_url", "cluster_url")]
 DEPLOYMENTS = ("url", *FAILING_OVER)
 
 
@@ -508,7 +508,7 @@ async def test_grants_and_marks_are_there_after_all_servers_were_killed(whole: R
         with pytest.raises(StoreUnavailable):
             await store.acquire(identity(), lease=LONG)
         whole.start()
-        whole.wait_until_whole()
+        whole.wait_until_healthy()
 
         assert await eventually(store, one) == LeaseState(done=True, result=b"receipt")
         busy = await store.acquire(running, lease=LONG)

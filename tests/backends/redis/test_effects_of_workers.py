@@ -25,8 +25,9 @@ from reliamq.settings import Settings, WorkerSettings
 from reliamq.spi import ProcessedId
 from reliamq_redis.catalog.names import lease_of
 from tests import ROOT
-from tests.support.broker_app import eventually, working
+from tests.support.broker_app import working
 from tests.support.servers.redis import RedisServers
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 TARGET = "tests.backends.redis.leased_service:app"
@@ -151,7 +152,7 @@ async def test_while_the_store_is_away_no_effect_starts_and_no_attempt_counts(
     assert worker.attempts == [1, 1]
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_worker_process_that_was_stopped_past_its_lease_changes_nothing(
     servers: RedisServers, topic: str, tmp_path: Path
 ) -> None:

@@ -19,10 +19,11 @@ from redis import Redis
 from reliamq import ConfigurationError, Delivery, Durability, InvalidMessage, Plain, Reliamq, RetryAfter
 from reliamq.spi import Severity
 from tests.backends.all.test_foreign_topics import letters
-from tests.support.broker_app import eventually, make_app, working
+from tests.support.broker_app import make_app, working
 from tests.support.brokers import on_redis
 from tests.support.docs import python, titled
 from tests.support.servers.redis import PASSWORD, USER, RedisServers
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 

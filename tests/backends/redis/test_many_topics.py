@@ -15,8 +15,8 @@ from reliamq.spi import Ack, BrokerUnavailable, Durability, GroupSpec, Subscript
 from reliamq_redis.backend import RedisBackend
 from reliamq_redis.catalog.names import stream_of
 from tests.backends.redis.steps import message, soon
-from tests.support.broker_app import eventually
 from tests.support.servers.restorable_redis import RestorableRedis, run_restorable_redis
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.server, pytest.mark.anyio]
 

@@ -25,7 +25,7 @@ from tests.support.servers.process import ServerProcess
 from tests.support.servers.redis import PASSWORD, RedisServers
 
 # Slow: a failover takes seconds that a busy machine stretches
-pytestmark = [pytest.mark.anyio, pytest.mark.slow]
+pytestmark = [pytest.mark.anyio, pytest.mark.soak]
 ORDERS = 30
 ACCOUNTS = 5
 

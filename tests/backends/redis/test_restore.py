@@ -31,8 +31,8 @@ from reliamq_redis.publisher import open_publisher
 from reliamq_redis.settings import RedisSettings, read_settings
 from reliamq_redis.wire.servers import open_servers
 from tests.backends.redis.steps import LEASE, declare, message, soon
-from tests.support.broker_app import eventually
 from tests.support.servers.restorable_redis import RestorableRedis, run_restorable_redis
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.server, pytest.mark.anyio]
 

@@ -271,7 +271,7 @@ def command(folder: Path, *words: str, text: str = "") -> subprocess.CompletedPr
     return subprocess.run(words, cwd=folder, input=text, capture_output=True, text=True, timeout=60)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_the_application_of_the_readme_runs_as_a_user_who_may_declare_nothing(
     servers: RedisServers, settings: RedisSettings, tmp_path: Path
 ) -> None:
@@ -293,7 +293,7 @@ WORKER = (sys.executable, "-m", "reliamq.cli.worker_process", "orders:app")
 
 @pytest.mark.parametrize(
     ("words", "right"),
-    [(WORKER, "+xack"), pytest.param((*RELIAMQ, "relay", "orders:app"), "+xadd", marks=pytest.mark.slow)],
+    [(WORKER, "+xack"), pytest.param((*RELIAMQ, "relay", "orders:app"), "+xadd", marks=pytest.mark.soak)],
     ids=["run", "relay"],
 )
 async def test_a_command_whose_user_lacks_a_right_ends_with_an_error_that_names_it(

@@ -36,7 +36,7 @@ from reliamq_redis.settings import RedisSettings, read_settings
 from reliamq_redis.storage.storage import open_storage
 from tests.backends.redis.steps import LEASE, declare, drain, message, record_of, soon
 from tests.backends.redis.test_settings import all_texts
-from tests.support.servers.nowhere import NOWHERE
+from tests.support.servers.closed_port import CLOSED_ADDRESS
 from tests.support.servers.redis import PASSWORD, USER, RedisServers
 
 pytestmark = pytest.mark.anyio
@@ -188,9 +188,9 @@ async def test_sentinels_may_ask_for_another_password_than_the_servers(servers: 
 
 
 async def test_nobody_there_and_no_such_host_are_said() -> None:
-    assert f"{NOWHERE}: connection refused" in str(await refusal(read_settings(f"redis://{NOWHERE}", {})))
-    error = await refusal(read_settings(f"redis+cluster://{NOWHERE},no-such-host.invalid:2", {}))
-    assert f"{NOWHERE}: connection refused" in str(error)
+    assert f"{CLOSED_ADDRESS}: connection refused" in str(await refusal(read_settings(f"redis://{CLOSED_ADDRESS}", {})))
+    error = await refusal(read_settings(f"redis+cluster://{CLOSED_ADDRESS},no-such-host.invalid:2", {}))
+    assert f"{CLOSED_ADDRESS}: connection refused" in str(error)
     assert "no-such-host.invalid:2: the host name cannot be resolved" in str(error)
 
 

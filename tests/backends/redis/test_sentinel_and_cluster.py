@@ -44,7 +44,7 @@ from tests.support.servers.process import ServerProcess
 from tests.support.servers.redis import PASSWORD, USER, RedisServers
 
 # Slow: a failover takes seconds that a busy machine stretches
-pytestmark = [pytest.mark.anyio, pytest.mark.slow]
+pytestmark = [pytest.mark.anyio, pytest.mark.soak]
 CALLERS = 20
 QUIET_SECONDS = 1.0
 

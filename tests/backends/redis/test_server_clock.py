@@ -20,9 +20,9 @@ from reliamq_redis.settings import read_settings
 from reliamq_redis.wire.servers import open_servers
 from tests import ROOT
 from tests.backends.redis.steps import declare, drain, message, soon
-from tests.support.broker_app import wait_until
-from tests.support.servers.installing import program
+from tests.support.installing import system_program
 from tests.support.servers.own_redis import OwnServer
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.server, pytest.mark.anyio]
 
@@ -35,7 +35,9 @@ class ServerWithClock:
 
     def __init__(self, folder: Path) -> None:
         library = folder / "clock.so"
-        subprocess.run([program("gcc", "gcc"), "-shared", "-fPIC", "-o", library, CLOCK_SOURCE, "-ldl"], check=True)
+        subprocess.run(
+            [system_program("gcc", "gcc"), "-shared", "-fPIC", "-o", library, CLOCK_SOURCE, "-ldl"], check=True
+        )
         self._offset = folder / "offset"
         self._offset.write_bytes(struct.pack("q", 0))
 

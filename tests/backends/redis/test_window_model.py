@@ -253,7 +253,7 @@ class Stream(Share[Message]):
         assert self.client.hgetall(self.keys.state) == before
 
 
-@pytest.mark.slow  # it runs on real servers, an example for many seconds of work
+@pytest.mark.soak  # it runs on real servers, an example for many seconds of work
 @settings(max_examples=100, deadline=None)
 @given(st.randoms(use_true_random=True), st.integers(20, 120))
 def test_whatever_happens_every_message_is_finished_once_in_its_keys_order_with_its_attempts(

@@ -19,8 +19,9 @@ from reliamq.runtime.polling import poll
 from reliamq.runtime.tasks import background_tasks
 from reliamq.settings import TableSettings
 from reliamq.spi import Confirmation, DeadLetterRecord, Settlement
-from tests.support.local_app import Order, app as app, broker as broker, eventually, settings, working
+from tests.support.local_app import Order, app as app, broker as broker, settings, working
 from tests.support.tenants import sql
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 

@@ -16,7 +16,8 @@ from sqlalchemy.orm import Session
 from reliamq import Backoff, ConfigurationError, Delivery, Reliamq, Topic
 from reliamq.settings import Settings
 from reliamq.spi import HandlerSignatureError
-from tests.support.local_app import Order, eventually, working
+from tests.support.local_app import Order, working
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 hour = timedelta(hours=1)

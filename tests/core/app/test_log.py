@@ -14,7 +14,8 @@ import pytest
 
 from reliamq import DeadLetter, Reliamq, Settings
 from reliamq.spi import EffectBusy, Finding, Severity
-from tests.support.local_app import QUICK, Order, eventually, working
+from tests.support.local_app import QUICK, Order, working
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 

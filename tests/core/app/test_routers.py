@@ -13,8 +13,9 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from reliamq import Backoff, Batch, CircuitBreaker, ConfigurationError, RateLimit, Reliamq, Router, Topic
 from reliamq.spi import DuplicateHandler, HandlerSignatureError
 from reliamq.testing import run
-from tests.support.local_app import Order, app as app, broker as broker, eventually
+from tests.support.local_app import Order, app as app, broker as broker
 from tests.support.outbox import running
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 

@@ -14,11 +14,11 @@ from reliamq import idempotency, outbox
 from reliamq.audit import audit_database
 from reliamq.database import open_engine
 from reliamq.spi import BrokerUnavailable, Finding, Severity
-from tests.support.servers.mariadb import MariadbServer, run_galera
-from tests.support.servers.nowhere import NOWHERE
+from tests.support.servers.closed_port import CLOSED_ADDRESS
+from tests.support.servers.mysql import MysqlServer, run_galera
 
 pytestmark = pytest.mark.anyio
-on_mariadb = pytest.mark.xdist_group("mariadb")
+on_mariadb = pytest.mark.xdist_group("mysql")
 
 
 async def audited(url: str) -> Sequence[Finding]:
@@ -135,8 +135,8 @@ async def test_the_tables_that_reliamq_makes_are_logged(postgresql_url: str) -> 
 
 async def test_a_server_that_is_away_is_named_without_its_password() -> None:
     with pytest.raises(BrokerUnavailable) as caught:
-        await audited(f"postgresql://ada:hunter2@{NOWHERE}/app?sslpassword=hunter2")
-    assert f"{NOWHERE}/app" in str(caught.value)
+        await audited(f"postgresql://ada:hunter2@{CLOSED_ADDRESS}/app?sslpassword=hunter2")
+    assert f"{CLOSED_ADDRESS}/app" in str(caught.value)
     assert "hunter2" not in str(caught.value)
 
 
@@ -161,14 +161,14 @@ async def test_a_value_that_cannot_be_read_is_a_finding_and_the_others_are_read(
 
 
 @pytest.fixture
-async def tables(mariadb_url: str, mariadb_server: MariadbServer) -> AsyncIterator[str]:
+async def tables(mysql_url: str, mysql_server: MysqlServer) -> AsyncIterator[str]:
     """The URL of a sound database with the outbox's tables."""
-    mariadb_server.execute("SET GLOBAL innodb_flush_log_at_trx_commit = 1")
-    async with open_engine(mariadb_url) as engine:
+    mysql_server.execute("SET GLOBAL innodb_flush_log_at_trx_commit = 1")
+    async with open_engine(mysql_url) as engine:
         await outbox.create_tables_async(engine, keep=True)
         await idempotency.create_tables_async(engine)
-    yield mariadb_url
-    mariadb_server.execute("SET GLOBAL innodb_flush_log_at_trx_commit = 0, GLOBAL read_only = 0")
+    yield mysql_url
+    mysql_server.execute("SET GLOBAL innodb_flush_log_at_trx_commit = 0, GLOBAL read_only = 0")
 
 
 @on_mariadb
@@ -191,16 +191,16 @@ async def test_a_sound_mariadb_gives_no_finding(tables: str) -> None:
     ],
 )
 async def test_what_would_lose_messages_on_mariadb_is_found(
-    mariadb_server: MariadbServer, tables: str, statement: str, setting: str, found: str
+    mysql_server: MysqlServer, tables: str, statement: str, setting: str, found: str
 ) -> None:
-    mariadb_server.execute(statement.format(database=make_url(tables).database))
+    mysql_server.execute(statement.format(database=make_url(tables).database))
     (finding,) = await audited(tables)
 
     assert (finding.severity, finding.setting, finding.found) == (Severity.LOSES, setting, found)
     assert finding.fix
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @on_mariadb
 async def test_a_galera_cluster_is_a_risk_for_the_order_of_a_key() -> None:
     with run_galera() as url:

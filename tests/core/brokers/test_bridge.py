@@ -28,12 +28,13 @@ from reliamq.settings import Settings
 from tests import ROOT
 from tests.core.brokers.bridge import with_topics
 from tests.core.dead_letters.conftest import own_cluster
-from tests.support.broker_app import Order, eventually, publish, wait_until, working
+from tests.support.broker_app import Order, publish, working
 from tests.support.brokers import on_rabbitmq, on_redis
 from tests.support.docs import reliamq, running, titled
 from tests.support.servers.kafka import KafkaCluster
 from tests.support.servers.rabbitmq import RabbitmqCluster
 from tests.support.servers.redis import RedisServers
+from tests.support.waiting import eventually, wait_until
 
 ACCOUNTS = 7
 STEP = re.compile(r"^\$ reliamq (.*)\n((?:[^$`].*\n)*)", re.M)
@@ -106,7 +107,7 @@ async def test_a_bridge_that_is_killed_gives_each_message_one_effect_in_order(
 
 
 @pytest.mark.anyio
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.xdist_group("rabbitmq")
 async def test_a_bridge_from_rabbitmq_to_kafka_that_is_killed_gives_each_message_one_effect_in_order(
     tmp_path: Path, rabbitmq: RabbitmqCluster

@@ -8,17 +8,18 @@ import pytest
 
 from reliamq import DeadLetter, Rejected
 from tests.core.brokers.conftest import Shop, order, serving
-from tests.support.broker_app import Broker, Order, eventually
+from tests.support.broker_app import Broker, Order
 from tests.support.brokers import ON, broker, topic
-from tests.support.servers.nowhere import NOWHERE
+from tests.support.servers.closed_port import CLOSED_ADDRESS
+from tests.support.waiting import eventually
 
 __all__ = ["broker", "topic"]
-pytestmark = [pytest.mark.anyio, pytest.mark.slow]
+pytestmark = [pytest.mark.anyio, pytest.mark.soak]
 
 
 @pytest.mark.parametrize("kind", ON)
 async def test_an_application_starts_and_stops_without_it(tmp_path: Path, kind: str) -> None:
-    shop = Shop(tmp_path, f"{kind}://{NOWHERE}" + "/broker" * (kind == "postgresql"), start_deadline=0)
+    shop = Shop(tmp_path, f"{kind}://{CLOSED_ADDRESS}" + "/broker" * (kind == "postgresql"), start_deadline=0)
     async with serving(shop.app):
         with pytest.raises(Rejected, match="broker 'legacy'"):
             await shop.far.publish(order(0))

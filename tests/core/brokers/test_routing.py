@@ -14,7 +14,8 @@ from reliamq.spi import Durability
 from reliamq.telemetry import names
 from reliamq.telemetry.registry import metrics_registry
 from tests.core.brokers.conftest import Far, Shop, order, serving
-from tests.support.broker_app import Order, eventually
+from tests.support.broker_app import Order
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 

@@ -13,9 +13,10 @@ from reliamq.parts.closing import running_beside
 from reliamq.spi import Severity
 from reliamq.telemetry.registry import metrics_registry
 from tests.core.brokers.conftest import Far, Shop, order, serving
-from tests.support.broker_app import Order, eventually
+from tests.support.broker_app import Order
 from tests.support.docs import reliamq
-from tests.support.servers.nowhere import NOWHERE
+from tests.support.servers.closed_port import CLOSED_ADDRESS
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 SOON = timedelta(seconds=0.3)
@@ -40,7 +41,7 @@ async def test_a_broker_that_is_away_at_the_start_is_used_when_it_comes(tmp_path
         await shop.until_dead("near", "far")
 
 
-@pytest.mark.parametrize("fault", ["refuse", pytest.param("blackhole", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("fault", ["refuse", pytest.param("blackhole", marks=pytest.mark.soak)])
 @pytest.mark.server
 async def test_a_worker_and_a_relay_stop_cleanly_although_a_broker_never_came(
     tmp_path: Path, far: Far, fault: str
@@ -54,7 +55,7 @@ async def test_a_worker_and_a_relay_stop_cleanly_although_a_broker_never_came(
     assert shop.handled["far"] == []
 
 
-@pytest.mark.parametrize("fault", ["refuse", pytest.param("blackhole", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("fault", ["refuse", pytest.param("blackhole", marks=pytest.mark.soak)])
 @pytest.mark.server
 async def test_the_other_topics_go_on_while_a_broker_is_gone_and_nothing_is_lost(
     tmp_path: Path, far: Far, fault: str
@@ -182,7 +183,7 @@ app.topic("far", Order, groups=["g"], broker="legacy")
 def test_the_commands_work_on_the_other_brokers_and_name_the_one_that_is_away(tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(APPLICATION)
     (tmp_path / "order").write_text('{"number": 1}')
-    urls = f'broker = "embedded:///near.db"\nbrokers.legacy = "redis://ada:hunter2@{NOWHERE}"'
+    urls = f'broker = "embedded:///near.db"\nbrokers.legacy = "redis://ada:hunter2@{CLOSED_ADDRESS}"'
     (tmp_path / "reliamq.toml").write_text(urls)
 
     def run(line: str) -> tuple[int, str]:

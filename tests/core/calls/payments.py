@@ -18,7 +18,7 @@ from sqlalchemy.orm import Session
 
 from reliamq import Backoff, IdempotencyKey, Reliamq, Settings, Topic, outbox
 from reliamq.database import open_engine
-from tests.support.outbox import PATIENCE_SECONDS
+from tests.support.timeouts import TIMEOUT_SECONDS
 
 metadata = MetaData()
 receipts = Table("receipts", metadata, Column("number", Integer), Column("reference", String(100)))
@@ -70,7 +70,7 @@ class Payments:
             return list(await session.scalars(select(receipts.c.reference).order_by(receipts.c.number)))
 
     async def until_stored(self, count: int) -> list[str]:
-        with anyio.fail_after(PATIENCE_SECONDS):
+        with anyio.fail_after(TIMEOUT_SECONDS):
             while len(stored := await self.stored()) < count:
                 await anyio.sleep(0.02)
         return stored

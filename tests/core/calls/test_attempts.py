@@ -41,7 +41,7 @@ from tests.core.calls.payments import (
     store,
     store_in_thread,
 )
-from tests.support.databases import MARIADB
+from tests.support.databases import MYSQL
 
 pytestmark = pytest.mark.anyio
 Function = Callable[..., Any]
@@ -52,9 +52,9 @@ def payments() -> Payments:
     return Payments()
 
 
-@pytest.fixture(params=["sqlite", "postgresql", MARIADB])
+@pytest.fixture(params=["sqlite", "postgresql", MYSQL])
 def server(request: pytest.FixtureRequest) -> str | None:
-    fixture = {"postgresql": "postgresql_url", "aiomysql": "mariadb_url"}.get(request.param)
+    fixture = {"postgresql": "postgresql_url", "aiomysql": "mysql_url"}.get(request.param)
     return fixture and request.getfixturevalue(fixture)
 
 
@@ -303,7 +303,7 @@ async def matrix_of(call: Function) -> list[str]:
     return [cut.handler.rpartition(".")[2] for cut in cuts]
 
 
-@pytest.mark.parametrize("call", [pytest.param(charge_card, marks=pytest.mark.slow), charge_card_in_thread])
+@pytest.mark.parametrize("call", [pytest.param(charge_card, marks=pytest.mark.soak), charge_card_in_thread])
 async def test_the_crash_matrix_crashes_the_call_and_the_handler(call: Function) -> None:
     assert set(await matrix_of(call)) == {call.__name__, "store"}
 

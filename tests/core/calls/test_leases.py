@@ -27,8 +27,9 @@ from tests.core.calls.payments import (
     charge_card,
     local_settings,
 )
-from tests.support.databases import MARIADB, database_url
-from tests.support.tenants import sql, until
+from tests.support.databases import MYSQL, database_url
+from tests.support.tenants import sql
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 LONG = timedelta(minutes=5)
@@ -55,7 +56,7 @@ class ScriptedLeases(MemoryLeaseStore):
         return isinstance(grant, LeaseGrant)
 
 
-@pytest.fixture(params=["sqlite", "psycopg", MARIADB, REDIS])
+@pytest.fixture(params=["sqlite", "psycopg", MYSQL, REDIS])
 def settings(request: pytest.FixtureRequest, tmp_path: Path) -> Settings:
     """Settings for each kind of lease store. The lease is long, so that no renewal races with a test."""
     worker = WorkerSettings(lease=LONG)
@@ -79,7 +80,7 @@ async def test_a_worker_whose_lease_was_taken_during_the_call_commits_nothing(se
 
     async with payments.working():
         await payments.charges.publish(Charge(), id=identity.message_id)
-        await until(lambda: len(attempts) == 2)
+        await eventually(lambda: len(attempts) == 2)
 
     assert [type(error) for error in attempts] == [LeaseLost, EffectBusy]
     assert len(payments.provider.keys) == 1
@@ -96,7 +97,7 @@ async def test_a_second_worker_makes_no_call_while_the_first_one_runs_or_after_i
 
     async def wait_for_the_second_worker(provider: Provider, key: IdempotencyKey) -> Receipt:
         await second.charges.publish(Charge(), id=message_id)
-        await until(lambda: second_attempts)
+        await eventually(lambda: second_attempts)
         return provider.charge(key)
 
     first.register(wait_for_the_second_worker)
@@ -104,7 +105,7 @@ async def test_a_second_worker_makes_no_call_while_the_first_one_runs_or_after_i
 
     async with first.working(), second.working():
         await first.charges.publish(Charge(), id=message_id)
-        await until(lambda: first_attempts)
+        await eventually(lambda: first_attempts)
         assert isinstance(second_attempts[0], EffectBusy)
 
     third = Payments(settings.model_copy(update={"broker": f"memory://{uuid4()}"}))
@@ -113,7 +114,7 @@ async def test_a_second_worker_makes_no_call_while_the_first_one_runs_or_after_i
 
     async with third.working():
         await third.charges.publish(Charge(), id=message_id)
-        await until(lambda: third_attempts)
+        await eventually(lambda: third_attempts)
 
         assert await third.stored() == ["request 1"]
     assert first_attempts == third_attempts == [None]
@@ -138,7 +139,7 @@ async def test_of_two_workers_that_both_believe_they_hold_the_lease_one_result_c
 
     async with slow.working(), fast.working():
         await slow.charges.publish(Charge(), id="charge-1")
-        await until(lambda: attempts)
+        await eventually(lambda: attempts)
 
         assert await slow.stored() == ["request 1"]
 
@@ -166,7 +167,7 @@ async def test_the_call_is_cancelled_when_a_renewal_is_refused(tmp_path: Path) -
 
     async with payments.working():
         await payments.charges.publish(Charge(), id="charge-1")
-        await until(lambda: attempts)
+        await eventually(lambda: attempts)
 
         assert isinstance(attempts[0], LeaseLost)
         assert cancelled
@@ -190,7 +191,7 @@ async def test_a_slow_round_of_renewals_does_not_revive_a_lease_that_was_release
     async def wait_for_two_more_rounds(_: object) -> None:
         await is_released.wait()
         count = renewals.count(other)
-        await until(lambda: renewals.count(other) >= count + 2)
+        await eventually(lambda: renewals.count(other) >= count + 2)
 
     async def fail_during_a_round(_: object) -> None:
         await is_renewing.wait()
@@ -199,7 +200,7 @@ async def test_a_slow_round_of_renewals_does_not_revive_a_lease_that_was_release
     leases = SlowLeases()
     async with LeaseGuard(leases, lease=timedelta(seconds=0.06)) as guard, anyio.create_task_group() as tasks:
         tasks.start_soon(guard.apply, other, wait_for_two_more_rounds)
-        await until(lambda: renewals)
+        await eventually(lambda: renewals)
 
         with pytest.raises(ConnectionError):
             await guard.apply(IDENTITY, fail_during_a_round)
@@ -242,7 +243,7 @@ async def test_nothing_commits_while_the_store_cannot_confirm_the_lease_and_no_a
 
     async with payments.working():
         await payments.charges.publish(Charge())
-        await until(lambda: attempts)
+        await eventually(lambda: attempts)
 
         assert isinstance(attempts[0], EffectBusy)
         assert "cannot confirm the lease" in str(attempts[0])
@@ -257,10 +258,10 @@ async def test_no_call_is_made_while_the_database_could_not_store_its_result(tmp
 
     async with payments.working():
         await payments.charges.publish(Charge(number=1))
-        await until(lambda: attempts)
+        await eventually(lambda: attempts)
         await sql(str(settings.database), BROKEN_INBOX)
         await payments.charges.publish(Charge(number=2))
-        await until(lambda: len(attempts) == 2)
+        await eventually(lambda: len(attempts) == 2)
 
     assert isinstance(attempts[1], EffectBusy)
     assert len(payments.provider.keys) == 1
@@ -286,7 +287,7 @@ async def test_a_thread_that_outlives_its_attempt_keeps_the_lease_and_its_result
 
     async with payments.working():
         await payments.charges.publish(Charge(), id="charge-1")
-        await until(lambda: len(starts) >= 2 and payments.provider.keys)
+        await eventually(lambda: len(starts) >= 2 and payments.provider.keys)
         assert not await leases.is_free()
         assert len(payments.provider.keys) == 1
 
@@ -311,7 +312,7 @@ async def test_a_shutdown_cancels_the_call_after_the_grace_period_and_releases_t
 
     async with payments.working():
         await payments.charges.publish(Charge(), id="charge-1")
-        await until(lambda: payments.provider.keys)
+        await eventually(lambda: payments.provider.keys)
         assert not await leases.is_free()
 
     assert await leases.is_free()
@@ -328,7 +329,7 @@ async def test_a_message_that_the_former_lease_handler_has_completed_is_skipped(
         attempts = payments.record_attempts()
         async with payments.working():
             await payments.charges.publish(Charge(), id="charge-1")
-            await until(attempts.__len__)
+            await eventually(attempts.__len__)
         assert attempts == [None]
 
     assert (len(former.provider.keys), len(current.provider.keys)) == (1, 0)

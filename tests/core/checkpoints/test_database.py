@@ -72,7 +72,7 @@ async def snapshot_with_a_backlog(ledger, database):
 
 @pytest.mark.parametrize(
     "broker",
-    [name if name in ("embedded", "valkey") else pytest.param(name, marks=pytest.mark.slow) for name in BROKERS],
+    [name if name in ("embedded", "valkey") else pytest.param(name, marks=pytest.mark.soak) for name in BROKERS],
     indirect=True,
 )
 @pytest.mark.server

@@ -12,9 +12,9 @@ import pytest
 from reliamq import BrokerUnavailable, Delivery, Plain, Rejected, Reliamq, Settings, Unconfirmed
 from reliamq_nats.records import Reader
 from tests.core.checkpoints.ledger import RECOVERY_SECONDS, Ledger, Payment, loss_reports, wait_for_loss_report
-from tests.support.local_app import eventually
 from tests.support.outbox import running
 from tests.support.servers.restorable import run_restorable_nats
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.server, pytest.mark.anyio]
 

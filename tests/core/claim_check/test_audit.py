@@ -63,8 +63,8 @@ async def test_the_audit_says_what_it_cannot_check(billing, tmp_path, stub, monk
     assert "pip install botocore" in finding.found
 
 
-async def test_a_small_packet_limit_is_reported_and_a_body_within_it_is_relayed(tmp_path, bodies, mariadb_url, caplog):
-    billing = Billing(tmp_path, {"url": bodies}, database=mariadb_url)
+async def test_a_small_packet_limit_is_reported_and_a_body_within_it_is_relayed(tmp_path, bodies, mysql_url, caplog):
+    billing = Billing(tmp_path, {"url": bodies}, database=mysql_url)
     async with billing.app, billing.running():
         await billing.add(invoice(1, size=5_000_000))
         await until(lambda: billing.handled)
@@ -73,5 +73,5 @@ async def test_a_small_packet_limit_is_reported_and_a_body_within_it_is_relayed(
     assert str(finding) in caplog.text
 
     claim_check = ClaimCheck(threshold_bytes=THRESHOLD, max_body_bytes=5_000_000)
-    smaller = Billing(tmp_path, {"url": bodies}, database=mariadb_url, claim_check=claim_check)
+    smaller = Billing(tmp_path, {"url": bodies}, database=mysql_url, claim_check=claim_check)
     assert await findings_about("max_allowed_packet", smaller.app) == []

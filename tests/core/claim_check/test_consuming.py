@@ -10,7 +10,7 @@ from reliamq import Reliamq, Settings
 from reliamq.claim_check import ClaimCheck
 from reliamq.testing import run
 from tests.core.claim_check.support import LARGE, THRESHOLD, Billing, Invoice, invoice, objects_in, until
-from tests.support.effort import slow
+from tests.support.tiers import soak
 
 pytestmark = pytest.mark.anyio
 
@@ -100,7 +100,7 @@ async def test_a_body_over_the_maximum_is_not_downloaded(tmp_path, stub):
 
 @pytest.mark.parametrize(
     "error",
-    [(404, "<Code>NoSuchBucket</Code>"), *slow((403, "<Code>ExpiredToken</Code>"), (503, "<Code>SlowDown</Code>"))],
+    [(404, "<Code>NoSuchBucket</Code>"), *soak((403, "<Code>ExpiredToken</Code>"), (503, "<Code>SlowDown</Code>"))],
     ids=["no bucket", "denied", "overloaded"],
 )
 async def test_a_failing_store_makes_the_key_wait_without_an_attempt(tmp_path, stub, caplog, error):

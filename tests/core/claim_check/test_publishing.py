@@ -161,7 +161,7 @@ async def test_a_relay_without_the_claim_check_parks_what_the_broker_cannot_take
         await until(lambda: len(billing.handled) == 2)
 
 
-@pytest.fixture(params=["sqlite", "postgresql", pytest.param("mariadb", marks=pytest.mark.xdist_group("mariadb"))])
+@pytest.fixture(params=["sqlite", "postgresql", pytest.param("mariadb", marks=pytest.mark.xdist_group("mysql"))])
 def database(request, tmp_path):
     if request.param == "sqlite":
         return f"sqlite:///{tmp_path}/database.db"

@@ -47,7 +47,7 @@ async def test_an_expired_object_becomes_a_dead_letter(seaweedfs, tmp_path):
     assert f"object {store['url']}/{stored['path']} does not exist" in letter.reason
 
 
-@pytest.mark.parametrize(("fault", "seconds"), [("pause", 2), pytest.param("kill", 60, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(("fault", "seconds"), [("pause", 2), pytest.param("kill", 60, marks=pytest.mark.soak)])
 async def test_an_outage_under_load_uses_no_attempt_and_keeps_keys_in_order(
     seaweedfs, tmp_path, caplog, fault, seconds
 ):

@@ -23,9 +23,10 @@ from reliamq.spi import HandlerSignatureError
 from reliamq.telemetry.logs import handling
 from tests.core.consuming.test_hard_cases import dead_letters_of
 from tests.support.docs import titled
-from tests.support.effort import examples
-from tests.support.local_app import QUICK, Cancelled, Order, eventually, settings, working
+from tests.support.local_app import QUICK, Cancelled, Order, settings, working
 from tests.support.tenants import sql
+from tests.support.tiers import examples
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 LONG, BOOK = timedelta(seconds=30), text("INSERT INTO booked VALUES (:number)")

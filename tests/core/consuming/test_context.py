@@ -16,8 +16,9 @@ from sqlalchemy.orm import Session
 
 from reliamq import Batch, Delivery, Reliamq
 from reliamq.testing import run
-from tests.support.local_app import QUICK, Order, eventually, working
+from tests.support.local_app import QUICK, Order, working
 from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 current_user: ContextVar[str] = ContextVar("current_user", default="unset")

@@ -17,7 +17,8 @@ from reliamq import Backoff, DeadLetter, Delivery, FencingToken, Message, Reliam
 from reliamq.spi import Settlement
 from reliamq.topics import new_message_id
 from reliamq_embedded.subscription import EmbeddedSubscription
-from tests.support.local_app import QUICK, Cancelled, Order, eventually, settings, working
+from tests.support.local_app import QUICK, Cancelled, Order, settings, working
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 
@@ -421,7 +422,7 @@ async def test_a_lease_handler_gets_a_fencing_token(app: Reliamq) -> None:
     assert tokens[0] < tokens[1]
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_fifty_clean_stops_under_load_repeat_nothing_and_lose_nothing(broker: str, tmp_path: Path) -> None:
     """C8"""
     handled: list[int] = []

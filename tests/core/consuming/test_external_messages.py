@@ -28,7 +28,8 @@ from reliamq.backends import open_backend
 from reliamq.spi import NotSupported, Undecodable, message_from_attributes
 from reliamq.testing.faults.fault import Fault
 from tests.core.consuming.test_hard_cases import dead_letters_of
-from tests.support.local_app import Cancelled, Order, eventually, settings, working
+from tests.support.local_app import Cancelled, Order, settings, working
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 EVENT = {"specversion": "1.0", "id": "17", "source": "/shop", "type": "Order", "data": {"number": 1}}

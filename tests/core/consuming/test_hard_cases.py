@@ -34,7 +34,8 @@ from reliamq.spi import (
 )
 from reliamq_embedded.dead_letters import EmbeddedDeadLetters
 from reliamq_embedded.subscription import EmbeddedSubscription
-from tests.support.local_app import QUICK, Order, eventually, settings, working
+from tests.support.local_app import QUICK, Order, settings, working
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 

@@ -14,8 +14,8 @@ import pytest
 
 from reliamq import Reliamq
 from tests.integrations.cli import RELIAMQ
-from tests.support.broker_app import wait_until
-from tests.support.local_app import Order, eventually, working
+from tests.support.local_app import Order, working
+from tests.support.waiting import eventually, wait_until
 
 pytestmark = pytest.mark.anyio
 

@@ -16,7 +16,7 @@ from hypothesis import given, settings, strategies as st
 from reliamq.consuming.in_flight import InFlight
 from reliamq.consuming.keyed_queue import KeyedQueue
 from reliamq.spi import Delivery, Message
-from tests.support.effort import examples
+from tests.support.tiers import examples
 
 keys = st.one_of(st.none(), st.binary(max_size=3))
 

@@ -17,7 +17,8 @@ from reliamq import Backoff, ConfigurationError, Delivery, Reliamq, Topic, messa
 from reliamq.consuming import unknown
 from reliamq.spi import Undecodable
 from tests.core.consuming.test_hard_cases import dead_letters_of
-from tests.support.local_app import Cancelled, Order, eventually, settings, working
+from tests.support.local_app import Cancelled, Order, settings, working
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 

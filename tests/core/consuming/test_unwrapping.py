@@ -18,7 +18,8 @@ from reliamq.runtime.clock import Clock
 from reliamq.settings import WorkerSettings
 from reliamq.spi import ConfigurationError, EffectBusy, Message, Undecodable
 from reliamq.testing import run
-from tests.support.local_app import Cancelled, Order, eventually, working
+from tests.support.local_app import Cancelled, Order, working
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 ONCE = Backoff(attempts=1)

@@ -19,7 +19,7 @@ from tests.core.database.conftest import PORTS, Pair, both_drivers, query, with_
 from tests.support.outbox import Order, Recorder, add, drain, running
 from tests.support.servers.cluster import free_ports
 from tests.support.servers.postgresql import PostgresqlServer, run_postgresql
-from tests.support.tenants import until
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("own databases")]
 PORT = text("SELECT inet_server_port()")
@@ -84,8 +84,8 @@ async def test_an_application_runs_on_a_postgres_url_with_several_hosts(server: 
             async with app.transaction() as session:
                 outbox.add(session, topic, Order(account="a", number=1))
 
-            await until(lambda: not query(plain, "SELECT 1 FROM reliamq_outbox"))
-            await until(lambda: query(plain, "SELECT 1 FROM pg_stat_activity WHERE query LIKE 'LISTEN%'"))
+            await eventually(lambda: not query(plain, "SELECT 1 FROM reliamq_outbox"))
+            await eventually(lambda: query(plain, "SELECT 1 FROM pg_stat_activity WHERE query LIKE 'LISTEN%'"))
 
 
 @both_drivers

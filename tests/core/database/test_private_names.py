@@ -28,7 +28,7 @@ from sqlalchemy.exc import OperationalError
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, class_mapper, mapped_column
 
 from reliamq.database import open_engine, open_sync_engine
-from tests.support.databases import MARIADB, database_url
+from tests.support.databases import MYSQL, database_url
 
 pytestmark = pytest.mark.anyio
 PYPROJECT = Path(__file__).parents[3] / "pyproject.toml"
@@ -53,7 +53,7 @@ def test_sqlalchemy_stores_the_isolation_level_of_an_engine() -> None:
 
 @pytest.mark.server
 async def test_a_mysql_connection_that_breaks_at_any_round_trip_is_replaced(
-    mariadb_url: str, monkeypatch: pytest.MonkeyPatch
+    mysql_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Setting and resetting the isolation level are round trips too."""
     write = aiomysql.Connection._write_bytes
@@ -68,7 +68,7 @@ async def test_a_mysql_connection_that_breaks_at_any_round_trip_is_replaced(
 
     monkeypatch.setattr(aiomysql.Connection, "_write_bytes", write_or_break)
 
-    async with open_engine(mariadb_url, pool_size=1) as engine:
+    async with open_engine(mysql_url, pool_size=1) as engine:
 
         async def transact() -> None:
             async with engine.execution_options(isolation_level="READ COMMITTED").begin() as connection:
@@ -105,8 +105,8 @@ async def test_a_mysql_connection_that_is_cancelled_during_the_handshake_is_clos
                     await silent_server.receive()
 
 
-async def test_an_idle_mysql_connection_that_was_reset_is_closed_with_its_engine(mariadb_url: str) -> None:
-    async with open_engine(mariadb_url) as engine:
+async def test_an_idle_mysql_connection_that_was_reset_is_closed_with_its_engine(mysql_url: str) -> None:
+    async with open_engine(mysql_url) as engine:
         async with engine.connect() as connection:
             raw: Any = (await connection.get_raw_connection()).driver_connection
         raw._writer.transport.abort()
@@ -173,7 +173,7 @@ def test_the_mysql_drivers_authenticate_in_a_method_that_can_be_overridden() -> 
     assert "self._request_authentication()" in inspect.getsource(pymysql.Connection.connect)
 
 
-@pytest.mark.parametrize("driver", ["asyncpg", MARIADB])
+@pytest.mark.parametrize("driver", ["asyncpg", MYSQL])
 async def test_the_async_drivers_have_a_transport(driver: str, request: pytest.FixtureRequest, tmp_path: Path) -> None:
     async with open_engine(database_url(request, driver, tmp_path)) as engine, engine.connect() as connection:
         raw: Any = (await connection.get_raw_connection()).driver_connection
@@ -182,7 +182,7 @@ async def test_the_async_drivers_have_a_transport(driver: str, request: pytest.F
         assert transport.get_extra_info("socket").fileno() >= 0
 
 
-@pytest.mark.xdist_group("mariadb")
-def test_pymysql_has_a_socket(mariadb_url: str) -> None:
-    with open_sync_engine(mariadb_url) as engine, engine.connect() as connection:
+@pytest.mark.xdist_group("mysql")
+def test_pymysql_has_a_socket(mysql_url: str) -> None:
+    with open_sync_engine(mysql_url) as engine, engine.connect() as connection:
         assert isinstance(connection.connection.driver_connection._sock, socket.socket)

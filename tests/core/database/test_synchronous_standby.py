@@ -23,9 +23,9 @@ from reliamq.idempotency import SqlLeaseStore, TransactionGuard
 from reliamq.outbox import SqlOutboxStore
 from reliamq.spi import LeaseGrant, LeaseState, ProcessedId
 from tests.core.database.conftest import Pair, both_drivers, with_driver
-from tests.support.outbox import Order, Recorder, add, orders, relaying, running, until as until_true
-from tests.support.servers.mariadb import MariadbServer, run_mariadb
-from tests.support.tenants import until
+from tests.support.outbox import Order, Recorder, add, orders, relaying, running
+from tests.support.servers.mysql import MysqlServer, run_mysql
+from tests.support.waiting import eventually, eventually as until_true
 
 pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("own databases")]
 BOOK = text("INSERT INTO bookings VALUES (:name)")
@@ -45,10 +45,10 @@ def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
         ("psycopg", "restart", None),
         ("asyncpg", "cancel", None),
         ("psycopg", "cancel", "acme"),
-        pytest.param("asyncpg", "restart", None, marks=pytest.mark.slow),
-        pytest.param("psycopg", "cancel", None, marks=pytest.mark.slow),
-        pytest.param("psycopg", "terminate", None, marks=pytest.mark.slow),
-        pytest.param("asyncpg", "terminate", "acme", marks=pytest.mark.slow),
+        pytest.param("asyncpg", "restart", None, marks=pytest.mark.soak),
+        pytest.param("psycopg", "cancel", None, marks=pytest.mark.soak),
+        pytest.param("psycopg", "terminate", None, marks=pytest.mark.soak),
+        pytest.param("asyncpg", "terminate", "acme", marks=pytest.mark.soak),
     ],
 )
 async def test_no_acknowledged_message_lacks_its_effect_after_the_standby_is_promoted(
@@ -87,13 +87,13 @@ async def test_no_acknowledged_message_lacks_its_effect_after_the_standby_is_pro
             for number in (1, 2):
                 outbox.add(session, topic, Order(account="a", number=number))
         async with running(app.run_relay):
-            await until(lambda: not pair.on_primary(f"SELECT 1 FROM {schema}.reliamq_outbox"))
+            await eventually(lambda: not pair.on_primary(f"SELECT 1 FROM {schema}.reliamq_outbox"))
         pair.standby.process.stop()
 
         async with running(app.run_worker):
-            await until(lambda: pair.waiting_commits() == 3)
+            await eventually(lambda: pair.waiting_commits() == 3)
             pair.interrupt_commits(how)
-            await until(lambda: pair.on_primary(f"SELECT count(*) FROM {schema}.bookings")[0] >= 3)
+            await eventually(lambda: pair.on_primary(f"SELECT count(*) FROM {schema}.bookings")[0] >= 3)
             await until_true(is_waiting_again)
 
             pair.fail_over()
@@ -115,11 +115,11 @@ async def test_the_relay_does_not_publish_a_message_that_a_failover_rolls_back(p
             outbox.add(session, orders, Order(account="a", number=2))
 
         async with relaying(SqlOutboxStore(engine), recorder):
-            await until(lambda: pair.waiting_commits())
+            await eventually(lambda: pair.waiting_commits())
             pair.interrupt_commits("cancel")
-            await until(lambda: pair.waiting_commits() or recorder.stored)
+            await eventually(lambda: pair.waiting_commits() or recorder.stored)
             pair.fail_over()
-            await until(lambda: recorder.stored)
+            await eventually(lambda: recorder.stored)
 
     assert set(recorder.numbers("a")) == {1}
 
@@ -131,11 +131,11 @@ async def test_a_row_whose_deletion_a_failover_rolls_back_is_published_again_wit
         added = await add(engine, ("a", 1))
 
         async with relaying(SqlOutboxStore(engine), recorder, lease=2):
-            await until(lambda: recorder.stored and pair.waiting_commits())
+            await eventually(lambda: recorder.stored and pair.waiting_commits())
             pair.interrupt_commits("cancel")
-            await until(lambda: not pair.on_primary("SELECT 1 FROM reliamq_outbox"))
+            await eventually(lambda: not pair.on_primary("SELECT 1 FROM reliamq_outbox"))
             pair.fail_over()
-            await until(lambda: not pair.on_standby("SELECT 1 FROM reliamq_outbox"))
+            await eventually(lambda: not pair.on_standby("SELECT 1 FROM reliamq_outbox"))
 
     assert [message.id for message in recorder.stored] == added * 2
 
@@ -184,7 +184,7 @@ async def test_a_transaction_whose_wait_for_the_standby_is_cancelled_raises(pair
 
 
 async def assert_in_doubt_when_cancelled(pair: Pair, commit: asyncio.Future[object]) -> None:
-    await until(lambda: commit.done() or pair.waiting_commits())
+    await eventually(lambda: commit.done() or pair.waiting_commits())
     pair.interrupt_commits("cancel")
     with pytest.raises(ConnectionError, match="the synchronous standby may not have it"):
         await commit
@@ -194,13 +194,13 @@ async def assert_in_doubt_when_cancelled(pair: Pair, commit: asyncio.Future[obje
 
 
 @pytest.fixture(scope="module")
-def mariadb() -> Iterator[MariadbServer]:
-    with run_mariadb("--log-bin", "--server-id=1", "--binlog-format=ROW") as server:
+def mariadb() -> Iterator[MysqlServer]:
+    with run_mysql("--log-bin", "--server-id=1", "--binlog-format=ROW") as server:
         yield server
 
 
 @asynccontextmanager
-async def waits_for_a_replica(server: MariadbServer, url: str) -> AsyncIterator[None]:
+async def waits_for_a_replica(server: MysqlServer, url: str) -> AsyncIterator[None]:
     """Enable semi-synchronous replication without a replica, and expect the task of the block to wait for one."""
 
     def is_waiting() -> bool:
@@ -216,7 +216,7 @@ async def waits_for_a_replica(server: MariadbServer, url: str) -> AsyncIterator[
 
         async def release() -> None:
             try:
-                await until(is_waiting)
+                await eventually(is_waiting)
             finally:
                 server.execute("SET GLOBAL rpl_semi_sync_master_enabled = OFF")
 
@@ -224,7 +224,7 @@ async def waits_for_a_replica(server: MariadbServer, url: str) -> AsyncIterator[
         yield
 
 
-async def test_duplicates_wait_for_a_semi_synchronous_replica(mariadb: MariadbServer) -> None:
+async def test_duplicates_wait_for_a_semi_synchronous_replica(mariadb: MysqlServer) -> None:
     async def effect(_: object) -> None:
         pass
 
@@ -246,7 +246,7 @@ async def test_duplicates_wait_for_a_semi_synchronous_replica(mariadb: MariadbSe
 
 
 async def test_a_claim_commits_a_write_after_reading_its_rows_if_replication_is_semi_synchronous(
-    mariadb: MariadbServer,
+    mariadb: MysqlServer,
 ) -> None:
     async def replicated_commits_of_a_claim(engine: AsyncEngine) -> int:
         async with engine.connect() as connection:
@@ -268,7 +268,7 @@ async def test_a_claim_commits_a_write_after_reading_its_rows_if_replication_is_
                 mariadb.execute("SET GLOBAL rpl_semi_sync_master_enabled = OFF")
 
 
-async def test_the_audit_reports_semi_synchronous_replication_that_can_time_out(mariadb: MariadbServer) -> None:
+async def test_the_audit_reports_semi_synchronous_replication_that_can_time_out(mariadb: MysqlServer) -> None:
     async def settings_found() -> set[str]:
         async with open_engine(mariadb.url("mysql")) as engine:
             return {finding.setting for finding in await audit_database(engine)}

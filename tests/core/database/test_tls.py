@@ -17,11 +17,11 @@ from reliamq.django.database_url import database_url
 from tests.core.database.conftest import both_drivers
 from tests.core.outbox.test_wrong_databases import connections_end
 from tests.support.servers.cluster import certificate_with_key, free_ports
-from tests.support.servers.mariadb import PORTS, MariadbServer, run_mariadb
+from tests.support.servers.mysql import PORTS, MysqlServer, run_mysql
 from tests.support.servers.postgresql import postgresql_15, run_postgresql
 from tests.support.servers.proxy import Proxy
 
-pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("mariadb")]
+pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("mysql")]
 NO_TLS = "TLS is required, but the server does not offer it"
 CIPHER = text("SHOW SESSION STATUS LIKE 'Ssl_cipher'")
 
@@ -29,7 +29,7 @@ CIPHER = text("SHOW SESSION STATUS LIKE 'Ssl_cipher'")
 @pytest.fixture(scope="module")
 def plain_port() -> Iterator[int]:
     """The port of a MariaDB server without TLS."""
-    with run_mariadb("--skip-ssl") as server:
+    with run_mysql("--skip-ssl") as server:
         yield make_url(server.encrypted(server.url("mysql"))).port or 0
 
 
@@ -91,10 +91,8 @@ async def test_the_tls_options_of_django_are_enforced(plain_port: int, authority
     await assert_refused_by_both_drivers(django_url(plain_port, ssl_mode=mode, ssl={"ca": str(authority)}), NO_TLS)
 
 
-async def test_optional_tls_is_used_only_where_the_server_offers_it(
-    plain_port: int, mariadb_server: MariadbServer
-) -> None:
-    tls_port = make_url(mariadb_server.encrypted(mariadb_server.url("mysql"))).port or 0
+async def test_optional_tls_is_used_only_where_the_server_offers_it(plain_port: int, mysql_server: MysqlServer) -> None:
+    tls_port = make_url(mysql_server.encrypted(mysql_server.url("mysql"))).port or 0
 
     assert await ciphers(django_url(plain_port, ssl_mode="PREFERRED")) == ["", ""]
     assert await ciphers(f"mysql://root@127.0.0.1:{plain_port}/mysql?ssl=false") == ["", ""]
@@ -102,8 +100,8 @@ async def test_optional_tls_is_used_only_where_the_server_offers_it(
 
 
 @pytest.mark.parametrize("extra", ["", "&ssl_verify_cert=true", "&ssl_verify_identity=true"])
-async def test_mysql_verifies_the_certificate(mariadb_server: MariadbServer, authority: Path, extra: str) -> None:
-    url = mariadb_server.encrypted(mariadb_server.url("mysql"))
+async def test_mysql_verifies_the_certificate(mysql_server: MysqlServer, authority: Path, extra: str) -> None:
+    url = mysql_server.encrypted(mysql_server.url("mysql"))
 
     assert all(await ciphers(url + extra))
     await assert_refused_by_both_drivers(f"{url.partition('?')[0]}?ssl_ca={authority}{extra}", "2003")

@@ -15,7 +15,7 @@ from reliamq.spi import Ack
 from tests import ROOT
 from tests.core.dead_letters.many import bury, letter, make_app, scanned
 
-pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.anyio, pytest.mark.soak, pytest.mark.timeout(3600)]
 
 COUNT, KEYS = 100_000, 5_000
 

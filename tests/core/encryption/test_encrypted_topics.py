@@ -22,7 +22,8 @@ from reliamq.settings import HistorySettings, OutboxSettings
 from reliamq.spi import DeadLetterRecord, InvalidMessage
 from reliamq.testing import run
 from tests.support.docs import python, titled
-from tests.support.local_app import Cancelled, Order, eventually, settings, working
+from tests.support.local_app import Cancelled, Order, settings, working
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 OLD = b"o" * 32

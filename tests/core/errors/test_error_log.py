@@ -14,8 +14,9 @@ from reliamq.outbox import SqlOutboxStore
 from reliamq.spi import BrokerUnavailable, Rejection, RejectionReason
 from reliamq.testing import run
 from tests.core.errors.intercepted import intercepted_app
-from tests.support.local_app import Order, eventually, settings, working
+from tests.support.local_app import Order, settings, working
 from tests.support.outbox import add
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 

@@ -14,9 +14,9 @@ import pytest
 from reliamq import Backoff, DeadLetter
 from reliamq_embedded.rows import LEASED
 from tests.core.errors.intercepted import intercepted_app
-from tests.support.effort import slow
 from tests.support.forked import exit_code_of
 from tests.support.local_app import Order, settings
+from tests.support.tiers import soak
 from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 
 KILLED = 17
@@ -72,7 +72,7 @@ def steps_in(folder: Path) -> list[str]:
     return (folder / "steps").read_text().splitlines()
 
 
-@pytest.mark.parametrize("step", ["after storing", *slow("before storing", "in the hook", "before acknowledging")])
+@pytest.mark.parametrize("step", ["after storing", *soak("before storing", "in the hook", "before acknowledging")])
 def test_a_message_that_fails_again_after_a_crash_reaches_the_hook_before_its_acknowledgement(tmp_path, step):
     assert exit_code_of(run_worker, tmp_path, step, False, timeout=PROGRAM_TIMEOUT_SECONDS) == KILLED
     assert exit_code_of(run_worker, tmp_path, "", False, timeout=PROGRAM_TIMEOUT_SECONDS) == 0
@@ -85,9 +85,9 @@ def test_a_message_that_fails_again_after_a_crash_reaches_the_hook_before_its_ac
     ("step", "calls", "dead_letters"),
     [
         ("in the hook", 1, 1),
-        pytest.param("before storing", 0, 0, marks=pytest.mark.slow),
-        pytest.param("after storing", 0, 1, marks=pytest.mark.slow),
-        pytest.param("before acknowledging", 1, 1, marks=pytest.mark.slow),
+        pytest.param("before storing", 0, 0, marks=pytest.mark.soak),
+        pytest.param("after storing", 0, 1, marks=pytest.mark.soak),
+        pytest.param("before acknowledging", 1, 1, marks=pytest.mark.soak),
     ],
 )
 def test_a_message_that_succeeds_after_a_crash_causes_no_further_call(tmp_path, step, calls, dead_letters):
@@ -98,7 +98,7 @@ def test_a_message_that_succeeds_after_a_crash_causes_no_further_call(tmp_path, 
     assert (steps_in(tmp_path).count("in the hook"), count_dead_letters(tmp_path)) == (calls, dead_letters)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_hook_that_always_kills_the_process_is_skipped_in_the_end(tmp_path):
     runs = (
         exit_code_of(run_worker, tmp_path, "in the hook", False, timeout=PROGRAM_TIMEOUT_SECONDS) for _ in range(10)

@@ -16,7 +16,8 @@ from reliamq.consuming import dead_letter_hooks
 from reliamq.settings import WorkerSettings
 from reliamq.testing import run
 from tests.core.errors.intercepted import intercepted_app
-from tests.support.local_app import Cancelled, Order, eventually, working
+from tests.support.local_app import Cancelled, Order, working
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 

@@ -9,7 +9,8 @@ import pytest
 from reliamq import Backoff, Batch, Delivery, Reliamq
 from reliamq.testing import run
 from tests.core.errors.intercepted import intercepted_app
-from tests.support.local_app import Order, eventually, settings, working
+from tests.support.local_app import Order, settings, working
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 

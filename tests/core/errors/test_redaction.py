@@ -14,7 +14,8 @@ from reliamq.settings import RelaySettings
 from reliamq.spi import EffectBusy, Retry
 from reliamq.testing import run
 from reliamq.testing.staging.ledger import Ledger
-from tests.support.local_app import Order, eventually
+from tests.support.local_app import Order
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 CARD = "4111111111111111"

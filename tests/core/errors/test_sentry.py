@@ -14,9 +14,9 @@ import pytest
 from reliamq import Backoff, Batch, DeadLetter, Topic, outbox
 from reliamq.settings import RelaySettings
 from tests.core.errors.intercepted import intercepted_app
-from tests.support.effort import slow
 from tests.support.forked import exit_code_of
 from tests.support.local_app import QUICK, Order, settings
+from tests.support.tiers import soak
 from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 
 SECRET = "-".join(["4111", "1111"])  # not a literal, because Sentry sends the source lines
@@ -106,7 +106,7 @@ def run_with_sentry(folder: Path, setup: str) -> None:
     anyio.run(fail_in_every_way, folder)
 
 
-@pytest.fixture(scope="module", params=["plain", *slow("logs and full stacks")])
+@pytest.fixture(scope="module", params=["plain", *soak("logs and full stacks")])
 def events(request, tmp_path_factory):
     folder = tmp_path_factory.mktemp("sentry")
     assert exit_code_of(run_with_sentry, folder, request.param, timeout=PROGRAM_TIMEOUT_SECONDS) == 0

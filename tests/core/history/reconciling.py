@@ -15,8 +15,8 @@ from sqlalchemy.ext.asyncio import AsyncSession
 
 from reliamq import DeadLetter, Delivery, GroupSpec, Reliamq, RetryAfter, Settings, outbox
 from reliamq.history.results import GroupTotals, Reconciliation
-from tests.support.outbox import PATIENCE_SECONDS
 from tests.support.tenants import sql
+from tests.support.timeouts import TIMEOUT_SECONDS
 
 STATES = ("handled", "skipped", "dead", "dropped", "pending", "missing", "unknown")
 
@@ -162,6 +162,6 @@ def reasons_of(result: Reconciliation, group: str = "billing") -> str:
 
 
 async def wait_for(condition: Callable[[], Awaitable[bool]]) -> None:
-    with anyio.fail_after(PATIENCE_SECONDS):
+    with anyio.fail_after(TIMEOUT_SECONDS):
         while not await condition():
             await anyio.sleep(0.03)

@@ -25,7 +25,8 @@ from reliamq.telemetry import names
 from reliamq.telemetry.registry import metrics_registry
 from tests.support.databases import KINDS, database_url
 from tests.support.outbox import running
-from tests.support.tenants import Order, sql, until
+from tests.support.tenants import Order, sql
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("_unhurried_history")]
 EVERY = timedelta(milliseconds=100)
@@ -110,7 +111,7 @@ async def test_a_loss_is_counted_and_holds_back_the_verified_time_until_it_is_re
 
         async with running(shop.app.run_relay):
             await shop.add(3)
-            await until(lambda: shop.handled)
+            await eventually(lambda: shop.handled)
             handled_at = datetime.now(UTC)
             status = await shop.wait_for(lambda status: status.checked_at > handled_at + 3 * EVERY)
         assert (status.missing, status.unknown, shop.handled) == (2, 0, [3])
@@ -150,12 +151,12 @@ async def test_a_relay_alone_notices_and_repairs_the_restore_of_another_services
 
     async with billing.app, shop.app, running(billing.app.run_worker, shop.app.run_relay):
         await shop.add(1, 2, 3)
-        await until(lambda: len(billing.handled) == 3)
+        await eventually(lambda: len(billing.handled) == 3)
         await shop.wait_until_verified()
 
         newest = "SELECT message_id FROM reliamq_processed ORDER BY expires_at DESC, rowid DESC LIMIT 2"
         await sql(billing_url, f"DELETE FROM reliamq_processed WHERE message_id IN ({newest})")
-        await until(lambda: len(billing.handled) == 5)
+        await eventually(lambda: len(billing.handled) == 5)
         assert (await shop.wait_until_verified()).missing == 0
 
     assert billing.handled == [1, 2, 3, 2, 3]
@@ -167,7 +168,7 @@ async def test_verified_messages_are_eventually_checked_again(url: str, broker: 
 
     async with shop.app, running(shop.app.run_worker, shop.app.run_relay):
         await shop.add(1)
-        await until(lambda: shop.handled)
+        await eventually(lambda: shop.handled)
         await shop.wait_until_verified()
 
         await sql(url, "DELETE FROM reliamq_processed")
@@ -225,14 +226,14 @@ async def test_one_process_checks_at_a_time_and_a_missing_message_causes_no_resc
 
             # Hold a round until the sent rows are committed, because a late commit does cause a rescan
             may_finish.clear()
-            await until(lambda: active)
+            await eventually(lambda: active)
             await first.add(*range(1, 21))
             with anyio.fail_after(60):
                 while await sql(url, "SELECT count(*) FROM reliamq_outbox_sent") != [21]:
                     await anyio.sleep(0.05)
             may_finish.set()
 
-            await until(lambda: len(first.handled) == 20 and sizes[-5:] == [1] * 5 and max(sizes) > 1)
+            await eventually(lambda: len(first.handled) == 20 and sizes[-5:] == [1] * 5 and max(sizes) > 1)
 
     assert set(overlaps) == {1}
 
@@ -248,7 +249,7 @@ async def test_messages_are_not_verified_while_their_service_is_unreadable(
         await sql(billing_url, "ALTER TABLE reliamq_history_group RENAME COLUMN evidence TO broken")
         async with running(shop.app.run_relay, billing.app.run_worker):
             await shop.add(1)
-            await until(lambda: billing.handled)
+            await eventually(lambda: billing.handled)
             unreadable = await shop.wait_for(lambda status: status.unknown)
 
             await sql(billing_url, "ALTER TABLE reliamq_history_group RENAME COLUMN broken TO evidence")
@@ -279,7 +280,7 @@ async def test_each_tenant_has_its_own_gauges_and_a_broken_one_does_not_stop_the
 
     async with shop.app, background_tasks(shop.app.watch()), running(shop.app.run_worker):
         await shop.lose(1, tenant="bolt")
-        await until(lambda: gauges(names.MISSING) == {"bolt": 1, "cogs": 0})
+        await eventually(lambda: gauges(names.MISSING) == {"bolt": 1, "cogs": 0})
         assert gauges(names.LAST_CHECK)["acme"] == 0 < gauges(names.LAST_CHECK)["bolt"] <= time.time()
 
         with pytest.raises(ConfigurationError, match="there is no folder"):

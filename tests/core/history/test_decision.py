@@ -22,7 +22,7 @@ from reliamq.history.decision import (
     unknown,
 )
 from reliamq.history.results import GroupState
-from tests.support.effort import examples
+from tests.support.tiers import examples
 
 NOW = 10_000.0
 EMPTY = Backlog(0, 0.0, 0, frozenset(), is_declared=True)

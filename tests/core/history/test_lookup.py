@@ -29,9 +29,10 @@ from reliamq import (
 )
 from reliamq.history import GroupState, History, MessageHistory, MessageState
 from reliamq.parts.paging import PAGE
-from tests.support.local_app import Order, eventually
+from tests.support.local_app import Order
 from tests.support.outbox import database as database, every_driver
 from tests.support.tenants import sql
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("_unhurried_history")]
 

@@ -198,7 +198,7 @@ async def test_the_command_replaces_an_interrupted_index_in_the_schema_of_a_tena
     assert "indexes are missing" not in " ".join((await app.history("ada")).notes)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.parametrize("release", RELEASES)
 async def test_a_released_process_works_on_the_new_tables_and_passes_the_ids_on(database: str, release: str) -> None:
     app, orders = create_app(database)
@@ -274,7 +274,7 @@ def scans_table(connection: Connection, statement: str, parameters: Any) -> bool
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("digits", [4, pytest.param(6, marks=pytest.mark.slow, id="million")])
+@pytest.mark.parametrize("digits", [4, pytest.param(6, marks=pytest.mark.soak, id="million")])
 async def test_lookups_use_indexes(database: str, engine: Engine, digits: int) -> None:
     app, orders = create_app(database)
 

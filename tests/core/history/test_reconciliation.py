@@ -21,9 +21,9 @@ from reliamq.history.results import GroupState
 from reliamq.testing import run
 from reliamq_embedded import pending
 from tests.core.history.reconciling import Order, Refund, Service, counts_of, reasons_of, totals_of
-from tests.support.databases import MARIADB, database_url
-from tests.support.effort import slow
+from tests.support.databases import MYSQL, database_url
 from tests.support.tenants import sql
+from tests.support.tiers import soak
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("_unhurried_history")]
 HOUR = 3600.0
@@ -49,7 +49,7 @@ def publisher_for(other: Service, **options: Any) -> Service:
 # --- losses ------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("driver", ["sqlite", "psycopg", MARIADB, *slow("asyncpg")])
+@pytest.mark.parametrize("driver", ["sqlite", "psycopg", MYSQL, *soak("asyncpg")])
 async def test_every_state_is_counted_and_the_missing_messages_are_repaired(
     driver: str, request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -226,7 +226,7 @@ async def test_a_group_that_the_broker_rejects_does_not_stop_the_repair_of_other
     assert "group 'billing': the repair has stopped" in result.notes[0]
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_each_topic_is_checked_and_repaired_on_its_own_broker(tmp_path: Path) -> None:
     shop = Service(tmp_path, brokers={"second": f"embedded:///{tmp_path}/second.db"}, topic={"broker": "second"})
     shop.broker_file = tmp_path / "second.db"
@@ -331,7 +331,7 @@ async def test_a_deploy_that_adds_or_removes_a_handler_leaves_earlier_messages_u
     assert "added or changed" in reasons_of(result)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_services_that_share_a_group_are_one_group(billing: Service) -> None:
     shop = publisher_for(billing).handle("billing")
     await shop.send(["here"])
@@ -342,7 +342,7 @@ async def test_services_that_share_a_group_are_one_group(billing: Service) -> No
     assert await shop.counts() == {"handled": 2}
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_group_that_has_moved_to_an_unlisted_service_is_unknown(billing: Service, tmp_path: Path) -> None:
     await billing.age(HOUR)
     await Service(tmp_path, "billing").handle("mail").start()
@@ -356,7 +356,7 @@ async def test_a_group_that_has_moved_to_an_unlisted_service_is_unknown(billing:
     assert "no worker of the group has reported" in reasons_of(result)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_retired_group_is_unknown(billing: Service) -> None:
     await billing.age(HOUR)
     billing.wipe()
@@ -464,7 +464,7 @@ async def test_a_repeatable_handler_never_proves_a_loss(keep: str, expected: dic
     assert "history.keep" in reasons_of(result)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_message_on_an_external_topic_is_never_repaired(tmp_path: Path) -> None:
     shop = Service(tmp_path, topic={"external": CloudEvents()}).handle("billing")
     await shop.send(["a", "lost"])
@@ -477,7 +477,7 @@ async def test_a_message_on_an_external_topic_is_never_repaired(tmp_path: Path) 
     assert "external" in reasons_of(result)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_message_that_an_upcast_may_have_retyped_is_unknown(shop: Service) -> None:
     shop.orders.upcast(Order)(lambda body: (Refund, body))
     await shop.send(["a"])
@@ -499,7 +499,7 @@ async def test_an_expired_inbox_row_is_unknown_even_if_a_replay_has_renewed_the_
     assert "worker.processed_window" in reasons_of(await shop.app.reconcile())
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_service_is_unknown_before_its_upgrade_and_for_older_messages_after_it(billing: Service) -> None:
     shop = publisher_for(billing, groups=["billing"])
     await shop.send(["a", "lost"])
@@ -525,7 +525,7 @@ async def test_a_restore_that_has_lost_a_handlers_row_does_not_make_its_messages
     assert await shop.counts() == {"unknown": 1}
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_the_clock_of_another_database_does_not_matter(billing: Service, monkeypatch: pytest.MonkeyPatch) -> None:
     shop = publisher_for(billing)
     await shop.send(["lost"])

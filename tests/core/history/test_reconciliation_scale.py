@@ -16,7 +16,7 @@ from tests import ROOT
 from tests.core.history.reconciling import Service
 from tests.support.tenants import sql
 
-pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.anyio, pytest.mark.soak, pytest.mark.timeout(900)]
 
 MAX_GROWTH_MB = 20
 SENT_ID = "'00000000-0000-7000-8000-' || lpad(n::text, 12, '0')"

@@ -33,7 +33,8 @@ from reliamq.settings import DEFAULT_TABLES, HistorySettings
 from reliamq.testing import run
 from tests.support.databases import DRIVERS, database_url
 from tests.support.outbox import running
-from tests.support.tenants import Order, sql, until
+from tests.support.tenants import Order, sql
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("_unhurried_history")]
 HOUR = timedelta(hours=1)
@@ -73,7 +74,7 @@ class Shop:
             for message_id in message_ids:
                 expected = len(self.dead) + 1
                 await self.orders.publish(Order(number=-1), id=message_id, **options)
-                await until(lambda expected=expected: len(self.dead) == expected)
+                await eventually(lambda expected=expected: len(self.dead) == expected)
 
     async def drop(self) -> int:
         async with self.app.dead_letters() as queue:
@@ -187,7 +188,7 @@ async def test_failures_are_recorded_for_all_handlers_and_successes_only_without
         await shop.orders.publish(Refund(), id="skipped")
         await shop.orders.publish(Order(number=-1), id="dead")
         await shop.orders.publish(Order(number=1), id="one", headers={"correlationid": "chain", "causationid": "cause"})
-        await until(lambda: 1 in booked and shop.handled and shop.dead)
+        await eventually(lambda: 1 in booked and shop.handled and shop.dead)
 
     events = {(row.group_name, row.message_id): row for row in await read_events(url)}
     assert {key: (row.event, row.attempt, row.detail) for key, row in events.items()} == {
@@ -215,7 +216,7 @@ async def test_each_message_of_a_batch_is_recorded_but_not_a_replay_for_another_
         for number in range(3):
             await shop.orders.publish(Order(number=number), id=str(number))
         async with running(shop.app.run_worker):
-            await until(lambda: 2 in seen)
+            await eventually(lambda: 2 in seen)
 
     handled = [row.message_id for row in await read_events(url, "handled") if row.group_name == "audit"]
     assert handled == ["dead", "0", "1", "2"]
@@ -231,7 +232,7 @@ async def test_the_error_text_of_a_sensitive_topic_is_not_recorded(url: str) -> 
 
     async with shop.app, running(shop.app.run_worker):
         await cards.publish(Order(number=1, account="secret"))
-        await until(lambda: shop.dead)
+        await eventually(lambda: shop.dead)
 
     assert [(row.attempt, row.detail) for row in await read_events(url)] == [(1, "ValueError"), (2, "ValueError")]
 
@@ -288,7 +289,7 @@ async def test_handlers_go_on_while_events_cannot_be_written_and_the_newest_are_
         async with running(shop.app.run_worker):
             for number in range(50):
                 await shop.orders.publish(Order(number=number), id=str(number))
-            await until(lambda: len(shop.handled) == 50 and "cannot write history events" in caplog.text)
+            await eventually(lambda: len(shop.handled) == 50 and "cannot write history events" in caplog.text)
 
             await sql(url, "DROP TRIGGER refuse")
             with anyio.fail_after(60):

@@ -23,9 +23,10 @@ from reliamq.history.recording import upkeep
 from reliamq.history.tables import WHOLE_GROUP, history_tables
 from reliamq.settings import DEFAULT_TABLES, WorkerSettings
 from reliamq.testing import run
-from tests.support.databases import DRIVERS, MARIADB, database_url
+from tests.support.databases import DRIVERS, MYSQL, database_url
 from tests.support.outbox import running
-from tests.support.tenants import sql, until
+from tests.support.tenants import sql
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("_unhurried_history")]
 OLD_TABLES = (
@@ -259,7 +260,7 @@ async def limited(url: str) -> AsyncIterator[str]:
     await sql(url, *[f"DROP OWNED BY {user}"] * is_postgresql, f"DROP USER {user}")
 
 
-@pytest.mark.parametrize("url", ["psycopg", MARIADB], indirect=True)
+@pytest.mark.parametrize("url", ["psycopg", MYSQL], indirect=True)
 @pytest.mark.parametrize("changes", [DROP, ("SELECT 1",)], ids=["no tables", "no permission"])
 async def test_a_user_without_the_history_tables_runs_as_before_with_one_log_line(
     url: str, limited: str, changes: tuple[str, ...], caplog: pytest.LogCaptureFixture
@@ -277,7 +278,7 @@ async def test_a_user_without_the_history_tables_runs_as_before_with_one_log_lin
         async with app, running(app.run_worker, app.run_relay):
             async with app.transaction() as session:
                 outbox.add(session, orders, Placed())
-            await until(lambda: handled)
+            await eventually(lambda: handled)
 
     (record,) = [record for record in caplog.records if "history" in record.getMessage()]
     assert record.levelno == logging.INFO

@@ -11,7 +11,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from reliamq.idempotency import MemoryLeaseStore
 from reliamq.spi import IdempotencyStore, LeaseGrant, LeaseState, ProcessedId
-from tests.support.effort import examples
+from tests.support.tiers import examples
 
 NAMES = ("x", "y")
 KEEP = 50.0

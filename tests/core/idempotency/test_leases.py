@@ -35,7 +35,7 @@ from reliamq.spi import (
 from reliamq_redis.catalog.names import lease_of, lock_of
 from reliamq_redis.leases.lock import RedisLock
 from reliamq_redis.leases.store import RedisLeaseStore
-from tests.support.databases import DRIVERS, MARIADB, database_url
+from tests.support.databases import DRIVERS, MYSQL, database_url
 
 from .conftest import Late, identity, until
 from .test_transaction import effect_process
@@ -45,10 +45,10 @@ LONG, SHORT, NONE = timedelta(seconds=30), timedelta(seconds=0.6), timedelta(0)
 KEEP = timedelta(days=1)
 
 
-SQL = [pytest.param(one, marks=pytest.mark.slow) if one == "asyncpg" else one for one in DRIVERS]
+SQL = [pytest.param(one, marks=pytest.mark.soak) if one == "asyncpg" else one for one in DRIVERS]
 REDIS = [
     pytest.param("redis", marks=pytest.mark.xdist_group("redis")),
-    pytest.param("valkey", marks=[pytest.mark.xdist_group("valkey"), pytest.mark.slow]),
+    pytest.param("valkey", marks=[pytest.mark.xdist_group("valkey"), pytest.mark.soak]),
 ]
 
 
@@ -484,7 +484,7 @@ async def test_a_cancelled_effect_does_not_wait_for_ever_for_a_store_that_never_
         assert scope.cancelled_caught
 
 
-@pytest.mark.parametrize("store", ["sqlite", "psycopg", MARIADB, *REDIS], indirect=True)
+@pytest.mark.parametrize("store", ["sqlite", "psycopg", MYSQL, *REDIS], indirect=True)
 async def test_a_crashed_holders_effect_is_taken_over_after_its_lease(store: IdempotencyStore, place: str) -> None:
     one, tokens = identity(), list[int]()
 

@@ -14,14 +14,14 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.database import open_engine
 from reliamq.idempotency import TransactionGuard
-from tests.support.databases import MARIADB
+from tests.support.databases import MYSQL
 from tests.support.servers.cluster import free_ports
-from tests.support.servers.mariadb import PORTS, MariadbServer
+from tests.support.servers.mysql import PORTS, MysqlServer
 from tests.support.servers.proxy import Proxy
 
 from .conftest import effects, identity, record
 
-pytestmark = [pytest.mark.anyio, pytest.mark.parametrize("database", [MARIADB], indirect=True)]
+pytestmark = [pytest.mark.anyio, pytest.mark.parametrize("database", [MYSQL], indirect=True)]
 
 
 @pytest.fixture(autouse=True)
@@ -39,8 +39,8 @@ def as_on_uvloop(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def proxy(mariadb_server: MariadbServer, database: str) -> Iterator[Proxy]:
-    with Proxy(free_ports(1, PORTS)[0], make_url(mariadb_server.encrypted(database)).port or 0) as proxy:
+def proxy(mysql_server: MysqlServer, database: str) -> Iterator[Proxy]:
+    with Proxy(free_ports(1, PORTS)[0], make_url(mysql_server.encrypted(database)).port or 0) as proxy:
         yield proxy
 
 

@@ -21,7 +21,7 @@ from sqlalchemy.orm import Session
 from sqlalchemy.orm.exc import StaleDataError
 
 from reliamq import idempotency, outbox
-from reliamq.database import MYSQL, is_retriable, open_engine, open_sync_engine
+from reliamq.database import MYSQL as MYSQL_DIALECTS, is_retriable, open_engine, open_sync_engine
 from reliamq.idempotency import (
     LeaseGuard,
     SqlLeaseStore,
@@ -34,9 +34,9 @@ from reliamq.idempotency.tables import processed
 from reliamq.outbox import OutboxMessage
 from reliamq.spi import ConfigurationError, EffectBusy, TransactionRequired
 from reliamq.topics import Topic
-from tests.support.databases import MARIADB
+from tests.support.databases import MYSQL
 from tests.support.forked import HaltingProcess, halting_process
-from tests.support.servers.nowhere import NOWHERE
+from tests.support.servers.closed_port import CLOSED_ADDRESS
 
 from .conftest import Account, Base, Effect, Late, effects, every_driver, identity, marks, record, record_plainly
 from .effect_process import apply_and_halt
@@ -253,10 +253,10 @@ async def test_an_error_that_the_handler_caught_never_ends_as_a_mark_or_a_succes
     assert (await effects(engine), await marks(engine)) == (0, 0)
 
 
-@pytest.mark.xdist_group("mariadb")
-async def test_a_deadlock_that_the_handler_caught_never_ends_as_a_part_of_the_effect(mariadb_url: str) -> None:
+@pytest.mark.xdist_group("mysql")
+async def test_a_deadlock_that_the_handler_caught_never_ends_as_a_part_of_the_effect(mysql_url: str) -> None:
     """I2: MariaDB and MySQL undo the whole transaction, and take what comes after it for a new one."""
-    async with open_engine(mariadb_url) as engine:
+    async with open_engine(mysql_url) as engine:
         await idempotency.create_tables_async(engine)
         async with engine.begin() as connection:
             await connection.run_sync(Base.metadata.create_all)
@@ -641,7 +641,7 @@ async def test_a_handler_that_changes_tables_where_that_commits_is_refused(engin
         await session.execute(text("DROP TABLE IF EXISTS no_such_table"))
         raise ValueError("after that")
 
-    commits = engine.dialect.name in MYSQL
+    commits = engine.dialect.name in MYSQL_DIALECTS
     for _ in range(2):
         with pytest.raises(TransactionRequired if commits else ValueError):
             await guard.apply(one, truncate)
@@ -650,7 +650,7 @@ async def test_a_handler_that_changes_tables_where_that_commits_is_refused(engin
 
 async def test_a_database_that_is_away_is_no_attempt() -> None:
     """I2: the message is tried again later, uncounted, for the handler never began"""
-    away = f"postgresql://nobody@{NOWHERE}/nowhere"
+    away = f"postgresql://nobody@{CLOSED_ADDRESS}/nowhere"
     began: list[object] = []
 
     async def effect(session: object) -> None:
@@ -711,7 +711,7 @@ async def test_an_effect_that_was_committed_has_not_failed_because_the_answer_wa
     assert (await effects(engine), await marks(engine)) == (4, 4)
 
 
-@pytest.mark.parametrize("database", ["psycopg", "asyncpg", MARIADB], indirect=True)
+@pytest.mark.parametrize("database", ["psycopg", "asyncpg", MYSQL], indirect=True)
 async def test_an_effect_whose_connection_was_lost_before_its_commit_has_failed(
     engine: AsyncEngine, sync_engine: Engine
 ) -> None:
@@ -719,7 +719,7 @@ async def test_an_effect_whose_connection_was_lost_before_its_commit_has_failed(
     guard, one = TransactionGuard(engine, sync_engine), identity()
 
     def lose_the_connection(session: Session) -> None:
-        mysql = engine.dialect.name in MYSQL
+        mysql = engine.dialect.name in MYSQL_DIALECTS
         number = session.scalar(text("SELECT connection_id()" if mysql else "SELECT pg_backend_pid()"))
         kill = f"KILL {number}" if mysql else f"SELECT pg_terminate_backend({number}, 5000)"
 

@@ -29,8 +29,9 @@ from reliamq.spi import (
 )
 from reliamq.testing.harness import Member, Stage, bodies
 from tests.core.logkit.conftest import Fails, backend_on
-from tests.support.broker_app import Order, eventually, working
-from tests.support.effort import examples
+from tests.support.broker_app import Order, working
+from tests.support.tiers import examples
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 HOUR, LEASE = timedelta(hours=1), timedelta(seconds=30)

@@ -10,11 +10,11 @@ import pytest
 
 from tests.integrations.proving.test_prove import prove
 from tests.integrations.proving.test_prove_cluster import NONE_WRONG
-from tests.support.effort import slow
 from tests.support.servers.nats import NatsCluster
 from tests.support.servers.postgresql import PostgresqlBroker
+from tests.support.tiers import soak
 
-pytestmark = [pytest.mark.parametrize("seed", [1, *slow(*range(2, 11))])]
+pytestmark = [pytest.mark.parametrize("seed", [1, *soak(*range(2, 11))])]
 
 
 def check(url: str, seed: int, *more: str) -> dict[str, int]:
@@ -37,7 +37,7 @@ def test_on_nats_nothing_is_lost_doubled_or_reordered_while_servers_are_killed(n
 
 
 @pytest.mark.xdist_group("postgresql")
-@pytest.mark.slow
+@pytest.mark.soak
 def test_on_postgresql_nothing_is_lost_doubled_or_reordered_while_it_restarts(
     postgresql: PostgresqlBroker, seed: int
 ) -> None:

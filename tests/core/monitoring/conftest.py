@@ -24,9 +24,9 @@ from reliamq import Reliamq, Settings, outbox
 from reliamq.database import open_sync_engine
 from tests import ROOT
 from tests.core.monitoring.service import Job
-from tests.support.broker_app import wait_until
 from tests.support.brokers import broker as broker, topic as topic
 from tests.support.forked_cli import run_forked
+from tests.support.waiting import wait_until
 
 TARGET = "tests.core.monitoring.service:app"
 
@@ -35,7 +35,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """What runs whole commands on each broker is a long form on those whose own tests take longest."""
     for item in items:
         if item.path.parent == Path(__file__).parent and re.search(r"\[(kafka|rabbitmq)", item.name):
-            item.add_marker(pytest.mark.slow)
+            item.add_marker(pytest.mark.soak)
 
 
 class Running:

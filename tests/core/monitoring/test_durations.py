@@ -12,7 +12,8 @@ from pydantic import BaseModel
 from reliamq import Backoff, Rejected, Reliamq, Settings
 from reliamq.telemetry import names
 from reliamq.telemetry.registry import metrics_registry
-from tests.support.broker_app import eventually, working
+from tests.support.broker_app import working
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 

@@ -23,13 +23,14 @@ from reliamq.spi import ConfigurationError
 from reliamq.telemetry.health import LIVENESS_TIMEOUT
 from tests.core.monitoring.conftest import TARGET, Running, Service
 from tests.core.monitoring.service import Job
-from tests.support.broker_app import Broker, wait_until
-from tests.support.local_app import eventually, working
+from tests.support.broker_app import Broker
+from tests.support.local_app import working
+from tests.support.servers.closed_port import CLOSED_ADDRESS
 from tests.support.servers.cluster import Cluster
-from tests.support.servers.nowhere import NOWHERE
+from tests.support.waiting import eventually, wait_until
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_start_that_blocks_is_live_and_the_very_first_handler_that_blocks_is_not(service: Service) -> None:
     for name in ("stuck", "loading"):
         (service.folder / name).touch()
@@ -43,7 +44,7 @@ def test_a_start_that_blocks_is_live_and_the_very_first_handler_that_blocks_is_n
         assert service.started() == [1]
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_worker_process_that_stands_still_is_not_live(service: Service) -> None:
     with service.running("run", "--health", "0") as run:
         wait_until(lambda: run.says("/readyz"))
@@ -98,7 +99,7 @@ def test_a_killed_worker_is_not_ready_until_the_next_has_started_and_neither_is_
 def test_a_relay_whose_broker_was_never_there_lives_and_tells_how_much_waits(service: Service, tmp_path: Path) -> None:
     service.publish()
     service.add(Job(number=1))
-    away = Service(tmp_path, f"redis://:hush@{NOWHERE}")
+    away = Service(tmp_path, f"redis://:hush@{CLOSED_ADDRESS}")
     with away.running("relay", "--health", "0", "--metrics", "0") as relay:
         wait_until(lambda: "the broker: it does not answer" in relay.get("/readyz").text)
         wait_until(lambda: relay.number("reliamq_outbox_waiting") == 1)
@@ -116,10 +117,10 @@ def stopped(cluster: Cluster) -> Iterator[None]:
         yield
     finally:
         cluster.start()
-        cluster.wait_until_whole()
+        cluster.wait_until_healthy()
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_without_its_broker_a_process_lives_and_is_not_ready_until_it_is_back(
     broker: Broker, topic: str, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
@@ -143,7 +144,7 @@ def test_without_its_broker_a_process_lives_and_is_not_ready_until_it_is_back(
         assert len(run.workers) == 1
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.timeout(900)
 def test_a_handler_of_ten_minutes_is_live_and_ready_all_the_time(service: Service) -> None:
     (service.folder / "stuck").touch()

@@ -15,7 +15,7 @@ from reliamq.testing.harness import Stage
 from tests.support.broker_app import Broker
 from tests.support.servers.cluster import Cluster
 
-pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.anyio, pytest.mark.soak, pytest.mark.timeout(3600)]
 MILLION, BATCH, QUESTIONS = 1_000_000, 5_000, 50
 
 

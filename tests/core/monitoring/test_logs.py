@@ -11,8 +11,8 @@ from reliamq import Reliamq, Settings
 from reliamq.telemetry import MessageFilter, TextFormatter
 from tests.core.monitoring.conftest import TARGET, Service
 from tests.core.monitoring.service import Job
-from tests.support.broker_app import wait_until
-from tests.support.local_app import eventually, working
+from tests.support.local_app import working
+from tests.support.waiting import eventually, wait_until
 
 TRACE = "4bf92f3577b34da6a3ce929d0e0e4736"
 

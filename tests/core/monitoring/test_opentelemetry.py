@@ -13,8 +13,9 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from tests.core.monitoring.conftest import Service
 from tests.core.monitoring.service import Job
-from tests.support.broker_app import Broker, wait_until
+from tests.support.broker_app import Broker
 from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
+from tests.support.waiting import wait_until
 
 ID, OUTCOME = "messaging.message.id", "reliamq.outcome"
 

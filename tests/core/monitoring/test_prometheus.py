@@ -28,10 +28,10 @@ from reliamq.telemetry.names import METRICS
 from tests import ROOT
 from tests.core.monitoring.conftest import Running, Service
 from tests.core.monitoring.service import Job
-from tests.support.broker_app import wait_until
+from tests.support.installing import system_program
 from tests.support.servers.cluster import free_ports
-from tests.support.servers.installing import program
 from tests.support.tenants import sql
+from tests.support.waiting import wait_until
 
 ALERTS, DASHBOARD = ROOT / "monitoring" / "alerts.yml", ROOT / "monitoring" / "dashboard.json"
 PORTS = range(10_000, 11_000)
@@ -76,7 +76,7 @@ def scraping(folder: Path, **jobs: str) -> Iterator[Prometheus]:
     (port,) = free_ports(1, PORTS)
     options = ["--config.file=prometheus.yml", "--storage.tsdb.path=series", f"--web.listen-address=127.0.0.1:{port}"]
     with (folder / "prometheus.log").open("wb") as log:
-        process = subprocess.Popen([program("prometheus", "prometheus"), *options], cwd=folder, stderr=log)
+        process = subprocess.Popen([system_program("prometheus", "prometheus"), *options], cwd=folder, stderr=log)
     try:
         prometheus = Prometheus(port)
         wait_until(lambda: process.poll() is not None or prometheus.answers())
@@ -171,7 +171,7 @@ def alive(run: Running) -> list[psutil.Process]:
     return [one for one in psutil.Process(run.process.pid).children() if one.status() != psutil.STATUS_ZOMBIE]
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_no_counter_goes_backwards_and_no_traffic_is_invented_while_processes_are_killed(service: Service) -> None:
     service.publish()
     service.environment["RELIAMQ_RELAY__LEASE"] = "2s"
@@ -205,7 +205,7 @@ def test_no_counter_goes_backwards_and_no_traffic_is_invented_while_processes_ar
         assert 0 < sum(after - before if after >= before else after for before, after in pairwise(values)) <= added
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_the_alert_for_old_messages_fires_while_a_handler_hangs_and_clears(service: Service) -> None:
     (service.folder / "stuck").touch()
     service.publish(Job(number=1, does="hang"), age=timedelta(seconds=285))

@@ -22,10 +22,11 @@ from reliamq_kafka.wire.admin import open_admin
 from reliamq_redis.catalog.names import ShareKeys
 from tests.core.monitoring.conftest import TARGET, Service
 from tests.core.monitoring.service import Job
-from tests.support.broker_app import Broker, wait_until
+from tests.support.broker_app import Broker
+from tests.support.servers.closed_port import CLOSED_ADDRESS
 from tests.support.servers.kafka import KafkaCluster
-from tests.support.servers.nowhere import NOWHERE
 from tests.support.servers.redis import RedisServers
+from tests.support.waiting import wait_until
 
 
 def test_the_status_shows_groups_beside_the_outbox_and_says_what_is_too_old(service: Service) -> None:
@@ -74,7 +75,7 @@ def test_an_age_that_is_none_is_refused(service: Service, age: str) -> None:
 
 
 def test_a_broker_that_is_away_is_no_empty_backlog(tmp_path: Path) -> None:
-    done = Service(tmp_path, f"redis://:hush@{NOWHERE}").reliamq("status", TARGET, "--max-age", "1m")
+    done = Service(tmp_path, f"redis://:hush@{CLOSED_ADDRESS}").reliamq("status", TARGET, "--max-age", "1m")
 
     assert (done.returncode, done.stdout, "hush" in done.stderr) == (2, "", False)
 

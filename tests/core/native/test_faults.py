@@ -19,12 +19,12 @@ from reliamq.idempotency import TransactionGuard
 from reliamq.idempotency.inbox import add_native_drivers
 from reliamq.idempotency.native_guard import NativeGuard
 from reliamq.spi import EffectBusy
-from tests.support.local_app import eventually
 from tests.support.servers.cluster import free_ports
-from tests.support.servers.mariadb import PORTS
+from tests.support.servers.mysql import PORTS
 from tests.support.servers.pgbouncer import run_pgbouncer
 from tests.support.servers.postgresql import PostgresqlServer, run_postgresql
 from tests.support.servers.proxy import Proxy
+from tests.support.waiting import eventually
 
 from .conftest import Inbox, column, done, effects, open_inbox, processed, value_of, write
 

@@ -110,7 +110,7 @@ async def test_each_tenant_has_its_own_schema_and_types(kind: str, postgresql_ur
 
 @pytest.mark.parametrize(
     "kind",
-    ["asyncpg.Connection", "psycopg.Connection", pytest.param("psycopg.AsyncConnection", marks=pytest.mark.slow)],
+    ["asyncpg.Connection", "psycopg.Connection", pytest.param("psycopg.AsyncConnection", marks=pytest.mark.soak)],
 )
 async def test_the_crash_matrix_crashes_between_statements(kind: str, postgresql_url: str) -> None:
     """I2"""

@@ -12,12 +12,13 @@ import pytest
 from sqlalchemy import make_url
 
 from reliamq import Delivery, Reliamq, Settings
-from tests.support.broker_app import Broker, Order, eventually, make_app, publish, working
+from tests.support.broker_app import Broker, Order, make_app, publish, working
 from tests.support.brokers import broker as broker, on_redis, topic as topic
 from tests.support.servers.cluster import free_ports
 from tests.support.servers.postgresql import PORTS, run_postgresql
 from tests.support.servers.proxy import Proxy
 from tests.support.servers.redis import RedisServers
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.server]
 
@@ -97,8 +98,8 @@ async def lose_and_regain_the_database(
     ("effects", "fault"),
     [
         ("transaction", "blackhole"),
-        pytest.param("transaction", "refuse", marks=pytest.mark.slow),
-        pytest.param("lease", "blackhole", marks=pytest.mark.slow),
+        pytest.param("transaction", "refuse", marks=pytest.mark.soak),
+        pytest.param("lease", "blackhole", marks=pytest.mark.soak),
     ],
 )
 async def test_a_worker_without_its_database_releases_its_partitions_and_is_not_ready(
@@ -138,7 +139,7 @@ async def test_a_transactional_handler_that_is_running_is_cancelled_and_its_mess
     assert healthy.attempts == {0: 1}
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_worker_without_its_database_releases_its_partitions_on_each_broker(
     broker: Broker, database: str, proxy: Proxy, topic: str, tmp_path: Path
 ) -> None:

@@ -17,8 +17,9 @@ from reliamq.asgi import Monitor
 from reliamq.settings import Settings
 from reliamq.testing import run
 from tests.core.outages.conftest import POISON, Carrier, Parcel, each_once_in_order, parcels, send, shipping
-from tests.support.broker_app import Broker, eventually, working
+from tests.support.broker_app import Broker, working
 from tests.support.brokers import broker as broker  # a fixture
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 DOWN = Outage(on=ConnectionError)
@@ -45,13 +46,13 @@ async def ride_out_ten_minutes(
         assert (stage.dead_letters, stage.retried, shop.attempts) == ([], [], {1})
 
 
-@pytest.mark.parametrize("effects", ["repeatable", pytest.param("lease", marks=pytest.mark.slow), "transaction"])
+@pytest.mark.parametrize("effects", ["repeatable", pytest.param("lease", marks=pytest.mark.soak), "transaction"])
 async def test_ten_minutes_of_outage_cost_no_attempt_and_under_ten_calls(carrier: Carrier, effects: str) -> None:
     """C15"""
     await ride_out_ten_minutes(carrier, effects=effects)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_ten_minutes_of_outage_cost_no_attempt_on_each_broker(carrier: Carrier, broker: Broker) -> None:
     settings = Settings(backends={broker.name: {**broker.options, broker.shares: 4}})
     await ride_out_ten_minutes(carrier, settings, broker.url)
@@ -133,7 +134,7 @@ async def test_known_poison_messages_do_not_delay_new_messages(
 
 
 @pytest.mark.parametrize(
-    "after", [3, pytest.param(1000, marks=pytest.mark.slow)], ids=["breaker opens", "breaker stays closed"]
+    "after", [3, pytest.param(1000, marks=pytest.mark.soak)], ids=["breaker opens", "breaker stays closed"]
 )
 async def test_more_poison_messages_than_the_breaker_remembers_all_become_dead_letters(
     monkeypatch: pytest.MonkeyPatch, after: int

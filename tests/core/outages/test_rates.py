@@ -22,10 +22,11 @@ from reliamq.testing import run
 from tests import ROOT
 from tests.core.outages import limited
 from tests.core.outages.conftest import Carrier, Parcel, each_once_in_order, parcels, send, shipping
-from tests.support.broker_app import eventually, working
+from tests.support.broker_app import working
 from tests.support.databases import DRIVERS, KINDS, database_url
 from tests.support.docs import titled
 from tests.support.tenants import sql
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 ONE_A_MINUTE = Rate(1, per=timedelta(minutes=1))
@@ -150,7 +151,7 @@ async def test_a_high_rate_takes_far_fewer_statements_than_calls() -> None:
     assert sum("reliamq_lock" in one for one in statements) < 30
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.parametrize("driver", KINDS)
 async def test_several_processes_stay_within_the_rate_and_reach_most_of_it(
     request: pytest.FixtureRequest, driver: str, tmp_path: Path

@@ -24,4 +24,4 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         others = LONG_ON_OTHERS.get(item.path.stem, ()) if item.path.parent == Path(__file__).parent else ()
         if any(name in item.name for name in others):
-            item.add_marker(pytest.mark.slow)
+            item.add_marker(pytest.mark.soak)

@@ -228,7 +228,7 @@ async def test_of_many_models_none_is_added_when_one_is_invalid(engine: AsyncEng
     assert await ids(engine) == []
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_transaction_with_thousands_of_keys_leaves_the_others_their_locks(postgresql_url: str) -> None:
     """PostgreSQL has room for 6,400 locks as it is installed."""
     async with open_engine(postgresql_url) as engine:

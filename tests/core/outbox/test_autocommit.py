@@ -17,8 +17,9 @@ from reliamq.database import open_engine
 from reliamq.outbox import SqlOutboxStore
 from reliamq.outbox.autocommit import LOCAL_SETTINGS, SESSION_SETTINGS, Autocommit
 from reliamq.outbox.claims.postgresql import PostgresqlClaims
-from tests.support.outbox import Recorder, add, drain, until
+from tests.support.outbox import Recorder, add, drain
 from tests.support.servers.pgbouncer import run_pgbouncer
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.parametrize("database", ["psycopg", "asyncpg"], indirect=True)]
 LEASE = timedelta(seconds=30)
@@ -120,7 +121,7 @@ async def test_a_settlement_waits_for_a_running_replay_and_then_keeps_its_rows(u
         async with anyio.create_task_group() as tasks, engine.begin() as replay:
             await replay.execute(text("LOCK TABLE reliamq_outbox_replay IN EXCLUSIVE MODE"))
             tasks.start_soon(lambda: store.settle("relay", confirmed=rows, rejected=()))
-            await until(is_blocked)
+            await eventually(is_blocked)
             await replay.execute(text("UPDATE reliamq_outbox_replay SET number = 1"))
 
         status = await store.status()

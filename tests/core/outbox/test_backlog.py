@@ -13,9 +13,9 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 from reliamq.database import now_seconds
 from reliamq.outbox import OutboxMessage, SqlOutboxStore
 from reliamq.outbox.table import columns_of
-from tests.support.databases import MARIADB
-from tests.support.effort import slow
+from tests.support.databases import MYSQL
 from tests.support.outbox import Order, orders
+from tests.support.tiers import soak
 
 pytestmark = pytest.mark.anyio
 FEW, MANY, KEYS = 3_000, 30_000, 300
@@ -27,8 +27,8 @@ COUNTERS = {
 }
 
 
-@pytest.mark.parametrize("database", ["psycopg", MARIADB], indirect=True)
-@pytest.mark.parametrize("retrying", [1, *slow(0)], ids=["one-retried", "nothing-retried"])
+@pytest.mark.parametrize("database", ["psycopg", MYSQL], indirect=True)
+@pytest.mark.parametrize("retrying", [1, *soak(0)], ids=["one-retried", "nothing-retried"])
 async def test_a_claim_reads_no_more_of_a_large_table_than_of_a_small_one(engine: AsyncEngine, retrying: int) -> None:
     await _fill(engine, FEW, retrying)
     of_few = await rows_read_by_a_claim(engine)
@@ -38,16 +38,16 @@ async def test_a_claim_reads_no_more_of_a_large_table_than_of_a_small_one(engine
     assert of_many < 2 * of_few + 2_000
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("database", "statistics"),
     [
         ("psycopg", "of-none"),
         ("asyncpg", "of-few"),
         ("asyncpg", "of-none-while-it-is-filled"),
-        pytest.param("psycopg", "of-few", marks=pytest.mark.slow),
-        pytest.param("psycopg", "of-none-while-it-is-filled", marks=pytest.mark.slow),
-        pytest.param("asyncpg", "of-none", marks=pytest.mark.slow),
+        pytest.param("psycopg", "of-few", marks=pytest.mark.soak),
+        pytest.param("psycopg", "of-none-while-it-is-filled", marks=pytest.mark.soak),
+        pytest.param("asyncpg", "of-none", marks=pytest.mark.soak),
     ],
     indirect=["database"],
 )

@@ -20,8 +20,8 @@ from reliamq.outbox import messages
 from tests import ROOT
 from tests.support.broker_app import make_app
 from tests.support.brokers import on_nats, on_rabbitmq
+from tests.support.servers.closed_port import CLOSED_ADDRESS
 from tests.support.servers.nats import NatsCluster
-from tests.support.servers.nowhere import NOWHERE
 from tests.support.servers.rabbitmq import RabbitmqCluster
 from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 
@@ -41,7 +41,7 @@ def note_of_size(size: int) -> Note:
 
 def topic_on(scheme: str, **options: Any) -> Topic[Note]:
     """Return a topic whose broker is unreachable."""
-    return Reliamq(Settings(broker=f"{scheme}://{NOWHERE}")).topic("notes", Note, **options)
+    return Reliamq(Settings(broker=f"{scheme}://{CLOSED_ADDRESS}")).topic("notes", Note, **options)
 
 
 def add(topic: Topic[Note], note: Note, **headers: str) -> None:
@@ -84,7 +84,7 @@ def test_add_all_and_insert_refuse_it_too() -> None:
 
 
 def test_each_topic_has_the_limits_of_its_own_broker() -> None:
-    app = Reliamq(Settings(broker="memory://", brokers={"events": f"nats://{NOWHERE}"}))
+    app = Reliamq(Settings(broker="memory://", brokers={"events": f"nats://{CLOSED_ADDRESS}"}))
 
     add(app.topic("local", Note), note_of_size(NATS_LIMIT + 1))
     with pytest.raises(TooLarge):
@@ -94,7 +94,7 @@ def test_each_topic_has_the_limits_of_its_own_broker() -> None:
 def test_a_topic_without_an_application_has_the_limits_of_the_configured_broker(
     monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> None:
-    monkeypatch.setenv("RELIAMQ_BROKER", f"nats://{NOWHERE}")
+    monkeypatch.setenv("RELIAMQ_BROKER", f"nats://{CLOSED_ADDRESS}")
     messages.configured_limits.cache_clear()
     request.addfinalizer(messages.configured_limits.cache_clear)
 
@@ -103,7 +103,7 @@ def test_a_topic_without_an_application_has_the_limits_of_the_configured_broker(
 
 
 def test_room_is_left_for_the_name_of_a_tenant() -> None:
-    app = Reliamq(Settings(broker=f"nats://{NOWHERE}"), tenants=list)
+    app = Reliamq(Settings(broker=f"nats://{CLOSED_ADDRESS}"), tenants=list)
 
     with pytest.raises(TooLarge):
         add(app.topic("notes", Note), note_of_size(NATS_LIMIT))

@@ -21,8 +21,8 @@ from reliamq.database import open_engine
 from reliamq.outbox import OutboxMessage, SentMessage, SqlOutboxStore
 from reliamq.outbox.table import OutboxLease
 from reliamq.spi import OutboxRow, Rejection, RejectionReason
-from tests.support.effort import examples
 from tests.support.outbox import Order, add
+from tests.support.tiers import examples
 
 MAX_ATTEMPTS = 2
 LEASE = timedelta(hours=1)

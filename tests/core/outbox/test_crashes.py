@@ -18,7 +18,8 @@ from reliamq.backends import open_backend
 from reliamq.outbox import SqlOutboxStore
 from reliamq.spi import Backend, Durability, GroupSpec, TopicSpec
 from tests.support.forked import HaltingProcess, halting_process
-from tests.support.outbox import Order, Recorder, add, drain, firsts, until
+from tests.support.outbox import Order, Recorder, add, drain, firsts
+from tests.support.waiting import eventually
 
 from .relay_process import relay_and_halt
 
@@ -74,7 +75,7 @@ async def test_a_killed_relays_rows_are_sent_by_the_next_with_the_same_ids_and_i
         assert firsts([number for _, of, number in found if of == account]) == list(range(offset, 30, 3))
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.parametrize("stage", ["claimed", "sent", "settled"])
 async def test_a_relay_killed_on_replayed_rows_loses_none_of_them(
     engine: AsyncEngine, keeping: SqlOutboxStore, database: str, backend: Backend, stage: str
@@ -142,11 +143,11 @@ async def test_a_relay_that_stood_still_after_sending_takes_no_row_and_no_claim_
     heirs: list[int] = []
     async with relay_process(database, backend, "sent") as process:
         os.kill(process.pid, signal.SIGSTOP)
-        await until(lambda: _claims(store, heirs))
+        await eventually(lambda: _claims(store, heirs))
         await add(engine, ("a", 5))
         os.kill(process.pid, signal.SIGCONT)
         await process.go_on()
-        await until(lambda: _waits(store, 1))  # its confirms are true, so its rows go
+        await eventually(lambda: _waits(store, 1))  # its confirms are true, so its rows go
 
         assert heirs == [0, 1, 2, 3, 4]
         assert await store.claim("third", limit=10, lease=LEASE) == []  # row 5 is the heir's key still

@@ -28,7 +28,7 @@ from reliamq.outbox import SqlOutboxStore
 from reliamq.spi import Backend, Durability, GroupSpec, TopicSpec
 from tests.support.outbox import Base, Booking, Order, Recorder, add, drain, firsts, orders
 from tests.support.servers.cluster import free_ports
-from tests.support.servers.mariadb import MariadbServer, run_mariadb
+from tests.support.servers.mysql import MysqlServer, run_mysql
 from tests.support.servers.postgresql import PostgresqlServer, run_postgresql
 from tests.support.servers.proxy import Proxy
 
@@ -54,9 +54,9 @@ def own_postgresql() -> Iterator[PostgresqlServer]:
 
 
 @pytest.fixture(scope="module")
-def own_mariadb() -> Iterator[MariadbServer]:
+def own_mariadb() -> Iterator[MysqlServer]:
     """The same."""
-    with run_mariadb() as server:
+    with run_mysql() as server:
         yield server
 
 
@@ -81,7 +81,7 @@ async def backend(tmp_path: Path) -> Backend:
 @pytest.mark.parametrize(
     ("kind", "driver", "stage"),
     [
-        pytest.param(kind, driver, stage, marks=pytest.mark.slow if stage not in usual else ())
+        pytest.param(kind, driver, stage, marks=pytest.mark.soak if stage not in usual else ())
         for kind, driver, usual in [
             ("own_postgresql", "postgresql+psycopg", ["settled"]),
             ("own_postgresql", "postgresql+asyncpg", ["sent"]),
@@ -93,7 +93,7 @@ async def backend(tmp_path: Path) -> Backend:
 async def test_a_relay_goes_on_when_its_database_was_killed_and_is_back(
     request: pytest.FixtureRequest, backend: Backend, kind: str, driver: str, stage: str
 ) -> None:
-    server: PostgresqlServer | MariadbServer = request.getfixturevalue(kind)
+    server: PostgresqlServer | MysqlServer = request.getfixturevalue(kind)
     with server.fresh_database() as plain:
         url = make_url(plain).set(drivername=driver).render_as_string(hide_password=False)
         async with open_engine(url) as engine:
@@ -241,7 +241,7 @@ async def test_a_relay_whose_connections_are_cut_again_and_again_sends_all_in_or
         assert firsts(recorder.numbers(account)) == list(range(offset, 600, 3))
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_relay_is_stopped_though_its_database_never_answers(
     proxied: tuple[Proxy, str], caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -98,9 +98,9 @@ async def test_a_connection_of_the_other_kind_is_refused_with_what_to_do(databas
         await outbox.insert_async(plain, orders, order(1))
 
 
-@pytest.mark.xdist_group("mariadb")
-def test_a_transaction_that_was_begun_on_a_connection_in_autocommit_mode_is_joined(mariadb_url: str) -> None:
-    place = make_url(with_tables(mariadb_url.replace("mysql:", "mysql+pymysql:")))
+@pytest.mark.xdist_group("mysql")
+def test_a_transaction_that_was_begun_on_a_connection_in_autocommit_mode_is_joined(mysql_url: str) -> None:
+    place = make_url(with_tables(mysql_url.replace("mysql:", "mysql+pymysql:")))
     socket = str(place.query["unix_socket"])
     with pymysql.connect(unix_socket=socket, user="root", database=place.database, autocommit=True) as connection:
         with pytest.raises(TransactionRequired, match="begin a transaction"):
@@ -112,7 +112,7 @@ def test_a_transaction_that_was_begun_on_a_connection_in_autocommit_mode_is_join
         kept = outbox.insert(connection, orders, order(3))
         connection.commit()
 
-    assert anyio.run(sent, mariadb_url) == [(kept, 3)]
+    assert anyio.run(sent, mysql_url) == [(kept, 3)]
 
 
 # --- Django -----------------------------------------------------------------------------------------------------------

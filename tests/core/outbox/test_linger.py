@@ -11,7 +11,8 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.outbox import Relay, SqlOutboxStore
 from reliamq.outbox.table import BUCKETS
-from tests.support.outbox import Recorder, add, running, until
+from tests.support.outbox import Recorder, add, running
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 
@@ -70,4 +71,4 @@ async def test_a_relay_whose_deadline_is_shorter_than_the_pause_sends_all_the_sa
         return recorder.numbers("anna") == [2]
 
     async with running(Relay(store, recorder, deadline=timedelta(milliseconds=50)).run):
-        await until(is_sent)
+        await eventually(is_sent)

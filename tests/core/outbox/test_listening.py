@@ -16,8 +16,9 @@ from reliamq.database import open_engine
 from reliamq.outbox.listening import listening
 from reliamq.settings import RelaySettings, Settings
 from reliamq.spi import ConfigurationError
-from tests.support.outbox import Order, Recorder, orders, until
-from tests.support.servers.nowhere import NOWHERE
+from tests.support.outbox import Order, Recorder, orders
+from tests.support.servers.closed_port import CLOSED_ADDRESS
+from tests.support.waiting import eventually
 
 from .test_wakeup import is_sent, sleepy
 
@@ -31,7 +32,7 @@ async def told(postgresql_url: str) -> AsyncIterator[AsyncEngine]:
         await outbox.create_tables_async(engine)
         await outbox.create_notify_trigger_async(engine)
         async with listening(postgresql_url):
-            await until(lambda: _listens(engine))
+            await eventually(lambda: _listens(engine))
             yield engine
 
 
@@ -93,7 +94,7 @@ async def test_whoever_listens_tries_each_host_of_the_url(caplog: pytest.LogCapt
 
     async with await asyncio.start_server(ask, "127.0.0.1") as server:
         port = server.sockets[0].getsockname()[1]
-        async with listening(f"postgresql://postgres@/postgres?host={NOWHERE}&host=127.0.0.1:{port}"):
+        async with listening(f"postgresql://postgres@/postgres?host={CLOSED_ADDRESS}&host=127.0.0.1:{port}"):
             with anyio.fail_after(20):
                 await asked.wait()
                 while (

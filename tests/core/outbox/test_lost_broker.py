@@ -13,7 +13,8 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from reliamq import ConfigurationError, Reliamq, outbox
 from reliamq.handlers import Backoff
 from reliamq.settings import OutboxSettings, RelaySettings, Settings, WorkerSettings
-from tests.support.outbox import Order, running, until
+from tests.support.outbox import Order, running
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 HOUR, DAY = timedelta(hours=1), timedelta(days=1)
@@ -79,10 +80,10 @@ async def test_a_replay_brings_every_effect_to_exactly_one(ledger: AsyncEngine, 
     async with app:
         await place(app, ledger, 0, ORDERS // 3)
         async with running(app.run_relay, app.run_worker):
-            await until(lambda: applied(ORDERS // 3))
+            await eventually(lambda: applied(ORDERS // 3))
         await place(app, ledger, ORDERS // 3, 2 * ORDERS // 3)
         async with running(app.run_relay):
-            await until(nothing_waits)
+            await eventually(nothing_waits)
     for file in tmp_path.glob("broker.db*"):
         file.unlink()
 
@@ -90,13 +91,13 @@ async def test_a_replay_brings_every_effect_to_exactly_one(ledger: AsyncEngine, 
     async with app, app.outbox_store() as store:
         await place(app, ledger, 2 * ORDERS // 3, ORDERS)
         async with running(app.run_relay, app.run_worker):
-            await until(lambda: applied(2 * ORDERS // 3))
+            await eventually(lambda: applied(2 * ORDERS // 3))
             assert await effects(ledger) == [*range(ORDERS // 3), *range(2 * ORDERS // 3, ORDERS)]  # a third is lost
             assert await store.replay(since=HOUR) >= 2 * ORDERS // 3
-            await until(lambda: applied(ORDERS))
-            await until(nothing_waits)
+            await eventually(lambda: applied(ORDERS))
+            await eventually(nothing_waits)
             await store.replay(since=HOUR)  # once more than needed
-            await until(nothing_waits)
+            await eventually(nothing_waits)
             await anyio.sleep(0.5)  # what comes twice would come now
 
     assert await effects(ledger) == list(range(ORDERS))

@@ -34,7 +34,7 @@ async def advisory_locks(engine: AsyncEngine) -> int:
 
 
 @pytest.mark.parametrize("kind", ["dbapi", "asyncpg"])
-@pytest.mark.parametrize("keys", [2_000, pytest.param(20_000, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("keys", [2_000, pytest.param(20_000, marks=pytest.mark.soak)])
 async def test_single_inserts_hold_a_bounded_number_of_locks(
     engine: AsyncEngine, database: str, kind: str, keys: int
 ) -> None:

@@ -12,13 +12,13 @@ import pytest
 from sqlalchemy import Connection, Engine, make_url, text
 from sqlalchemy.ext.asyncio import AsyncEngine
 
-from reliamq.database import MYSQL, pinging
-from tests.support.databases import MARIADB
+from reliamq.database import MYSQL as MYSQL_DIALECTS, pinging
+from tests.support.databases import MYSQL
 from tests.support.servers.cluster import free_ports
 from tests.support.servers.postgresql import PORTS, PostgresqlServer, run_postgresql
 
 pytestmark = pytest.mark.anyio
-on_servers = pytest.mark.parametrize("database", ["psycopg", "asyncpg", MARIADB], indirect=True)
+on_servers = pytest.mark.parametrize("database", ["psycopg", "asyncpg", MYSQL], indirect=True)
 LAST_STATEMENT = text("SELECT query FROM pg_stat_activity WHERE pid = :number")
 
 
@@ -29,13 +29,13 @@ def every_use_is_recent(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def number_of(connection: Connection) -> int:
-    is_mysql = connection.dialect.name in MYSQL
+    is_mysql = connection.dialect.name in MYSQL_DIALECTS
     return connection.scalar(text("SELECT connection_id()" if is_mysql else "SELECT pg_backend_pid()"))
 
 
 def end(connection: Connection, number: int) -> None:
     """Let the server end another connection, and wait until it has."""
-    if connection.dialect.name not in MYSQL:
+    if connection.dialect.name not in MYSQL_DIALECTS:
         connection.execute(text(f"SELECT pg_terminate_backend({number}, 5000)"))
         return
     connection.execute(text(f"KILL {number}"))

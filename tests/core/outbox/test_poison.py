@@ -15,7 +15,8 @@ from reliamq.outbox import OutboxMessage, SqlOutboxStore
 from reliamq.outbox.table import columns_of
 from reliamq.spi import Durability, GroupSpec, TopicSpec
 from reliamq.topics import Topic
-from tests.support.outbox import Order, relaying, until
+from tests.support.outbox import Order, relaying
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 ROWS, POISON, LIMIT = 10_000, 5_000, 1_000
@@ -37,8 +38,8 @@ async def test_among_ten_thousand_rows_one_that_is_refused_is_parked_with_its_er
     async with backend.storage() as storage, backend.publisher() as publisher:
         await storage.declare([spec])
         async with relaying(store, publisher, batch=500):
-            await until(lambda: _waiting(store, 1), seconds=60)
-            await until(lambda: _waiting(store, 0), seconds=60)
+            await eventually(lambda: _waiting(store, 1), seconds=60)
+            await eventually(lambda: _waiting(store, 0), seconds=60)
             (parked,) = await store.parked(limit=10)
             assert parked.row.message.id == messages[POISON].id
             assert "too-large" in parked.error
@@ -46,7 +47,7 @@ async def test_among_ten_thousand_rows_one_that_is_refused_is_parked_with_its_er
 
             await storage.declare([TopicSpec("orders", spec.groups, Durability.DEVELOPMENT, max_message_bytes=9_999)])
             assert await store.requeue([messages[POISON].id]) == 1
-            await until(lambda: _waiting(store, 0), seconds=60)
+            await eventually(lambda: _waiting(store, 0), seconds=60)
         assert await store.parked(limit=10) == []
 
     numbers: list[int] = []

@@ -35,9 +35,10 @@ from reliamq.spi import (
     RejectionReason,
     TopicSpec,
 )
-from tests.support.databases import MARIADB
-from tests.support.effort import slow
-from tests.support.outbox import Order, Recorder, add, analyse, drain, every_driver, firsts, relaying, until
+from tests.support.databases import MYSQL
+from tests.support.outbox import Order, Recorder, add, analyse, drain, every_driver, firsts, relaying
+from tests.support.tiers import soak
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 LEASE = timedelta(seconds=30)
@@ -85,7 +86,7 @@ async def test_a_relay_whose_claims_take_longer_than_its_lease_allows_says_so_an
     await add(engine, ("a", 1))
     store, recorder = Slow(engine), Recorder()
     async with relaying(store, recorder, lease=0.25):
-        await until(said)
+        await eventually(said)
         assert recorder.calls == 0
     Slow.seconds = 0
     await drain(store, recorder)
@@ -234,7 +235,7 @@ async def test_a_keys_first_rejection_holds_its_key_and_no_other(engine: AsyncEn
         return (await store.status()).waiting == 2
 
     async with relaying(store, recorder):
-        await until(others_are_done)
+        await eventually(others_are_done)
 
     assert recorder.numbers("bad") == [0]
     assert recorder.numbers("good") == recorder.numbers("fine") == [0, 1, 2]
@@ -286,7 +287,7 @@ def _count_statements(engine: AsyncEngine) -> Counter[str]:
     return counted
 
 
-@pytest.mark.parametrize("resting", [("unordered", "others"), *slow(())])
+@pytest.mark.parametrize("resting", [("unordered", "others"), *soak(())])
 async def test_a_claim_goes_by_its_index_also_when_one_bucket_holds_everything(
     engine: AsyncEngine, store: SqlOutboxStore, resting: Sequence[str]
 ) -> None:
@@ -361,14 +362,14 @@ async def test_a_right_that_the_relay_lacks_costs_no_row_an_attempt(engine: Asyn
         return recorder.calls >= 2
 
     async with relaying(store, recorder):
-        await until(refused_twice)
+        await eventually(refused_twice)
         granted = True
-        await until(lambda: _waiting(store, 0))
+        await eventually(lambda: _waiting(store, 0))
 
     assert len(recorder.stored) == 2
 
 
-@pytest.mark.parametrize("outage", ["doubt", *slow("transient")])
+@pytest.mark.parametrize("outage", ["doubt", *soak("transient")])
 async def test_a_topic_that_takes_nothing_holds_up_no_other_however_many_rows_wait_for_it(
     engine: AsyncEngine, store: SqlOutboxStore, outage: str
 ) -> None:
@@ -386,10 +387,10 @@ async def test_a_topic_that_takes_nothing_holds_up_no_other_however_many_rows_wa
     await add_stuck(engine, 1_000)
     async with relaying(store, recorder, batch=50):
         await add(engine, *((f"account-{number % 40}", number) for number in range(200)))
-        await until(lambda: _waiting(store, 1_000))
+        await eventually(lambda: _waiting(store, 1_000))
         assert {one.topic for one in recorder.stored} == {"orders"}
         back = True
-        await until(lambda: _waiting(store, 0))
+        await eventually(lambda: _waiting(store, 0))
 
     assert len(recorder.stored) == 1_200
     stuck = [one for one in recorder.stored if one.topic == "stuck"]
@@ -462,7 +463,7 @@ async def test_large_rows_are_sent_in_small_claims(engine: AsyncEngine, store: S
     recorder = Sizes()
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(Relay(store, recorder, batch=30, batch_bytes=2_000, lease=LEASE).run, stop)
-        await until(lambda: _waiting(store, 0))
+        await eventually(lambda: _waiting(store, 0))
         stop.set()
 
     assert sorted(number_of(message) for message in recorder.stored) == list(range(40))
@@ -511,7 +512,7 @@ async def test_a_claim_that_is_full_by_its_bytes_has_the_relay_claim_twice_at_a_
     async with anyio.create_task_group() as tasks:
         relay = Relay(Watched(engine), Slow(), batch=30, batch_bytes=2_000, lease=LEASE, name="one")
         tasks.start_soon(relay.run, stop)
-        await until(lambda: _waiting(store, 0))
+        await eventually(lambda: _waiting(store, 0))
         stop.set()
 
     assert set(claims) == {"one", "one/2"}
@@ -545,12 +546,12 @@ async def test_a_rejected_row_counts_waits_is_parked_and_can_be_requeued(
             return await connection.scalar(select(func.max(OutboxMessage.attempts))) == expected
 
     async with relaying(store, recorder):
-        await until(lambda: attempts(1))
+        await eventually(lambda: attempts(1))
         status = await store.status()
         assert (status.waiting, status.parked, status.retrying, status.attempts) == (2, 0, 1, 1)
         assert recorder.stored == []
         await make_due(engine)  # instead of the two seconds
-        await until(lambda: _waiting(store, 0))
+        await eventually(lambda: _waiting(store, 0))
 
     (parked,) = await store.parked(limit=10)
     assert (parked.row.message.id, parked.row.attempts) == (bad, 2)
@@ -626,7 +627,7 @@ async def test_an_outage_burns_no_attempt_and_does_not_spin(
     recorder = Away(judge)
     statements = _count_statements(engine)
     async with relaying(store, recorder):
-        await until(lambda: _calls(recorder, 3))
+        await eventually(lambda: _calls(recorder, 3))
         await anyio.sleep(0.5)  # what is counted is how little happens in a time
         # Pauses of 0.1, 0.2, 0.4, 0.8 … s: a handful of rounds, each of a few statements, and one line of the log.
         rounds = recorder.calls
@@ -638,7 +639,7 @@ async def test_an_outage_burns_no_attempt_and_does_not_spin(
         async with engine.connect() as connection:
             assert await connection.scalar(select(func.max(OutboxMessage.attempts))) == 0
         back = True
-        await until(lambda: _waiting(store, 0))
+        await eventually(lambda: _waiting(store, 0))
 
     assert len({one.id for one in recorder.stored}) == 100
 
@@ -715,7 +716,7 @@ async def test_what_was_given_back_is_free_although_the_databases_clock_was_set_
     assert seen == set(numbers)
 
 
-@pytest.mark.parametrize("database", [MARIADB], indirect=True)
+@pytest.mark.parametrize("database", [MYSQL], indirect=True)
 async def test_the_hour_that_comes_twice_in_autumn_is_two(engine: AsyncEngine) -> None:
     """O8: by its local time a lease that was taken in one of them would have ended, or last, an hour off."""
     async with engine.connect() as connection:

@@ -18,19 +18,8 @@ from reliamq.database import now_seconds, open_engine
 from reliamq.outbox import OutboxMessage, Relay, SentMessage, SqlOutboxStore
 from reliamq.outbox.table import KEPT_TABLES
 from reliamq.spi import ConfigurationError, Message, Rejection, RejectionReason
-from tests.support.outbox import (
-    Order,
-    Recorder,
-    add,
-    analyse,
-    drain,
-    every_driver,
-    firsts,
-    orders,
-    relaying,
-    unordered,
-    until,
-)
+from tests.support.outbox import Order, Recorder, add, analyse, drain, every_driver, firsts, orders, relaying, unordered
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 LEASE = timedelta(seconds=30)
@@ -325,12 +314,12 @@ async def test_a_replayed_row_that_is_rejected_holds_its_key_and_is_parked_as_an
         return (await keeping.status()).parked == 1
 
     async with relaying(keeping, recorder):
-        await until(rejected)
+        await eventually(rejected)
         assert recorder.stored == []
         async with engine.begin() as connection:
             await connection.execute(update(OutboxMessage).values(available_at=0.0))  # instead of two seconds
-        await until(parked)
-        await until(lambda: _kept(keeping, 1))
+        await eventually(parked)
+        await eventually(lambda: _kept(keeping, 1))
 
     assert recorder.numbers("a") == [1]
     assert await keeping.replay(since=HOUR) == 1  # what is parked was not sent, so it stays where it is
@@ -409,7 +398,7 @@ async def test_whatever_was_confirmed_before_a_replay_is_sent_after_it_while_eve
 
     async def replay_now_and_then() -> None:
         for share in (20, 60, 100):
-            await until(lambda least=share: _reached(stored, least))  # type: ignore[misc]
+            await eventually(lambda least=share: _reached(stored, least))  # type: ignore[misc]
             marks.append(len(stored))
             await keeping.replay(since=HOUR)
 
@@ -417,7 +406,7 @@ async def test_whatever_was_confirmed_before_a_replay_is_sent_after_it_while_eve
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(write)
             tasks.start_soon(replay_now_and_then)
-        await until(lambda: _nothing_waits(keeping))
+        await eventually(lambda: _nothing_waits(keeping))
 
     assert {one.id for one in stored} == set(added)
     for mark in marks:
@@ -459,7 +448,7 @@ async def test_a_replay_waits_for_confirms_that_are_being_written_down(
         async with engine.begin() as connection:  # the first half of a settlement, not yet committed
             await keeping._sent.retain(connection, claimed, await keeping._sent.block_replays(connection))
             tasks.start_soon(replay)
-            await until(lambda: _somebody_waits_for_a_lock(plain))
+            await eventually(lambda: _somebody_waits_for_a_lock(plain))
         with anyio.fail_after(10):
             while not replayed:
                 await anyio.sleep(0.01)

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.core.outbox.readme import run_readme
-from tests.support.servers.mariadb import MariadbServer
+from tests.support.servers.mysql import MysqlServer
 from tests.support.servers.pgbouncer import run_pgbouncer
 
 
@@ -19,12 +19,12 @@ def test_the_application_runs_through_a_pool_of_transactions(postgresql_url: str
             run_readme(tmp_path, url.replace("postgresql:", f"postgresql+{driver}:"))
 
 
-@pytest.mark.xdist_group("mariadb")
+@pytest.mark.xdist_group("mysql")
 def test_the_application_runs_where_connections_must_be_encrypted(
-    mariadb_server: MariadbServer, mariadb_url: str, tmp_path: Path
+    mysql_server: MysqlServer, mysql_url: str, tmp_path: Path
 ) -> None:
-    mariadb_server.execute("SET GLOBAL require_secure_transport = ON")  # a socket is secure by itself
+    mysql_server.execute("SET GLOBAL require_secure_transport = ON")  # a socket is secure by itself
     try:
-        run_readme(tmp_path, mariadb_server.encrypted(mariadb_url))
+        run_readme(tmp_path, mysql_server.encrypted(mysql_url))
     finally:
-        mariadb_server.execute("SET GLOBAL require_secure_transport = OFF")
+        mysql_server.execute("SET GLOBAL require_secure_transport = OFF")

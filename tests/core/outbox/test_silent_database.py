@@ -4,10 +4,10 @@ import anyio
 import pytest
 
 from reliamq import Reliamq, Settings
-from tests.support.broker_app import eventually
 from tests.support.servers.cluster import free_ports
 from tests.support.servers.postgresql import PORTS, run_postgresql
 from tests.support.servers.proxy import Proxy
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.server]
 

@@ -16,7 +16,7 @@ from sqlalchemy import create_engine, text
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.database import open_engine, open_sync_engine, wait_for_writers
-from tests.support.outbox import until
+from tests.support.waiting import eventually
 
 WRITER = """
 import sys, time
@@ -61,7 +61,7 @@ async def nobody_has_the_turn(folder: Path) -> bool:
         return True
 
 
-@pytest.mark.slow  # it needs a machine of its own
+@pytest.mark.soak  # it needs a machine of its own
 def test_nobody_is_kept_from_writing_by_others_that_write_without_a_pause(tmp_path: Path) -> None:
     """SQLite's own waiting gave newcomers a better chance than who had waited for seconds."""
     command = [sys.executable, "-c", WRITER, f"sqlite:///{tmp_path}/shop.db"]
@@ -106,7 +106,7 @@ async def test_a_process_that_is_frozen_in_the_queue_keeps_nobody_from_writing(t
         async with open_engine(f"sqlite:///{tmp_path}/shop.db") as engine:
             await write(engine)
 
-    await until(lambda: nobody_has_the_turn(tmp_path))
+    await eventually(lambda: nobody_has_the_turn(tmp_path))
 
 
 @pytest.mark.anyio
@@ -121,7 +121,7 @@ async def test_threads_do_not_pile_up_behind_a_process_that_is_frozen_in_the_que
         assert len(set(threading.enumerate()) - before) == 1
 
         fcntl.flock(frozen, fcntl.LOCK_UN)
-        await until(lambda: nobody_has_the_turn(tmp_path))
+        await eventually(lambda: nobody_has_the_turn(tmp_path))
 
 
 @pytest.mark.anyio
@@ -160,7 +160,7 @@ async def test_a_writer_that_is_cancelled_while_it_waits_leaves_the_queue(tmp_pa
             await write(engine)
             raise AssertionError("it waits")
 
-        await until(lambda: nobody_has_the_turn(tmp_path))
+        await eventually(lambda: nobody_has_the_turn(tmp_path))
         await write(engine)
 
 
@@ -173,7 +173,7 @@ async def test_a_killed_writer_leaves_the_queue_although_its_forked_child_lives(
         assert not await nobody_has_the_turn(tmp_path)
         holder.kill()
 
-        await until(lambda: nobody_has_the_turn(tmp_path))
+        await eventually(lambda: nobody_has_the_turn(tmp_path))
 
 
 @pytest.mark.anyio

@@ -12,9 +12,10 @@ from reliamq import outbox
 from reliamq.audit import audit_database
 from reliamq.database import open_engine
 from reliamq.outbox import SqlOutboxStore
-from tests.support.outbox import Recorder, add, firsts, relaying, until
+from tests.support.outbox import Recorder, add, firsts, relaying
 from tests.support.servers.cluster import free_ports
 from tests.support.servers.postgresql import PostgresqlServer, run_postgresql, run_standby
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("own databases")]
 PORTS = range(16_000, 17_000)
@@ -51,9 +52,9 @@ async def test_a_failover_to_the_standby_loses_no_message_and_no_order(
             primary.process.kill()
             await anyio.sleep(0.5)
             standby.promote()
-            await until(lambda: _all_are_there(recorder, added))
+            await eventually(lambda: _all_are_there(recorder, added))
             added += await add(engine, *(("abc"[number % 3], number) for number in range(300, 330)))
-            await until(lambda: _all_are_there(recorder, added))
+            await eventually(lambda: _all_are_there(recorder, added))
 
     for offset, account in enumerate("abc"):
         assert firsts(recorder.numbers(account)) == list(range(offset, 330, 3))

@@ -7,7 +7,8 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.outbox import SqlOutboxStore, topic_backoff
 from reliamq.spi import Message, Outcome, RejectionReason
-from tests.support.outbox import Recorder, add, relaying, until
+from tests.support.outbox import Recorder, add, relaying
+from tests.support.waiting import eventually
 
 from .test_relay import add_stuck, rejection
 
@@ -30,4 +31,4 @@ async def test_a_backlog_beside_a_topic_that_rests_is_sent_without_pauses(
     await add_stuck(engine, 1)
     await add(engine, *(("ada", number) for number in range(210)))
     async with relaying(store, recorder, batch=10):
-        await until(is_nearly_sent)
+        await eventually(is_nearly_sent)

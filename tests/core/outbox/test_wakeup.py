@@ -18,7 +18,8 @@ from sqlalchemy.orm import Session
 from reliamq import outbox
 from reliamq.outbox import Relay, SqlOutboxStore
 from reliamq.outbox.wakeup import Wakeup, register_wakeup
-from tests.support.outbox import Order, Recorder, orders, until
+from tests.support.outbox import Order, Recorder, orders
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 SOON = 5.0
@@ -39,7 +40,7 @@ async def is_sent(recorder: Recorder, *numbers: int) -> None:
     async def all_are() -> bool:
         return recorder.numbers("a") == list(numbers)
 
-    await until(all_are, seconds=60)  # the next look is in an hour
+    await eventually(all_are, seconds=60)  # the next look is in an hour
 
 
 async def test_a_commit_of_a_session_wakes_the_relay(engine: AsyncEngine, store: SqlOutboxStore) -> None:

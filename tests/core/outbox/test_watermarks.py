@@ -21,9 +21,10 @@ from reliamq.outbox.claims import watermarks
 from reliamq.outbox.claims.postgresql import PostgresqlClaims
 from reliamq.outbox.claims.rows import Rows
 from reliamq.spi import OutboxRow
-from tests.support.effort import slow
-from tests.support.outbox import Order, Recorder, add, analyse, orders, relaying, until
+from tests.support.outbox import Order, Recorder, add, analyse, orders, relaying
 from tests.support.servers.postgresql import run_postgresql
+from tests.support.tiers import soak
+from tests.support.waiting import eventually
 
 from .test_backlog import rows_read
 
@@ -156,10 +157,10 @@ async def test_what_is_rolled_back_keeps_nothing_back(engine: AsyncEngine, store
 @pytest.mark.parametrize(
     ("database", "analysed"),
     [
-        pytest.param("psycopg", False, marks=pytest.mark.slow),
-        pytest.param("asyncpg", True, marks=pytest.mark.slow),
-        pytest.param("psycopg", True, marks=pytest.mark.slow),
-        pytest.param("asyncpg", False, marks=pytest.mark.slow),
+        pytest.param("psycopg", False, marks=pytest.mark.soak),
+        pytest.param("asyncpg", True, marks=pytest.mark.soak),
+        pytest.param("psycopg", True, marks=pytest.mark.soak),
+        pytest.param("asyncpg", False, marks=pytest.mark.soak),
     ],
     indirect=["database"],
 )
@@ -202,7 +203,7 @@ async def test_rows_that_are_put_back_by_somebody_else_are_found_again(
     assert numbers_of("a", await send_all(store)) == [1]
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_prepared_transaction_is_still_at_work_also_after_a_restart(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -271,7 +272,7 @@ async def test_positions_that_begin_anew_are_found(
 
 
 @on_postgresql
-@pytest.mark.parametrize("seed", [0, *slow(1)])
+@pytest.mark.parametrize("seed", [0, *soak(1)])
 async def test_whoever_commits_when_each_key_is_sent_in_the_order_of_its_commits(
     engine: AsyncEngine, seed: int
 ) -> None:
@@ -299,7 +300,7 @@ async def test_whoever_commits_when_each_key_is_sent_in_the_order_of_its_commits
         async with anyio.create_task_group() as tasks:
             for _ in range(20):
                 tasks.start_soon(book)
-        await until(empty)
+        await eventually(empty)
 
     assert {account: recorder.numbers(account) for account in committed} == committed
 

@@ -13,7 +13,7 @@ from sqlalchemy import text
 
 from reliamq import Reliamq, Saga, SagaContext, Settings
 from reliamq.testing import Stage
-from tests.support.outbox import PATIENCE_SECONDS
+from tests.support.timeouts import TIMEOUT_SECONDS
 
 
 class Begin(BaseModel):
@@ -133,6 +133,6 @@ async def replay_all(stage: Stage) -> None:
 
 
 async def eventually(condition: Callable[[], Awaitable[object]]) -> None:
-    with anyio.fail_after(3 * PATIENCE_SECONDS):
+    with anyio.fail_after(3 * TIMEOUT_SECONDS):
         while not await condition():
             await anyio.sleep(0.05)

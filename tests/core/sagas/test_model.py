@@ -9,7 +9,7 @@ import pytest
 
 from reliamq.testing import run
 from tests.core.sagas.notebook import Add, Begin, Notebook
-from tests.support.databases import MARIADB
+from tests.support.databases import MYSQL
 
 pytestmark = pytest.mark.anyio
 EVENTS = 40
@@ -68,9 +68,9 @@ def random_message(generator: random.Random, id: str, note: str, expected: Expec
     ("url", "seed"),
     [
         ("sqlite", 0),
-        pytest.param("sqlite", 1, marks=pytest.mark.slow),
-        pytest.param("psycopg", 2, marks=pytest.mark.slow),
-        pytest.param("aiomysql", 3, marks=[pytest.mark.slow, *MARIADB.marks]),
+        pytest.param("sqlite", 1, marks=pytest.mark.soak),
+        pytest.param("psycopg", 2, marks=pytest.mark.soak),
+        pytest.param("aiomysql", 3, marks=[pytest.mark.soak, *MYSQL.marks]),
     ],
     indirect=["url"],
 )

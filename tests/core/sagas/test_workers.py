@@ -19,7 +19,7 @@ from reliamq.sagas import cleaning
 from reliamq.settings import TableSettings, WorkerSettings
 from reliamq.testing import run
 from tests.core.sagas.notebook import Add, Begin, Notebook, eventually, rows
-from tests.support.databases import KINDS, MARIADB
+from tests.support.databases import KINDS, MYSQL
 from tests.support.outbox import running
 from tests.support.tenants import sql
 
@@ -62,13 +62,13 @@ async def start_concurrently(url: str) -> None:
         assert await has_count(notebook.app, "reliamq_outbox_later", len(ids))
 
 
-@pytest.mark.parametrize("url", [*KINDS, pytest.param("asyncpg", marks=pytest.mark.slow)], indirect=True)
+@pytest.mark.parametrize("url", [*KINDS, pytest.param("asyncpg", marks=pytest.mark.soak)], indirect=True)
 async def test_concurrent_starts_create_one_instance_and_lose_no_update(url: str) -> None:
     """G2."""
     await start_concurrently(url)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.parametrize("url", ["psycopg"], indirect=True)
 @pytest.mark.parametrize("level", ["repeatable read", "serializable"])
 async def test_concurrent_starts_work_at_a_stricter_isolation_level(url: str, level: str) -> None:
@@ -77,7 +77,7 @@ async def test_concurrent_starts_work_at_a_stricter_isolation_level(url: str, le
     await start_concurrently(url)
 
 
-@pytest.mark.parametrize("url", [MARIADB], indirect=True)
+@pytest.mark.parametrize("url", [MYSQL], indirect=True)
 async def test_the_starts_of_neighboring_instances_do_not_deadlock(url: str) -> None:
     notebook = Notebook(url=url, retry=Backoff(attempts=1))
     errors: list[object] = []
@@ -100,7 +100,7 @@ async def test_the_starts_of_neighboring_instances_do_not_deadlock(url: str) -> 
     assert errors == []
 
 
-@pytest.mark.parametrize("url", [MARIADB], indirect=True)
+@pytest.mark.parametrize("url", [MYSQL], indirect=True)
 async def test_an_early_message_locks_no_gap_that_a_start_needs(url: str) -> None:
     """The gap locks of many early messages would overlap, and keep out the starts that those messages wait for."""
     notebook = Notebook()
@@ -141,7 +141,7 @@ async def test_the_sagas_group_runs_alone_with_a_relay_and_a_prefix(url: str) ->
     assert await notebook.notes() == ["begin", "reminder begin"], "a closed application can be read too"
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_flood_of_early_messages_does_not_hold_back_the_start_behind_them(url: str) -> None:
     notebook = Notebook(url=url)
 
@@ -166,7 +166,7 @@ async def test_an_application_without_a_saga_gets_no_saga_tables(url: str) -> No
     assert await sql(url, query) == ["reliamq_saga", "reliamq_saga_step"]
 
 
-@pytest.mark.parametrize("url", ["psycopg", MARIADB], indirect=True)
+@pytest.mark.parametrize("url", ["psycopg", MYSQL], indirect=True)
 @pytest.mark.parametrize("exists", [False, True], ids=["no tables", "no permission"])
 async def test_a_user_who_cannot_use_the_tables_is_stopped_at_startup(url: str, exists: bool) -> None:
     await (Notebook(url=url).app if exists else create_app(url)).create_tables()

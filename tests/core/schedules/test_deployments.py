@@ -18,17 +18,17 @@ from reliamq.database import open_engine
 from reliamq.outbox import SqlOutboxStore
 from reliamq.settings import Settings, TableSettings
 from reliamq.topics import Topic
-from tests.support.databases import MARIADB
+from tests.support.databases import MYSQL
 from tests.support.docs import python, reliamq, titled
-from tests.support.local_app import eventually
 from tests.support.outbox import running
+from tests.support.waiting import eventually
 
 from .conftest import DAY, PAST, add, cancel, execute, only_postgresql, sent
 
 pytestmark = pytest.mark.anyio
 OLD_TABLES = ("outbox", "outbox_lease", "outbox_key_lock", "processed", "lease", "lock")
 DROP = ("DROP TABLE reliamq_outbox_later", "DROP TABLE reliamq_outbox_schedule")
-on_servers = pytest.mark.parametrize("database", ["psycopg", MARIADB], indirect=True)
+on_servers = pytest.mark.parametrize("database", ["psycopg", MYSQL], indirect=True)
 NEWCOMER = """
 import anyio
 from reminders import app, billed, paid
@@ -82,7 +82,7 @@ async def test_a_user_without_the_new_tables_starts_and_relays_as_before(
             await app.run_worker(anyio.Event())
 
 
-@pytest.mark.parametrize("database", [MARIADB], indirect=True)
+@pytest.mark.parametrize("database", [MYSQL], indirect=True)
 async def test_a_user_who_may_create_tables_but_no_indexes_can_start_again(
     engine: AsyncEngine, limited: str, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -106,7 +106,7 @@ async def test_a_database_that_refuses_new_tables_for_another_reason_does_not_en
 
 
 @only_postgresql
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_the_command_says_in_one_line_that_the_table_of_schedules_is_missing(
     engine: AsyncEngine, limited: str, tmp_path: Path
 ) -> None:

@@ -21,7 +21,7 @@ from reliamq.outbox import SqlOutboxStore
 from reliamq.outbox.delayed import LaterRows
 from reliamq.settings import DEFAULT_TABLES
 from reliamq.spi import TransactionRequired
-from tests.support.databases import MARIADB
+from tests.support.databases import MYSQL
 from tests.support.outbox import every_driver, orders, unordered
 
 from .conftest import DAY, HOUR, PAST, DatabaseClock, add, cancel, execute, only_postgresql, only_sqlite, order, sent
@@ -29,7 +29,7 @@ from .conftest import DAY, HOUR, PAST, DatabaseClock, add, cancel, execute, only
 pytestmark = pytest.mark.anyio
 NOON = datetime(2031, 5, 1, 12, tzinfo=UTC)
 SECOND = timedelta(seconds=1)
-on_servers = pytest.mark.parametrize("database", ["psycopg", MARIADB], indirect=True)
+on_servers = pytest.mark.parametrize("database", ["psycopg", MYSQL], indirect=True)
 
 
 @every_driver

@@ -21,7 +21,8 @@ from reliamq.outbox.delayed import BATCH
 from reliamq.outbox.table import columns_of, outbox_tables
 from reliamq.settings import DEFAULT_TABLES
 from reliamq.spi import Message
-from tests.support.outbox import Recorder, every_driver, orders, relaying, until
+from tests.support.outbox import Recorder, every_driver, orders, relaying
+from tests.support.waiting import eventually
 
 from .conftest import DAY, HOUR, PAST, DatabaseClock, order, sent
 
@@ -77,7 +78,7 @@ class Night:
                 tasks.start_soon(self._cancel, engine, chosen[part::3])
             await anyio.sleep(self.random.uniform(0, 0.02))
             await self.clock.set(now)
-        await until(partial(self._are_sent, set(ids) - self.cancelled))
+        await eventually(partial(self._are_sent, set(ids) - self.cancelled))
 
     async def _cancel(self, engine: AsyncEngine, ids: list[str]) -> None:
         for id in ids:
@@ -90,7 +91,7 @@ class Night:
         return ids <= {id for id, _ in self.sent}
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @every_driver
 async def test_over_a_night_each_message_is_sent_once_at_its_time_unless_it_was_cancelled(clock: DatabaseClock) -> None:
     """O3 O8 O9"""
@@ -116,7 +117,7 @@ async def test_over_a_night_each_message_is_sent_once_at_its_time_unless_it_was_
         assert times == sorted(times)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.parametrize("statement", ["INSERT", "DELETE"])
 async def test_a_relay_that_is_killed_while_it_moves_loses_and_doubles_nothing(
     engine: AsyncEngine, database: str, statement: str
@@ -134,7 +135,7 @@ async def test_a_relay_that_is_killed_while_it_moves_loses_and_doubles_nothing(
         return (await SqlOutboxStore(engine).status()).waiting == 0
 
     async with relaying(SqlOutboxStore(engine), recorder):
-        await until(all_are_sent)
+        await eventually(all_are_sent)
     assert [one.id for one in recorder.stored] == ids
 
 
@@ -175,7 +176,7 @@ async def fill(engine: AsyncEngine, numbers: range, at: datetime) -> None:
         await connection.execute(insert(outbox_tables(DEFAULT_TABLES).later), rows)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.parametrize("others_are_due", [False, True], ids=["tomorrow", "all at once"])
 async def test_moving_is_no_more_work_with_100_000_rows_than_with_10_000(
     engine: AsyncEngine, others_are_due: bool

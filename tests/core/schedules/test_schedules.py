@@ -28,8 +28,9 @@ from reliamq.schedules import ScheduledRun, Times
 from reliamq.schedules.runner import add_due_runs
 from reliamq.settings import Settings
 from reliamq.spi import HandlerSignatureError
-from tests.support.local_app import QUICK, eventually, settings
+from tests.support.local_app import QUICK, settings
 from tests.support.outbox import running
+from tests.support.waiting import eventually
 
 from .conftest import DAY, only_postgresql, only_sqlite
 
@@ -195,7 +196,7 @@ def runs_in(log: Path) -> list[list[float]]:
 
 
 @only_postgresql
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_two_processes_whose_clocks_are_a_minute_apart_run_each_time_once(database: str, tmp_path: Path) -> None:
     """O8 O10"""
     (log := tmp_path / "runs").touch()
@@ -282,7 +283,7 @@ def test_a_zone_object_means_the_same_schedule_as_its_name(zone, name):
 
 
 @pytest.mark.parametrize(
-    ("missed", "skips"), [("latest", True), pytest.param("skip", True, marks=pytest.mark.slow), ("all", False)]
+    ("missed", "skips"), [("latest", True), pytest.param("skip", True, marks=pytest.mark.soak), ("all", False)]
 )
 async def test_runs_that_pile_up_behind_a_slow_run_are_skipped_as_chosen(tmp_path, missed, skips):
     app = Reliamq(settings(f"embedded:///{tmp_path}/broker.db", tmp_path))

@@ -21,8 +21,8 @@ from reliamq.schema_registry import (
     cache,
     open_registry,
 )
-from tests.support.broker_app import eventually
 from tests.support.scripted_registry import NO_SCHEMA, NO_SUBJECT, WRONG_PATH, Answer, Request, ScriptedRegistry
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 FETCH = "GET /schemas/ids/1"

@@ -19,7 +19,8 @@ from reliamq.schema_registry import Reference, Schema
 from reliamq.serializers import Avro
 from reliamq.spi import DeadLetterRecord, Message, Undecodable
 from tests.core.serializers.support import CANCELLED, ORDER, Order, StoppableRegistry, avro_body, loaded, record
-from tests.support.local_app import eventually, working
+from tests.support.local_app import working
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 NEWER = record("Order", coupon=("string", ""), account="string", number="long")

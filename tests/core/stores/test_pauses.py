@@ -22,10 +22,11 @@ from reliamq.asgi import Monitor
 from reliamq.settings import TableSettings
 from reliamq.spi import NotPermitted
 from tests.integrations.django_project.project import Project
-from tests.support.broker_app import eventually, working
+from tests.support.broker_app import working
 from tests.support.databases import DRIVERS, database_url
 from tests.support.docs import reliamq
 from tests.support.tenants import Order, sql
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 HEARD, DEAF = "stops consuming", "cannot read the paused groups"
@@ -237,7 +238,7 @@ async def test_the_commands_name_the_user_and_status_shows_the_pause(tmp_path: P
     assert "paused" not in reliamq(tmp_path, "status", "shop:app").stdout
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_django_project_pauses_by_its_own_command(tmp_path: Path, database: str) -> None:
     project = Project(tmp_path / "project", Path(sys.executable), database)
     project.manage("migrate")

@@ -19,13 +19,14 @@ from reliamq import Reliamq, Settings
 from tests import ROOT
 from tests.core.outages.conftest import each_once_in_order
 from tests.core.stores.service import ACCOUNTS, application
-from tests.support.broker_app import Order, wait_until
+from tests.support.broker_app import Order
 from tests.support.brokers import ON, SESSION_SECONDS
 from tests.support.forked_cli import run_forked
+from tests.support.waiting import wait_until
 
 TARGET, COUNT, LEASE_SECONDS = "tests.core.stores.service:app", 2000, 3
 HEARD = "group 'billing' stops consuming"
-BROKERS = ["embedded", *(pytest.param(name, marks=[pytest.mark.xdist_group(name), pytest.mark.slow]) for name in ON)]
+BROKERS = ["embedded", *(pytest.param(name, marks=[pytest.mark.xdist_group(name), pytest.mark.soak]) for name in ON)]
 
 
 class Deployment:

@@ -15,7 +15,8 @@ from sqlalchemy.orm import Session
 
 from reliamq import Backoff, Batch, CircuitBreaker, RateLimit, Reliamq, Settings, Tenant, Topic
 from tests.support.outbox import running
-from tests.support.tenants import Order, sql, until
+from tests.support.tenants import Order, sql
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 BOOK = text("INSERT INTO bookings VALUES (:number)")
@@ -92,7 +93,7 @@ async def test_each_batch_has_one_tenant_and_commits_in_its_database(form: str, 
             await publish(orders, acme, [number])
             await publish(orders, bolt, [100 + number])
         async with running(app.run_worker):
-            await until(lambda: len({call for calls in transactions.values() for call in calls}) == 24)
+            await eventually(lambda: len({call for calls in transactions.values() for call in calls}) == 24)
 
     for calls in transactions.values():
         assert {(name, number >= 100) for name, number in calls} in ({("acme", False)}, {("bolt", True)})
@@ -118,7 +119,7 @@ async def test_a_batch_stores_its_processed_ids_in_the_schema_of_its_tenant(post
         for tenant in tenants:
             await publish(orders, tenant, range(6))
         async with running(app.run_worker):
-            await until(lambda: sum(map(len, batches)) >= 12)
+            await eventually(lambda: sum(map(len, batches)) >= 12)
 
     assert max(map(len, batches)) > 1
     for tenant in tenants:
@@ -141,9 +142,9 @@ async def test_the_batches_of_an_unavailable_tenant_block_no_other_tenant(tmp_pa
         await publish(orders, bolt, range(100, 109))
         await publish(orders, acme, range(9))
         async with running(app.run_worker):
-            await until(lambda: booked == set(range(9)))
+            await eventually(lambda: booked == set(range(9)))
             await make_available(tmp_path, "bolt")
-            await until(lambda: len(booked) == 18)
+            await eventually(lambda: len(booked) == 18)
 
     assert await bookings(acme) == list(range(9))
     assert await bookings(bolt) == list(range(100, 109))
@@ -164,7 +165,7 @@ async def test_all_tenants_share_one_rate_limit(tmp_path: Path) -> None:
 
         started_at = time.monotonic()
         async with running(app.run_worker):
-            await until(lambda: len(called_at) == 6)
+            await eventually(lambda: len(called_at) == 6)
 
     assert called_at[-1] - started_at > 1.2  # a limit for each tenant would allow the last call after 0.5 s
 
@@ -188,9 +189,9 @@ async def test_an_unavailable_tenant_neither_uses_up_the_rate_limit_nor_opens_th
 
     async with app, running(app.run_worker):
         await publish(orders, bolt, [1])
-        await until(lambda: "message bolt/1" in caplog.text)
+        await eventually(lambda: "message bolt/1" in caplog.text)
         await publish(orders, acme, [1])
-        await until(lambda: booked == ["acme"])
+        await eventually(lambda: booked == ["acme"])
 
     assert "circuit breaker opened" not in caplog.text
 
@@ -214,8 +215,8 @@ async def test_another_tenant_closes_the_breaker_that_the_failures_of_one_tenant
 
     async with app, running(app.run_worker):
         await publish(orders, bolt, [1])
-        await until(lambda: "circuit breaker opened" in caplog.text)
+        await eventually(lambda: "circuit breaker opened" in caplog.text)
         await publish(orders, acme, [1])
-        await until(lambda: "circuit breaker closed" in caplog.text)
+        await eventually(lambda: "circuit breaker closed" in caplog.text)
         down.clear()
-        await until(lambda: mailed == ["acme", "bolt"])
+        await eventually(lambda: mailed == ["acme", "bolt"])

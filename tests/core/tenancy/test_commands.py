@@ -15,8 +15,8 @@ import pytest
 from tests.core.tenancy.test_tenants import BOOKINGS, Hotel, in_schemas
 from tests.integrations.cli import RELIAMQ
 from tests.support.docs import python, reliamq, running, titled
-from tests.support.outbox import until
 from tests.support.tenants import sql
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 APP = ("--app", "hotel:app")
@@ -90,7 +90,7 @@ def test_the_commands_reach_the_tenant_that_is_named_and_show_all(tmp_path: Path
     assert "cleo.db" in audit.stdout
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_the_program_of_the_page_books_for_each_tenant(postgresql_url: str, tmp_path: Path) -> None:
     bolt = f"sqlite:///{tmp_path}/bolt.db"
     (tmp_path / "tenants.py").write_text(titled("guides/multi-tenancy.md", "tenants.py"))
@@ -104,10 +104,10 @@ async def test_the_program_of_the_page_books_for_each_tenant(postgresql_url: str
 
     python(tmp_path, "-c", PLACE)
     with running(tmp_path, "relay", "tenants:app"), running(tmp_path, "run", "tenants:app"):
-        await until(are_booked, seconds=90)
+        await eventually(are_booked, seconds=90)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_every_order_of_every_tenant_is_booked_once_and_in_order_through_kills_of_the_relay(
     postgresql_url: str, tmp_path: Path
 ) -> None:
@@ -137,12 +137,12 @@ async def test_every_order_of_every_tenant_is_booked_once_and_in_order_through_k
             command = [*RELIAMQ, "relay", "hotel:app"]
             async with await anyio.open_process(command, cwd=tmp_path, stderr=subprocess.DEVNULL) as relay:
                 try:
-                    await until(lambda: has_fewer_rows(waiting), seconds=60)  # noqa: B023  # it is used at once
+                    await eventually(lambda: has_fewer_rows(waiting), seconds=60)  # noqa: B023  # it is used at once
                     await anyio.sleep(random.uniform(0, 0.1))
                 finally:
                     relay.kill()
         with running(tmp_path, "relay", "hotel:app"):
-            await until(all_are_booked, seconds=120)
+            await eventually(all_are_booked, seconds=120)
 
     for tenant in tenants:
         assert await hotel.column(tenant, "number", "bookings ORDER BY xmin::text::bigint") == list(range(placed))

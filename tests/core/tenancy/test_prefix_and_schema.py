@@ -25,7 +25,8 @@ from reliamq.outbox.wakeup import Wakeup, register_wakeup
 from reliamq.settings import OutboxSettings, TableSettings
 from tests.support.databases import DRIVERS, database_url
 from tests.support.outbox import running
-from tests.support.tenants import Order, sql, until
+from tests.support.tenants import Order, sql
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 HOUR = timedelta(hours=1)
@@ -78,10 +79,10 @@ async def test_two_services_in_one_database_touch_none_of_each_others_rows(url: 
         async with AsyncSession(engine) as session, session.begin():
             outbox.add(session, second.orders, Order(number=3))
         async with running(first.app.run_relay, first.app.run_worker):
-            await until(lambda: len(first.handled) == 2)
+            await eventually(lambda: len(first.handled) == 2)
         assert (await first.counts(), await second.counts()) == ((0, 1), (2, 0))
         async with running(second.app.run_relay, second.app.run_worker):
-            await until(lambda: len(second.handled) == 4)
+            await eventually(lambda: len(second.handled) == 4)
         async with second.app.outbox_store() as store:
             assert await store.replay(since=HOUR) == 2
         async with first.app.lock("nightly"), second.app.lock("nightly", wait=timedelta(0)):

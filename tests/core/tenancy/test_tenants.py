@@ -24,9 +24,10 @@ from reliamq.spi import DeadLetterRecord, OutboxStatus, StoreUnavailable
 from reliamq.telemetry.registry import metrics_registry
 from reliamq.tenancy.listing import list_tenants
 from reliamq.topics.tenant import of_tenant
-from tests.support.databases import MARIADB, database_url
-from tests.support.outbox import running, until as until_true
-from tests.support.tenants import Order, sql, until
+from tests.support.databases import MYSQL, database_url
+from tests.support.outbox import running
+from tests.support.tenants import Order, sql
+from tests.support.waiting import eventually, eventually as until_true
 
 pytestmark = pytest.mark.anyio
 ONCE = Backoff(attempts=1)
@@ -108,7 +109,7 @@ async def in_file(folder: Path, name: str) -> Tenant:
 
 @pytest.mark.parametrize(
     ("driver", "count"),
-    [("psycopg", 2), *(pytest.param(driver, 20, marks=pytest.mark.slow) for driver in ("psycopg", "asyncpg"))],
+    [("psycopg", 2), *(pytest.param(driver, 20, marks=pytest.mark.soak) for driver in ("psycopg", "asyncpg"))],
 )
 async def test_many_schemas_are_served_by_one_relay_and_one_is_added_while_it_runs(
     driver: str, count: int, request: pytest.FixtureRequest, tmp_path: Path
@@ -119,7 +120,7 @@ async def test_many_schemas_are_served_by_one_relay_and_one_is_added_while_it_ru
     async with hotel.app, hotel.serving():
         for number, tenant in enumerate(first):
             await hotel.place(tenant, 0, number + 1)
-        await until(lambda: len(hotel.mailed) == 2 * count)
+        await eventually(lambda: len(hotel.mailed) == 2 * count)
         hotel.tenants.append(late)
 
         async def has_tables() -> bool:
@@ -127,7 +128,7 @@ async def test_many_schemas_are_served_by_one_relay_and_one_is_added_while_it_ru
 
         await until_true(has_tables)
         await hotel.place(late, 0, count + 1)
-        await until(lambda: len(hotel.mailed) == 2 * count + 2)
+        await eventually(lambda: len(hotel.mailed) == 2 * count + 2)
 
     for number, tenant in enumerate(everybody):
         assert await hotel.column(tenant, "number", "bookings") == [0, number + 1]
@@ -138,7 +139,7 @@ async def test_many_schemas_are_served_by_one_relay_and_one_is_added_while_it_ru
         assert await store.replay(since=timedelta(hours=1)) == 4
 
 
-@pytest.mark.parametrize("driver", ["sqlite", MARIADB])
+@pytest.mark.parametrize("driver", ["sqlite", MYSQL])
 async def test_tenants_with_databases_of_their_own_may_use_the_same_ids(
     driver: str, request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:
@@ -148,7 +149,7 @@ async def test_tenants_with_databases_of_their_own_may_use_the_same_ids(
     async with hotel.app, hotel.serving():
         for tenant in tenants:
             await hotel.place(tenant, 1)
-        await until(lambda: len(hotel.mailed) == 2)
+        await eventually(lambda: len(hotel.mailed) == 2)
 
     assert [await hotel.column(tenant, "number", "bookings") for tenant in tenants] == [[1], [1]]
 
@@ -167,7 +168,7 @@ async def test_a_plain_handler_runs_in_the_schema_of_the_outbox_and_not_of_a_hea
     async with hotel.app, hotel.serving():
         with closing(psycopg.connect(postgresql_url, options='-c search_path="Of-acme"')) as plain, plain.transaction():
             outbox.insert(plain, refunds, Order(number=1), id="x" * 200, headers={"tenant": "bolt"})
-        await until(lambda: hotel.mailed == [("acme", 1)])
+        await eventually(lambda: hotel.mailed == [("acme", 1)])
 
     assert [await hotel.column(tenant, "number", "bookings") for tenant in (acme, bolt)] == [[-1], []]
     assert (seen[0].message.key, seen[0].message.headers["tenant"]) == (b"acme/a", "acme")
@@ -219,15 +220,15 @@ async def test_a_tenant_whose_database_is_away_stops_no_other_and_loses_nothing(
         for number in range(40):  # more than there are lanes
             await hotel.orders.publish(Order(account=str(number % 20), number=number), tenant="bolt")
         await hotel.place(acme, 1)
-        await until(lambda: hotel.mailed == [("acme", 1)] and hotel.app.health().ready)
-        await until(lambda: gauges() == {((("reliamq.tenant", "acme"),), 1), ((("reliamq.tenant", "bolt"),), 0)})
+        await eventually(lambda: hotel.mailed == [("acme", 1)] and hotel.app.health().ready)
+        await eventually(lambda: gauges() == {((("reliamq.tenant", "acme"),), 1), ((("reliamq.tenant", "bolt"),), 0)})
         status = (await hotel.app.status()).tenants or {}
         with pytest.raises(StoreUnavailable, match=r"all tenants except: tenant 'bolt' .*there is no folder"):
             await hotel.app.create_tables()
         (tmp_path / "ready").mkdir()
         await in_file(tmp_path / "ready", "bolt")
         (tmp_path / "ready").rename(tmp_path / "later")
-        await until(lambda: len(hotel.mailed) == 41)
+        await eventually(lambda: len(hotel.mailed) == 41)
 
     assert [type(one) for one in status.values()] == [OutboxStatus, ConfigurationError]
     assert sorted(await hotel.column(away, "number", "bookings")) == list(range(40))
@@ -237,12 +238,12 @@ async def test_a_dropped_schema_stops_no_other_and_a_relay_that_serves_nobody_is
     acme, bolt = await in_schemas(postgresql_url, ["acme", "bolt"])
     hotel = Hotel(postgresql_url, acme, bolt)
     async with hotel.app, hotel.serving():
-        await until(lambda: hotel.app.health().ready)
+        await eventually(lambda: hotel.app.health().ready)
         await sql(postgresql_url, 'ALTER SCHEMA "Of-bolt" RENAME TO gone')
         await hotel.place(acme, 1)
-        await until(lambda: hotel.mailed == [("acme", 1)])
+        await eventually(lambda: hotel.mailed == [("acme", 1)])
         hotel.tenants.remove(acme)
-        await until(lambda: any("it serves no tenant" in why for why in hotel.app.health().not_ready))
+        await eventually(lambda: any("it serves no tenant" in why for why in hotel.app.health().not_ready))
 
 
 async def test_a_tenant_that_is_no_longer_listed_is_left_as_it_is(
@@ -252,17 +253,17 @@ async def test_a_tenant_that_is_no_longer_listed_is_left_as_it_is(
     acme, bolt = [await in_file(tmp_path, name) for name in ("acme", "bolt")]
     hotel = Hotel(None, acme, bolt)
     async with hotel.app, hotel.serving():
-        await until(lambda: hotel.app.health().ready)
+        await eventually(lambda: hotel.app.health().ready)
         hotel.tenants.remove(bolt)
-        await until(lambda: "tenant 'bolt' was removed or changed" in caplog.text)
+        await eventually(lambda: "tenant 'bolt' was removed or changed" in caplog.text)
         await hotel.place(acme, 1)
-        await until(lambda: hotel.mailed)
+        await eventually(lambda: hotel.mailed)
         await hotel.place(bolt, 1)
         await hotel.place(acme, 2)
-        await until(lambda: len(hotel.mailed) == 2)
+        await eventually(lambda: len(hotel.mailed) == 2)
         assert await hotel.column(bolt, "message_id", "reliamq_outbox") == ["order-1"]
         hotel.tenants.append(bolt)
-        await until(lambda: ("bolt", 1) in hotel.mailed)
+        await eventually(lambda: ("bolt", 1) in hotel.mailed)
 
 
 async def test_messages_of_unknown_tenants_become_dead_letters_that_can_be_replayed(
@@ -296,14 +297,14 @@ async def test_while_the_list_fails_known_tenants_go_on_and_unknown_ones_wait(
     hotel = Hotel(None, acme)
     async with hotel.app, hotel.serving():
         await hotel.place(acme, 1)
-        await until(lambda: hotel.mailed)
+        await eventually(lambda: hotel.mailed)
         hotel.is_listed = False
-        await until(lambda: caplog.text.count("keeping the previous list") >= 4)
+        await eventually(lambda: caplog.text.count("keeping the previous list") >= 4)
         await hotel.orders.publish(Order(number=1), tenant="bolt")
         await hotel.place(acme, 2)
-        await until(lambda: len(hotel.mailed) == 2)
+        await eventually(lambda: len(hotel.mailed) == 2)
         hotel.tenants, hotel.is_listed = [acme, bolt], True
-        await until(lambda: ("bolt", 1) in hotel.mailed)
+        await eventually(lambda: ("bolt", 1) in hotel.mailed)
 
     assert "secret" not in caplog.text
 
@@ -347,7 +348,7 @@ async def test_a_new_row_is_found_without_waiting_for_the_next_look_of_its_tenan
     )
     columns = "message_id, attempts, available_at, created_at, bucket, topic, type, source, time, content_type, body"
     async with hotel.app, hotel.serving():
-        await until(lambda: hotel.app.health().ready)
+        await eventually(lambda: hotel.app.health().ready)
         await sql(postgresql_url, f'INSERT INTO "Of-bolt".reliamq_outbox ({columns}) VALUES ({row})')
         while not hotel.mailed:  # the relay may have looked before the commit
             await sql(postgresql_url, """SELECT nextval('"Of-bolt".reliamq_outbox_position_seq')""")
@@ -355,7 +356,7 @@ async def test_a_new_row_is_found_without_waiting_for_the_next_look_of_its_tenan
     assert hotel.mailed == [("bolt", 1)]
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("count", [20, 200])
 async def test_idle_schemas_share_one_pool_and_are_read_as_rarely_as_one_outbox(
@@ -435,7 +436,7 @@ async def test_two_spellings_of_one_place_are_refused(one: Tenant, other: Tenant
         await list_tenants(lambda: [one, other], settings)
 
 
-@pytest.mark.parametrize("driver", ["asyncpg", pytest.param("psycopg", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("driver", ["asyncpg", pytest.param("psycopg", marks=pytest.mark.soak)])
 async def test_each_schema_may_have_types_of_its_own(
     driver: str, request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:
@@ -467,7 +468,7 @@ async def test_a_tenant_with_a_wrong_url_or_a_broken_row_stops_no_other(tmp_path
         await sql(broken.database, "UPDATE reliamq_outbox SET headers = '{'")
         async with hotel.serving():
             await hotel.place(sound, 2)
-            await until(lambda: hotel.mailed == [("sound", 2)])
+            await eventually(lambda: hotel.mailed == [("sound", 2)])
 
 
 def test_a_message_leaves_room_for_the_name_that_the_relay_adds() -> None:

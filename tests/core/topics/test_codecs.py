@@ -16,7 +16,8 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from reliamq import Batch, CloudEvents, DeadLetter, Delivery, Plain, Reliamq, Topic, outbox
 from reliamq.asyncapi import document_of
 from reliamq.spi import ConfigurationError, DeadLetterRecord, EffectBusy, InvalidMessage, Message, TooLarge, Undecodable
-from tests.support.local_app import Cancelled, Order, app as app, broker as broker, eventually, working
+from tests.support.local_app import Cancelled, Order, app as app, broker as broker, working
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 

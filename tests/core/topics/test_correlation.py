@@ -36,8 +36,9 @@ from reliamq import (
 )
 from reliamq.settings import Settings
 from reliamq.telemetry import JsonFormatter, MessageFilter
-from tests.support.local_app import Cancelled, Order, eventually, settings, working
+from tests.support.local_app import Cancelled, Order, settings, working
 from tests.support.tenants import sql
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 

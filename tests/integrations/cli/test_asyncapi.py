@@ -19,7 +19,7 @@ from reliamq import InBody, Plain, Reliamq, Settings, message
 from reliamq.asyncapi import breaking_changes, document_of
 from reliamq.asyncapi.compatibility import resolve
 from tests.support.docs import commands, reliamq, titled
-from tests.support.servers.installing import node_modules, program
+from tests.support.installing import node_modules, program
 
 T = TypeVar("T")
 
@@ -111,7 +111,7 @@ def test_the_order_of_declarations_changes_nothing() -> None:
     assert breaking_changes(json.loads(json.dumps(one)), other) == []
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_the_parser_of_the_specification_finds_no_error(tmp_path: Path) -> None:
     """It does find one in a document that is wrong."""
     script = """
@@ -123,7 +123,7 @@ def test_the_parser_of_the_specification_finds_no_error(tmp_path: Path) -> None:
     variables = os.environ | {"NODE_PATH": str(node_modules("@asyncapi/parser", "3.4.0"))}
 
     def errors(document: object) -> list[str]:
-        command = [program("node", "nodejs"), "-e", script]
+        command = [program("node", "node"), "-e", script]
         done = subprocess.run(command, input=json.dumps(document), env=variables, capture_output=True, text=True)
         return json.loads(done.stdout or json.dumps([done.stderr]))
 

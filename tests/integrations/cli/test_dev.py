@@ -20,7 +20,8 @@ import pytest
 
 from tests.integrations.cli import RELIAMQ
 from tests.integrations.cli.conftest import Run
-from tests.support.dev_command import READY, WAITING, Dev, is_running, replace_in, running_dev, wait_until
+from tests.support.dev_command import READY, WAITING, Dev, is_running, replace_in, running_dev
+from tests.support.waiting import wait_until
 
 SHOP = """\
 import os
@@ -182,7 +183,7 @@ def test_reloads_lose_no_message_double_no_effect_and_cost_no_attempt(folder: Pa
     assert dev.lines("retried") == []
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.parametrize("polling", ["false", "true"])
 def test_only_source_and_settings_files_cause_a_reload(folder: Path, polling: str) -> None:
     (folder / "env").mkdir()
@@ -208,7 +209,7 @@ def test_only_source_and_settings_files_cause_a_reload(folder: Path, polling: st
     assert re.findall(r"reliamq: (.*) changed", dev.output) == [*names, "reliamq.toml"]
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_variable_that_was_loaded_from_the_env_file_follows_that_file(folder: Path) -> None:
     (folder / ".env").write_text("RELIAMQ_BROKER=embedded:///first.db\n")
 
@@ -218,7 +219,7 @@ def test_a_variable_that_was_loaded_from_the_env_file_follows_that_file(folder: 
         dev.wait_for("consuming from embedded:///second.db")
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_crashed_process_is_restarted_until_its_message_is_dead_lettered(folder: Path, run: Run) -> None:
     replace_in(folder / "reliamq.toml", "stop_deadline = 300", "lease = 1")
     publish(run, {"number": 1, "action": "crash"})
@@ -229,7 +230,7 @@ def test_a_crashed_process_is_restarted_until_its_message_is_dead_lettered(folde
     assert "the application exited with code 1; restarting" in dev.output
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_handler_that_blocks_the_event_loop_does_not_prevent_a_reload(folder: Path, run: Run) -> None:
     replace_in(folder / "reliamq.toml", "stop_deadline = 300", "stop_deadline = 0\nlease = 1")
     publish(run, {"number": 1, "action": "freeze"})
@@ -281,7 +282,7 @@ def test_each_outcome_has_one_line_and_the_dashboard_requires_the_password(folde
     assert 'shop.py", line' in dev.output  # the traceback
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_batches_delays_and_types_without_a_handler_are_logged(folder: Path) -> None:
     program = """
 from contextlib import asynccontextmanager
@@ -314,7 +315,7 @@ app.provide(Start, start)
     assert "id=later" in dev.lines("postponed")[0]
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_configured_login_is_required_and_no_password_is_generated(folder: Path) -> None:
     with dev_in(folder, "--port", "0", RELIAMQ_UI__PASSWORD="a long password of mine") as dev:  # noqa: S106
         dev.wait_for(READY)
@@ -323,7 +324,7 @@ def test_a_configured_login_is_required_and_no_password_is_generated(folder: Pat
     assert "password" not in dev.output
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_two_commands_get_different_ports(folder: Path) -> None:
     with dev_in(folder) as first, dev_in(folder) as second:
         assert first.url != second.url
@@ -335,7 +336,7 @@ def test_two_commands_get_different_ports(folder: Path) -> None:
 # --- kinds of applications -------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_an_application_may_lack_handlers_or_a_database(folder: Path) -> None:
     shop = folder / "shop.py"
     shop.write_text(SHOP)
@@ -352,7 +353,7 @@ def test_an_application_may_lack_handlers_or_a_database(folder: Path) -> None:
         assert dev.stop() == 0
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_tenants_are_relayed_and_named(folder: Path, run: Run) -> None:
     tenants = 'Reliamq(tenants=lambda: [Tenant("acme", database="sqlite:///acme.db")])'
     replace_in(folder / "shop.py", "Reliamq()", tenants)
@@ -367,7 +368,7 @@ def test_tenants_are_relayed_and_named(folder: Path, run: Run) -> None:
     assert dev.lines("published") == ["topic=invoices type=Order id=acme/invoice-1 tenant=acme"]
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_the_dashboard_and_reloading_work_while_the_broker_is_down(folder: Path) -> None:
     with socket.socket() as refusing:
         refusing.bind(("127.0.0.1", 0))  # without listening
@@ -393,7 +394,7 @@ def test_a_broker_in_memory_is_refused(folder: Path) -> None:
     assert "every reload would lose them; use embedded:///broker.db" in dev.output
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.parametrize(("target", "error"), [("shpo:app", "no module 'shpo'"), ("shop.py", "write shop:app")])
 def test_a_mistyped_application_is_refused(folder: Path, target: str, error: str) -> None:
     with dev_in(folder, target, "--no-ui") as dev:
@@ -427,7 +428,7 @@ def test_a_missing_extra_gives_the_install_command(folder: Path, module: str) ->
 # --- stopping --------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("presses", [pytest.param(1, marks=pytest.mark.slow), 2])
+@pytest.mark.parametrize("presses", [pytest.param(1, marks=pytest.mark.soak), 2])
 def test_the_first_ctrl_c_lets_a_handler_finish_and_the_second_cancels_it(folder: Path, run: Run, presses: int) -> None:
     publish(run, {"number": 1, "action": "block"})
 

@@ -15,9 +15,9 @@ import anyio
 from reliamq import Reliamq, Settings, outbox
 from tests import ROOT
 from tests.integrations.cli.conftest import Run
-from tests.support.broker_app import wait_until
 from tests.support.docs import python, reliamq, running, untitled
 from tests.support.local_app import Order
+from tests.support.waiting import wait_until
 
 EXAMPLE = ROOT / "examples" / "tracking"
 STEP = re.compile(r"^\$ (.*)\n((?:[^$`].*\n)*)", re.MULTILINE)

@@ -147,7 +147,7 @@ def test_the_body_of_a_sensitive_or_unknown_topic_is_shown_only_on_request(
 
 @pytest.mark.parametrize(
     "command",
-    [["show", "small"], ["requeue", "--all"], pytest.param(["purge", "--all", "--yes"], marks=pytest.mark.slow)],
+    [["show", "small"], ["requeue", "--all"], pytest.param(["purge", "--all", "--yes"], marks=pytest.mark.soak)],
     ids=" ".join,
 )
 def test_commands_do_not_load_the_bodies_of_other_parked_rows(

@@ -19,7 +19,7 @@ import pytest
 from tests.integrations.cli import RELIAMQ
 from tests.integrations.cli.conftest import Run
 from tests.support.forked_cli import RunningCommand
-from tests.support.servers.nowhere import NOWHERE
+from tests.support.servers.closed_port import CLOSED_ADDRESS
 from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 
 RESTARTING = "could not reach the broker, the database or the schema registry; restarting"
@@ -55,7 +55,7 @@ def handled(folder: Path) -> list[int]:
     return [int(line) for line in path.read_text().splitlines()] if path.exists() else []
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_message_that_kills_its_process_ends_as_a_dead_letter_and_its_neighbours_are_handled(
     run: Run, folder: Path
 ) -> None:
@@ -149,7 +149,7 @@ WAYS = {
 
 
 @pytest.mark.parametrize(
-    ("fails", "way"), [(False, "plain"), (False, "to_thread"), pytest.param(True, "plain", marks=pytest.mark.slow)]
+    ("fails", "way"), [(False, "plain"), (False, "to_thread"), pytest.param(True, "plain", marks=pytest.mark.soak)]
 )
 def test_a_thread_that_overruns_the_stop_deadline_does_not_hold_up_the_end(
     tmp_path: Path, fails: bool, way: str
@@ -198,7 +198,7 @@ def log_of(folder: Path) -> str:
     return path.read_text() if path.exists() else ""
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_broker_that_is_away_at_the_start_is_tried_again_until_it_is_there(run: Run, folder: Path) -> None:
     (folder / "reliamq.toml").write_text('broker = "embedded:///later/broker.db"\ndatabase = "sqlite:///database.db"\n')
     (folder / "one.ndjson").write_text('{"number": 7}\n')
@@ -212,13 +212,13 @@ def test_a_broker_that_is_away_at_the_start_is_tried_again_until_it_is_there(run
 
 def test_a_database_that_is_away_at_the_start_is_tried_again(folder: Path) -> None:
     (folder / "reliamq.toml").write_text(
-        f'broker = "embedded:///broker.db"\ndatabase = "postgresql://{NOWHERE}/nobody"\n'
+        f'broker = "embedded:///broker.db"\ndatabase = "postgresql://{CLOSED_ADDRESS}/nobody"\n'
     )
     with running_worker(folder):
         wait_until(lambda: log_of(folder).count(RESTARTING) >= 2)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_the_log_has_what_the_application_says_and_of_clients_only_warnings(folder: Path) -> None:
     says = """
         import logging
@@ -259,7 +259,7 @@ def test_one_signal_ends_what_waits_for_its_broker(folder: Path, command: str) -
     """And what the application has opened until then is closed."""
     application = folder / "orders.py"
     application.write_text(application.read_text().replace("app = Reliamq()", CLOSING))
-    (folder / "reliamq.toml").write_text(f'broker = "kafka://{NOWHERE}"\ndatabase = "sqlite:///database.db"\n')
+    (folder / "reliamq.toml").write_text(f'broker = "kafka://{CLOSED_ADDRESS}"\ndatabase = "sqlite:///database.db"\n')
     with running_worker(folder, command=command) as process:
         wait_until(lambda: "waiting for the broker" in log_of(folder))
         process.send_signal(signal.SIGTERM)
@@ -297,7 +297,7 @@ def test_one_signal_ends_a_start_on_a_broker_that_never_answers(folder: Path, co
 
 def test_a_relay_whose_database_is_away_at_the_start_tries_again_until_a_signal(folder: Path) -> None:
     (folder / "reliamq.toml").write_text(
-        f'broker = "embedded:///broker.db"\ndatabase = "postgresql://{NOWHERE}/nobody"\n'
+        f'broker = "embedded:///broker.db"\ndatabase = "postgresql://{CLOSED_ADDRESS}/nobody"\n'
     )
     with running_worker(folder, command="relay") as process:
         wait_until(lambda: log_of(folder).count("; retrying in") >= 2)
@@ -345,7 +345,7 @@ app = Reliamq(lifespan=lifespan)"""
         assert log_of(folder).count("said as") == said
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_relay_says_that_it_runs_and_how_much_it_sent(run: Run, folder: Path) -> None:
     place = (
         "from orders import *\nfrom reliamq import outbox\nfrom reliamq.database import open_sync_engine\n"

@@ -107,7 +107,7 @@ def test_the_relay_is_monitored_and_stops_gracefully(folder: Path) -> None:
     assert "1 sent and confirmed" in log_of(folder)  # the relay logs this when it stops
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_one_relay_serves_several_workers_and_is_restarted_alone(folder: Path) -> None:
     with running_worker(folder, "--relay", "--health", "0", workers=2):
         wait_until(lambda: "relaying from" in log_of(folder))

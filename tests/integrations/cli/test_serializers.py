@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.broker_app import wait_until
 from tests.support.docs import reliamq, running
-from tests.support.servers.nowhere import NOWHERE
+from tests.support.servers.closed_port import CLOSED_ADDRESS
+from tests.support.waiting import wait_until
 
 FILES = """
 from google.protobuf.source_context_pb2 import SourceContext
@@ -66,7 +66,7 @@ def test_a_relay_needs_no_registry(project: Path) -> None:
 
 def test_a_supervised_relay_runs_while_the_workers_cannot_reach_the_registry(project: Path) -> None:
     with (project / "reliamq.toml").open("a") as settings:
-        settings.write(f'start_deadline = 0\n[registry]\nurl = "http://{NOWHERE}"\n')
+        settings.write(f'start_deadline = 0\n[registry]\nurl = "http://{CLOSED_ADDRESS}"\n')
     (project / "orders.py").write_text(ORDERS + HANDLER)
 
     with running(project, "run", "orders:app", "--workers", "1", "--relay") as log:

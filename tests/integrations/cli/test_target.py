@@ -71,7 +71,7 @@ def remaining(run: Run) -> set[str]:
 
 @pytest.mark.parametrize(
     ("command", "rest"),
-    [pytest.param(*pair, marks=() if pair[0] in ONE_OF_EACH_SHAPE else pytest.mark.slow) for pair in COMMANDS],
+    [pytest.param(*pair, marks=() if pair[0] in ONE_OF_EACH_SHAPE else pytest.mark.soak) for pair in COMMANDS],
 )
 def test_a_command_loads_the_first_argument_or_the_setting(run: Run, folder: Path, command: str, rest: str) -> None:
     from_argument = run(*f"{command} given:app {rest}".split())

@@ -87,14 +87,14 @@ def one_for_each_promise() -> set[str]:
 SHORT = one_for_each_promise()
 
 
-@pytest.mark.parametrize("fault", [pytest.param(one, marks=[] if one in SHORT else pytest.mark.slow) for one in FAULTS])
+@pytest.mark.parametrize("fault", [pytest.param(one, marks=[] if one in SHORT else pytest.mark.soak) for one in FAULTS])
 def test_a_broken_backend_fails_the_promises_that_it_breaks(fault: str, tmp_path: Path) -> None:
     result, output = run(fault, tmp_path, "-n", "0", only_wanted=True)
 
     assert set(result["failed"]) == FAULTS[fault].breaks, output
 
 
-@pytest.mark.slow  # the whole kit for each fault
+@pytest.mark.soak  # the whole kit for each fault
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_broken_backend_fails_no_other_promise(fault: str, tmp_path: Path) -> None:
     result, output = run(fault, tmp_path, "-n", "4", only_wanted=False)  # which mostly wait

@@ -114,8 +114,8 @@ def failures_of(cases: list[tuple[str, str]], folder: Path) -> list[str]:
     return [said[name] for name in names]
 
 
-@pytest.mark.parametrize("cases", [CAUGHT, pytest.param(MORE_CAUGHT, marks=pytest.mark.slow)], ids=["first", "more"])
-@pytest.mark.slow
+@pytest.mark.parametrize("cases", [CAUGHT, pytest.param(MORE_CAUGHT, marks=pytest.mark.soak)], ids=["first", "more"])
+@pytest.mark.soak
 def test_the_kit_catches_each_planted_fault_and_shows_values(cases: list[tuple[str, str, str]], tmp_path: Path) -> None:
     failures = failures_of([(fault, test) for fault, test, _ in cases], tmp_path)
 
@@ -123,7 +123,7 @@ def test_the_kit_catches_each_planted_fault_and_shows_values(cases: list[tuple[s
         assert words in failure, fault
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_the_same_backend_without_a_fault_passes(tmp_path: Path) -> None:
     tests = [SETTLED, STARTS, PUBLISHING, RECEIVING, SETTLING, REMOVED, FULL, THOUSAND]
 

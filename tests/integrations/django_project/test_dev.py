@@ -9,7 +9,8 @@ import pytest
 from tests.integrations.cli import RELIAMQ
 from tests.integrations.django_project.project import Project
 from tests.integrations.django_project.test_startup import ADD
-from tests.support.dev_command import READY, WAITING, replace_in, running_dev, wait_until
+from tests.support.dev_command import READY, WAITING, replace_in, running_dev
+from tests.support.waiting import wait_until
 
 
 def test_manage_py_reloads_and_survives_a_syntax_error(project: Project) -> None:
@@ -36,7 +37,7 @@ def test_manage_py_reloads_and_survives_a_syntax_error(project: Project) -> None
     assert project.rows("SELECT charged FROM shop_account") == [(505,)]
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_without_manage_py_the_command_also_survives_a_syntax_error_at_the_start(project: Project) -> None:
     handlers = project.folder / "shop" / "handlers.py"
     project.manage("migrate")

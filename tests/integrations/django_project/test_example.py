@@ -20,8 +20,8 @@ import pytest
 from tests import ROOT
 from tests.integrations.django_project.environments import newest_python
 from tests.integrations.django_project.project import EXAMPLE, LEFT_BY_A_RUN, eventually, running
+from tests.support.installing import system_program
 from tests.support.servers.cluster import free_ports
-from tests.support.servers.installing import program
 from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 
 STEP = re.compile(r"^\$ (.*)\n((?:[^$`].*\n)*)", re.M)
@@ -33,14 +33,14 @@ def listens(port: int) -> bool:
         return client.connect_ex(("127.0.0.1", port)) == 0
 
 
-@pytest.mark.parametrize("django", ["newest", pytest.param("installed", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("django", ["newest", pytest.param("installed", marks=pytest.mark.soak)])
 @pytest.mark.server
 def test_the_readme_of_the_example_runs_as_it_is_written(django: str, tmp_path: Path) -> None:
     folder = shutil.copytree(EXAMPLE, tmp_path / "shop", ignore=LEFT_BY_A_RUN)
     (port,) = free_ports(1, range(11_000, 12_000))
     programs = {
         "python": str(newest_python() if django == "newest" else sys.executable),
-        "curl": program("curl", "curl"),
+        "curl": system_program("curl", "curl"),
     }
     environment = {**os.environ, "no_proxy": "127.0.0.1"}
 
@@ -79,7 +79,7 @@ def test_each_line_of_code_in_the_manual_is_in_the_example_or_in_the_trials() ->
     assert [line for line in lines if bare(line) not in code] == []
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_the_wheel_has_the_template_the_migration_and_the_command(tmp_path: Path) -> None:
     subprocess.run([sys.executable, "-m", "uv", "build", "--wheel", "--out-dir", tmp_path, ROOT], check=True)
 

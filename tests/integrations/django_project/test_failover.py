@@ -23,7 +23,7 @@ def project_on(pair: Pair, folder: Path, **options: object) -> Project:
     return project
 
 
-@pytest.mark.parametrize("how", ["cancel", pytest.param("restart", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("how", ["cancel", pytest.param("restart", marks=pytest.mark.soak)])
 def test_no_acknowledged_message_lacks_its_effect_after_the_standby_is_promoted(
     pair: Pair, tmp_path: Path, how: str
 ) -> None:

@@ -27,7 +27,7 @@ connection.cursor().execute("DROP INDEX reliamq_outbox_sent_id")  # as in the ta
 """
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_manage_py_migrates_the_indexes_and_shows_a_chain(project: Project) -> None:
     project.configure("RELIAMQ['outbox'] = {'keep': '1d'}")
     with (project.folder / "shop" / "handlers.py").open("a") as handlers:

@@ -96,7 +96,7 @@ def test_the_tables_are_those_for_which_there_are_migrations() -> None:
     assert hashlib.sha256(" ".join(words).encode()).hexdigest()[:12] == "73ca75020e9a"
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_worker_makes_no_tables_but_ends_with_2_and_says_what_to_do(project: Project) -> None:
     said = project.manage("reliamq", "run", code=2)
 
@@ -105,7 +105,7 @@ def test_a_worker_makes_no_tables_but_ends_with_2_and_says_what_to_do(project: P
     assert project.rows("SELECT name FROM sqlite_master") == []
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_the_statements_of_the_migration_can_be_read_first(project: Project) -> None:
     assert "CREATE TABLE reliamq_outbox (" in project.manage("sqlmigrate", "reliamq", "0001")
     assert project.rows("SELECT name FROM sqlite_master") == []

@@ -20,7 +20,7 @@ with transaction.atomic():
 """
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_lost_message_is_found_and_repaired(project: Project) -> None:
     project.configure('RELIAMQ["outbox"] = {"keep": "1d"}')
     project.manage("migrate")

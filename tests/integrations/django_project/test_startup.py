@@ -7,7 +7,7 @@ import re
 import pytest
 
 from tests.integrations.django_project.project import Project, eventually
-from tests.support.servers.nowhere import NOWHERE
+from tests.support.servers.closed_port import CLOSED_ADDRESS
 
 ADD = """
 from django.db import transaction
@@ -65,7 +65,7 @@ def test_run_takes_a_topic_and_starts_the_relay(project: Project) -> None:
         assert run.stop() == 0
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_every_argument_is_a_message_id_whatever_the_setting_app_says(project: Project) -> None:
     project.environment["RELIAMQ_APP"] = "other:app"
     project.manage("migrate")
@@ -86,7 +86,7 @@ def test_a_script_with_fixed_arguments_does_not_start_supervisors_recursively(pr
         assert run.stop() == 0
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_commands_and_workers_work_with_django_configurations(project: Project) -> None:
     project.manage("migrate")
     (project.folder / "configured.py").write_text(CONFIGURATIONS)
@@ -118,7 +118,7 @@ def test_a_handler_with_a_native_connection_is_refused(project: Project) -> None
 
 
 def test_the_outbox_needs_no_broker(project: Project) -> None:
-    project.configure(f"RELIAMQ['broker'] = 'redis://{NOWHERE}'")
+    project.configure(f"RELIAMQ['broker'] = 'redis://{CLOSED_ADDRESS}'")
     project.manage("migrate")
 
     project.manage("shell", "-c", ADD)

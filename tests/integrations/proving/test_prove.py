@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from tests.integrations.cli import RELIAMQ
-from tests.support.effort import slow
+from tests.support.tiers import soak
 from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 
 pytestmark = pytest.mark.xdist_group("prove")  # six processes each: one after another
@@ -71,7 +71,7 @@ def test_under_fire_nothing_is_lost_doubled_or_reordered(tmp_path: Path) -> None
     assert "http" not in page.replace("http-equiv", "")
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_without_a_number_orders_are_placed_for_a_time_and_then_judged() -> None:
     code, counters = prove("--seconds", "1")
 
@@ -92,7 +92,7 @@ roles._place = place_late
 """
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_machine_on_which_starts_take_longer_than_kills_are_apart_proves_it_all_the_same(tmp_path: Path) -> None:
     (tmp_path / "sitecustomize.py").write_text(LATE)
     code, counters = prove("--messages", "20", "--kill-every", "0.05", environment={"PYTHONPATH": str(tmp_path)})
@@ -103,8 +103,8 @@ def test_a_machine_on_which_starts_take_longer_than_kills_are_apart_proves_it_al
 
 
 # MariaDB's own differences are seen by the tests of the stores
-@pytest.mark.slow
-@pytest.mark.parametrize("fixture", ["postgresql_url", "mariadb_url"])
+@pytest.mark.soak
+@pytest.mark.parametrize("fixture", ["postgresql_url", "mysql_url"])
 def test_it_holds_on_a_database_server_too(request: pytest.FixtureRequest, fixture: str) -> None:
     url: str = request.getfixturevalue(fixture)
 
@@ -117,7 +117,7 @@ def test_it_holds_on_a_database_server_too(request: pytest.FixtureRequest, fixtu
 
 @pytest.mark.parametrize(
     ("rule", "counter"),
-    [pytest.param(*one, marks=[] if one[0] == "ack-first" else pytest.mark.slow) for one in BROKEN],
+    [pytest.param(*one, marks=[] if one[0] == "ack-first" else pytest.mark.soak) for one in BROKEN],
 )
 def test_a_broken_rule_is_caught(rule: str, counter: str) -> None:
     code, counters = prove("--break", rule, "--messages", "300", "--deadline", "3")
@@ -126,7 +126,7 @@ def test_a_broken_rule_is_caught(rule: str, counter: str) -> None:
     assert counters[counter] > 0
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.parametrize(("rule", "counter"), [("forget-confirm", "lost"), ("no-idempotency", "doubled")])
 def test_a_broken_rule_is_caught_if_the_applications_start_last(rule: str, counter: str, tmp_path: Path) -> None:
     """Relays and workers are idle at first, and killing them then reveals nothing."""
@@ -151,7 +151,7 @@ def test_bodies_of_the_users_own_are_accounted_for() -> None:
     assert counters["effects"] == 38
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, *slow(signal.SIGTERM)])
+@pytest.mark.parametrize("number", [signal.SIGINT, *soak(signal.SIGTERM)])
 def test_an_interruption_ends_every_process_and_judges_what_can_be_judged(tmp_path: Path, number: int) -> None:
     process = subprocess.Popen(
         [*PROVE, "--messages", "100000", "--json"],
@@ -186,7 +186,7 @@ roles._place = stumble
 """
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_process_that_ends_by_itself_and_what_it_did_not_place_are_no_pass(tmp_path: Path) -> None:
     (tmp_path / "sitecustomize.py").write_text(SABOTEUR)  # every process of the prover begins with it
     done = subprocess.run(
@@ -219,7 +219,7 @@ roles.record_effect = take_time
 """
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_proof_ends_though_what_is_lost_comes_to_no_worker_that_could_be_killed(tmp_path: Path) -> None:
     """All is delivered to the first worker; the kills after its own find nobody who has received a message."""
     (tmp_path / "sitecustomize.py").write_text(IDLER)

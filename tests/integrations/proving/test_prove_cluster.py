@@ -25,12 +25,12 @@ OPTIONS: dict[str, str] = {
     "redis": "",
     "valkey": "",
 }
-WHOLE = {"kafka": "whole", "rabbitmq": "whole_rabbitmq", "redis": "whole_redis", "valkey": "whole_valkey"}
+WHOLE = {"kafka": "whole", "rabbitmq": "breakable_rabbitmq", "redis": "breakable_redis", "valkey": "breakable_valkey"}
 
 
 def on_clusters(*names: str) -> pytest.MarkDecorator:
     """A test of every cluster: of these always, of the others as a long form."""
-    marks = {name: [pytest.mark.xdist_group(name), *([] if name in names else [pytest.mark.slow])] for name in OPTIONS}
+    marks = {name: [pytest.mark.xdist_group(name), *([] if name in names else [pytest.mark.soak])] for name in OPTIONS}
     parameters = [pytest.param(name, marks=marks[name]) for name in OPTIONS]
     return pytest.mark.parametrize("cluster", parameters, indirect=True)
 
@@ -69,7 +69,7 @@ def test_processes_and_a_server_are_killed_and_nothing_is_lost_doubled_or_reorde
     assert counters["confirmed"] == counters["committed"] == counters["effects"] == 190
 
 
-@pytest.mark.slow  # test_prove.py has the short form
+@pytest.mark.soak  # test_prove.py has the short form
 @on_clusters("kafka")
 @pytest.mark.parametrize(("rule", "counter"), BROKEN)
 def test_a_broken_rule_is_caught(cluster: Cluster, rule: str, counter: str) -> None:
@@ -82,7 +82,7 @@ def test_a_broken_rule_is_caught(cluster: Cluster, rule: str, counter: str) -> N
 
 
 # Both signals take the same way, as test_prove.py shows, and whatever the cluster is
-@pytest.mark.slow
+@pytest.mark.soak
 @on_clusters("redis")
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_an_interruption_starts_the_server_that_was_killed(cluster: Cluster, number: int) -> None:

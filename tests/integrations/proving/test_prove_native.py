@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.integrations.proving.test_prove import BROKEN, PROVE, prove
-from tests.support.effort import slow
+from tests.support.tiers import soak
 
 pytestmark = pytest.mark.xdist_group("prove")
 
@@ -23,7 +23,7 @@ sys.modules["asyncpg"] = None
 """
 
 
-@pytest.mark.parametrize("connection", ["asyncpg.Connection", *slow("psycopg.AsyncConnection", "psycopg.Connection")])
+@pytest.mark.parametrize("connection", ["asyncpg.Connection", *soak("psycopg.AsyncConnection", "psycopg.Connection")])
 def test_nothing_is_lost_doubled_or_reordered(connection: str, postgresql_url: str, tmp_path: Path) -> None:
     (tmp_path / "sitecustomize.py").write_text(WITHOUT_SESSIONS)
     report = tmp_path / "report.html"
@@ -39,7 +39,7 @@ def test_nothing_is_lost_doubled_or_reordered(connection: str, postgresql_url: s
     assert connection in report.read_text()
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.parametrize(("rule", "counter"), BROKEN)
 def test_a_broken_rule_is_caught(rule: str, counter: str, postgresql_url: str) -> None:
     code, counters = prove(
@@ -51,7 +51,7 @@ def test_a_broken_rule_is_caught(rule: str, counter: str, postgresql_url: str) -
     assert counters[counter] > 0
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_driver_that_is_not_installed_is_reported(postgresql_url: str, tmp_path: Path) -> None:
     (tmp_path / "sitecustomize.py").write_text(WITHOUT_ASYNCPG)
 

@@ -17,7 +17,7 @@ def settings(tmp_path: Path) -> Settings:
     return Settings(**urls, relay={"poll": "20ms"}, outbox={"keep": "1d"})
 
 
-@pytest.fixture(params=["sqlite", "psycopg", databases.MARIADB, pytest.param("asyncpg", marks=pytest.mark.slow)])
+@pytest.fixture(params=["sqlite", "psycopg", databases.MYSQL, pytest.param("asyncpg", marks=pytest.mark.soak)])
 def app(request: pytest.FixtureRequest, settings: Settings, tmp_path: Path) -> Reliamq:
     url = databases.database_url(request, request.param, tmp_path)
     return create_app(Settings(broker=settings.broker, database=url, relay=settings.relay, tables={"prefix": "mq_"}))

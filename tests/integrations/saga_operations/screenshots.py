@@ -20,8 +20,8 @@ from reliamq.ui import Page
 from tests.integrations.saga_operations.shop import Charge, OrderPlaced, Paid, PaymentOverdue
 from tests.integrations.ui.conftest import LOGINS, PASSWORD, QUIET, log_in, relaying, tab_of
 from tests.support.broker_app import working
+from tests.support.installing import system_program
 from tests.support.servers.cluster import free_ports
-from tests.support.servers.installing import program
 
 INSTANCE = "saga-instance?saga=checkout&id=4711"
 PAGES = {"sagas": "sagas", "instances": "saga?saga=checkout", "search": "search?q=4711", "saga": INSTANCE}
@@ -96,7 +96,9 @@ async def main(pictures: Path) -> None:
             await fill(app)
 
             async with async_playwright() as driver:
-                browser = await driver.chromium.launch(executable_path=program("chromium", "chromium"), args=QUIET)
+                browser = await driver.chromium.launch(
+                    executable_path=system_program("chromium", "chromium"), args=QUIET
+                )
                 async with tab_of(browser, viewport={"width": 1280, "height": 690}) as tab:
                     await log_in(tab, url, ("ada", PASSWORD))
                     for name, path in PAGES.items():

@@ -42,7 +42,7 @@ call_command("reliamq", "sagas", "show", "7", "--json")
 """
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_manage_py_lists_and_shows_the_instances_in_djangos_database(project: Project) -> None:
     (project.folder / "program.py").write_text(SAGA + PROGRAM)
 

@@ -17,7 +17,8 @@ from reliamq.spi import NotPermitted
 from reliamq.telemetry import names
 from reliamq.telemetry.registry import metrics_registry
 from tests.integrations.saga_operations.shop import create_app, row, store
-from tests.support.tenants import sql, until
+from tests.support.tenants import sql
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 
@@ -71,7 +72,7 @@ async def test_a_broken_tenant_is_reported_and_does_not_hide_the_others(
 
     status = await app.status()
     async with background_tasks(app.watch()):
-        await until(lambda: gauges(names.OPEN_SAGAS) == {("checkout", "north"): 2, ("checkout", "south"): 1})
+        await eventually(lambda: gauges(names.OPEN_SAGAS) == {("checkout", "north"): 2, ("checkout", "south"): 1})
         assert gauges(names.SAGA_AGE)["checkout", "south"] > 3599
 
     checkout = status.sagas["checkout"]

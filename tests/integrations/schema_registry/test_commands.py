@@ -166,7 +166,7 @@ async def test_a_wrong_url_stops_the_startup(apicurio: Apicurio, name: str, path
         await app.__aenter__()
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_the_commands_run_through_manage_py(apicurio: Apicurio, project: Project, name: str) -> None:
     project.configure(f"RELIAMQ['registry'] = {{'url': '{apicurio.url}'}}", "del RELIAMQ['broker']")
     with (project.folder / "shop" / "topics.py").open("a") as topics:

@@ -25,13 +25,14 @@ from reliamq.settings import RegistrySettings
 from tests.backends.all.test_foreign_topics import letters
 from tests.backends.kafka.owner import KafkaOwner, open_owner
 from tests.core.serializers.support import protobuf_classes
-from tests.support.broker_app import eventually, make_app, working
+from tests.support.broker_app import make_app, working
 from tests.support.brokers import on_kafka
 from tests.support.external_topics import Record
 from tests.support.servers.apicurio import API_PATH, PORTS, Apicurio
 from tests.support.servers.cluster import free_ports
 from tests.support.servers.kafka import KafkaCluster
 from tests.support.servers.proxy import Proxy
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("kafka")]
 ACCOUNTS = 10
@@ -233,7 +234,7 @@ async def test_confluents_records_are_handled_and_its_deserializers_read_ours(
 # --- failures ---------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_record_without_a_schema_is_dead_lettered_with_its_bytes_and_blocks_nothing(
     kafka: KafkaCluster, apicurio: Apicurio, client: confluent.SchemaRegistryClient, name: str, tmp_path: Path
 ) -> None:
@@ -251,7 +252,7 @@ async def test_a_record_without_a_schema_is_dead_lettered_with_its_bytes_and_blo
     assert sorted(letter.message.body for letter in dead) == sorted(unreadable)
 
 
-@pytest.mark.parametrize("seconds", [3, pytest.param(60, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("seconds", [3, pytest.param(60, marks=pytest.mark.soak)])
 async def test_an_outage_under_load_makes_no_dead_letter_counts_no_attempt_and_keeps_the_order(
     kafka: KafkaCluster,
     apicurio: Apicurio,

@@ -55,7 +55,7 @@ async def matrix_of(handler: Callable, effects: str, expected: dict[str, int], *
 
 @pytest.mark.parametrize(
     ("faulty", "corrected", "expected"),
-    [pytest.param(*pair, marks=pytest.mark.slow if number % 2 else ()) for number, pair in enumerate(PAIRS)],
+    [pytest.param(*pair, marks=pytest.mark.soak if number % 2 else ()) for number, pair in enumerate(PAIRS)],
     ids=[pair[0][0].__name__ for pair in PAIRS],
 )
 @pytest.mark.server

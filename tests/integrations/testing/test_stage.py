@@ -305,7 +305,7 @@ async def test_the_applications_own_broker_database_and_values_are_untouched_and
     assert (shop.app.settings, shop.app.backend.url) == (own, own.broker)
 
 
-@pytest.mark.parametrize("server", ["postgresql_url", "mariadb_url"])
+@pytest.mark.parametrize("server", ["postgresql_url", "mysql_url"])
 def test_a_database_server_gets_a_database_for_the_test_which_is_dropped(
     server: str, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 ) -> None:

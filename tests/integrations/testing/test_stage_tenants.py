@@ -53,7 +53,7 @@ def shop(tmp_path: Path) -> TenantShop:
     return TenantShop(tmp_path)
 
 
-@pytest.fixture(params=["sqlite", "postgresql_url", "mariadb_url"])
+@pytest.fixture(params=["sqlite", "postgresql_url", "mysql_url"])
 def server(request: pytest.FixtureRequest) -> str | None:
     return None if request.param == "sqlite" else request.getfixturevalue(request.param)
 

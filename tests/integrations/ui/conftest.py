@@ -20,7 +20,7 @@ from reliamq.settings import UiSettings
 from reliamq.spi import Confirmation, DeadLetterRecord
 from reliamq.ui import Page
 from tests.support import databases
-from tests.support.servers.installing import program
+from tests.support.installing import system_program
 
 PASSWORD, READER = "an operator's password", "a reader's password"
 LOGINS = UiSettings(password=PASSWORD, reader_password=READER, token="t" * 12, reader_token="r" * 12)
@@ -142,7 +142,7 @@ async def ended(client: httpx.AsyncClient, job: dict, *, or_done: float = inf) -
 @pytest.fixture
 async def browser() -> AsyncIterator[async_api.Browser]:
     async with async_api.async_playwright() as driver:
-        browser = await driver.chromium.launch(executable_path=program("chromium", "chromium"), args=QUIET)
+        browser = await driver.chromium.launch(executable_path=system_program("chromium", "chromium"), args=QUIET)
         yield browser
         await browser.close()
 

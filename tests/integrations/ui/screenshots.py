@@ -26,8 +26,8 @@ from reliamq.ui import Page, overview
 from reliamq.ui.activity import throughput
 from tests.integrations.ui.conftest import LOGINS, PASSWORD, QUIET, log_in, relaying, tab_of
 from tests.support.broker_app import working
+from tests.support.installing import system_program
 from tests.support.servers.cluster import free_ports
-from tests.support.servers.installing import program
 
 SIZES = {"wide": {"width": 1280, "height": 800}, "narrow": {"width": 380, "height": 760}}
 SECONDS = 90
@@ -154,7 +154,9 @@ async def main(pictures: Path) -> None:
             tasks.start_soon(server.serve)
             await fill(app)
             async with async_playwright() as driver:
-                browser = await driver.chromium.launch(executable_path=program("chromium", "chromium"), args=QUIET)
+                browser = await driver.chromium.launch(
+                    executable_path=system_program("chromium", "chromium"), args=QUIET
+                )
                 for size, scheme in product(SIZES, ("light", "dark")):
                     await photograph(browser, f"http://127.0.0.1:{port}/", pictures, scheme, size)
                 await browser.close()

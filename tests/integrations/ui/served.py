@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from signal import SIGTERM
 
-from tests.support.broker_app import wait_until
 from tests.support.forked_cli import RunningCommand
+from tests.support.waiting import wait_until
 
 SHOP = """
 from pydantic import BaseModel

@@ -20,14 +20,14 @@ from tests import ROOT
 from tests.core.dead_letters.conftest import own_cluster
 from tests.integrations.ui.conftest import Order, Shop, log_in, tab_of
 from tests.integrations.ui.served import served, write_shop
-from tests.support.broker_app import eventually
 from tests.support.brokers import ON
 from tests.support.docs import python, running
 from tests.support.servers.kafka import KafkaCluster
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.server]
 expect.set_options(timeout=60_000)
-LONG_FORMS = {name: [pytest.mark.slow] for name in ON if name != "redis"}
+LONG_FORMS = {name: [pytest.mark.soak] for name in ON if name != "redis"}
 EVERYWHERE = ["embedded", *(pytest.param(n, marks=[pytest.mark.xdist_group(n), *LONG_FORMS.get(n, [])]) for n in ON)]
 NASTY = "<img src=x onerror=alert(1)>\"'</textarea></pre>\n{{7*7}}&amp;\u202eevil\u200f"
 SHOWN = "<img src=x onerror=alert(1)>\"'</textarea></pre>\\n{{7*7}}&amp;\\u202eevil\\u200f"
@@ -239,7 +239,7 @@ async def test_one_search_for_an_orders_key_shows_its_chain_across_both_services
             await expect(tab.locator(".timeline strong")).to_contain_text(["Created", "Sent", "Dead"])
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_session_starts_at_the_requested_page_and_ends_with_a_logout(
     browser: Browser, shop: Shop, tmp_path: Path
 ) -> None:

@@ -15,7 +15,7 @@ from reliamq.outbox.table import OutboxSchedule
 from reliamq.ui import delayed, schedules
 from tests.integrations.ui.conftest import Order, operating
 from tests.integrations.ui.test_page import HTML
-from tests.support.servers.nowhere import NOWHERE
+from tests.support.servers.closed_port import CLOSED_ADDRESS
 
 pytestmark = pytest.mark.anyio
 MIDNIGHT = datetime(2100, 1, 1, tzinfo=UTC)
@@ -68,7 +68,7 @@ async def test_the_pages_of_tenants_with_equal_due_times_neither_skip_nor_repeat
                 for number in range(count):
                     outbox.add(session, orders, Order(number=number), id=f"m{number}", at=MIDNIGHT)
 
-    tenants.append(Tenant("east", database=f"postgresql://{NOWHERE}/east"))
+    tenants.append(Tenant("east", database=f"postgresql://{CLOSED_ADDRESS}/east"))
     async with operating(app) as ada:
         listed = [message for page in await all_pages(ada) for message in page]
         of_south = await all_pages(ada, tenant="south")

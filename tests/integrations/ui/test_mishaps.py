@@ -23,7 +23,7 @@ from tests.integrations.ui.conftest import LOGINS, PASSWORD, Order, Shop, client
 from tests.integrations.ui.served import served, write_shop
 from tests.integrations.ui.test_page import HTML, park
 from tests.support.docs import python, titled
-from tests.support.servers.nowhere import NOWHERE
+from tests.support.servers.closed_port import CLOSED_ADDRESS
 
 pytestmark = pytest.mark.anyio
 DROP = {"action": "drop", "scope": "all"}
@@ -92,7 +92,7 @@ async def test_the_body_of_another_applications_row_is_hidden_because_it_may_be_
 
 
 async def test_a_sum_that_lacks_a_tenant_is_not_shown(tmp_path: Path) -> None:
-    tenants = [Tenant("north", database=f"postgresql://{NOWHERE}/north")]
+    tenants = [Tenant("north", database=f"postgresql://{CLOSED_ADDRESS}/north")]
     app = Reliamq(Settings(broker=f"embedded:///{tmp_path}/broker.db"), tenants=lambda: tenants)
     app.topic("orders", Order, groups=["billing"])
 

@@ -25,8 +25,9 @@ from reliamq.ui.routes import ROUTES
 from tests.integrations.saga_operations import shop as sagas
 from tests.integrations.ui.conftest import LOGINS, PASSWORD, Order, Shop, client_of, ended, operating, read, start
 from tests.integrations.ui.test_browser import NASTY
-from tests.support.broker_app import eventually, working
-from tests.support.servers.nowhere import NOWHERE
+from tests.support.broker_app import working
+from tests.support.servers.closed_port import CLOSED_ADDRESS
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 HTML = {"accept": "text/html"}
@@ -63,7 +64,7 @@ async def test_the_overview_tells_groups_outbox_audit_and_what_it_has_seen(shop:
 
 
 async def test_a_broker_that_is_away_is_named_and_is_never_taken_for_an_empty_one(tmp_path: Path) -> None:
-    shop = Shop(tmp_path, broker=f"redis://user:hunter2@{NOWHERE}")
+    shop = Shop(tmp_path, broker=f"redis://user:hunter2@{CLOSED_ADDRESS}")
     await shop.app.create_tables()
     async with operating(shop.app) as ada:
         with anyio.fail_after(60):
@@ -81,7 +82,7 @@ async def test_a_broker_that_is_away_is_named_and_is_never_taken_for_an_empty_on
 
 async def test_of_several_brokers_one_that_is_away_is_named_beside_the_dead_letters_of_the_others(shop: Shop) -> None:
     await shop.bury([shop.letter(1)])
-    app = Reliamq(Settings(broker=shop.app.settings.broker, brokers={"legacy": f"redis://{NOWHERE}"}))
+    app = Reliamq(Settings(broker=shop.app.settings.broker, brokers={"legacy": f"redis://{CLOSED_ADDRESS}"}))
     app.topic("orders", Order, groups=["billing"])
     app.topic("old", Order, groups=["billing"], broker="legacy")
     async with operating(app) as ada:

@@ -24,7 +24,7 @@ from reliamq.ui.overview import GroupSample
 from tests.integrations.ui.conftest import Order, Shop, operating, relaying
 from tests.integrations.ui.test_page import HTML
 from tests.support.broker_app import working
-from tests.support.servers.nowhere import NOWHERE
+from tests.support.servers.closed_port import CLOSED_ADDRESS
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("_unhurried_history")]
 KEEP = OutboxSettings(keep=timedelta(days=1))
@@ -215,7 +215,7 @@ async def test_tenants_are_added_up_and_an_unavailable_one_is_named(tmp_path: Pa
             await add_sent(app, 2, start - seconds, tenant)
             await add_handled(app, [start] * 2, tenant)
 
-    tenants.append(Tenant("east", database=f"postgresql://{NOWHERE}/east"))
+    tenants.append(Tenant("east", database=f"postgresql://{CLOSED_ADDRESS}/east"))
     async with operating(app) as ada:
         page = await measured(ada, "/group", **BILLING)
 

@@ -19,7 +19,7 @@ from tests.integrations.ui.conftest import STALL_SECONDS, Order, Shop, ended, lo
 from tests.integrations.ui.served import Served, served, write_shop
 from tests.integrations.ui.test_browser import press
 
-pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.anyio, pytest.mark.soak, pytest.mark.timeout(3600)]
 COUNT = 100_000
 
 

@@ -16,7 +16,7 @@ from reliamq.settings import load_settings
 from reliamq.spi import BrokerUnavailable, DurabilityError, StoreUnavailable
 from tests.core.brokers.conftest import Far, far as far
 from tests.integrations.web.shops import ORDERS, Placed, Shop, make_shop
-from tests.support.local_app import eventually
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.server]
 

@@ -27,7 +27,7 @@ from reliamq.litestar import ReliamqPlugin
 from reliamq.settings import TableSettings
 from reliamq.testing import run
 from tests.integrations.web.shops import ORDERS, Placed, Shop, make_shop, orders_table
-from tests.support.local_app import eventually
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 KINDS = ["async", "plain"]

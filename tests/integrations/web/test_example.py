@@ -19,8 +19,8 @@ from tests.integrations.django_project.project import LEFT_BY_A_RUN, eventually,
 from tests.integrations.django_project.test_example import STEP, listens
 from tests.support.brokers import ON
 from tests.support.docs import python, titled
+from tests.support.installing import system_program
 from tests.support.servers.cluster import free_ports
-from tests.support.servers.installing import program
 from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 
 EXAMPLE = ROOT / "examples" / "fastapi"
@@ -31,7 +31,7 @@ def folder(tmp_path: Path) -> Path:
     return Path(shutil.copytree(EXAMPLE, tmp_path / "shop", ignore=LEFT_BY_A_RUN))
 
 
-@pytest.mark.parametrize("database", ["sqlite", pytest.param("postgresql", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("database", ["sqlite", pytest.param("postgresql", marks=pytest.mark.soak)])
 @pytest.mark.server
 def test_the_readme_of_the_example_runs_as_it_is_written(
     database: str, folder: Path, request: pytest.FixtureRequest
@@ -54,7 +54,9 @@ def test_the_readme_of_the_example_runs_as_it_is_written(
         for line, expected in STEP.findall((folder / "README.md").read_text()):
             name, *arguments = shlex.split(line)
             command = (
-                [program("curl", "curl"), *arguments] if name == "curl" else [sys.executable, "-m", name, *arguments]
+                [system_program("curl", "curl"), *arguments]
+                if name == "curl"
+                else [sys.executable, "-m", name, *arguments]
             )
             if name == "uvicorn":
                 processes.enter_context(running(command, folder, environment))
@@ -72,7 +74,7 @@ def test_the_tests_of_the_example_need_no_sleep_and_no_conftest() -> None:
     assert not (EXAMPLE / "conftest.py").exists()
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=pytest.mark.xdist_group(name)) for name in ("kafka", "rabbitmq", "redis")]
 )

@@ -17,7 +17,8 @@ from reliamq.fastapi import attach
 from reliamq.outbox import SqlOutboxStore
 from reliamq.testing import run
 from tests.integrations.web.shops import ORDERS, Placed, Shop, make_shop
-from tests.support.local_app import eventually, working
+from tests.support.local_app import working
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 

@@ -13,7 +13,8 @@ from starlette.routing import Mount
 from reliamq import Reliamq
 from reliamq.fastapi import attach
 from tests.integrations.web.shops import Placed, Shop
-from tests.support.local_app import eventually, working
+from tests.support.local_app import working
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 

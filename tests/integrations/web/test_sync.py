@@ -175,7 +175,7 @@ def test_a_process_that_has_published_may_fork_and_each_process_closes_at_its_en
     check_forks(tmp_path, "orders", "embedded:///broker.db")
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_it_may_fork_with_a_networked_broker_too(broker: Broker, topic: str, tmp_path: Path) -> None:
     check_forks(
         tmp_path, topic, broker.url + ("&" if "?" in broker.url else "?") * bool(broker.query) + broker.query[1:]

@@ -88,7 +88,7 @@ def _do_to(kind: Kind, command: list[str]) -> None:
             servers[name].kill()
         case ["start", name] if name in servers:
             servers[name].start()
-            cluster.wait_until_whole()
+            cluster.wait_until_healthy()
         case _:
             sys.exit(f"not list, kill or start of one of {', '.join(servers)}: {' '.join(command)}")
 

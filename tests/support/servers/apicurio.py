@@ -6,16 +6,13 @@ All tests share it, so each uses its own subjects, and causes outages with a pro
 from __future__ import annotations
 
 import json
-import shutil
 import subprocess
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 from typing import Self
 
-from filelock import FileLock
-
+from tests.support.installing import installed, program, run_maven, system_program
 from tests.support.servers.cluster import PORTS_FILE, Cluster, free_ports
-from tests.support.servers.installing import HOME, program, run_maven
 from tests.support.servers.process import ServerProcess
 
 __all__ = ["API_PATH", "PORTS", "Apicurio"]
@@ -34,7 +31,7 @@ class Apicurio(Cluster):
     def __init__(self, folder: Path, port: int) -> None:
         self.port = port
         command = [
-            program("java", "default-jre-headless"),
+            program("java", "java"),
             *JAVA_OPTIONS,
             "-Dquarkus.http.host=127.0.0.1",
             f"-Dquarkus.http.port={port}",
@@ -58,7 +55,7 @@ class Apicurio(Cluster):
         """The value for the setting `registry.url`."""
         return f"http://127.0.0.1:{self.port}{API_PATH}"
 
-    def _all_answer(self) -> bool:
+    def _is_ready(self) -> bool:
         connection = HTTPConnection("127.0.0.1", self.port, timeout=10)
         try:
             connection.request("GET", f"{API_PATH}/subjects")
@@ -68,24 +65,19 @@ class Apicurio(Cluster):
         finally:
             connection.close()
 
-    def _nothing_lacks(self) -> bool:
+    def _is_replicated(self) -> bool:
         return True
 
 
 def _installed_jar() -> Path:
     """Return the path of the server's program, which is downloaded if it is missing."""
-    folder = HOME / "apicurio-jars"
-    with FileLock(f"{folder}.lock"):
-        if not folder.exists():
-            partial = folder.with_suffix(".partial")
-            shutil.rmtree(partial, ignore_errors=True)
-            partial.mkdir(parents=True)
+    return installed(f"apicurio-{VERSION}", _download) / f"apicurio-registry-app-{VERSION}-runner.jar"
 
-            artifact = f"io.apicurio:apicurio-registry-app:{VERSION}:tar.gz:all"
-            run_maven("dependency:copy", f"-Dartifact={artifact}", f"-DoutputDirectory={partial}")
 
-            (archive,) = partial.glob("*.tar.gz")
-            subprocess.run([program("tar", "tar"), "-xzf", archive], cwd=partial, check=True, timeout=300)
-            archive.unlink()
-            partial.rename(folder)  # only a complete installation gets this name
-    return folder / f"apicurio-registry-app-{VERSION}-runner.jar"
+def _download(folder: Path) -> None:
+    artifact = f"io.apicurio:apicurio-registry-app:{VERSION}:tar.gz:all"
+    run_maven("Apicurio Registry", "copy", f"-Dartifact={artifact}", f"-DoutputDirectory={folder}")
+
+    (archive,) = folder.glob("*.tar.gz")
+    subprocess.run([system_program("tar", "tar"), "-xzf", archive], cwd=folder, check=True, timeout=300)
+    archive.unlink()

@@ -1,7 +1,4 @@
-"""A cluster of servers that all tests share: one handle, whatever the servers are.
-
-It lives in ``build/servers``.  A run finds the one that another left running, and starts it anew if there is none.
-"""
+"""The servers of one broker, which all processes of a test run share."""
 
 from __future__ import annotations
 
@@ -21,56 +18,56 @@ import trustme
 from cryptography.hazmat.primitives import serialization
 from filelock import FileLock
 
-from tests.support.selection import require_servers_allowed
-from tests.support.servers.installing import HOME
-from tests.support.servers.process import ServerDidNotStart, ServerProcess, wait_until
+from tests import ROOT
+from tests.support.run import run_folder
+from tests.support.servers.process import ServerProcess, wait_for_servers
 from tests.support.servers.reservations import reserve_port
 
-__all__ = ["PASSWORD", "PORTS_FILE", "USER", "Cluster", "answers", "certificate_with_key", "free_ports"]
+__all__ = ["PASSWORD", "PORTS_FILE", "USER", "Cluster", "certificate_with_key", "free_ports", "is_listening"]
 
-START_SECONDS = 90.0
+START_SECONDS = 180.0
 CATCH_UP_SECONDS = 120.0
 PORTS_FILE = "ports.json"
-USER, PASSWORD = "reliamq-tests", "only/for@tests"  # not to be put into a URL as it is
+USER = "reliamq-tests"
+PASSWORD = "only/for@tests"  # noqa: S105  # needs quoting in a URL
+
+
+def clusters_folder() -> Path:
+    """Return the folder with the clusters of this test run, or with those of `make servers` and the benchmarks."""
+    return (run_folder() or ROOT / "build") / "servers"
 
 
 class Cluster(ABC):
-    """Handle of a cluster.
+    """Controls one or more servers.
 
-    name: of the kind of server, and of the folder in ``build/servers``.
-    servers: one process each; their names tell them apart.
+    Attributes:
+        name: Identifies the cluster, and names its folder.
+        folder: Has the configuration, data and logs.
+        servers: The processes.
     """
 
     name: ClassVar[str]
 
     def __init__(self, folder: Path, servers: Sequence[ServerProcess]) -> None:
-        self.folder, self.servers = folder, servers
+        self.folder = folder
+        self.servers = servers
 
     @classmethod
     def shared(cls) -> Self:
-        """The cluster in ``build/servers``, started anew and empty if it does not run.
-
-        Empty, because what many runs leave behind would fill the servers' memories, and may be damaged.
-        """
-        require_servers_allowed()
-        HOME.mkdir(parents=True, exist_ok=True)
-        with FileLock(HOME / f"{cls.name}.lock"):  # several test processes may want it at once
+        """Return the shared cluster. If it is not running, start it without data."""
+        folder = clusters_folder() / cls.name
+        folder.parent.mkdir(parents=True, exist_ok=True)
+        with FileLock(f"{folder}.lock"):
             if not cls.runs():
-                shutil.rmtree(HOME / cls.name, ignore_errors=True)
-            try:
-                cluster = cls.prepared()
-                cluster.start()
-            except ServerDidNotStart:  # somebody may have taken one of its ports since they were drawn
-                cls.prepared().stop()
-                shutil.rmtree(HOME / cls.name)
-                cluster = cls.prepared()
-                cluster.start()
+                shutil.rmtree(folder, ignore_errors=True)
+            cluster = cls.prepared()
+            cluster.start()
         return cluster
 
     @classmethod
     def prepared(cls) -> Self:
-        """The cluster in ``build/servers``, made if it is not there, running or not."""
-        folder = HOME / cls.name
+        """Return the shared cluster, configured but not necessarily running."""
+        folder = clusters_folder() / cls.name
         if not (folder / PORTS_FILE).exists():
             shutil.rmtree(folder, ignore_errors=True)
             cls.prepare(folder)
@@ -78,52 +75,63 @@ class Cluster(ABC):
 
     @classmethod
     def runs(cls) -> bool:
-        """Whether any server of the cluster in ``build/servers`` runs."""
-        return (HOME / cls.name / PORTS_FILE).exists() and any(server.running for server in cls.prepared().servers)
+        """Return whether any server of the shared cluster is running."""
+        is_prepared = (clusters_folder() / cls.name / PORTS_FILE).exists()
+        return is_prepared and any(server.running for server in cls.prepared().servers)
 
     @classmethod
     def stop_shared(cls) -> None:
-        """Stop the cluster in ``build/servers`` if it runs; its data and logs stay until it is started again."""
+        """Stop the shared cluster if it is running."""
         if cls.runs():
             cls.prepared().stop()
 
     @classmethod
     @abstractmethod
     def prepare(cls, folder: Path) -> None:
-        """Draw ports and write what the servers need.  Last of all ``PORTS_FILE``: the folder is whole."""
+        """Choose ports and write the configuration. Write `PORTS_FILE` last, because it marks completion."""
 
     @classmethod
     @abstractmethod
     def of(cls, folder: Path) -> Self:
-        """The cluster that was prepared there."""
+        """Return the cluster that was prepared in this folder."""
 
     @property
     @abstractmethod
     def url(self) -> str:
-        """reliamq's URL of it."""
+        """The broker URL, without a query."""
+
+    @property
+    def options(self) -> dict[str, object]:
+        """The backend settings that this topology needs, such as a replication factor of 1."""
+        return {}
+
+    @property
+    def durability(self) -> str:
+        """The highest value of the setting `durability` with which an application starts on this topology."""
+        return "replicated"
 
     @property
     def breakable(self) -> Sequence[ServerProcess]:
-        """The servers that may be killed, one at a time, under what uses ``url``: all, unless a kind says less."""
+        """The servers that may be killed, one at a time, while clients use `url`."""
         return self.servers
 
     @property
     def certificate_authority(self) -> Path:
-        """PEM file of who signed the servers' certificates."""
+        """The PEM file of the CA that signed the servers' certificates."""
         return self.folder / "authority.pem"
 
     def start(self) -> None:
-        """Start every server that does not run, and wait until all answer."""
-        with FileLock(self.folder / "starting.lock"):  # two processes would start two of the same server
+        """Start or resume every server, and wait until all are ready."""
+        with FileLock(self.folder / "starting.lock"):  # two processes could start the same server twice
             for server in self.servers:
                 server.resume()
                 server.start()
-        wait_until(self._all_answer, START_SECONDS, self.servers)
+        wait_for_servers(self._is_ready, START_SECONDS, self.servers)
 
-    def wait_until_whole(self) -> None:
-        """Until every server answers and lacks nothing that another has: only then may another one be broken."""
-        wait_until(self._all_answer, START_SECONDS, self.servers)
-        wait_until(self._nothing_lacks, CATCH_UP_SECONDS, self.servers)
+    def wait_until_healthy(self) -> None:
+        """Wait until every replica is in sync, so that the cluster tolerates the next failure."""
+        wait_for_servers(self._is_ready, START_SECONDS, self.servers)
+        wait_for_servers(self._is_replicated, CATCH_UP_SECONDS, self.servers)
 
     def stop(self) -> None:
         """Stop every server."""
@@ -131,12 +139,12 @@ class Cluster(ABC):
             list(pool.map(ServerProcess.stop, self.servers))
 
     @abstractmethod
-    def _all_answer(self) -> bool:
-        """Whether the servers answer and know all the others."""
+    def _is_ready(self) -> bool:
+        """Return whether all servers reply and have joined the cluster."""
 
     @abstractmethod
-    def _nothing_lacks(self) -> bool:
-        """Whether every replica is there."""
+    def _is_replicated(self) -> bool:
+        """Return whether every replica is in sync."""
 
 
 def free_ports(count: int, among: range) -> list[int]:
@@ -153,29 +161,29 @@ def free_ports(count: int, among: range) -> list[int]:
     candidates = [port for port in among if port not in shared]
     random.shuffle(candidates)
 
-    free = list(islice((port for port in candidates if reserve_port(port) and not answers(port)), count))
+    free = list(islice((port for port in candidates if reserve_port(port) and not is_listening(port)), count))
     if len(free) < count:
         raise RuntimeError(f"fewer than {count} ports are left in {among}; use a larger range")
     return free
 
 
 def _ports_of_shared_clusters() -> set[int]:
-    """Return the ports of the clusters in ``build/servers``, which outlive the process that reserved them."""
+    """Return the ports of the shared clusters, which outlive the process that reserved them."""
     ports: set[int] = set()
-    for folder in HOME.glob("*"):
+    for folder in clusters_folder().glob("*"):
         with suppress(FileNotFoundError, NotADirectoryError):  # not a cluster, or another process is recreating it
             ports.update(map(int, re.findall(r"\d+", (folder / PORTS_FILE).read_text())))
     return ports
 
 
-def answers(port: int) -> bool:
-    """Whether somebody listens there."""
+def is_listening(port: int) -> bool:
+    """Return whether a loopback port accepts connections."""
     with socket.socket() as probe:
         return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
 def certificate_with_key(authority: trustme.CA) -> bytes:
-    """For 127.0.0.1, as every kind of server reads it: PEM, PKCS #8."""
+    """Return a key and a certificate for 127.0.0.1 in a format that every server reads: PEM with PKCS #8."""
     issued = authority.issue_cert("127.0.0.1", "localhost")
     key = serialization.load_pem_private_key(issued.private_key_pem.bytes(), password=None)
     pem = key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())

@@ -33,8 +33,16 @@ from aiokafka.errors import KafkaError
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
 
-from tests.support.servers.cluster import PASSWORD, PORTS_FILE, USER, Cluster, answers, certificate_with_key, free_ports
-from tests.support.servers.installing import kafka_jars, program
+from tests.support.installing import kafka_jars, program
+from tests.support.servers.cluster import (
+    PASSWORD,
+    PORTS_FILE,
+    USER,
+    Cluster,
+    certificate_with_key,
+    free_ports,
+    is_listening,
+)
 from tests.support.servers.process import ServerProcess
 
 __all__ = [
@@ -144,7 +152,7 @@ class KafkaCluster(Cluster):
 
     def __init__(self, folder: Path, ports: list[Ports]) -> None:
         self.ports = ports
-        java, classpath = program("java", "default-jre-headless"), f"{kafka_jars()}/*"
+        java, classpath = program("java", "java"), f"{kafka_jars()}/*"
         allow_jwks = f"-Dorg.apache.kafka.sasl.oauthbearer.allowed.urls={_jwks_url(folder)}"
         self.brokers = [
             ServerProcess(
@@ -235,12 +243,12 @@ class KafkaCluster(Cluster):
             if topics:
                 await admin.delete_topics(topics)
 
-    def _all_answer(self) -> bool:
-        if not all(answers(ports.plain) for ports in self.ports):  # the client complains about every refusal
+    def _is_ready(self) -> bool:
+        if not all(is_listening(ports.plain) for ports in self.ports):  # the client complains about every refusal
             return False
         return asyncio.run(self._brokers_seen()) == len(self.brokers)
 
-    def _nothing_lacks(self) -> bool:
+    def _is_replicated(self) -> bool:
         """Whether every replica is in sync."""
         return asyncio.run(self._replicas_behind()) == 0
 
@@ -302,7 +310,7 @@ def _format(folder: Path, ports: list[Ports]) -> None:
     authority.private_key_pem.write_to_path(folder / "authority.key")
     _write_token_keys(folder)
 
-    storage_tool = [program("java", "default-jre-headless"), *JAVA_OPTIONS, "-cp", f"{kafka_jars()}/*"]
+    storage_tool = [program("java", "java"), *JAVA_OPTIONS, "-cp", f"{kafka_jars()}/*"]
     with ThreadPoolExecutor() as pool:
         homes = [folder / str(number) for number in range(1, len(ports) + 1)]
         list(pool.map(lambda home: _format_storage(storage_tool, home), homes))

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, Self
 
 from tests.support.servers.cluster import PORTS_FILE, Cluster, free_ports
-from tests.support.servers.process import ServerProcess, wait_until
+from tests.support.servers.process import ServerProcess, wait_for_servers
 
 PROGRAM = str(Path(sys.executable).with_name("nats-server"))
 PORTS = range(13_000, 14_000)
@@ -71,10 +71,10 @@ class NatsCluster(Cluster):
     def url(self) -> str:
         return "nats://" + ",".join(f"127.0.0.1:{port}" for port, _, _ in self.ports)
 
-    def _all_answer(self) -> bool:
+    def _is_ready(self) -> bool:
         return all(page(monitoring, "/healthz?js-meta-only=true") for _, monitoring, _ in self.ports)
 
-    def _nothing_lacks(self) -> bool:
+    def _is_replicated(self) -> bool:
         return all(page(monitoring, "/healthz") for _, monitoring, _ in self.ports)
 
 
@@ -88,7 +88,7 @@ class OwnNats:
 
     def start(self) -> None:
         self.process.start()
-        wait_until(lambda: page(self.monitoring, "/healthz"), 60, [self.process])
+        wait_for_servers(lambda: page(self.monitoring, "/healthz"), 60, [self.process])
 
 
 @contextmanager

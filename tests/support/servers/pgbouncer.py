@@ -15,8 +15,8 @@ from pathlib import Path
 import psycopg
 from sqlalchemy import make_url
 
+from tests.support.installing import system_program
 from tests.support.servers.cluster import free_ports
-from tests.support.servers.installing import program
 from tests.support.servers.short_lived import serve, user_for
 
 PORTS = range(15_000, 16_000)
@@ -51,7 +51,7 @@ def run_pgbouncer(url: str) -> Iterator[str]:
     try:
         user = user_for(folder)
         (folder / "ini").write_text(CONFIGURATION.format(host=host, server_port=server.port or 5432, port=port))
-        command = [program("pgbouncer", "pgbouncer"), folder / "ini"]
+        command = [system_program("pgbouncer", "pgbouncer"), folder / "ini"]
         with serve("PgBouncer", command, folder, user, answers, signal.SIGINT):
             yield pooled
     finally:

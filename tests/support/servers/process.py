@@ -1,143 +1,132 @@
-"""A server as an operating-system process: started, killed, stopped, paused, continued.
-
-It is nobody's child, so that one run of the tests finds the servers that another left running; a file with its process
-id says which it is.
-"""
+"""A server process that any test process can start, kill, pause and resume. A file holds its process id."""
 
 from __future__ import annotations
 
 import os
 import signal
 import subprocess
-import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 import psutil
 
-from tests.support.selection import require_servers_allowed
+from tests.support.run import identity_of, is_running, register_server
+from tests.support.selection import require_tier
+from tests.support.waiting import wait_until
 
-__all__ = ["ServerDidNotStart", "ServerProcess", "wait_until"]
+__all__ = ["ServerDidNotStart", "ServerProcess", "wait_for_servers"]
 
 STOP_SECONDS = 30.0
-LOOKS = 10  # in a row at which a server is not there, until it is taken for dead
 
 
 class ServerDidNotStart(RuntimeError):
-    """A server ended, or did not answer in time; the text has the end of its log."""
+    """A server exited, or was not ready in time. The message has the end of its log."""
 
 
 class ServerProcess:
-    """One server.
+    """One server, detached from the process that started it.
 
-    folder: where its data, its ``log`` and its ``pid`` file are.
-    command, environment: how it is started, in that folder.
+    Args:
+        name: Identifies the server in errors.
+        folder: Its working directory, with the files `log` and `pid`.
+        command: The program and its arguments.
+        environment: Additional environment variables.
     """
 
     def __init__(
         self, name: str, folder: Path, command: Sequence[str], environment: Mapping[str, str] | None = None
     ) -> None:
-        self.name, self.folder = name, folder
-        self.command, self.environment = list(command), {**os.environ, **(environment or {})}
+        self.name = name
+        self.folder = folder
+        self.command = list(command)
+        self.environment = {**os.environ, **(environment or {})}
         self._pid_file = folder / "pid"
 
     @property
     def pid(self) -> int:
-        return int(self._pid_file.read_text())
+        return int(self._pid_file.read_text().split()[0])
 
     @property
     def running(self) -> bool:
-        """Whether it runs, paused or not."""
+        """Whether the process exists, paused or not."""
         return self._process() is not None
 
     def start(self) -> None:
-        """Start it if it does not run.  Does not wait until it answers."""
-        require_servers_allowed()
+        """Start the server unless it is running. This does not wait until it is ready."""
+        require_tier("test", "a server")
         if self.running:
             return
-        with open(self.folder / "log", "ab") as log:
-            subprocess.run(
-                ["/usr/bin/setsid", "--fork", "/bin/sh", "-c", 'echo $$ > pid; exec "$@"', "sh", *self.command],
-                cwd=self.folder,
-                env=self.environment,
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                check=True,
-            )
-        deadline = time.monotonic() + STOP_SECONDS
-        while not self.running and time.monotonic() < deadline:
-            time.sleep(0.01)  # the shell has not written its number yet
+
+        detached = ["/bin/sh", "-c", '"$@" >> log 2>&1 & echo $!', "sh", *self.command]
+        pid = int(subprocess.check_output(detached, cwd=self.folder, env=self.environment, start_new_session=True))
+        register_server(pid)
+        with suppress(psutil.NoSuchProcess):  # `wait_for_servers` reports an early exit, with the log
+            self._pid_file.write_text(identity_of(psutil.Process(pid)))
 
     def kill(self) -> None:
-        """SIGKILL, and wait until it is gone."""
+        """Send SIGKILL, and wait for the exit."""
         self._end(signal.SIGKILL)
 
     def stop(self) -> None:
-        """SIGTERM, and wait until it is gone; SIGKILL if it takes too long."""
+        """Send SIGTERM, and wait for the exit. Kill the server if it takes too long."""
         self.resume()
         try:
             self._end(signal.SIGTERM)
-        except psutil.TimeoutExpired:
+        except TimeoutError:
             self.kill()
 
     def pause(self) -> None:
-        """SIGSTOP: it holds its connections and answers nothing."""
+        """Send SIGSTOP. The server keeps its connections, and does not reply."""
         self._send(signal.SIGSTOP)
 
     def resume(self) -> None:
-        """SIGCONT."""
+        """Send SIGCONT."""
         self._send(signal.SIGCONT)
 
-    @property
-    def state(self) -> str:
-        """What its file and the system say of its process."""
-        try:
-            number = self._pid_file.read_text().strip()
-            process = psutil.Process(int(number))
-            return f"process {number} is {process.status()} in {process.cwd()} since {process.create_time():.0f}"
-        except (OSError, ValueError, psutil.Error) as error:
-            return f"{error!r}"
-
-    def last_words(self, characters: int = 4000) -> str:
-        """The end of its log."""
+    def log_tail(self, characters: int = 4000) -> str:
+        """Return the end of the log."""
         log = self.folder / "log"
         return log.read_text(errors="replace")[-characters:] if log.exists() else "(no log)"
 
     def _end(self, number: signal.Signals) -> None:
-        process = self._process()
-        if process is None:
-            return
-        process.send_signal(number)
-        process.wait(timeout=STOP_SECONDS)
-        self._pid_file.unlink(missing_ok=True)
+        if process := self._process():
+            with suppress(psutil.NoSuchProcess):
+                process.send_signal(number)
+                # The main thread becomes a zombie while other threads still hold the ports and file locks.
+                wait_until(lambda: not is_running(process) and process.num_threads() <= 1, STOP_SECONDS)
 
     def _send(self, number: signal.Signals) -> None:
-        process = self._process()
-        if process is not None:
+        if process := self._process():
             process.send_signal(number)
 
     def _process(self) -> psutil.Process | None:
-        """The process, or None; a process that merely got the same number is not it."""
         try:
-            process = psutil.Process(int(self._pid_file.read_text()))
-            if process.status() == psutil.STATUS_ZOMBIE:
-                return None
-            return process if Path(process.cwd()) == self.folder.resolve() else None
-        except (FileNotFoundError, ValueError, psutil.NoSuchProcess):
+            process = psutil.Process(self.pid)
+            return process if is_running(process) and identity_of(process) == self._pid_file.read_text() else None
+        except (FileNotFoundError, IndexError, psutil.NoSuchProcess):
             return None
 
 
-def wait_until(ready: Callable[[], bool], seconds: float, servers: Sequence[ServerProcess]) -> None:
-    """Call ``ready`` until it is true.  Raises ServerDidNotStart when a server ended or time is over."""
-    deadline = time.monotonic() + seconds
-    looks = dict.fromkeys(servers, 0)
-    while not ready():
-        # Once is not enough: on a busy machine a server that had just been started was not seen for a moment
-        looks = {server: 0 if server.running else looks[server] + 1 for server in servers}
-        dead = [server for server in servers if looks[server] >= LOOKS]
-        if dead or time.monotonic() > deadline:
-            blamed = dead or servers
-            words = "\n".join(f"--- {server.name}, {server.state}\n{server.last_words()}" for server in blamed)
-            raise ServerDidNotStart(f"after {seconds:.0f} s or less: {[one.name for one in blamed]}\n{words}")
-        time.sleep(0.2)
+def wait_for_servers(ready: Callable[[], object], seconds: float, servers: Sequence[ServerProcess]) -> None:
+    """Wait until `ready` returns true.
+
+    Raises:
+        ServerDidNotStart: One of the servers exited, or the time is up.
+    """
+
+    def is_ready() -> bool:
+        if ready():
+            return True
+        if exited := [server for server in servers if not server.running]:
+            raise ServerDidNotStart(f"a server exited\n{_logs_of(exited)}")
+        return False
+
+    try:
+        wait_until(is_ready, seconds)
+    except TimeoutError as error:
+        raise ServerDidNotStart(f"not ready after {seconds:.0f} s\n{_logs_of(servers)}") from error
+
+
+def _logs_of(servers: Sequence[ServerProcess]) -> str:
+    return "\n".join(f"--- {server.name}\n{server.log_tail()}" for server in servers)

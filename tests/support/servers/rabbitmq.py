@@ -23,18 +23,18 @@ from urllib.request import ProxyHandler, Request, build_opener
 
 import trustme
 
+from tests.support.installing import system_program
 from tests.support.servers.cluster import (
     PASSWORD,
     PORTS_FILE,
     START_SECONDS,
     USER,
     Cluster,
-    answers,
     certificate_with_key,
     free_ports,
+    is_listening,
 )
-from tests.support.servers.installing import debian_13, in_debian, program
-from tests.support.servers.process import ServerDidNotStart, ServerProcess, wait_until
+from tests.support.servers.process import ServerDidNotStart, ServerProcess, wait_for_servers
 
 __all__ = [
     "PASSWORD",
@@ -273,8 +273,8 @@ class RabbitmqCluster(Cluster):
         finally:
             _ask(self.management_url, f"users/{name}", "DELETE")
 
-    def _all_answer(self) -> bool:
-        if not all(answers(ports.plain) for ports in self.ports):
+    def _is_ready(self) -> bool:
+        if not all(is_listening(ports.plain) for ports in self.ports):
             return False
         try:
             return all(self._nodes_seen(url) == len(self.nodes) for url in self.management_urls)
@@ -285,25 +285,25 @@ class RabbitmqCluster(Cluster):
         """How many run, and have not lost sight of another one."""
         return sum(node["running"] and not node.get("partitions") for node in _ask(url, "nodes"))
 
-    def wait_until_whole(self) -> None:
+    def wait_until_healthy(self) -> None:
         """See there.  A node gives a queue's member up that crashed several times while the node started, because what
         3.10 dead-letters with was not there yet (``reached_max_restart_intensity``); only another start brings it back.
         """
-        wait_until(self._all_answer, START_SECONDS, self.servers)
+        wait_for_servers(self._is_ready, START_SECONDS, self.servers)
         try:
-            wait_until(self._nothing_lacks, GIVEN_UP_SECONDS, self.servers)
+            wait_for_servers(self._is_replicated, GIVEN_UP_SECONDS, self.servers)
         except ServerDidNotStart:
             for node in self._nodes_without_a_member():
                 node.kill()
             self.start()
-            super().wait_until_whole()
+            super().wait_until_healthy()
 
     def _nodes_without_a_member(self) -> list[ServerProcess]:
         queues = self.call("queues?columns=members,online")
         missing = {name for queue in queues for name in {*queue.get("members", ())} - {*queue.get("online", ())}}
         return [node for number, node in enumerate(self.nodes, 1) if f"rq{number}@localhost" in missing]
 
-    def _nothing_lacks(self) -> bool:
+    def _is_replicated(self) -> bool:
         """Whether every queue would survive the loss of one node, unless it is made to be on fewer than three."""
         try:
             critical = self.critical_queues()
@@ -335,7 +335,7 @@ class OldRabbitmqCluster(RabbitmqCluster):
     @classmethod
     def debian(cls) -> Path:
         """This machine's own."""
-        program("/usr/lib/rabbitmq/bin/rabbitmq-server", "rabbitmq-server")
+        system_program("/usr/lib/rabbitmq/bin/rabbitmq-server", "rabbitmq-server")
         return SYSTEM
 
 

@@ -23,8 +23,16 @@ from redis.backoff import NoBackoff
 from redis.exceptions import RedisError
 from redis.retry import Retry
 
-from tests.support.servers.cluster import PASSWORD, PORTS_FILE, USER, Cluster, answers, certificate_with_key, free_ports
-from tests.support.servers.installing import program
+from tests.support.installing import program, system_program
+from tests.support.servers.cluster import (
+    PASSWORD,
+    PORTS_FILE,
+    USER,
+    Cluster,
+    certificate_with_key,
+    free_ports,
+    is_listening,
+)
 from tests.support.servers.process import ServerProcess
 
 __all__ = ["PASSWORD", "SERVICE", "USER", "Ports", "RedisServers", "ValkeyServers", "wheel_program"]
@@ -176,7 +184,7 @@ class RedisServers(Cluster):
     @classmethod
     def server_program(cls) -> str:
         """The path of the server's program, which is the Sentinel's too.  Raises RuntimeError where there is none."""
-        return program("redis-server", "redis-server")
+        return program("redis-server", "redis")
 
     @property
     def breakable(self) -> Sequence[ServerProcess]:
@@ -236,11 +244,11 @@ class RedisServers(Cluster):
 
     # --- whether all is well ---------------------------------------------------------------------------------------
 
-    def _all_answer(self) -> bool:
+    def _is_ready(self) -> bool:
         try:
             self._hasten_sentinels()
             return (
-                all(answers(self.ports[server].secure) for server in (self.primary, self.replica))
+                all(is_listening(self.ports[server].secure) for server in (self.primary, self.replica))
                 and all(self._is_linked(server) for server in self._keepers)
                 and all(self._is_watching(sentinel) for sentinel in self.sentinels)
                 and all(self._sees_all_nodes(node) for node in self.cluster_nodes)
@@ -248,7 +256,7 @@ class RedisServers(Cluster):
         except RedisError:
             return False
 
-    def _nothing_lacks(self) -> bool:
+    def _is_replicated(self) -> bool:
         """Whether each primary has the one replica that it had, with everything in it."""
         try:
             return (
@@ -335,7 +343,7 @@ class RedisServers(Cluster):
         """Return the tunnel that speaks TLS for servers that do not; none where they do."""
         if cls.speaks_tls:
             return []
-        return [cls._process(folder / TUNNEL, [program("stunnel4", "stunnel4"), "tunnel.conf"])]
+        return [cls._process(folder / TUNNEL, [system_program("stunnel4", "stunnel4"), "tunnel.conf"])]
 
     def _url(self, suffix: str, *ports: int) -> str:
         addresses = ",".join(f"127.0.0.1:{port}" for port in ports)

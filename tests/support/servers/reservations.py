@@ -1,4 +1,4 @@
-"""Port reservations that all test processes share: a POSIX lock on one byte of a file for each port.
+"""Port reservations that all test runs of a user share: a POSIX lock on one byte of a file for each port.
 
 The operating system releases the locks of a process when it ends, even if it is killed.
 """
@@ -10,7 +10,7 @@ import os
 import threading
 from functools import cache
 
-from tests.support.servers.installing import HOME
+from tests.support.installing import CACHE
 
 __all__ = ["reserve_port"]
 
@@ -21,8 +21,8 @@ _reserved: set[int] = set()  # a POSIX lock does not exclude the process that ho
 @cache
 def _lock_file() -> int:
     """Return a descriptor that stays open, because closing it would release all locks of this process."""
-    HOME.mkdir(parents=True, exist_ok=True)
-    return os.open(HOME / "ports.lock", os.O_RDWR | os.O_CREAT, 0o666)
+    CACHE.mkdir(parents=True, exist_ok=True)
+    return os.open(CACHE / "ports.lock", os.O_RDWR | os.O_CREAT, 0o666)
 
 
 def reserve_port(port: int) -> bool:

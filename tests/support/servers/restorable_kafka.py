@@ -12,10 +12,10 @@ from pathlib import Path
 
 import psutil
 
-from tests.support.servers.cluster import answers, free_ports
-from tests.support.servers.installing import kafka_jars, program
+from tests.support.installing import kafka_jars, program
+from tests.support.servers.cluster import free_ports, is_listening
 from tests.support.servers.kafka import JAVA_OPTIONS
-from tests.support.servers.process import wait_until
+from tests.support.servers.process import wait_for_servers
 from tests.support.servers.short_lived import ShortLived
 
 __all__ = ["RestorableKafka", "run_restorable_kafka"]
@@ -57,14 +57,14 @@ class RestorableKafka:
         self._snapshot = folder / "snapshot"
         self._empty = folder / "empty"
 
-        java = [program("java", "default-jre-headless"), *JAVA_OPTIONS, "-cp", f"{kafka_jars()}/*"]
+        java = [program("java", "java"), *JAVA_OPTIONS, "-cp", f"{kafka_jars()}/*"]
         (folder / "server.properties").write_text(PROPERTIES.format(folder=folder, port=port, controller=controller))
         formatting = [*java, "kafka.tools.StorageTool", "format", "-t", CLUSTER_ID, "-c", "server.properties"]
         subprocess.run(formatting, cwd=folder, check=True, timeout=120, capture_output=True)
         shutil.copytree(self._data, self._empty)
 
         command = [*java, "kafka.Kafka", "server.properties"]
-        self._server = ShortLived("Kafka", command, folder, None, lambda: answers(port), signal.SIGKILL)
+        self._server = ShortLived("Kafka", command, folder, None, lambda: is_listening(port), signal.SIGKILL)
 
     def start(self) -> None:
         """Start the server, and return when it accepts connections."""
@@ -81,7 +81,7 @@ class RestorableKafka:
         process = psutil.Process(self._server.pid)
         os.kill(process.pid, signal.SIGSTOP)
         try:
-            wait_until(lambda: process.status() == psutil.STATUS_STOPPED, 30, [])
+            wait_for_servers(lambda: process.status() == psutil.STATUS_STOPPED, 30, [])
             shutil.copytree(self._data, self._snapshot)
         finally:
             os.kill(process.pid, signal.SIGCONT)

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from tests.support.servers.own_redis import OwnServer
-from tests.support.servers.process import wait_until
+from tests.support.servers.process import wait_for_servers
 
 __all__ = ["RestorableRedis", "run_restorable_redis"]
 
@@ -48,7 +48,7 @@ class RestorableRedis:
 
     def _start(self) -> None:
         self.server.process.start()
-        wait_until(self.server.answers, 30, [self.server.process])
+        wait_for_servers(self.server.answers, 30, [self.server.process])
 
 
 @contextmanager

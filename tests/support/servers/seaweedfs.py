@@ -6,19 +6,18 @@ import uuid
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any
 
 from obstore.exceptions import BaseError
 from obstore.store import S3Store
 
+from tests.support.installing import program
+from tests.support.run import server_folder
 from tests.support.servers.cluster import free_ports
-from tests.support.servers.installing import conda_program
-from tests.support.servers.process import ServerProcess, wait_until
+from tests.support.servers.process import ServerProcess, wait_for_servers
 
 __all__ = ["BUCKET", "Seaweedfs", "run_seaweedfs"]
 
-VERSION = "4.18"
 PORTS = range(11_000, 12_000)
 SERVICES = ("master", "volume", "filer", "s3")
 ACCESS_KEY = "reliamq-tests"
@@ -41,7 +40,7 @@ class Seaweedfs:
         options = [f"{service}.{port}" for service in SERVICES for port in ("port", "port.grpc")]
         ports = dict(zip(options, free_ports(len(options), PORTS), strict=True))
         command = [
-            conda_program("weed", "seaweedfs", VERSION),
+            program("weed", "seaweedfs"),
             "-logtostderr",
             "server",
             "-dir=.",
@@ -78,7 +77,7 @@ class Seaweedfs:
         """Start the server unless it runs, and wait until it stores objects."""
         self.process.resume()
         self.process.start()
-        wait_until(self._stores_objects, START_SECONDS, [self.process])
+        wait_for_servers(self._stores_objects, START_SECONDS, [self.process])
 
     def new_store(self) -> dict[str, Any]:
         """Return the section `object_store` of the settings, with a new prefix."""
@@ -102,8 +101,8 @@ class Seaweedfs:
 @contextmanager
 def run_seaweedfs() -> Iterator[Seaweedfs]:
     """Run one server until the block ends, and then delete its data."""
-    with TemporaryDirectory(prefix="reliamq-seaweedfs-") as folder:
-        server = Seaweedfs(Path(folder))
+    with server_folder("seaweedfs") as folder:
+        server = Seaweedfs(folder)
         try:
             server.start()
             yield server

@@ -1,35 +1,28 @@
-"""Servers that live as long as the tests that started them: databases, each in a folder of its own.
-
-One runs as somebody else where the tests run as root, and dies with the tests, also when they are killed.
-"""
+"""A server that is a child of the test process. If the tests run as root, it can run as an unprivileged user."""
 
 from __future__ import annotations
 
-import ctypes
 import os
 import pwd
 import signal
 import subprocess
-import sys
-import threading
-import time
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from tests.support.selection import require_servers_allowed
+from tests.support.run import register_server
+from tests.support.selection import require_tier
+from tests.support.timeouts import TIMEOUT_SECONDS
+from tests.support.waiting import wait_until
 
 __all__ = ["ShortLived", "as_user", "serve", "user_for"]
 
-START_SECONDS = 60.0
-PR_SET_PDEATHSIG = 1
 UNPRIVILEGED = "nobody"
 
 
 def user_for(folder: Path) -> int | None:
-    """Who runs a server: ourselves, or somebody without privileges, to whom the folder is given."""
+    """As root, give the folder to an unprivileged user and return that user's id. Otherwise return None."""
     if os.geteuid() != 0:
         return None
     entry = pwd.getpwnam(UNPRIVILEGED)
@@ -38,7 +31,7 @@ def user_for(folder: Path) -> int | None:
 
 
 def as_user(user: int | None) -> dict[str, Any]:
-    """The options of a subprocess that runs as that user."""
+    """Return the options of a subprocess that runs as this user."""
     if user is None:
         return {}
     return {"user": user, "group": pwd.getpwuid(user).pw_gid, "extra_groups": []}
@@ -47,7 +40,13 @@ def as_user(user: int | None) -> dict[str, Any]:
 class ShortLived:
     """A server's process.
 
-    answers: whether somebody can connect.  stop: the signal that it stops at.
+    Args:
+        name: Identifies the server in errors.
+        command: The program and its arguments.
+        folder: Its working directory, with the file `log`.
+        user: The result of `user_for`.
+        is_ready: Returns whether a client can connect.
+        stop: The signal for a clean shutdown.
     """
 
     def __init__(
@@ -56,86 +55,66 @@ class ShortLived:
         command: Sequence[str | Path],
         folder: Path,
         user: int | None,
-        answers: Callable[[], bool],
+        is_ready: Callable[[], bool],
         stop: int,
     ) -> None:
-        self._name, self._command, self._folder = name, [str(part) for part in command], folder
-        self._user, self._answers, self._stop = user, answers, stop
+        self._name = name
+        self._command = command
+        self._folder = folder
+        self._user = user
+        self._is_ready = is_ready
+        self._stop = stop
         self._process: subprocess.Popen[bytes] | None = None
-        self._parent_thread: ThreadPoolExecutor | None = None
-
-    def start(self) -> None:
-        """Return when it answers.  Raises RuntimeError with its words when it does not.
-
-        Tried again while it ends: what a killed one left behind may be in use for a moment.
-        """
-        require_servers_allowed()
-        deadline = time.monotonic() + START_SECONDS
-        while not self._answers():
-            if self._process is None or self._process.poll() is not None:
-                self._process = self._spawn_from_long_lived_thread()
-            if time.monotonic() > deadline:
-                raise RuntimeError(f"{self._name} did not start:\n{(self._folder / 'log').read_text()}")
-            time.sleep(0.05)
 
     @property
     def pid(self) -> int:
         assert self._process is not None
         return self._process.pid
 
-    def _spawn_from_long_lived_thread(self) -> subprocess.Popen[bytes]:
-        # PR_SET_PDEATHSIG ends the server with the thread that spawned it, and anyio ends its idle worker threads.
-        if threading.current_thread() is threading.main_thread():
-            return self._spawn()
-
-        if self._parent_thread is None:
-            self._parent_thread = ThreadPoolExecutor(max_workers=1)
-        return self._parent_thread.submit(self._spawn).result()
-
-    def _spawn(self) -> subprocess.Popen[bytes]:
-        with open(self._folder / "log", "ab") as log:
-            return subprocess.Popen(
-                self._command,
-                **as_user(self._user),
-                cwd=self._folder,
-                stdout=log,
-                stderr=log,
-                start_new_session=True,  # a Ctrl-C is for the tests, which then stop it
-                preexec_fn=lambda: _stop_with_parent(self._stop),  # before any thread of ours exists
-            )
+    def start(self) -> None:
+        """Start the server unless it is running, and wait until it is ready."""
+        require_tier("test", "a server")
+        log = self._folder / "log"
+        wait_until(self._try_to_start, describe=lambda: f"{self._name} did not start:\n{log.read_text()[-4000:]}")
 
     def kill(self) -> None:
-        """At once, with SIGKILL; :meth:`start` starts it again."""
+        """Send SIGKILL, and wait for the exit."""
         self._end(signal.SIGKILL)
 
     def stop(self) -> None:
-        """As its own manual says."""
+        """Shut the server down cleanly."""
         self._end(self._stop)
+
+    def _try_to_start(self) -> bool:
+        # A server exits at once while the children of its killed predecessor still use the data directory.
+        if self._process is None or self._process.poll() is not None:
+            with open(self._folder / "log", "ab") as log:
+                self._process = subprocess.Popen(
+                    self._command,
+                    **as_user(self._user),
+                    cwd=self._folder,
+                    stdout=log,
+                    stderr=log,
+                    start_new_session=True,  # Ctrl+C interrupts the tests, which then stop the server
+                )
+            register_server(self._process.pid)
+        return self._is_ready()
 
     def _end(self, number: int) -> None:
         if self._process is not None:
             self._process.send_signal(number)
-            self._process.wait(timeout=START_SECONDS)
+            self._process.wait(TIMEOUT_SECONDS)
             self._process = None
-
-        if self._parent_thread is not None:
-            self._parent_thread.shutdown()
-            self._parent_thread = None
 
 
 @contextmanager
 def serve(
-    name: str, command: Sequence[str | Path], folder: Path, user: int | None, answers: Callable[[], bool], stop: int
+    name: str, command: Sequence[str | Path], folder: Path, user: int | None, is_ready: Callable[[], bool], stop: int
 ) -> Iterator[ShortLived]:
-    """Run a server, until the block ends; see :class:`ShortLived`."""
-    server = ShortLived(name, command, folder, user, answers, stop)
+    """Run a `ShortLived` server until the block ends."""
+    server = ShortLived(name, command, folder, user, is_ready, stop)
     try:
         server.start()
         yield server
     finally:
         server.stop()
-
-
-def _stop_with_parent(stop: int) -> None:
-    if sys.platform == "linux":
-        ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, stop)

@@ -2,23 +2,18 @@
 
 from __future__ import annotations
 
-import shutil
 import signal
-import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from filelock import FileLock
-
-from tests.support.servers.cluster import answers, free_ports
-from tests.support.servers.installing import HOME, program
+from tests.support.installing import maven_jars, program
+from tests.support.servers.cluster import free_ports, is_listening
 from tests.support.servers.short_lived import ShortLived, serve
 
 __all__ = ["ZookeeperKafka", "run_zookeeper_kafka"]
 
-POM = Path(__file__).parent / "zookeeper-kafka-pom.xml"
 PORTS = range(26_000, 27_000)
 JAVA_OPTIONS = ["-Xmx384m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1"]
 ZOOKEEPER = """\
@@ -54,26 +49,12 @@ def run_zookeeper_kafka(folder: Path) -> Iterator[ZookeeperKafka]:
     for name, properties in (("zookeeper", ZOOKEEPER), ("broker", BROKER)):
         text = properties.format(folder=folder, zookeeper=zookeeper, broker=broker)
         (folder / f"{name}.properties").write_text(text)
-    java = [program("java", "default-jre-headless"), *JAVA_OPTIONS, "-cp", f"{_jars()}/*"]
+    java = [program("java", "java"), *JAVA_OPTIONS, "-cp", f"{maven_jars('zookeeper-kafka')}/*"]
     keeps = [*java, "org.apache.zookeeper.server.quorum.QuorumPeerMain", "zookeeper.properties"]
     stores = [*java, "kafka.Kafka", "broker.properties"]
     with (
-        serve("ZooKeeper", keeps, folder, None, lambda: answers(zookeeper), signal.SIGTERM),
-        serve("Kafka 2.8", stores, folder, None, lambda: answers(broker), signal.SIGTERM) as server,
+        serve("ZooKeeper", keeps, folder, None, lambda: is_listening(zookeeper), signal.SIGTERM),
+        serve("Kafka 2.8", stores, folder, None, lambda: is_listening(broker), signal.SIGTERM) as server,
     ):
         single = "replication_factor=1&min_insync_replicas=1&partitions=3"
         yield ZookeeperKafka(server, f"kafka://127.0.0.1:{broker}?{single}")
-
-
-def _jars() -> Path:
-    """Downloaded if they are missing."""
-    jars = HOME / "zookeeper-kafka-jars"
-    HOME.mkdir(parents=True, exist_ok=True)
-    with FileLock(HOME / "zookeeper-kafka-jars.lock"):
-        if not jars.exists():
-            partial = jars.with_suffix(".partial")
-            shutil.rmtree(partial, ignore_errors=True)
-            goal = ["dependency:copy-dependencies", f"-DoutputDirectory={partial}"]
-            subprocess.run([program("mvn", "maven"), "-q", "-B", "-f", str(POM), *goal], check=True, timeout=600)
-            partial.rename(jars)  # whole or not at all
-    return jars

@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 
 from tests import ROOT
-from tests.support.broker_app import wait_until
 from tests.support.docs import python, running
 from tests.support.terminals import match_lines, steps
+from tests.support.waiting import wait_until
 from tests.system.checkout.trial import EXAMPLE, Size, Trial, copy_example
 
 pytestmark = pytest.mark.timeout(900)
@@ -74,7 +74,7 @@ def test_the_example_passes_mypy_strict(folder: Path) -> None:
     assert done.returncode == 0, done.stdout
 
 
-@pytest.mark.slow  # the last chapter of the tutorial runs most of these commands
+@pytest.mark.soak  # the last chapter of the tutorial runs most of these commands
 def test_the_readme_runs_as_it_is_written(folder: Path) -> None:
     def prints(arguments: list[str], expected: list[str]) -> bool:
         return match_lines(expected, python(folder, *arguments).splitlines()) is not None

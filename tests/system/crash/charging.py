@@ -17,7 +17,7 @@ from reliamq.idempotency import SqlLeaseStore
 from reliamq.settings import WorkerSettings
 from reliamq.spi import LeaseGrant, LeaseState, ProcessedId
 from tests.core.calls.payments import Charge, Payments, Receipt, store
-from tests.system.crash.pipeline import LEASE, PATIENCE_SECONDS, Bomb
+from tests.system.crash.pipeline import LEASE, TIMEOUT_SECONDS, Bomb
 
 STEPS = (
     "before the lease",
@@ -63,7 +63,7 @@ class Worker:
             payments.app.middleware(self.around)
 
             async with payments.app:
-                with anyio.fail_after(PATIENCE_SECONDS):
+                with anyio.fail_after(TIMEOUT_SECONDS):
                     await payments.app.run_worker(self._stop)
 
     async def around(self, delivery: Delivery, call_next: Callable[[], Awaitable[None]]) -> None:

@@ -43,7 +43,7 @@ from reliamq.spi import (
 from reliamq.testing.faults import PassingDeadLetters, PassingPublisher, PassingSubscription
 
 LEASE = timedelta(seconds=0.5)
-PATIENCE_SECONDS = 45
+TIMEOUT_SECONDS = 45
 
 
 @dataclass(frozen=True, slots=True)
@@ -249,7 +249,7 @@ async def consume(app: Reliamq, is_done: Callable[[], Awaitable[bool]], watch_se
     stop = anyio.Event()
     async with app, anyio.create_task_group() as tasks:
         tasks.start_soon(app.run_worker, stop)
-        with anyio.fail_after(PATIENCE_SECONDS):
+        with anyio.fail_after(TIMEOUT_SECONDS):
             while not await is_done():
                 await anyio.sleep(0.05)
         await anyio.sleep(watch_seconds)

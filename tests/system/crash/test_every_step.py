@@ -38,7 +38,7 @@ AT_THE_BROKER = [
 ]
 BURIALS = [("bury", step) for step in ("before burial", "after burial", "before ack", "after ack")]
 ROLES = ["place", "relay", "work"]
-PATIENCE_SECONDS = 90
+TIMEOUT_SECONDS = 90
 SIDE_BY_SIDE = 4
 
 
@@ -50,7 +50,7 @@ class Pipeline:
 
     def run(self, role: str, step: str = "") -> int:
         log = self._around.folder / f"{role}.log"
-        code = exit_code_of(run_role, role, self._around, step, log, timeout=PATIENCE_SECONDS)
+        code = exit_code_of(run_role, role, self._around, step, log, timeout=TIMEOUT_SECONDS)
         assert code in (0, -signal.SIGKILL), log.read_text()
         return code
 
@@ -100,7 +100,7 @@ def test_a_crash_at_this_step_loses_nothing_and_doubles_nothing(role: str, step:
 
 
 @pytest.mark.xdist_group("kafka")
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.parametrize("steps", [pytest.param(AT_THE_BROKER, id="steps"), pytest.param(BURIALS, id="burials")])
 def test_on_kafka_a_crash_at_any_step_loses_nothing_and_doubles_nothing(
     steps: Sequence[tuple[str, str]], kafka: KafkaCluster, tmp_path: Path

@@ -11,16 +11,16 @@ import anyio.to_thread
 import pytest
 
 from tests.core.calls.payments import Charge, Paid, Payments, create_receipts
-from tests.support.databases import MARIADB, database_url
+from tests.support.databases import MYSQL, database_url
 from tests.support.forked import exit_code_of
-from tests.support.tenants import until
+from tests.support.waiting import eventually
 from tests.system.crash.charging import STEPS, settings_of, work
 
 pytestmark = pytest.mark.anyio
-SLOW_MARIADB = pytest.param(*MARIADB.values, marks=[*MARIADB.marks, pytest.mark.slow], id=MARIADB.id)
+SLOW_MARIADB = pytest.param(*MYSQL.values, marks=[*MYSQL.marks, pytest.mark.soak], id=MYSQL.id)
 
 
-@pytest.mark.parametrize("driver", ["sqlite", pytest.param("psycopg", marks=pytest.mark.slow), SLOW_MARIADB])
+@pytest.mark.parametrize("driver", ["sqlite", pytest.param("psycopg", marks=pytest.mark.soak), SLOW_MARIADB])
 async def test_a_worker_killed_at_any_step_stores_and_publishes_once_with_one_key(
     driver: str, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
@@ -51,7 +51,7 @@ async def test_a_worker_killed_at_any_step_stores_and_publishes_once_with_one_ke
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(app.run_relay, stop)
             tasks.start_soon(app.run_worker, stop)
-            await until(lambda: {paid.number for paid in published} == set(numbers))
+            await eventually(lambda: {paid.number for paid in published} == set(numbers))
             stop.set()
 
     requests = [line.split() for line in (tmp_path / "requests.txt").read_text().splitlines()]

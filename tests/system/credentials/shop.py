@@ -17,7 +17,8 @@ import pytest
 from sqlalchemy.exc import SQLAlchemyError
 
 from reliamq import BrokerUnavailable, Delivery, Rejected, Reliamq, Settings, Unconfirmed, outbox
-from tests.support.broker_app import Order, eventually
+from tests.support.broker_app import Order
+from tests.support.waiting import eventually
 
 OLD_PASSWORD = "old-s3cret"  # noqa: S105
 NEW_PASSWORD = "new s3cret/%41@:#"  # noqa: S105  # it is not percent-encoded in a file

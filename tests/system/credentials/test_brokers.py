@@ -85,9 +85,9 @@ def redis_or_valkey(request: pytest.FixtureRequest) -> RedisServers:
     ("redis_or_valkey", "kind"),
     [
         pytest.param("redis", "standalone", marks=ON_REDIS),
-        pytest.param("redis", "sentinel", marks=[ON_REDIS, pytest.mark.slow]),
-        pytest.param("redis", "cluster", marks=[ON_REDIS, pytest.mark.slow]),
-        pytest.param("valkey", "standalone", marks=[pytest.mark.xdist_group("valkey"), pytest.mark.slow]),
+        pytest.param("redis", "sentinel", marks=[ON_REDIS, pytest.mark.soak]),
+        pytest.param("redis", "cluster", marks=[ON_REDIS, pytest.mark.soak]),
+        pytest.param("valkey", "standalone", marks=[pytest.mark.xdist_group("valkey"), pytest.mark.soak]),
     ],
     indirect=["redis_or_valkey"],
 )
@@ -231,7 +231,7 @@ def nats_account(server: OwnNats, folder: Path) -> Account:
     ("user", "authorization"),
     [
         pytest.param("shop@", f'user: shop, password: "{OLD_PASSWORD}"', id="password"),
-        pytest.param("", f'token: "{OLD_PASSWORD}"', id="token", marks=pytest.mark.slow),
+        pytest.param("", f'token: "{OLD_PASSWORD}"', id="token", marks=pytest.mark.soak),
     ],
 )
 async def test_the_password_or_token_of_nats_rotates(

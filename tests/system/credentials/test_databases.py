@@ -19,10 +19,11 @@ from sqlalchemy.orm import Session
 from reliamq import ConfigurationError, Credentials, Delivery, Reliamq, Settings, Tenant
 from reliamq.database import open_engine, open_sync_engine, permanent_errors
 from reliamq.monitoring.reachability import UNREACHABLE_AFTER_TICKS, DatabaseMonitor
-from tests.support.broker_app import Order, eventually
+from tests.support.broker_app import Order
 from tests.support.servers.cluster import certificate_with_key, free_ports
-from tests.support.servers.mariadb import MariadbServer
+from tests.support.servers.mysql import MysqlServer
 from tests.support.servers.postgresql import PORTS, PostgresqlServer, postgresql_15, run_postgresql
+from tests.support.waiting import eventually
 from tests.system.credentials.shop import NEW_PASSWORD, OLD_PASSWORD, Account, Shop, replace_file
 
 pytestmark = pytest.mark.anyio
@@ -112,10 +113,10 @@ HANDLERS = {
     ("driver", "handler"),
     [
         ("psycopg", "session"),
-        pytest.param("asyncpg", "session", marks=pytest.mark.slow),
-        pytest.param("psycopg", "native", marks=pytest.mark.slow),
-        pytest.param("asyncpg", "thread", marks=pytest.mark.slow),
-        pytest.param("psycopg", "lease", marks=pytest.mark.slow),
+        pytest.param("asyncpg", "session", marks=pytest.mark.soak),
+        pytest.param("psycopg", "native", marks=pytest.mark.soak),
+        pytest.param("asyncpg", "thread", marks=pytest.mark.soak),
+        pytest.param("psycopg", "lease", marks=pytest.mark.soak),
     ],
 )
 async def test_the_password_of_the_database_rotates(
@@ -159,7 +160,7 @@ async def test_a_database_that_rejects_a_login_is_still_reachable(role: Role, pa
 
 
 @ON_POSTGRESQL
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_relay_listens_again_with_the_new_password(role: Role, password_file: Path, local_broker: str) -> None:
     database = f"{role.url}?password_file={password_file}"
     shop = Shop(broker=local_broker, database=database, relay={"listen": True}).handle_with("repeatable")
@@ -268,18 +269,18 @@ async def test_a_half_renewed_client_certificate_is_an_outage(role: Role, driver
         await reconnect()
 
 
-@pytest.mark.xdist_group("mariadb")
+@pytest.mark.xdist_group("mysql")
 async def test_the_password_of_mariadb_rotates(
-    mariadb_server: MariadbServer, mariadb_url: str, password_file: Path, local_broker: str, caplog: Log
+    mysql_server: MysqlServer, mysql_url: str, password_file: Path, local_broker: str, caplog: Log
 ) -> None:
     name = f"shop_{secrets.token_hex(4)}"
-    mariadb_server.execute(f"CREATE USER {name}@localhost IDENTIFIED BY '{OLD_PASSWORD}'")
-    mariadb_server.execute(f"GRANT ALL ON {make_url(mariadb_url).database}.* TO {name}@localhost")
+    mysql_server.execute(f"CREATE USER {name}@localhost IDENTIFIED BY '{OLD_PASSWORD}'")
+    mysql_server.execute(f"GRANT ALL ON {make_url(mysql_url).database}.* TO {name}@localhost")
     account = Account(
-        set_password=lambda password: mariadb_server.execute(f"ALTER USER {name}@localhost IDENTIFIED BY '{password}'"),
-        disconnect=lambda: mariadb_server.execute(f"KILL USER {name}"),
+        set_password=lambda password: mysql_server.execute(f"ALTER USER {name}@localhost IDENTIFIED BY '{password}'"),
+        disconnect=lambda: mysql_server.execute(f"KILL USER {name}"),
     )
-    database = f"{mariadb_url.replace('root@', f'{name}@')}&password_file={password_file}"
+    database = f"{mysql_url.replace('root@', f'{name}@')}&password_file={password_file}"
     shop = Shop(broker=local_broker, database=database).handle_with("transaction")
 
     try:
@@ -287,7 +288,7 @@ async def test_the_password_of_mariadb_rotates(
         with open_sync_engine(database) as engine, engine.connect() as connection:
             assert connection.scalar(text("SELECT current_user()")) == f"{name}@localhost"
     finally:
-        mariadb_server.execute(f"DROP USER {name}@localhost")
+        mysql_server.execute(f"DROP USER {name}@localhost")
 
 
 @pytest.mark.parametrize(

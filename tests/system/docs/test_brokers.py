@@ -20,7 +20,7 @@ from tests.support.docs import (
     commands,
     titled,
 )
-from tests.support.servers.installing import kafka_jars, program
+from tests.support.installing import kafka_jars, program
 from tests.support.servers.kafka import KafkaCluster
 from tests.support.servers.rabbitmq import RabbitmqCluster
 from tests.support.servers.redis import RedisServers
@@ -112,7 +112,7 @@ def test_redis_takes_the_commands_of_its_page(redis: RedisServers) -> None:
             client.delete("reliamq:{orders/0}")
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.xdist_group("rabbitmq")
 def test_rabbitmq_takes_the_commands_of_its_page(rabbitmq: RabbitmqCluster) -> None:
     node = rabbitmq.nodes[0]
@@ -126,12 +126,17 @@ def test_rabbitmq_takes_the_commands_of_its_page(rabbitmq: RabbitmqCluster) -> N
             rabbitmq.control(node, *arguments)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.xdist_group("kafka")
 def test_kafka_takes_the_command_of_its_page(kafka: KafkaCluster) -> None:
     (arguments,) = commands("brokers/kafka.md", "kafka-acls.sh")
     here = [kafka.addresses[0] if one == "b1:9092" else one for one in arguments]
-    tool = [program("java", "default-jre-headless"), "-cp", f"{kafka_jars()}/*", "org.apache.kafka.tools.AclCommand"]
+    tool = [
+        program("java", "java"),
+        "-cp",
+        f"{kafka_jars()}/*",
+        "org.apache.kafka.tools.AclCommand",
+    ]
     undo = ["--remove" if one == "--add" else one for one in here]
     for command_line in ([*tool, *here], [*tool, *undo, "--force"]):
         done = subprocess.run(command_line, capture_output=True, text=True, timeout=60)

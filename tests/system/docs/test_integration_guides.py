@@ -17,8 +17,8 @@ from sqlalchemy.orm import DeclarativeBase
 import reliamq
 from reliamq import Reliamq, Settings
 from reliamq.testing import run
-from tests.support.broker_app import wait_until
 from tests.support.docs import BLOCKS, DOCS, commands, python, running, titled, untitled
+from tests.support.waiting import wait_until
 
 TABLES = "guides/tables.md"
 HAS_INBOX = "SELECT name FROM sqlite_master WHERE name = 'reliamq_processed'"

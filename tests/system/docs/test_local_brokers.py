@@ -18,9 +18,9 @@ from pydantic import BaseModel
 from reliamq import Reliamq, Settings
 from reliamq.backends import open_backend
 from tests.support.docs import BLOCKS, commands, titled
+from tests.support.installing import program
 from tests.support.servers import nats, own_redis, postgresql
-from tests.support.servers.cluster import answers, free_ports
-from tests.support.servers.installing import program
+from tests.support.servers.cluster import free_ports, is_listening
 from tests.support.servers.short_lived import as_user, serve, user_for
 from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 
@@ -69,7 +69,7 @@ def run_postgresql_as_documented(ports: dict[int, int]) -> Iterator[None]:
     with tempfile.TemporaryDirectory(prefix="reliamq-pg-") as name:
         folder = Path(name)
         user = user_for(folder)
-        programs = postgresql.postgresql_18(folder)
+        programs = postgresql.postgresql_18()
 
         def run(command: str, *arguments: str) -> None:
             subprocess.run(
@@ -107,9 +107,9 @@ def test_every_url_is_accepted_and_names_a_port_that_docker_publishes_only_on_lo
 async def test_an_application_runs_on_the_redis_server(tmp_path: Path) -> None:
     (port,) = free_ports(1, own_redis.PORTS)
     ports = {6379: port}
-    command = [program("redis-server", "redis-server"), *arguments_of("redis-server", ports)]
+    command = [program("redis-server", "redis"), *arguments_of("redis-server", ports)]
 
-    with serve("Redis", command, tmp_path, None, lambda: answers(port), signal.SIGTERM):
+    with serve("Redis", command, tmp_path, None, lambda: is_listening(port), signal.SIGTERM):
         await check_round_trip("redis", ports)
 
 
@@ -121,14 +121,14 @@ async def test_an_application_runs_on_the_nats_server(tmp_path: Path) -> None:
     (tmp_path / "nats.conf").write_text(titled(PAGE, "nats.conf"))
     command = [nats.PROGRAM, *arguments_of("nats-server", ports)]
 
-    with serve("NATS", command, tmp_path, None, lambda: answers(port), signal.SIGTERM):
+    with serve("NATS", command, tmp_path, None, lambda: is_listening(port), signal.SIGTERM):
         assert nats.page(monitoring_port, "/varz")["http_host"] == "127.0.0.1"
         await check_round_trip("nats", ports)
 
 
 @pytest.mark.anyio
 @pytest.mark.server
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_an_application_runs_on_the_postgresql_server() -> None:
     (port,) = free_ports(1, postgresql.PORTS)
     ports = {5432: port}

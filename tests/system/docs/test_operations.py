@@ -20,9 +20,9 @@ from reliamq.settings import Settings
 from reliamq.telemetry import Health
 from reliamq.telemetry.pages import health_pages
 from tests import ROOT
-from tests.support.broker_app import wait_until
 from tests.support.docs import DOCS, commands, python, reliamq, running, titled, untitled
 from tests.support.servers.cluster import free_ports
+from tests.support.waiting import wait_until
 
 SETTINGS = """
 broker = "embedded:///broker.db"
@@ -244,7 +244,7 @@ def test_postgresql_accepts_the_autovacuum_settings(postgresql_url: str) -> None
                 connection.execute(text(statement.replace("reliamq_outbox", table)))
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.parametrize(("number", "code"), [(0, 0), (1, 1)])
 def test_prove_exits_with_the_documented_code(number: int, code: int, tmp_path: Path) -> None:
     done = reliamq(tmp_path, *commands("about/prove.md", "reliamq")[number])

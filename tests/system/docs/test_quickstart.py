@@ -64,7 +64,7 @@ def test_the_links_of_the_readme_lead_to_files() -> None:
     assert [target for target in targets if not (ROOT / target).exists()] == []
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.timeout(3600)
 def test_the_first_commands_of_the_readme_work_in_a_clone(tmp_path: Path) -> None:
     clone = tmp_path / "reliamq"

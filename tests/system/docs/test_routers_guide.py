@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from tests.support.broker_app import wait_until
 from tests.support.docs import commands, reliamq, running, titled
+from tests.support.waiting import wait_until
 
 PAGE = "guides/routers.md"
 

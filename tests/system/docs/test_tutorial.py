@@ -18,8 +18,8 @@ import pytest
 
 from tests import ROOT
 from tests.support.docs import BLOCKS, DOCS, Block
+from tests.support.installing import system_program
 from tests.support.servers.cluster import free_ports
-from tests.support.servers.installing import program
 from tests.support.terminals import INTERRUPT, Step, Terminal, steps
 
 PAGES = ("first-message", "outbox", "retries", "testing", "second-service", "real-broker", "production", "saga")
@@ -80,7 +80,7 @@ def fresh_environment(programs: Path) -> dict[str, str]:
     """Return variables with which nothing of the tests' own virtual environment is found. pip's are kept."""
     programs.mkdir()
     (programs / "python3").symlink_to(Path(sys.executable).resolve())
-    (programs / "curl").symlink_to(program("curl", "curl"))
+    (programs / "curl").symlink_to(system_program("curl", "curl"))
     (programs / ".curlrc").write_text("silent\nshow-error\n")  # no progress meter, as on a terminal
 
     excluded = ("RELIAMQ_", "PYTEST_", "PYTHON", "VIRTUAL_ENV", "FORCE_COLOR")
@@ -122,7 +122,7 @@ def test_the_last_chapter_shows_the_files_of_the_example() -> None:
     assert shown == {title: (ROOT / "examples" / "checkout" / title).read_text() for title in shown}
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_the_finished_shop_passes_mypy_strict(tmp_path: Path) -> None:
     for block in TUTORIAL:
         if block.title.endswith(".py") and block.page != SAGA_PAGE:  # tests/system/checkout checks the example

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.support.servers.installing import program
+from tests.support.installing import system_program
 
 MAX_DEPTH = 1_000_000
 MAX_MEGABYTES = 4_000
@@ -74,8 +74,8 @@ def verify(
         optimize: Whether to optimize the verifier, which pays off only for millions of states.
         max_depth: The most steps in one run.
     """
-    gcc = program("gcc", "build-essential")  # the package gcc alone may come without the C library's headers
-    spin = program("spin", "spin")
+    gcc = system_program("gcc", "build-essential")  # the package gcc alone may come without the C library's headers
+    spin = system_program("spin", "spin")
     (folder / model.path.name).write_text(model.path.read_text())
 
     _run([spin, *(f"-D{macro}" for macro in macros), "-a", model.path.name], folder)

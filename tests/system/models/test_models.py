@@ -28,7 +28,7 @@ def test_the_properties_hold_in_every_state(name, configuration, tmp_path):
     assert_verified(verify(MODELS[name], [configuration], tmp_path))
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.parametrize(("name", "macros"), LARGER_BOUNDS)
 def test_the_properties_hold_with_larger_bounds(name, macros, tmp_path):
     assert_verified(verify(MODELS[name], macros.split(), tmp_path, optimize=True))

@@ -32,20 +32,20 @@ async def test_three_brokers_stand_on_three_racks(kafka: KafkaCluster) -> None:
     assert await brokers(kafka) == {1: "rack1", 2: "rack2", 3: "rack3"}
 
 
-@pytest.mark.slow
-async def test_a_killed_broker_leaves_the_cluster_and_returns(whole: KafkaCluster) -> None:
-    whole.brokers[0].kill()
-    assert not whole.brokers[0].running
+@pytest.mark.soak
+async def test_a_killed_broker_leaves_the_cluster_and_returns(breakable_kafka: KafkaCluster) -> None:
+    breakable_kafka.brokers[0].kill()
+    assert not breakable_kafka.brokers[0].running
 
     deadline = time.monotonic() + 30
     seen = {1: ""}
     while 1 in seen:
         assert time.monotonic() < deadline
         with suppress(KafkaError):  # it asked the dead one
-            seen = await brokers(whole)
-    await asyncio.to_thread(whole.start)
+            seen = await brokers(breakable_kafka)
+    await asyncio.to_thread(breakable_kafka.start)
 
-    assert 1 in await brokers(whole)
+    assert 1 in await brokers(breakable_kafka)
 
 
 @pytest.mark.parametrize("mechanism", ["PLAIN", "SCRAM-SHA-512"])

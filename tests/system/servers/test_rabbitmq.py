@@ -22,12 +22,12 @@ from aio_pika.abc import AbstractChannel, AbstractConnection, AbstractQueue
 from aio_pika.exceptions import AMQPError, ChannelInvalidStateError
 
 from tests.core.dead_letters.conftest import own_cluster
-from tests.support.servers.cluster import answers
-from tests.support.servers.process import ServerProcess, wait_until
+from tests.support.servers.cluster import is_listening
+from tests.support.servers.process import ServerProcess, wait_for_servers
 from tests.support.servers.proxy import Proxy
 from tests.support.servers.rabbitmq import OldRabbitmqCluster, RabbitmqCluster
 
-pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq"), pytest.mark.slow]
+pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq"), pytest.mark.soak]
 """Whoever breaks this cluster in a test sees it mended, or fails."""
 
 AS_NOBODY = ["/usr/bin/setpriv", "--reuid=nobody", "--regid=nogroup", "--clear-groups"]
@@ -88,28 +88,28 @@ async def test_three_nodes_run(rabbitmq: RabbitmqCluster) -> None:
     assert running(rabbitmq) == {"rq1@localhost", "rq2@localhost", "rq3@localhost"}
 
 
-async def test_a_killed_node_leaves_the_cluster_and_returns(whole_rabbitmq: RabbitmqCluster) -> None:
-    node = whole_rabbitmq.nodes[0]
+async def test_a_killed_node_leaves_the_cluster_and_returns(breakable_rabbitmq: RabbitmqCluster) -> None:
+    node = breakable_rabbitmq.nodes[0]
     assert psutil.Process(int((node.folder / "pid").read_text())).name() == "beam.smp"  # not a shell that waits for it
     node.kill()
     assert not node.running
 
-    await eventually(lambda: "rq1@localhost" not in running(whole_rabbitmq))
-    await asyncio.to_thread(whole_rabbitmq.start)
+    await eventually(lambda: "rq1@localhost" not in running(breakable_rabbitmq))
+    await asyncio.to_thread(breakable_rabbitmq.start)
 
-    assert "rq1@localhost" in running(whole_rabbitmq)
+    assert "rq1@localhost" in running(breakable_rabbitmq)
 
 
-async def test_a_killed_node_is_waited_for_until_it_has_its_queues_again(whole_rabbitmq: RabbitmqCluster) -> None:
-    name = await declare_with_messages(whole_rabbitmq, 1)
-    whole_rabbitmq.nodes[0].kill()
-    assert ("/", name) in whole_rabbitmq.critical_queues()
+async def test_a_killed_node_is_waited_for_until_it_has_its_queues_again(breakable_rabbitmq: RabbitmqCluster) -> None:
+    name = await declare_with_messages(breakable_rabbitmq, 1)
+    breakable_rabbitmq.nodes[0].kill()
+    assert ("/", name) in breakable_rabbitmq.critical_queues()
 
-    whole_rabbitmq.nodes[0].start()
-    await asyncio.to_thread(whole_rabbitmq.wait_until_whole)
+    breakable_rabbitmq.nodes[0].start()
+    await asyncio.to_thread(breakable_rabbitmq.wait_until_healthy)
 
-    assert ("/", name) not in whole_rabbitmq.critical_queues()
-    assert await delete(whole_rabbitmq, name) == 1
+    assert ("/", name) not in breakable_rabbitmq.critical_queues()
+    assert await delete(breakable_rabbitmq, name) == 1
 
 
 @pytest.fixture
@@ -128,7 +128,7 @@ async def test_a_queues_member_that_its_node_gave_up_is_brought_back(
     old_cluster.evaluate(f"ra:stop_server(quorum_queues, {{'%2F_{name}', rq3@localhost}})", old_cluster.nodes[2])
     await eventually(lambda: ("/", name) in old_cluster.critical_queues())
 
-    await asyncio.to_thread(old_cluster.wait_until_whole)
+    await asyncio.to_thread(old_cluster.wait_until_healthy)
 
     assert not old_cluster.critical_queues()
     assert await delete(old_cluster, name) == 1
@@ -137,31 +137,31 @@ async def test_a_queues_member_that_its_node_gave_up_is_brought_back(
 async def test_a_queue_that_is_made_for_one_node_is_not_waited_for(rabbitmq: RabbitmqCluster) -> None:
     async with connected(rabbitmq) as connection:
         queue = await declare(await connection.channel(), f"test-{uuid.uuid4()}", members=1)
-        await asyncio.to_thread(rabbitmq.wait_until_whole)
+        await asyncio.to_thread(rabbitmq.wait_until_healthy)
         await queue.delete(if_unused=False, if_empty=False)
 
 
-async def test_a_paused_node_answers_nothing_until_it_is_resumed(whole_rabbitmq: RabbitmqCluster) -> None:
-    whole_rabbitmq.nodes[0].pause()
+async def test_a_paused_node_answers_nothing_until_it_is_resumed(breakable_rabbitmq: RabbitmqCluster) -> None:
+    breakable_rabbitmq.nodes[0].pause()
     with pytest.raises(TimeoutError):
-        async with asyncio.timeout(2), connected(whole_rabbitmq):
+        async with asyncio.timeout(2), connected(breakable_rabbitmq):
             pass
-    assert whole_rabbitmq.nodes[0].running
-    whole_rabbitmq.nodes[0].resume()
+    assert breakable_rabbitmq.nodes[0].running
+    breakable_rabbitmq.nodes[0].resume()
 
-    async with connected(whole_rabbitmq):
+    async with connected(breakable_rabbitmq):
         pass
-    await asyncio.to_thread(whole_rabbitmq.wait_until_whole)
+    await asyncio.to_thread(breakable_rabbitmq.wait_until_healthy)
 
 
-async def test_what_was_confirmed_is_there_after_all_three_were_killed(whole_rabbitmq: RabbitmqCluster) -> None:
-    name = await declare_with_messages(whole_rabbitmq, 20)
-    for node in whole_rabbitmq.nodes:
+async def test_what_was_confirmed_is_there_after_all_three_were_killed(breakable_rabbitmq: RabbitmqCluster) -> None:
+    name = await declare_with_messages(breakable_rabbitmq, 20)
+    for node in breakable_rabbitmq.nodes:
         node.kill()
-    await asyncio.to_thread(whole_rabbitmq.start)
-    await asyncio.to_thread(whole_rabbitmq.wait_until_whole)
+    await asyncio.to_thread(breakable_rabbitmq.start)
+    await asyncio.to_thread(breakable_rabbitmq.wait_until_healthy)
 
-    assert await delete(whole_rabbitmq, name) == 20
+    assert await delete(breakable_rabbitmq, name) == 20
 
 
 async def test_a_client_signs_in_over_tls(rabbitmq: RabbitmqCluster) -> None:
@@ -185,14 +185,14 @@ async def test_the_proxy_cuts_a_client_off(rabbitmq: RabbitmqCluster) -> None:
         assert proxy.bytes_down
 
 
-async def test_a_node_short_of_memory_raises_its_alarm(whole_rabbitmq: RabbitmqCluster) -> None:
-    node = whole_rabbitmq.nodes[0]
+async def test_a_node_short_of_memory_raises_its_alarm(breakable_rabbitmq: RabbitmqCluster) -> None:
+    node = breakable_rabbitmq.nodes[0]
     try:
-        whole_rabbitmq.evaluate('vm_memory_monitor:set_vm_memory_high_watermark({absolute, "1MB"})', node)
-        await eventually(lambda: is_alarmed(whole_rabbitmq))
+        breakable_rabbitmq.evaluate('vm_memory_monitor:set_vm_memory_high_watermark({absolute, "1MB"})', node)
+        await eventually(lambda: is_alarmed(breakable_rabbitmq))
     finally:
-        whole_rabbitmq.evaluate('vm_memory_monitor:set_vm_memory_high_watermark({absolute, "2GB"})', node)
-    await eventually(lambda: not is_alarmed(whole_rabbitmq))
+        breakable_rabbitmq.evaluate('vm_memory_monitor:set_vm_memory_high_watermark({absolute, "2GB"})', node)
+    await eventually(lambda: not is_alarmed(breakable_rabbitmq))
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="the other tests ran as a plain user")
@@ -205,7 +205,7 @@ def test_a_plain_user_can_run_a_node() -> None:
     node = as_nobody(cluster.nodes[0])
     try:
         node.start()
-        wait_until(lambda: answers(cluster.ports[0].plain), 60, [node])
+        wait_for_servers(lambda: is_listening(cluster.ports[0].plain), 60, [node])
         assert psutil.Process(int((node.folder / "pid").read_text())).username() == "nobody"
     finally:
         node.kill()

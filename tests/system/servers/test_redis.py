@@ -29,7 +29,7 @@ from tests.support.servers.proxy import Proxy
 from tests.support.servers.redis import SERVICE, RedisServers
 
 KINDS = [pytest.param(name, marks=pytest.mark.xdist_group(name)) for name in ("redis", "valkey")]
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.soak
 """Whoever breaks these servers in a test sees them mended, or fails."""
 AS_NOBODY = ["/usr/bin/setpriv", "--reuid=nobody", "--regid=nogroup", "--clear-groups"]
 
@@ -112,7 +112,7 @@ def test_what_a_replica_confirmed_survives_the_death_of_the_primary(servers: Red
         ask(servers, servers.primary, "PING")
 
     servers.primary.start()
-    servers.wait_until_whole()
+    servers.wait_until_healthy()
 
     assert length(servers, servers.primary, key) == length(servers, servers.replica, key) == 1
 
@@ -126,7 +126,7 @@ def test_sentinels_promote_the_replica_and_the_old_primary_follows_it(servers: R
     ask(servers, new, "XADD", key, "*", "is", "not confirmed")  # nobody is there to confirm it
 
     old.start()
-    servers.wait_until_whole()
+    servers.wait_until_healthy()
 
     assert (role(servers, old), role(servers, new)) == ("slave", "master")
     assert servers.current_primary() is new
@@ -162,7 +162,7 @@ def test_a_replica_of_the_cluster_takes_over_from_its_primary(servers: RedisServ
     eventually(lambda: role(servers, new) == "master")
 
     old.start()
-    servers.wait_until_whole()
+    servers.wait_until_healthy()
 
     assert role(servers, old) == "slave"
 
@@ -176,7 +176,7 @@ def test_what_was_confirmed_is_there_after_all_were_killed(servers: RedisServers
 
     kill_at_once(servers.servers)
     servers.start()
-    servers.wait_until_whole()
+    servers.wait_until_healthy()
 
     assert length(servers, servers.primary, key) == 1
     assert length(servers, servers.current_primary(), key) == 1
@@ -236,7 +236,7 @@ def test_a_plain_user_can_run_all(servers: RedisServers) -> None:
         as_nobody(server, folder)
     try:
         own.start()
-        own.wait_until_whole()
+        own.wait_until_healthy()
         users = {psutil.Process(int((server.folder / "pid").read_text())).username() for server in own.servers}
         assert users == {"nobody"}
     finally:

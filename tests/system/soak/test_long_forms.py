@@ -9,7 +9,7 @@ from benchmarks import million
 
 from tests.integrations.proving.test_prove import BROKEN, prove
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.soak
 
 Note = Callable[[str, object], None]
 """What pytest's ``record_property`` is: the table at the end shows what is noted."""

@@ -13,7 +13,7 @@ from tests.support.servers.kafka import KafkaCluster
 from tests.support.servers.postgresql import PostgresqlServer
 from tests.system.checkout.trial import Size, Trial
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.soak, pytest.mark.timeout(3600)]
 
 RecordProperty = Callable[[str, object], None]
 SIZE = Size(orders=1000, wave=50, workers=2)

@@ -14,17 +14,17 @@ from tests.support.brokers import on_kafka
 from tests.support.servers.kafka import KafkaCluster
 from tests.system.soak.test_long_forms import Note, judge_backlog, note
 
-pytestmark = [pytest.mark.slow, pytest.mark.anyio, pytest.mark.xdist_group("kafka"), pytest.mark.timeout(7200)]
+pytestmark = [pytest.mark.soak, pytest.mark.anyio, pytest.mark.xdist_group("kafka"), pytest.mark.timeout(7200)]
 
 
 @pytest.mark.parametrize("seed", range(1, 11))
 def test_twenty_thousand_messages_while_everything_is_killed(
-    whole: KafkaCluster, seed: int, record_property: Note
+    breakable_kafka: KafkaCluster, seed: int, record_property: Note
 ) -> None:
     """A process and a broker every five seconds; never two brokers at once."""
     code, counters = prove(
-        *("--broker", url(whole), "--messages", "20000", "--seed", str(seed), "--kill-every", "5"),
-        *("--kill-broker", kill_broker(whole), "--kill-broker-every", "5", "--deadline", "600"),
+        *("--broker", url(breakable_kafka), "--messages", "20000", "--seed", str(seed), "--kill-every", "5"),
+        *("--kill-broker", kill_broker(breakable_kafka), "--kill-broker-every", "5", "--deadline", "600"),
         timeout=3600,
     )
     note(record_property, counters)
@@ -39,10 +39,21 @@ def test_twenty_thousand_messages_while_everything_is_killed(
 @pytest.mark.parametrize("seed", range(1, 4))
 @pytest.mark.parametrize(("rule", "counter"), BROKEN)
 def test_a_broken_rule_is_caught_whatever_the_seed(
-    whole: KafkaCluster, rule: str, counter: str, seed: int, record_property: Note
+    breakable_kafka: KafkaCluster, rule: str, counter: str, seed: int, record_property: Note
 ) -> None:
     code, counters = prove(
-        *("--broker", url(whole), "--break", rule, "--messages", "1000", "--deadline", "20", "--seed", str(seed)),
+        *(
+            "--broker",
+            url(breakable_kafka),
+            "--break",
+            rule,
+            "--messages",
+            "1000",
+            "--deadline",
+            "20",
+            "--seed",
+            str(seed),
+        ),
         timeout=600,
     )
     note(record_property, counters)

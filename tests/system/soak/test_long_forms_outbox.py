@@ -33,15 +33,15 @@ from tests.backends.kafka.conftest import log_of
 from tests.integrations.cli import RELIAMQ
 from tests.integrations.proving.test_prove import prove
 from tests.integrations.proving.test_prove_cluster import NONE_WRONG, OPTIONS, WHOLE
-from tests.support.broker_app import wait_until
 from tests.support.outbox import Order as Small, Recorder, drain, orders as small
 from tests.support.servers.cluster import Cluster, free_ports
 from tests.support.servers.kafka import KafkaCluster
 from tests.support.servers.postgresql import PostgresqlServer, run_postgresql
+from tests.support.waiting import wait_until
 from tests.system.soak.relaying_service import Order, orders
 from tests.system.soak.test_long_forms import Note, note
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(7200)]
+pytestmark = [pytest.mark.soak, pytest.mark.timeout(7200)]
 ON_KAFKA = pytest.mark.xdist_group("kafka")
 
 PORTS = range(16_000, 17_000)
@@ -184,7 +184,7 @@ def _by_account(sent: Sequence[Order]) -> dict[str, list[int]]:
 
 @ON_KAFKA
 def test_ten_minutes_without_a_broker_cost_no_attempt_and_little_of_the_database(
-    whole: KafkaCluster, database: str, tmp_path: Path, record_property: Note
+    breakable_kafka: KafkaCluster, database: str, tmp_path: Path, record_property: Note
 ) -> None:
     """O5"""
     topic, committed = (
@@ -192,9 +192,9 @@ def test_ten_minutes_without_a_broker_cost_no_attempt_and_little_of_the_database
         "SELECT xact_commit FROM pg_stat_database WHERE datname = current_database()",
     )
     anyio.run(_fill, database, topic, 100, 100)
-    with Relays(2, _broker(whole), database, topic, tmp_path) as relays:
+    with Relays(2, _broker(breakable_kafka), database, topic, tmp_path) as relays:
         wait_until(lambda: _waiting(database) == 0, 60)
-        for server in whole.servers:
+        for server in breakable_kafka.servers:
             server.stop()
         anyio.run(_fill, database, topic, 10_000, 100)
         time.sleep(10)
@@ -205,7 +205,7 @@ def test_ten_minutes_without_a_broker_cost_no_attempt_and_little_of_the_database
         record_property("processor seconds", round(busy, 1))
         assert _ask(database, "SELECT max(attempts) FROM reliamq_outbox") == 0
         assert _waiting(database) == 10_000
-        whole.start()
+        breakable_kafka.start()
         wait_until(lambda: _waiting(database) == 0, 180)
 
     assert transactions < 5_000

@@ -16,17 +16,17 @@ from tests.support.brokers import on_rabbitmq
 from tests.support.servers.rabbitmq import RabbitmqCluster
 from tests.system.soak.test_long_forms import Note, note
 
-pytestmark = [pytest.mark.slow, pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq"), pytest.mark.timeout(7200)]
+pytestmark = [pytest.mark.soak, pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq"), pytest.mark.timeout(7200)]
 
 
 @pytest.mark.parametrize("seed", range(1, 11))
 def test_twenty_thousand_messages_while_everything_is_killed(
-    whole_rabbitmq: RabbitmqCluster, seed: int, record_property: Note
+    breakable_rabbitmq: RabbitmqCluster, seed: int, record_property: Note
 ) -> None:
     """A process every five seconds and a node every eight; never two nodes at once."""
     code, counters = prove(
-        *("--broker", url(whole_rabbitmq), "--messages", "20000", "--seed", str(seed), "--kill-every", "5"),
-        *("--kill-broker", kill_broker(whole_rabbitmq), "--kill-broker-every", "8", "--deadline", "600"),
+        *("--broker", url(breakable_rabbitmq), "--messages", "20000", "--seed", str(seed), "--kill-every", "5"),
+        *("--kill-broker", kill_broker(breakable_rabbitmq), "--kill-broker-every", "8", "--deadline", "600"),
         timeout=3600,
     )
     note(record_property, counters)
@@ -41,10 +41,10 @@ def test_twenty_thousand_messages_while_everything_is_killed(
 @pytest.mark.parametrize("seed", range(1, 4))
 @pytest.mark.parametrize(("rule", "counter"), BROKEN)
 def test_a_broken_rule_is_caught_whatever_the_seed(
-    whole_rabbitmq: RabbitmqCluster, rule: str, counter: str, seed: int, record_property: Note
+    breakable_rabbitmq: RabbitmqCluster, rule: str, counter: str, seed: int, record_property: Note
 ) -> None:
     code, counters = prove(
-        *("--broker", url(whole_rabbitmq), "--break", rule, "--messages", "1000"),
+        *("--broker", url(breakable_rabbitmq), "--break", rule, "--messages", "1000"),
         *("--deadline", "20", "--seed", str(seed)),
         timeout=600,
     )
@@ -54,9 +54,9 @@ def test_a_broken_rule_is_caught_whatever_the_seed(
     assert counters[counter] > 0
 
 
-async def test_twenty_thousand_confirmed_messages_and_all_nodes_killed(whole_rabbitmq: RabbitmqCluster) -> None:
-    settings = read_settings(whole_rabbitmq.url, {"lanes": 4})
-    await confirm_and_kill_all(whole_rabbitmq, settings, count=20_000)
+async def test_twenty_thousand_confirmed_messages_and_all_nodes_killed(breakable_rabbitmq: RabbitmqCluster) -> None:
+    settings = read_settings(breakable_rabbitmq.url, {"lanes": 4})
+    await confirm_and_kill_all(breakable_rabbitmq, settings, count=20_000)
 
 
 async def test_a_handler_of_ninety_seconds(rabbitmq: RabbitmqCluster, tmp_path: Path) -> None:

@@ -14,12 +14,13 @@ from tests.backends.redis.steps import declare
 from tests.backends.redis.test_publishing import confirm_and_kill
 from tests.integrations.proving.test_prove import BROKEN, prove
 from tests.integrations.proving.test_prove_cluster import NONE_WRONG, kill_broker
-from tests.support.broker_app import Service, wait_until
+from tests.support.broker_app import Service
 from tests.support.brokers import on_redis
 from tests.support.servers.redis import RedisServers
+from tests.support.waiting import wait_until
 from tests.system.soak.test_long_forms import Note, note
 
-pytestmark = [pytest.mark.slow, pytest.mark.anyio, pytest.mark.timeout(7200)]
+pytestmark = [pytest.mark.soak, pytest.mark.anyio, pytest.mark.timeout(7200)]
 KINDS = ("redis", "valkey")
 IDLE_SECONDS, MOST_OF_A_CORE = 30.0, 0.01
 

@@ -17,14 +17,14 @@ from _pytest.mark.structures import ParameterSet
 from sqlalchemy import insert, select
 
 from reliamq.database import open_sync_engine
-from tests.support.databases import MARIADB, database_url
+from tests.support.databases import MYSQL, database_url
 from tests.system.upgrade.application import SHARED, accounts, effects, tables
 from tests.system.upgrade.process import HAS_LEFT
 from tests.system.upgrade.released import FIRST_RELEASE, LATEST_RELEASE, RELEASES, environment
 
 LEASE_SECONDS = 6
 """Others take over from a killed process after it; a busy machine needs some of it for every step."""
-PATIENCE_SECONDS = 600
+TIMEOUT_SECONDS = 600
 
 
 @dataclass(frozen=True)
@@ -68,7 +68,7 @@ class Running:
     def stop(self) -> None:
         """As a deployment does."""
         self._process.terminate()
-        assert self._process.wait(PATIENCE_SECONDS) == 0, self._surroundings.logs()
+        assert self._process.wait(TIMEOUT_SECONDS) == 0, self._surroundings.logs()
 
     def kill(self) -> None:
         """As a power cut does."""
@@ -159,7 +159,7 @@ class Surroundings:
 
     def wait_until(self, condition: Callable[[], object]) -> None:
         """Wait until it is true, while all processes run that were not ended."""
-        deadline = time.monotonic() + PATIENCE_SECONDS
+        deadline = time.monotonic() + TIMEOUT_SECONDS
         while not condition():
             assert time.monotonic() < deadline, self.logs()
             time.sleep(0.5)
@@ -183,11 +183,11 @@ LATER_BROKERS = ("nats", "postgresql")
 
 def case(release: str, broker: str, driver: str = "sqlite", *, slow: bool = False) -> ParameterSet:
     """Return the parameters ``release`` and ``surroundings`` of one test."""
-    marks = [pytest.mark.slow] if slow else []
+    marks = [pytest.mark.soak] if slow else []
     if broker in BROKERS:
         marks.append(pytest.mark.xdist_group(broker))
-    if driver in MARIADB.values:
-        marks.extend(MARIADB.marks)
+    if driver in MYSQL.values:
+        marks.extend(MYSQL.marks)
 
     return pytest.param(release, (broker, driver), marks=marks, id=f"{release}-{broker}-{driver}")
 

@@ -19,7 +19,7 @@ CASES = [
     pytest.param(release, broker, marks=[pytest.mark.xdist_group(broker), *marks])
     for release in RELEASES
     for broker in brokers_of(release)
-    for marks in [[pytest.mark.slow] if release == FIRST_RELEASE else []]
+    for marks in [[pytest.mark.soak] if release == FIRST_RELEASE else []]
 ]
 
 

@@ -11,13 +11,13 @@ from sqlalchemy.orm import Session
 from reliamq import outbox
 from reliamq.database import open_sync_engine
 from reliamq.topics import Topic
-from tests.support.databases import MARIADB
+from tests.support.databases import MYSQL
 from tests.system.upgrade.application import Order, accounts
 from tests.system.upgrade.conftest import Surroundings
 from tests.system.upgrade.released import FIRST_RELEASE
 from tests.system.upgrade.test_upgrade import check, finish, missing
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.soak, pytest.mark.timeout(3600)]
 ORDERS, APART = 30, timedelta(seconds=0.1)
 
 
@@ -38,7 +38,7 @@ def place_for_later(surroundings: Surroundings, account: str, begin: datetime) -
     [
         pytest.param(("embedded", "sqlite"), id="sqlite"),
         pytest.param(("embedded", "psycopg"), id="postgresql"),
-        pytest.param(("embedded", *MARIADB.values), marks=MARIADB.marks, id="mariadb"),
+        pytest.param(("embedded", *MYSQL.values), marks=MYSQL.marks, id="mysql"),
     ],
     indirect=True,
 )

@@ -23,7 +23,7 @@ CASES = [
 @pytest.mark.parametrize("surroundings", [pytest.param(("embedded", "psycopg"), id="postgresql")], indirect=True)
 @pytest.mark.parametrize(
     ("connection", "release", "direction"),
-    [pytest.param(*case, marks=[] if case == QUICK else pytest.mark.slow) for case in CASES],
+    [pytest.param(*case, marks=[] if case == QUICK else pytest.mark.soak) for case in CASES],
 )
 def test_native_connections_share_the_inbox_and_the_outbox_with_a_released_version(
     surroundings: Surroundings, connection: str, release: str, direction: str

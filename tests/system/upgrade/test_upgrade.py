@@ -22,7 +22,7 @@ GAVE_WAY = ("late", "dead")
 
 
 @pytest.mark.parametrize(("release", "surroundings"), CASES, indirect=["surroundings"])
-@pytest.mark.parametrize("direction", ["upgrade", pytest.param("rollback", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("direction", ["upgrade", pytest.param("rollback", marks=pytest.mark.soak)])
 def test_each_version_finishes_what_the_other_has_stored_and_both_share_the_work(
     surroundings: Surroundings, release: str, direction: str
 ) -> None:
@@ -64,7 +64,7 @@ def recorded_groups(surroundings: Surroundings) -> set[str]:
         return set(connection.scalars(select(table.c.group_name).where(table.c.message_type == "Order")))
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.parametrize(("release", "surroundings"), CASES, indirect=["surroundings"])
 def test_every_process_is_replaced_by_the_new_version_and_again_by_the_old_one(
     surroundings: Surroundings, release: str

@@ -8,7 +8,7 @@ from aiokafka.conn import create_conn
 from aiokafka.errors import KafkaError
 from aiokafka.protocol.metadata import MetadataRequest
 
-from tests.support.servers.installing import kafka_jars, program
+from tests.support.installing import kafka_jars, program
 from tests.system.chaos.clusters.base import Cluster
 from tests.system.chaos.infrastructure.commands import wait_for
 
@@ -110,7 +110,7 @@ class Kafka(Cluster):
 
 
 def _java():
-    return [str(program("java", "default-jre-headless")), *JAVA_OPTIONS, "-cp", f"{kafka_jars()}/*"]
+    return [str(program("java", "java")), *JAVA_OPTIONS, "-cp", f"{kafka_jars()}/*"]
 
 
 def _partitions(metadata):

@@ -9,7 +9,6 @@ import psycopg
 from tests.support.servers.postgresql import postgresql_18
 from tests.system.chaos.clusters.base import STOP_SECONDS, Cluster
 from tests.system.chaos.infrastructure.commands import wait_for
-from tests.system.chaos.infrastructure.sandbox import SCRATCH
 
 NOBODY = 65534
 SETTINGS = """
@@ -28,7 +27,7 @@ SETTINGS = """
 
 @cache
 def _programs():
-    return postgresql_18(SCRATCH)
+    return postgresql_18()
 
 
 class Postgresql(Cluster):

@@ -6,7 +6,6 @@ from collections import Counter
 from contextlib import ExitStack, contextmanager
 from http.client import HTTPConnection, HTTPException
 
-from tests.support.servers.installing import in_debian
 from tests.support.servers.rabbitmq import RabbitmqCluster, link_installation
 from tests.system.chaos.clusters.base import Cluster, DamagedData
 from tests.system.chaos.infrastructure.commands import SetupError, execute, wait_for

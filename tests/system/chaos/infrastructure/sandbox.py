@@ -10,7 +10,7 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-from tests.support.servers.installing import program
+from tests.support.installing import system_program
 from tests.system.chaos.infrastructure.commands import SetupError, execute
 
 SCRATCH = Path("/mnt")
@@ -36,7 +36,7 @@ def missing_requirement():
         return "it needs root, for network namespaces and loop devices"
 
     for name, package in _PROGRAMS.items():
-        program(name, package)
+        system_program(name, package)
 
     with tempfile.TemporaryDirectory() as folder:
         try:

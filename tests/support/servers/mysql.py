@@ -7,11 +7,9 @@ the caller.
 from __future__ import annotations
 
 import itertools
-import shutil
 import signal
 import socket
 import subprocess
-import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -20,8 +18,9 @@ import pymysql
 import trustme
 from sqlalchemy import make_url
 
+from tests.support.installing import system_program
+from tests.support.run import server_folder
 from tests.support.servers.cluster import certificate_with_key, free_ports
-from tests.support.servers.installing import program
 from tests.support.servers.short_lived import ShortLived, as_user, serve, user_for
 
 PORTS = range(14_000, 15_000)
@@ -31,7 +30,7 @@ NOT_JOINED = 1047
 """The error of a Galera node that takes connections, and has not joined its group yet: it reads no table."""
 
 
-class MariadbServer:
+class MysqlServer:
     """A running server.  folder: where its socket is.  port: of 127.0.0.1.  process: for whoever breaks it."""
 
     process: ShortLived
@@ -78,13 +77,12 @@ class MariadbServer:
 
 
 @contextmanager
-def run_mariadb(*options: str) -> Iterator[MariadbServer]:
+def run_mysql(*options: str) -> Iterator[MysqlServer]:
     """Start a server, stop it at the end, leave no file.  options: of the server, besides."""
-    folder = Path(tempfile.mkdtemp(prefix="reliamq-my-"))  # short: a socket's path has at most 107 characters
-    try:
-        server_program = program("mariadbd", "mariadb-server")
+    with server_folder("mysql") as folder:
+        server_program = system_program("mariadbd", "mariadb-server")
         user, data = user_for(folder), folder / "data"
-        initialise = [program("mariadb-install-db", "mariadb-server"), "--no-defaults", f"--datadir={data}"]
+        initialise = [system_program("mariadb-install-db", "mariadb-server"), "--no-defaults", f"--datadir={data}"]
         subprocess.run(
             [*initialise, "--auth-root-authentication-method=normal", "--skip-test-db"],
             check=True,
@@ -96,7 +94,7 @@ def run_mariadb(*options: str) -> Iterator[MariadbServer]:
         authority = trustme.CA()
         authority.cert_pem.write_to_path(folder / "authority.pem")
         (folder / "server.pem").write_bytes(certificate_with_key(authority))
-        server = MariadbServer(folder, port)
+        server = MysqlServer(folder, port)
         command = [
             *("/usr/bin/env", f"TZ={SUMMER_TIME}", server_program, "--no-defaults"),
             *(f"--datadir={data}", f"--socket={folder / 'socket'}"),
@@ -110,8 +108,6 @@ def run_mariadb(*options: str) -> Iterator[MariadbServer]:
         with serve("MariaDB", command, folder, user, server.answers, signal.SIGTERM) as process:
             server.process = process
             yield server
-    finally:
-        shutil.rmtree(folder)
 
 
 @contextmanager
@@ -119,7 +115,7 @@ def run_galera() -> Iterator[str]:
     """Two nodes that replicate to each other, until the block ends.  Gives the URL of a database on the second."""
     ports = free_ports(6, PORTS)
     first, second = ports[:3], ports[3:]
-    with run_mariadb(*_node(first, [])), run_mariadb(*_node(second, first)) as server, server.fresh_database() as url:
+    with run_mysql(*_node(first, [])), run_mysql(*_node(second, first)) as server, server.fresh_database() as url:
         yield url
 
 

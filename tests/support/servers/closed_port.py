@@ -1,10 +1,10 @@
-"""An address of this machine at which nobody listens, and nobody else can while the tests run."""
+"""A loopback address that refuses connections. Its port is bound, so that no server can take it."""
 
 from __future__ import annotations
 
 import socket
 
-__all__ = ["NOWHERE"]
+__all__ = ["CLOSED_ADDRESS"]
 
 
 def _taken_port() -> int:
@@ -15,4 +15,4 @@ def _taken_port() -> int:
     return port
 
 
-NOWHERE = f"127.0.0.1:{_taken_port()}"
+CLOSED_ADDRESS = f"127.0.0.1:{_taken_port()}"

@@ -1,0 +1,70 @@
+"""The two ways in which a test waits for a condition: `eventually` in async code, and `wait_until` elsewhere."""
+
+from __future__ import annotations
+
+import inspect
+import time
+from collections.abc import Callable
+from typing import Any
+
+import anyio
+
+from tests.support.timeouts import TIMEOUT_SECONDS
+
+__all__ = ["eventually", "wait_until"]
+
+SHORTEST_INTERVAL_SECONDS = 0.005
+LONGEST_INTERVAL_SECONDS = 0.25
+
+
+async def eventually(
+    condition: Callable[[], Any], seconds: float = TIMEOUT_SECONDS, *, describe: Callable[[], object] | None = None
+) -> Any:
+    """Poll a condition, and return its first true result.
+
+    Args:
+        condition: A function that returns a value or an awaitable. Its exceptions propagate.
+        seconds: The timeout, on the event loop's clock.
+        describe: Returns details for the error message, such as a log.
+
+    Raises:
+        TimeoutError: The condition stayed false.
+    """
+    started = anyio.current_time()
+    with anyio.move_on_after(seconds):
+        while True:
+            result = condition()
+            if inspect.isawaitable(result):
+                result = await result
+            if result:
+                return result
+            await anyio.sleep(_interval(anyio.current_time() - started))
+
+    raise _timeout_error(seconds, describe)
+
+
+def wait_until(
+    condition: Callable[[], Any], seconds: float = TIMEOUT_SECONDS, *, describe: Callable[[], object] | None = None
+) -> Any:
+    """Block until a condition is true, and return its result. The arguments are those of `eventually`."""
+    started = time.monotonic()
+    while not (result := condition()):
+        elapsed = time.monotonic() - started
+        if elapsed > seconds:
+            raise _timeout_error(seconds, describe)
+        time.sleep(_interval(elapsed))
+
+    if inspect.iscoroutine(result):
+        result.close()
+        raise TypeError("the condition is async; use `await eventually(...)`")
+    return result
+
+
+def _interval(elapsed: float) -> float:
+    """Poll less often as a wait gets longer, because polling takes processor time from the code under test."""
+    return min(max(elapsed / 10, SHORTEST_INTERVAL_SECONDS), LONGEST_INTERVAL_SECONDS)
+
+
+def _timeout_error(seconds: float, describe: Callable[[], object] | None) -> TimeoutError:
+    details = f"\n{describe()}" if describe else ""
+    return TimeoutError(f"the condition was still false after {seconds:g} s{details}")
