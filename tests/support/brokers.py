@@ -1,4 +1,4 @@
-"""Each test here runs on each networked broker."""
+"""The fixture `broker`, which runs a test on every networked broker, and the settings of each."""
 
 from __future__ import annotations
 
@@ -7,45 +7,49 @@ import uuid
 import pytest
 
 from tests.support.broker_app import Broker
-from tests.support.servers.kafka import KafkaCluster
-from tests.support.servers.nats import NatsCluster
-from tests.support.servers.postgresql import PostgresqlBroker
+from tests.support.fixtures.postgresql import PostgresqlBroker
+from tests.support.servers.cluster import Cluster
 from tests.support.servers.rabbitmq import RabbitmqCluster
-from tests.support.servers.redis import RedisServers
 
 SESSION_SECONDS = 6
 
 
-def on_kafka(cluster: KafkaCluster) -> Broker:
-    return Broker(
-        "kafka",
-        cluster.url,
-        "partitions",
-        {"session_timeout_seconds": SESSION_SECONDS, "rebalance_timeout_seconds": 10},
-    )
+def on_kafka(cluster: Cluster) -> Broker:
+    return _broker("kafka", cluster, session_timeout_seconds=SESSION_SECONDS, rebalance_timeout_seconds=10)
 
 
 def on_rabbitmq(cluster: RabbitmqCluster) -> Broker:
-    return Broker("rabbitmq", cluster.url, "lanes", {"management_url": cluster.management_url})
+    return _broker("rabbitmq", cluster, management_url=cluster.management_url)
 
 
-def on_redis(servers: RedisServers) -> Broker:
-    return Broker("redis", servers.url, "lanes", {"member_timeout_seconds": 3})
+def on_redis(servers: Cluster) -> Broker:
+    return _broker("redis", servers, member_timeout_seconds=3)
 
 
-def on_nats(cluster: NatsCluster) -> Broker:
-    return Broker("nats", cluster.url, "shares", {"member_timeout_seconds": 3})
+def on_nats(cluster: Cluster) -> Broker:
+    return _broker("nats", cluster, member_timeout_seconds=3)
 
 
 def on_postgresql(server: PostgresqlBroker) -> Broker:
-    return Broker("postgresql", server.url, "shares", {"member_timeout_seconds": 3})
+    return _broker("postgresql", server, member_timeout_seconds=3)
 
 
-# Valkey has its turn in the long forms: nothing here comes to what it does otherwise than Redis
+def _broker(name: str, cluster: Cluster | PostgresqlBroker, **options: object) -> Broker:
+    return Broker(name, cluster.url, options={**cluster.options, **options}, durability=cluster.durability)
+
+
+# Valkey is missing because these tests do not reach the code in which it differs from Redis.
 ON = {"kafka": on_kafka, "rabbitmq": on_rabbitmq, "redis": on_redis, "nats": on_nats, "postgresql": on_postgresql}
 
 
-@pytest.fixture(params=[pytest.param(name, marks=pytest.mark.xdist_group(name)) for name in ON])
+def broker_params(*names: str, others: pytest.MarkDecorator = pytest.mark.full) -> list:
+    """Return a parameter for every networked broker. Those that are not named get the marker `others`."""
+    return [
+        pytest.param(name, marks=[pytest.mark.xdist_group(name), *([] if name in names else [others])]) for name in ON
+    ]
+
+
+@pytest.fixture(params=broker_params(*ON))
 def broker(request: pytest.FixtureRequest) -> Broker:
     return ON[request.param](request.getfixturevalue(request.param))
 

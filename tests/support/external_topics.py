@@ -1,6 +1,6 @@
-"""The other program, which has made a topic and uses it with a plain client, and the application that joins it.
+"""An external system that owns a topic and uses a plain client, and an application that consumes that topic.
 
-As a module for ``reliamq run`` it is that application: it books each invoice in a table.
+For `reliamq run`, this module is that application. It books each invoice in a table.
 """
 
 from __future__ import annotations
@@ -24,10 +24,12 @@ class Invoice(BaseModel):
 
 @dataclass(frozen=True)
 class Record:
-    """A message as a plain client has it.
+    """A message as a plain client sees it.
 
-    key: of the record, the routing key, or the end of the subject; Redis has none.
-    headers: on Redis the fields beside ``data``, which has the body.
+    Attributes:
+        body: The payload. On Redis, it is the field `data`.
+        key: The record key, the routing key, or the end of the subject. Redis has none.
+        headers: The headers. On Redis, they are the other fields.
     """
 
     body: bytes
@@ -36,9 +38,12 @@ class Record:
 
 
 class Owner(Protocol):
-    """The other program.  It has made its topic, as safe as the servers allow, and has a consumer of its own on it.
+    """The external system. It has created a topic that is as durable as the servers allow, and consumes it too.
 
-    attribute_prefix: of CloudEvents attributes in the headers.  plain_options: what ``Plain`` needs on this broker.
+    Attributes:
+        topic: The name of the topic.
+        attribute_prefix: The prefix of CloudEvents attributes in the headers.
+        plain_options: The arguments that `Plain` needs on this broker.
     """
 
     topic: str
@@ -46,19 +51,19 @@ class Owner(Protocol):
     plain_options: Mapping[str, Any]
 
     async def write(self, records: Sequence[Record]) -> None:
-        """Publish in order, and wait until the broker has all."""
+        """Publish in order, and wait until the broker has confirmed all records."""
 
     async def read(self) -> Sequence[Record]:
-        """Return all that its own consumer has got so far, in any order, after giving it time to get what there is."""
+        """Let the system's own consumer catch up, and return all records that it has received, in any order."""
 
     async def settings(self) -> object:
-        """Return what the broker says about the settings of its topic and of its consumer."""
+        """Return the settings of the topic and of the system's consumer, as the broker reports them."""
 
 
-def booking() -> Reliamq:
+def create_app() -> Reliamq:
     app = Reliamq()
     plain = Plain(id=InBody("number"), body_field=os.environ.get("SERVICE_BODY_FIELD") or None)
-    invoices = app.topic(os.environ["SERVICE_TOPIC"], Invoice, key=lambda one: one.account, external=plain)
+    invoices = app.topic(os.environ["SERVICE_TOPIC"], Invoice, key=lambda invoice: invoice.account, external=plain)
 
     @app.handler(invoices, group="g", effects="transaction")
     async def book(invoice: Invoice, session: AsyncSession) -> None:
@@ -67,4 +72,4 @@ def booking() -> Reliamq:
     return app
 
 
-app = booking() if "SERVICE_TOPIC" in os.environ else None
+app = create_app() if "SERVICE_TOPIC" in os.environ else None

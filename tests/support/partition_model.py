@@ -1,13 +1,7 @@
-"""What is true of the messages of a group, whatever happens to them.
+"""A model of the delivery rules, which the property-based tests of all brokers share.
 
-The property tests of all brokers share this model.  A test lets random things happen to a broker, and tells the model
-of each.  The model knows what the broker may deliver, and fails the test if the broker delivers anything else.
-
-- :class:`Known` is what is known of one message.
-- :class:`Model` has all messages in their order.  It says what each event does to them, and checks each delivery.
-- :class:`Share` is for Kafka, RabbitMQ and Redis.  It tells the window of a share and the model of the same events.
-
-A test adds what only its broker has: how messages are stored, and what gets lost with what.
+A test applies random events to a broker, and reports each to the model. The model fails the test if the broker
+delivers a message that it must not deliver. Each test adds how its broker stores messages, and which state it can lose.
 """
 
 from __future__ import annotations
@@ -27,19 +21,20 @@ Content = TypeVar("Content")
 
 
 @dataclass(frozen=True, slots=True)
-class Known:
-    """What is known of one message.  All times are in seconds.
+class MessageState:
+    """The expected state of one message. Times are in seconds.
 
-    message: the message itself.  The model needs only its ``key``.
-    finished: the message was handled, and must not be delivered again.
-    failures: how many attempts failed.
-    crashes: how many attempts had started when their process died or their lease ended.
-    redelivered: a delivery has ended in one of these ways, and no attempt has failed since.  The broker must say so.
-    gave_way: later messages of the key do not wait for this one.
-    due: the message must not be delivered before this time.
-    receipt: identifies the current delivery.  None: nobody has the message.
-    until: when the lease of the delivery ends.
-    started: the handler of the delivery has started.
+    Attributes:
+        message: The message. The model needs only its `key`.
+        finished: The message was handled, and must not be delivered again.
+        failures: The number of failed attempts.
+        crashes: The number of attempts that had started when their process died or their lease expired.
+        redelivered: A delivery ended in one of these ways, and no attempt has failed since. The broker must report it.
+        non_blocking: Later messages with the same key do not wait for this message.
+        due: The earliest time of delivery.
+        receipt: Identifies the current delivery, or is None if the message is not in flight.
+        until: When the lease expires.
+        started: The handler has started.
     """
 
     message: Any
@@ -47,53 +42,56 @@ class Known:
     failures: int = 0
     crashes: int = 0
     redelivered: bool = False
-    gave_way: bool = False
+    non_blocking: bool = False
     due: float = 0.0
     receipt: object = None
     until: float = 0.0
     started: bool = False
 
 
-class Model(dict[Hashable, Known]):
-    """What is known of all messages, by name and in the order in which they must be handled.
+class Model(dict[Hashable, MessageState]):
+    """The state of all messages, by name, in the order in which they must be handled.
 
-    stored: the same as the broker has stored it.  Only this is still known when a member has died.
+    Attributes:
+        stored: The state that the broker has stored, which survives the death of a consumer.
     """
 
     def __init__(self) -> None:
         super().__init__()
-        self.stored: dict[Hashable, Known] = {}
+        self.stored: dict[Hashable, MessageState] = {}
 
     def publish(self, name: Hashable, message: Any) -> None:
         """Add a message after all others."""
-        self[name] = self.stored[name] = Known(message)
+        self[name] = self.stored[name] = MessageState(message)
 
     def change(self, name: Hashable, **values: Any) -> None:
-        """Replace what is known of a message.  values: fields of :class:`Known`."""
+        """Replace fields of a message's state."""
         self[name] = replace(self[name], **values)
 
     def chain(self, name: Hashable) -> list[Hashable]:
         """Return the unfinished messages that must stay in order with this one, and this one itself."""
         key = self[name].message.key
-        if key is None or self[name].gave_way:
+        if key is None or self[name].non_blocking:
             return [name]
-        return [other for other, one in self.items() if not (one.finished or one.gave_way) and one.message.key == key]
-
-    # --- a delivery and its end ------------------------------------------------------------------------------------
+        return [
+            other
+            for other, state in self.items()
+            if not (state.finished or state.non_blocking) and state.message.key == key
+        ]
 
     def deliver(
         self, name: Hashable, receipt: object, attempts: Entry[Any] | Delivery, now: float, until: float
     ) -> None:
-        """Check that a message may be delivered now, and what the broker says of the attempts at it."""
-        known = self[name]
-        assert not known.finished, f"delivered after it was finished: {known}"
-        assert known.receipt is None, f"delivered twice at once: {known}"
-        assert known.due <= now, f"delivered before its time: {known}"
-        for earlier in itertools.takewhile(lambda one: one != name, self.chain(name)):
-            assert self[earlier].receipt is not None, f"delivered before an earlier message of its key: {known}"
-        assert attempts.failures == known.failures, f"delivered with {attempts.failures} failures: {known}"
-        assert attempts.crashes == known.crashes, f"delivered with {attempts.crashes} crashes: {known}"
-        assert attempts.redelivered or not known.redelivered, f"delivered as if it had never been lost: {known}"
+        """Check that a message may be delivered now, and that the broker counts its attempts correctly."""
+        state = self[name]
+        assert not state.finished, f"delivered after it was finished: {state}"
+        assert state.receipt is None, f"delivered twice at once: {state}"
+        assert state.due <= now, f"delivered before it was due: {state}"
+        for earlier in itertools.takewhile(lambda other: other != name, self.chain(name)):
+            assert self[earlier].receipt is not None, f"delivered before an earlier message of its key: {state}"
+        assert attempts.failures == state.failures, f"delivered with {attempts.failures} failures: {state}"
+        assert attempts.crashes == state.crashes, f"delivered with {attempts.crashes} crashes: {state}"
+        assert attempts.redelivered or not state.redelivered, f"delivered as if it had never been lost: {state}"
         self.change(name, receipt=receipt, until=until)
 
     def start(self, name: Hashable) -> None:
@@ -104,49 +102,48 @@ class Model(dict[Hashable, Known]):
         """Settle a message that was handled."""
         self.change(name, finished=True, receipt=None, started=False)
 
-    def retry(self, name: Hashable, *, due: float, gives_way: bool, counts: bool) -> None:
-        """Give back a message whose attempt failed.  counts: the attempt counts as a failure."""
-        failures, gave_way = self[name].failures + counts, self[name].gave_way or gives_way
-        self.change(name, failures=failures, gave_way=gave_way, due=due, redelivered=False)
+    def retry(self, name: Hashable, *, due: float, non_blocking: bool, counts: bool) -> None:
+        """Schedule a retry. If `counts` is true, the attempt counts as a failure."""
+        failures = self[name].failures + counts
+        non_blocking = self[name].non_blocking or non_blocking
+        self.change(name, failures=failures, non_blocking=non_blocking, due=due, redelivered=False)
         self.release(name)
 
     def release(self, name: Hashable) -> None:
-        """Give back a message that was not handled, and later messages of its key, which would overtake it."""
-        for one in self._with_later(name):
-            self.change(one, receipt=None, started=False)
+        """Release a message that was not handled, and later messages of its key, which would overtake it."""
+        for other in self._with_later(name):
+            self.change(other, receipt=None, started=False)
 
     def release_all(self) -> None:
-        """Give back all messages that are delivered."""
-        for name, known in self.items():
-            if known.receipt is not None:
+        """Release all messages that are delivered."""
+        for name, state in self.items():
+            if state.receipt is not None:
                 self.release(name)
 
     def expire(self, now: float) -> None:
-        """End the leases that are over, and those of later messages of the same keys.
+        """End the expired leases, and those of later messages of the same keys.
 
-        Nobody settled these deliveries, so an attempt that had started counts as a crash.
+        These deliveries were not settled, so an attempt that had started counts as a crash.
         """
-        for name, known in self.items():
-            if known.receipt is not None and known.until <= now:
-                for one in self._with_later(name):
-                    crashes = self[one].crashes + self[one].started
-                    self.change(one, crashes=crashes, redelivered=True, receipt=None, started=False)
+        for name, state in self.items():
+            if state.receipt is not None and state.until <= now:
+                for other in self._with_later(name):
+                    crashes = self[other].crashes + self[other].started
+                    self.change(other, crashes=crashes, redelivered=True, receipt=None, started=False)
 
     def _with_later(self, name: Hashable) -> list[Hashable]:
         """Return a delivered message, and the later ones of its key that are delivered."""
         chain = self.chain(name)
-        return [one for one in chain[chain.index(name) :] if self[one].receipt is not None]
-
-    # --- what survives a member ------------------------------------------------------------------------------------
+        return [other for other in chain[chain.index(name) :] if self[other].receipt is not None]
 
     def store(self) -> None:
-        """Let the broker store all that is known now."""
+        """Record that the broker has stored the current state."""
         self.stored = dict(self)
 
     def lose(self, *, died: bool) -> None:
-        """Take all messages from a member.  Only what was stored is still known.
+        """Revoke all messages from a consumer, and return to the stored state.
 
-        died: the member's process died, so an attempt counts as a crash if its start was stored.
+        If the consumer died, an attempt counts as a crash if its start was stored.
         """
         for name, stored in self.stored.items():
             redelivered = stored.redelivered or (died and self[name].receipt is not None)
@@ -156,17 +153,20 @@ class Model(dict[Hashable, Known]):
             self.store()
 
 
-class Share(ABC, Generic[Content]):
-    """A share of a group's messages, and the member that has it.  The window and the model must always agree.
+class PartitionModel(ABC, Generic[Content]):
+    """Applies the same events to the window of a partition and to the model, which must always agree.
 
-    window: the messages that the member has in memory.  now: the time, which the test advances.
+    Attributes:
+        window: The messages that the consumer has in memory.
+        now: The time, which the test advances.
     """
 
     window: Window[Content]
 
     def __init__(self) -> None:
-        self.model, self.now = Model(), 1_000.0
-        self._hands = itertools.count(1)
+        self.model = Model()
+        self.now = 1_000.0
+        self._receipts = itertools.count(1)
         self._deliveries: list[tuple[Entry[Content], int]] = []
 
     @abstractmethod
@@ -175,12 +175,12 @@ class Share(ABC, Generic[Content]):
 
     @abstractmethod
     def exchange(self) -> None:
-        """Let the member fetch messages, and store on the broker what has changed."""
+        """Fetch messages, and store the changes on the broker."""
 
     def take(self, limit: int) -> None:
         """Let the window deliver messages, and check each of them."""
         until = self.now + LEASE
-        for entry in self.window.take(Room(limit, 1 << 30, until, self._hands), now=self.now):
+        for entry in self.window.take(Room(limit, 1 << 30, until, self._receipts), now=self.now):
             self.model.deliver(self.name(entry), entry.hand, entry, self.now, until)
             self._deliveries.append((entry, entry.hand))
 
@@ -188,9 +188,9 @@ class Share(ABC, Generic[Content]):
         """Return the messages that are delivered, by name.  Check that no other delivery can be settled (C12)."""
         found = {}
         for entry, hand in self._deliveries:
-            known = self.model[self.name(entry)]
+            state = self.model[self.name(entry)]
             is_current = self.window.held(entry.position, hand) is not None
-            assert is_current == (known.receipt == hand), f"the window is wrong about delivery {hand}: {known}"
+            assert is_current == (state.receipt == hand), f"the window is wrong about delivery {hand}: {state}"
             if is_current:
                 found[self.name(entry)] = entry
         return found
@@ -205,47 +205,48 @@ class Share(ABC, Generic[Content]):
         self.model.finish(self.name(entry))
         self.window.finish(entry)
 
-    def retry(self, entry: Entry[Content], delay: float, *, gives_way: bool = False, counts: bool = True) -> None:
-        """Let an attempt fail, and the message wait."""
+    def retry(self, entry: Entry[Content], delay: float, *, non_blocking: bool = False, counts: bool = True) -> None:
+        """Fail an attempt, and schedule the retry."""
         due = self.now + delay
-        self.model.retry(self.name(entry), due=due, gives_way=gives_way, counts=counts)
-        self.window.retry(entry, due=due, apart=gives_way, counts=counts)
+        self.model.retry(self.name(entry), due=due, non_blocking=non_blocking, counts=counts)
+        self.window.retry(entry, due=due, apart=non_blocking, counts=counts)
 
-    def draw(self, lots: random.Random) -> Entry[Content] | None:
+    def draw(self, generator: random.Random) -> Entry[Content] | None:
         """Return any of the delivered messages, or None if there is none."""
         delivered = list(self.delivered().values())
-        return lots.choice(delivered) if delivered else None
+        return generator.choice(delivered) if delivered else None
 
-    def act(self, lots: random.Random) -> None:
-        """Take messages, or let something happen to one that is delivered."""
-        entry = self.draw(lots)
-        if entry is None or lots.random() < 0.2:
-            self.take(lots.randint(1, 5))
+    def act(self, generator: random.Random) -> None:
+        """Take messages, or apply a random event to a delivered message."""
+        entry = self.draw(generator)
+        if entry is None or generator.random() < 0.2:
+            self.take(generator.randint(1, 5))
             return
-        match lots.choice(["finish", "finish", "finish", "retry", "release", "start", "expire"]):
+        match generator.choice(["finish", "finish", "finish", "retry", "release", "start", "expire"]):
             case "finish":
                 self.finish(entry)
             case "retry":
-                gives_way, counts = lots.random() < 0.3, lots.random() < 0.8
-                self.retry(entry, lots.choice([0.0, 3.0]), gives_way=gives_way, counts=counts)
+                non_blocking = generator.random() < 0.3
+                counts = generator.random() < 0.8
+                self.retry(entry, generator.choice([0.0, 3.0]), non_blocking=non_blocking, counts=counts)
             case "release":
                 self.model.release(self.name(entry))
                 self.window.release(entry)
             case "start":
                 self.start(entry)
             case "expire":
-                self.now += lots.choice([1.0, LEASE])
+                self.now += generator.choice([1.0, LEASE])
                 self.model.expire(self.now)
                 self.window.expire(self.now)
 
     def finish_all(self) -> None:
-        """Go on until every message is finished."""
+        """Continue until every message is finished."""
         for _ in range(10 * len(self.model) + 10):
             self.now += LEASE
             self.take(5)
             for entry in self.delivered().values():
                 self.finish(entry)
             self.exchange()
-            if all(known.finished for known in self.model.values()):
+            if all(state.finished for state in self.model.values()):
                 return
         raise AssertionError("some messages were never delivered again")

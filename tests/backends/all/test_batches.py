@@ -78,4 +78,4 @@ async def test_they_do_so_through_kills_on_the_embedded_broker(tmp_path: Path) -
 @pytest.mark.soak
 async def test_they_do_so_through_kills_on_each_broker(broker: Broker, tmp_path: Path, topic: str) -> None:
     """C2 C4"""
-    await check_batches(f"{broker.url}?{broker.shares}=2{broker.query}", tmp_path, topic, DEATHS)
+    await check_batches(broker.url_with(partitions=2), tmp_path, topic, DEATHS)

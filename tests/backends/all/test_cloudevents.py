@@ -13,7 +13,7 @@ from pydantic import BaseModel
 
 from reliamq import CloudEvents, DeadLetter, Delivery, Reliamq, Topic
 from tests.backends.all.test_foreign_topics import NAMES, letters
-from tests.support.broker_app import Broker, make_app, working
+from tests.support.broker_app import Broker, make_app, running_worker
 from tests.support.brokers import ON
 from tests.support.external_topics import Owner, Record
 from tests.support.waiting import eventually
@@ -46,7 +46,7 @@ async def owner(external_broker: tuple[Broker, object], topic: str) -> AsyncIter
 
 @pytest.fixture
 def app(external_broker: tuple[Broker, object], tmp_path: Path) -> Reliamq:
-    return make_app(external_broker[0], tmp_path, shares=1)
+    return make_app(external_broker[0], tmp_path, partitions=1)
 
 
 def envelope(number: int) -> bytes:
@@ -80,7 +80,7 @@ async def test_the_content_type_selects_structured_mode(app: Reliamq, owner: Own
         Record(envelope(4), headers=binary_headers(owner, id="4") | {"content-type": "application/json"}),
     ]
 
-    async with app, working(app):
+    async with app, running_worker(app):
         await owner.write(records)
         await eventually(lambda: len(received) == 4)
 
@@ -100,7 +100,7 @@ async def test_a_structured_event_can_be_replayed_and_forwarded_with_its_headers
         if ping.number == 1:
             await pings.publish(Ping(number=2), headers={"Content-Type": STRUCTURED})
 
-    async with app, working(app), app.dead_letters() as dead_letters:
+    async with app, running_worker(app), app.dead_letters() as dead_letters:
         await owner.write([Record(envelope(1), headers=binary_headers(owner, id="1") | {"content-type": STRUCTURED})])
         await dead_letters.replay(await letters(app, owner.topic, 1))
         await eventually(lambda: len(received) == 3)
@@ -120,7 +120,7 @@ async def test_a_binary_event_needs_neither_data_nor_a_numeric_sequence(app: Rel
         Record(b'{"number": 3}', headers=binary_headers(owner, id="3")),
     ]
 
-    async with app, working(app):
+    async with app, running_worker(app):
         await owner.write(records)
         await eventually(lambda: ("/shop 3", 3) in received)
 
@@ -142,11 +142,11 @@ async def test_sequences_sort_as_text(app: Reliamq, owner: Owner) -> None:
 async def test_the_content_type_selects_structured_mode_on_an_own_topic(
     broker: Broker, tmp_path: Path, topic: str
 ) -> None:
-    app = make_app(broker, tmp_path, shares=1)
+    app = make_app(broker, tmp_path, partitions=1)
     pings = app.topic(topic, Ping)
     received = record_deliveries(app, pings)
 
-    async with app, working(app):
+    async with app, running_worker(app):
         await app.publish(replace(pings.message(Ping()), body=envelope(1), content_type=STRUCTURED))
         await eventually(lambda: len(received) == 1)
 

@@ -17,7 +17,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from reliamq import Reliamq
 from reliamq.database import open_engine
 from tests.integrations.cli import RELIAMQ
-from tests.support.broker_app import Broker, Order, Service, make_app, publish, working
+from tests.support.broker_app import Broker, Order, Service, make_app, publish, running_worker
 from tests.support.waiting import eventually, wait_until
 
 pytestmark = pytest.mark.anyio
@@ -34,7 +34,7 @@ async def test_a_handler_that_takes_much_longer_than_its_lease_runs_once(
 
 
 async def handle_slowly(broker: Broker, folder: Path, topic: str, *, seconds: float, **options: object) -> None:
-    app = make_app(broker, folder, lease=4, shares=1, **options)
+    app = make_app(broker, folder, lease=4, partitions=1, **options)
     orders = app.topic(topic, Order, key=lambda order: order.account)
     starts = Counter[int]()
     done: list[int] = []
@@ -45,7 +45,7 @@ async def handle_slowly(broker: Broker, folder: Path, topic: str, *, seconds: fl
         await anyio.sleep(seconds if order.number == 0 else 0)
         done.append(order.number)
 
-    async with app, working(app):
+    async with app, running_worker(app):
         await publish(app, topic, range(4), accounts=4)
         await eventually(lambda: len(done) == 4, seconds=seconds + 60)
 
@@ -61,7 +61,7 @@ async def test_clean_stops_under_load_repeat_nothing_and_leave_nothing_behind(
 
 
 async def stop_cleanly(broker: Broker, folder: Path, topic: str, stops: int) -> None:
-    app = make_app(broker, folder, shares=4)
+    app = make_app(broker, folder, partitions=4)
     orders = app.topic(topic, Order, key=lambda order: order.account)
     runs = Counter[int]()
     per_stop = 150
@@ -75,9 +75,9 @@ async def stop_cleanly(broker: Broker, folder: Path, topic: str, stops: int) -> 
         for stop in range(stops):
             await publish(app, topic, range(stop * per_stop, (stop + 1) * per_stop), accounts=20)
             before = runs.total()
-            async with working(app):
+            async with running_worker(app):
                 await eventually(lambda before=before: runs.total() >= before + per_stop // 2)
-        async with working(app):
+        async with running_worker(app):
             await eventually(lambda: len(runs) == stops * per_stop)
 
     assert set(runs.values()) == {1}
@@ -94,7 +94,7 @@ async def test_members_that_come_and_go_lose_nothing_keep_keys_in_order_and_doub
 
 
 async def storm(broker: Broker, folder: Path, topic: str, *, seconds: float, messages: int) -> None:
-    apps = [make_app(broker, folder, shares=16) for _ in range(3)]
+    apps = [make_app(broker, folder, partitions=16) for _ in range(3)]
     for app in apps:
         register(app, topic)
     async with apps[0] as first, open_engine(first.settings.database or "") as engine:
@@ -103,7 +103,7 @@ async def storm(broker: Broker, folder: Path, topic: str, *, seconds: float, mes
                 text("CREATE TABLE effects (id INTEGER PRIMARY KEY, number INTEGER, account TEXT)")
             )
         ends = time.monotonic() + seconds
-        async with working(first), anyio.create_task_group() as tasks:
+        async with running_worker(first), anyio.create_task_group() as tasks:
             tasks.start_soon(publish_for, first, topic, messages, seconds)
             for app in apps[1:]:
                 tasks.start_soon(come_and_go, app, ends)
@@ -143,7 +143,7 @@ async def come_and_go(app: Reliamq, ends: float) -> None:
     """Join or leave every two seconds."""
     async with app:
         while time.monotonic() < ends:
-            async with working(app):
+            async with running_worker(app):
                 await anyio.sleep(2)
             await anyio.sleep(2)
 
@@ -152,13 +152,13 @@ async def test_a_second_member_takes_its_share_and_a_lone_one_gets_it_back(
     broker: Broker, tmp_path: Path, topic: str
 ) -> None:
     """C2"""
-    apps = [make_app(broker, tmp_path, shares=8) for _ in range(2)]
+    apps = [make_app(broker, tmp_path, partitions=8) for _ in range(2)]
     one, two = (count_runs(app, topic) for app in apps)
-    async with apps[0], apps[1], working(apps[0]):
+    async with apps[0], apps[1], running_worker(apps[0]):
         await publish(apps[0], topic, range(100), accounts=50)
         await eventually(lambda: len(one) == 100)
         numbers = 100
-        async with working(apps[1]):
+        async with running_worker(apps[1]):
             while not two:
                 await publish(apps[0], topic, range(numbers, numbers + 50), accounts=50)
                 numbers += 50

@@ -7,14 +7,14 @@ from pathlib import Path
 import pytest
 
 from reliamq import DeadLetter, DeadLetterRecord, Delivery
-from tests.support.broker_app import Broker, Order, make_app, working
+from tests.support.broker_app import Broker, Order, make_app, running_worker
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 
 
 async def test_the_ids_reach_handlers_and_dead_letters(broker: Broker, tmp_path: Path, topic: str) -> None:
-    app = make_app(broker, tmp_path, shares=1)
+    app = make_app(broker, tmp_path, partitions=1)
     orders = app.topic(topic, Order)
     seen: list[tuple[str | None, str | None]] = []
     dead: list[DeadLetterRecord] = []
@@ -27,7 +27,7 @@ async def test_the_ids_reach_handlers_and_dead_letters(broker: Broker, tmp_path:
             raise DeadLetter("the end of the chain")
         await orders.publish(Order(number=2, account="ada"), id="second")
 
-    async with app, working(app):
+    async with app, running_worker(app):
         await orders.publish(Order(number=1, account="ada"), id="first", correlation_id="Bestellung № 4711")
         await eventually(lambda: bool(dead))
 

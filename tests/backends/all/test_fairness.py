@@ -13,7 +13,7 @@ import pytest
 from pydantic import BaseModel
 
 from reliamq import Delivery, Outage, Rate, Reliamq, Settings, Tenant
-from tests.support.broker_app import Broker, Order, make_app, working
+from tests.support.broker_app import Broker, Order, make_app, running_worker
 from tests.support.brokers import on_redis
 from tests.support.servers.redis import RedisServers
 from tests.support.waiting import eventually
@@ -58,11 +58,11 @@ class LongJobs:
             for number in numbers:
                 await self._jobs.publish(Order(number=number, account=str(number % 6)))
 
-            await stack.enter_async_context(working(self.apps[0]))
+            await stack.enter_async_context(running_worker(self.apps[0]))
             await eventually(lambda: bool(self.started))
 
             for app in self.apps[1:]:
-                await stack.enter_async_context(working(app))
+                await stack.enter_async_context(running_worker(app))
             await eventually(lambda: len(self.started) == 3, seconds=25)
 
             self.finish.set()
@@ -85,7 +85,7 @@ async def test_a_busy_worker_leaves_long_jobs_to_other_workers(
 
 
 async def test_a_busy_worker_gives_idle_partitions_to_other_workers(broker: Broker, topic: str, tmp_path: Path) -> None:
-    jobs = LongJobs(make_app(broker, tmp_path, shares=8).settings, topic)
+    jobs = LongJobs(make_app(broker, tmp_path, partitions=8).settings, topic)
 
     await jobs.run(range(30))
 
@@ -125,7 +125,7 @@ async def publish_orders(app: Reliamq, topic: str, count: int) -> None:
 async def test_waiting_messages_without_a_key_do_not_block_the_other_handlers(
     broker: Broker, topic: str, tmp_path: Path, obstacle: str
 ) -> None:
-    app = make_app(broker, tmp_path, shares=1)
+    app = make_app(broker, tmp_path, partitions=1)
     _, refunds = shop_with_waiting_orders(app, topic, obstacle)
     more_than_the_read_ahead = {"rabbitmq": 1000, "redis": 2000}.get(broker.name, 6000)
 
@@ -133,7 +133,7 @@ async def test_waiting_messages_without_a_key_do_not_block_the_other_handlers(
         await publish_orders(app, topic, more_than_the_read_ahead)
         await app.topics[topic].publish(Refund(account="ada"))
 
-        async with working(app):
+        async with running_worker(app):
             await eventually(lambda: bool(refunds))
 
     assert refunds[0] < 400
@@ -143,7 +143,7 @@ async def test_waiting_messages_without_a_key_do_not_block_the_other_handlers(
 async def test_messages_that_left_the_read_ahead_buffer_return_without_a_counted_attempt(
     broker: Broker, topic: str, tmp_path: Path
 ) -> None:
-    app = make_app(broker, tmp_path, shares=1)
+    app = make_app(broker, tmp_path, partitions=1)
     events = app.topic(topic, Order, Refund)
     refunded = anyio.Event()
     attempts: dict[int, int] = {}
@@ -162,7 +162,7 @@ async def test_messages_that_left_the_read_ahead_buffer_return_without_a_counted
         await publish_orders(app, topic, 600)
         await events.publish(Refund(account="ada"))
 
-        async with working(app):
+        async with running_worker(app):
             await eventually(lambda: len(attempts) == 600, seconds=100)
 
     assert set(attempts.values()) == {1}
@@ -176,7 +176,7 @@ async def test_a_tenant_whose_database_is_down_does_not_block_others_with_messag
         Tenant("down", database=f"sqlite:///{tmp_path}/missing/down.db"),
         Tenant("up", database=f"sqlite:///{tmp_path}/up.db"),
     ]
-    app = Reliamq(make_app(on_redis(redis), tmp_path, shares=1, prefetch=400).settings, tenants=lambda: tenants)
+    app = Reliamq(make_app(on_redis(redis), tmp_path, partitions=1, prefetch=400).settings, tenants=lambda: tenants)
     orders = app.topic(topic, Order)
     handled: list[str] = []
 
@@ -188,18 +188,18 @@ async def test_a_tenant_whose_database_is_down_does_not_block_others_with_messag
         for number, tenant in enumerate([*["down"] * 500, "up"]):
             await orders.publish(Order(number=number, account=tenant), tenant=tenant)
 
-        async with working(app):
+        async with running_worker(app):
             await eventually(lambda: handled == ["up"], seconds=30)
 
 
 async def test_many_waiting_messages_with_keys_are_reported(
     broker: Broker, topic: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    app = make_app(broker, tmp_path, shares=1)
+    app = make_app(broker, tmp_path, partitions=1)
     shop_with_waiting_orders(app, topic, "breaker", key=lambda event: event.account)
 
     async with app:
         await publish_orders(app, topic, 450)
 
-        async with working(app):
+        async with running_worker(app):
             await eventually(lambda: "may block later messages" in caplog.text, seconds=20)

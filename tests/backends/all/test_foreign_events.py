@@ -10,7 +10,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 
 from reliamq import DeadLetter, Delivery
 from reliamq_redis.catalog.names import stream_of
-from tests.support.broker_app import Order, make_app, working
+from tests.support.broker_app import Order, make_app, running_worker
 from tests.support.brokers import on_redis
 from tests.support.servers.redis import RedisServers
 from tests.support.waiting import eventually
@@ -24,14 +24,14 @@ async def test_events_of_two_sources_with_one_id_both_take_effect_and_a_repetiti
     redis: RedisServers, tmp_path: Path, topic: str
 ) -> None:
     """I1, and the dead letter of what cannot be read names the cause."""
-    app = make_app(on_redis(redis), tmp_path, shares=1)
+    app = make_app(on_redis(redis), tmp_path, partitions=1)
     orders, seen = app.topic(topic, Order), list[str]()
 
     @app.handler(orders, group="g", effects="transaction")
     async def take(order: Order, session: AsyncSession) -> None:
         seen.append(order.account)
 
-    async with app, working(app):
+    async with app, running_worker(app):
         with redis.client(redis.primary) as client:
             for source in ("/shop", "/branch", "/shop"):
                 event = {"specversion": "1.0", "id": "1", "type": "Order", "source": source, "data": BODY}
@@ -50,13 +50,13 @@ async def test_events_with_empty_ids_are_no_repetitions_of_one_another(
     redis: RedisServers, tmp_path: Path, topic: str
 ) -> None:
     """I1 C5: each is a dead letter of its own."""
-    app = make_app(on_redis(redis), tmp_path, shares=1)
+    app = make_app(on_redis(redis), tmp_path, partitions=1)
     orders = app.topic(topic, Order)
 
     @app.handler(orders, group="g", effects="transaction")
     async def take(order: Order, session: AsyncSession) -> None: ...
 
-    async with app, working(app), app.dead_letters() as desk:
+    async with app, running_worker(app), app.dead_letters() as desk:
         event = {"id": "", "type": "Order", "source": "/shop", "time": "2026-01-02T03:04:05Z", "data": BODY}
         with redis.client(redis.primary) as client:
             for _ in range(2):
@@ -70,7 +70,7 @@ async def test_an_event_keeps_its_identity_as_a_dead_letter_and_when_it_is_repla
     redis: RedisServers, tmp_path: Path, topic: str
 ) -> None:
     """I1 C5"""
-    app = make_app(on_redis(redis), tmp_path, shares=1)
+    app = make_app(on_redis(redis), tmp_path, partitions=1)
     orders, seen = app.topic(topic, Order), list[str]()
 
     @app.handler(orders, group="g", effects="transaction")
@@ -79,7 +79,7 @@ async def test_an_event_keeps_its_identity_as_a_dead_letter_and_when_it_is_repla
         if len(seen) == 1:
             raise DeadLetter("not yet")
 
-    async with app, working(app), app.dead_letters() as desk:
+    async with app, running_worker(app), app.dead_letters() as desk:
         with redis.client(redis.primary) as client:
             client.xadd(stream_of(topic, 0), {"id": "1", "type": "Order", "source": "/shop", "data": BODY})
         await eventually(lambda: len(seen) == 1)

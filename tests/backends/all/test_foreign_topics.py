@@ -27,7 +27,7 @@ from reliamq import CloudEvents, DeadLetter, Delivery, InBody, InHeader, Plain, 
 from reliamq.database import open_engine
 from reliamq.spi import DeadLetterRecord
 from tests import ROOT
-from tests.support.broker_app import Broker, make_app, working
+from tests.support.broker_app import Broker, make_app, running_worker
 from tests.support.brokers import ON
 from tests.support.external_topics import Invoice, Owner, Record
 from tests.support.tiers import soak
@@ -55,7 +55,7 @@ async def owner(broker: Broker, servers: object, topic: str) -> AsyncIterator[Ow
 
 @pytest.fixture
 def app(broker: Broker, tmp_path: Path) -> Reliamq:
-    return make_app(broker, tmp_path, shares=1)
+    return make_app(broker, tmp_path, partitions=1)
 
 
 def invoice(number: int, account: str = "ada", **headers: str) -> Record:
@@ -94,7 +94,7 @@ async def test_plain_messages_take_effect_once_and_what_failed_comes_again_witho
         seen.append(invoice.number)
 
     written = [*map(invoice, (1, 2, 1, 3, 4)), Record(b"\xff no JSON", "ada"), invoice(5)]
-    async with app, working(app):
+    async with app, running_worker(app):
         await owner.write(written)
         await eventually(lambda: seen == [1, 2, 3, 5])
         refused, unreadable = sorted(await letters(app, owner.topic, 2), key=lambda one: one.message.type == "")
@@ -128,9 +128,9 @@ async def test_a_long_retry_gives_way_and_comes_again_to_its_group_alone(app: Re
 
     async with app:
         await owner.write(written := [invoice(1), invoice(2)])
-        async with working(app):
+        async with running_worker(app):
             await eventually(lambda: len(seen) == 1)
-        async with working(app):
+        async with running_worker(app):
             await eventually(lambda: len(seen) == 2, 120)
 
     assert (seen, other) == ([(2, 1), (1, 2)], [1, 2])
@@ -147,7 +147,7 @@ async def test_what_is_published_plainly_has_no_attributes_and_is_read_by_both_p
     async def book(invoice: Invoice, delivery: Delivery) -> None:
         seen.append(delivery.message.id)
 
-    async with app, working(app), open_engine(app.settings.database) as engine, anyio.create_task_group() as tasks:
+    async with app, running_worker(app), open_engine(app.settings.database) as engine, anyio.create_task_group() as tasks:
         tasks.start_soon(app.run_relay, stop := anyio.Event())
         await invoices.publish(Invoice(number=1, account="ada"), id="u-1", headers={"note": "ü"})
         async with AsyncSession(engine) as session, session.begin():
@@ -172,7 +172,7 @@ async def test_cloudevents_are_read_in_both_modes_and_published_in_binary_mode(a
 
     binary = invoice(1, **{owner.attribute_prefix + name: text for name, text in (attributes | {"id": "1"}).items()})
     structured = Record(json.dumps(attributes | {"id": "2", "data": {"number": 2, "account": "ada"}}).encode(), "ada")
-    async with app, working(app):
+    async with app, running_worker(app):
         await owner.write([binary, structured])
         await eventually(lambda: len(seen) == 2)
         await invoices.publish(Invoice(number=3, account="ada"), id="ours")
@@ -202,12 +202,12 @@ async def book_through_kills(
 
     feed: an async function that writes the invoices, once the group is declared.
     """
-    url = f"{broker.url}?{broker.shares}=2{broker.query}"
+    url = broker.url_with(partitions=2)
     variables = {"SERVICE_TOPIC": owner.topic, "SERVICE_BODY_FIELD": owner.plain_options.get("body_field", "")}
     variables |= {"RELIAMQ_BROKER": url, "RELIAMQ_DATABASE": f"sqlite:///{folder}/database.db"}
     variables |= {"RELIAMQ_WORKER__LEASE": "5s", "PYTHONPATH": str(ROOT)}
     command, workers = [sys.executable, "-m", "reliamq.cli.worker_process", "tests.support.external_topics:app"], []
-    declaring = make_app(broker, folder, shares=2)
+    declaring = make_app(broker, folder, partitions=2)
     declaring.topic(owner.topic, Invoice, groups=["g"], external=Plain(id=InBody("number"), **owner.plain_options))
 
     def booked() -> list[int]:

@@ -55,7 +55,7 @@ def configure(name, request, folder, topic):
     else:
         broker = ON[name](request.getfixturevalue(name))
         store = request.getfixturevalue("seaweedfs").new_store()
-        options = {**broker.options, broker.shares: 2}
+        options = {**broker.options, "partitions": 2}
         settings |= {"broker": broker.url, "backends": {name: options}, "object_store": store}
     (folder / "settings.json").write_text(json.dumps([topic, settings]))
 

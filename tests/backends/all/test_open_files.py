@@ -16,7 +16,7 @@ from reliamq import BrokerUnavailable, ConfigurationError, Reliamq
 from reliamq.backends import open_backend
 from reliamq.settings import Settings
 from reliamq.spi import Durability, TopicSpec
-from tests.support.broker_app import Broker, Order, working
+from tests.support.broker_app import Broker, Order, running_worker
 from tests.support.servers.closed_port import CLOSED_ADDRESS
 from tests.support.servers.redis import RedisServers
 from tests.support.waiting import eventually
@@ -102,7 +102,7 @@ async def test_a_worker_warns_if_its_subscriptions_may_not_fit(
 
     async with app:
         with open_file_limit(spare=60) as limit:
-            async with working(app):
+            async with running_worker(app):
                 await eventually(lambda: app.health().ready)
 
     assert f"but its limit is {limit}; raise the open-file limit" in caplog.text

@@ -32,7 +32,7 @@ def stage(request, tmp_path):
     # No consumer is killed here, and with a short timeout a stalled consumer would lose the messages that it holds
     options = {name: 30 if name.endswith("timeout_seconds") else value for name, value in broker.options.items()}
     broker = replace(broker, options=options)
-    return Stage(lambda: open_backend(f"{broker.url}?{broker.shares}=2{broker.query}"))
+    return Stage(lambda: open_backend(broker.url_with(partitions=2)))
 
 
 async def read(stage, group="g", *, backend=None, specs=None):

@@ -11,7 +11,7 @@ import pytest
 from pydantic import BaseModel
 
 from reliamq import Delivery, Reliamq, Topic
-from tests.support.broker_app import Broker, Order, make_app, working
+from tests.support.broker_app import Broker, Order, make_app, running_worker
 from tests.support.docs import titled
 from tests.support.waiting import eventually
 
@@ -40,7 +40,7 @@ async def five_behind(app: Reliamq, orders: Topic[Any], count: int) -> None:
         await flood(app, Topic(orders.name, Noise, key=lambda one: one.account), count, 50)
         for number in range(5):
             await orders.publish(Order(number=number, account="account 1"))
-        async with working(app):
+        async with running_worker(app):
             await eventually(lambda: len(seen) == 5, 120)
     assert seen == [0, 1, 2, 3, 4]
 
@@ -49,7 +49,7 @@ async def five_behind(app: Reliamq, orders: Topic[Any], count: int) -> None:
 async def test_thousands_of_messages_without_a_handler_hold_up_no_others(
     broker: Broker, tmp_path: Path, topic: str
 ) -> None:
-    app = make_app(broker, tmp_path, shares=1)
+    app = make_app(broker, tmp_path, partitions=1)
 
     await five_behind(app, app.topic(topic, Order, Noise, key=lambda one: one.account), 5000)
 
@@ -62,7 +62,7 @@ async def test_thousands_of_messages_without_a_handler_hold_up_no_others(
 async def test_more_unknown_messages_than_a_window_holds_give_way_and_reach_the_new_version(
     broker: Broker, tmp_path: Path, topic: str
 ) -> None:
-    old, new, handled = make_app(broker, tmp_path, shares=1), make_app(broker, tmp_path, shares=1), set[str]()
+    old, new, handled = make_app(broker, tmp_path, shares=1), make_app(broker, tmp_path, partitions=1), set[str]()
     await five_behind(old, old.topic(topic, Order, key=lambda one: one.account, unknown="give way"), 1500)
 
     @new.handler(new.topic(topic, Order, Noise, key=lambda one: one.account), group="g", effects="repeatable")
@@ -70,7 +70,7 @@ async def test_more_unknown_messages_than_a_window_holds_give_way_and_reach_the_
         assert delivery.attempt == 1
         handled.add(delivery.message.id)
 
-    async with new, working(new):
+    async with new, running_worker(new):
         await eventually(lambda: len(handled) == 1500, 200)
 
 
@@ -97,7 +97,7 @@ async def roll_out(url: str, folder: Path, topic: str, monkeypatch: pytest.Monke
             await version["orders"].publish(event)
 
     async with old["app"], new["app"], anyio.create_task_group() as tasks:
-        async with working(old["app"]):
+        async with running_worker(old["app"]):
             await publish(1, new)  # its last two messages wait for a new worker
             await publish(2, old)
             await eventually(lambda: has(4))
@@ -126,4 +126,4 @@ async def test_the_change_of_the_manual_is_rolled_out_without_a_dead_letter(
 async def test_the_change_of_the_manual_is_rolled_out_on_each_broker(
     broker: Broker, tmp_path: Path, topic: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    await roll_out(f"{broker.url}?{broker.shares}=2{broker.query}", tmp_path, topic, monkeypatch, capsys)
+    await roll_out(broker.url_with(partitions=2), tmp_path, topic, monkeypatch, capsys)

@@ -10,7 +10,7 @@ from reliamq.encryption import Keyring
 from reliamq.serializers import Raw
 from reliamq.settings import ObjectStoreSettings
 from tests.backends.all.test_foreign_topics import letters
-from tests.support.broker_app import make_app, working
+from tests.support.broker_app import make_app, running_worker
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.soak]
@@ -22,7 +22,7 @@ BODIES = {"empty": b"", "inline": b"\xff" + SECRET, "stored": b"\xff" + SECRET *
 async def test_the_broker_has_only_ciphertext_and_every_delivery_is_decrypted(broker, topic, tmp_path, caplog):
     folder = tmp_path / "bodies"
     folder.mkdir()
-    app = make_app(broker, tmp_path, shares=1)
+    app = make_app(broker, tmp_path, partitions=1)
     app.settings = app.settings.model_copy(update={"object_store": ObjectStoreSettings(url=folder)})
     keyring = Keyring({"2026-Q1.a": b"k" * 32})
     scans = app.topic(topic, bytes, serializer=Raw(), encryption=keyring, claim_check=ClaimCheck(threshold_bytes=1000))
@@ -38,7 +38,7 @@ async def test_the_broker_has_only_ciphertext_and_every_delivery_is_decrypted(br
             raise DeadLetter(repr(scan))
 
     is_repaired = False
-    async with app, working(app):
+    async with app, running_worker(app):
         for message_id, body in BODIES.items():
             await scans.publish(body, id=message_id, delay=timedelta(seconds=1))
         dead = await letters(app, topic, len(BODIES))

@@ -186,7 +186,7 @@ class Broker(RuleBasedStateMachine):
         assert delivery.message == known.message
         assert int(delivery.position) == self.positions[name]
         assert delivery.redelivered == known.redelivered
-        self.model.change(name, gave_way=False)
+        self.model.change(name, non_blocking=False)
         self.model.deliver(name, delivery, delivery, self.clock.now, self.clock.now + LEASE)
         self.seen.append((member, delivery))
         owners = {owner for owner, one in self.seen if one.message.key == key and self.is_current(one)}
@@ -197,7 +197,7 @@ class Broker(RuleBasedStateMachine):
         found, now = [], self.clock.now
         busy = {known.message.key for known in self.model.values() if known.receipt is not None}
         for name, known in self.model.items():
-            if known.finished or (known.gave_way and known.due > now):
+            if known.finished or (known.non_blocking and known.due > now):
                 continue
             key = known.message.key
             if known.receipt is None and known.due <= now and (key is None or key not in busy):
@@ -220,7 +220,7 @@ class Broker(RuleBasedStateMachine):
         for settlement in sorted(ended, key=lambda one: int(one.delivery.position), reverse=True):
             self.end(settlement)
         for settlement in ended:
-            if self.model[settlement.delivery.message.id].gave_way:
+            if self.model[settlement.delivery.message.id].non_blocking:
                 self.move_to_end(settlement.delivery.message.id)
         return late
 
@@ -232,9 +232,9 @@ class Broker(RuleBasedStateMachine):
             case Release():
                 self.model.release(message.id)
             case Retry(_, delay, keep_order, counts):
-                due, gives_way = self.clock.now + delay.total_seconds(), not keep_order and message.key is not None
+                due, non_blocking = self.clock.now + delay.total_seconds(), not keep_order and message.key is not None
                 redelivered = self.model[message.id].redelivered
-                self.model.retry(message.id, due=due, gives_way=gives_way, counts=counts)
+                self.model.retry(message.id, due=due, non_blocking=non_blocking, counts=counts)
                 self.model.change(message.id, redelivered=redelivered)  # this broker keeps the mark after a retry
 
     def teardown(self) -> None:

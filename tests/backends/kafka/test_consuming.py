@@ -17,7 +17,7 @@ from reliamq_kafka.settings import read_settings
 from reliamq_kafka.wire.admin import group_id, open_admin
 from reliamq_kafka.wire.progress import MAX_TRACKED_RECORDS
 from tests.backends.all.test_consuming import handle_slowly
-from tests.support.broker_app import Broker, Order, Service, make_app, publish, working
+from tests.support.broker_app import Broker, Order, Service, make_app, publish, running_worker
 from tests.support.brokers import on_kafka
 from tests.support.servers.kafka import KafkaCluster
 from tests.support.waiting import eventually, wait_until
@@ -47,7 +47,7 @@ async def test_what_gives_way_for_long_leaves_its_partition_and_comes_back_with_
 ) -> None:
     """C4 C6"""
     monkeypatch.setattr("reliamq.parts.shares.LONG", timedelta(seconds=0.5))
-    app = make_app(broker, tmp_path, shares=1)
+    app = make_app(broker, tmp_path, partitions=1)
     orders = app.topic(topic, Order, key=lambda order: order.account)
     attempts: list[tuple[int, int]] = []
     waits = 3.0
@@ -58,7 +58,7 @@ async def test_what_gives_way_for_long_leaves_its_partition_and_comes_back_with_
         if order.number == 0 and delivery.attempt <= 2:
             raise RetryAfter(timedelta(seconds=waits), reason="not yet", keep_order=False)
 
-    async with app, working(app), open_admin(read_settings(broker.url, {})) as admin:
+    async with app, running_worker(app), open_admin(read_settings(broker.url, {})) as admin:
         began = time.monotonic()
         await publish(app, topic, range(3), accounts=1)
         await eventually(lambda: len(attempts) == 3)
@@ -75,7 +75,7 @@ async def test_a_slow_key_with_a_backlog_beyond_what_a_partition_hands_out_holds
     broker: Broker, tmp_path: Path, topic: str
 ) -> None:
     """C3: also while another partition has always something new, and where ``prefetch`` is never reached."""
-    settings = make_app(broker, tmp_path, shares=2).settings
+    settings = make_app(broker, tmp_path, partitions=2).settings
     app = Reliamq(settings.model_copy(update={"worker": WorkerSettings(prefetch=2 * MAX_TRACKED_RECORDS)}))
     orders = app.topic(topic, Order, key=lambda order: order.account)
     handled: list[int] = []
@@ -105,7 +105,7 @@ async def test_a_slow_key_with_a_backlog_beyond_what_a_partition_hands_out_holds
             async with anyio.create_task_group() as tasks:
                 for order in some:
                     tasks.start_soon(orders.publish, order)
-        async with working(app), anyio.create_task_group() as tasks:
+        async with running_worker(app), anyio.create_task_group() as tasks:
             tasks.start_soon(keep_busy)
             await eventually(lambda: len(handled) == len(others))
             assert max(handled) < 0

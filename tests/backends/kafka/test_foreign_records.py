@@ -31,7 +31,7 @@ from reliamq_kafka.wire.consumers import open_consumer
 from reliamq_kafka.wire.private import known_positions
 from reliamq_kafka.wire.records import headers_of
 from tests.backends.kafka.conftest import message
-from tests.support.broker_app import Broker, Order, make_app, publish, working
+from tests.support.broker_app import Broker, Order, make_app, publish, running_worker
 from tests.support.brokers import on_kafka
 from tests.support.servers.kafka import KafkaCluster
 from tests.support.waiting import eventually
@@ -101,10 +101,10 @@ async def commit(broker: Broker, topic: str, *numbers: int) -> None:
 
 
 async def test_what_a_transaction_aborted_is_never_handled(broker: Broker, tmp_path: Path, topic: str) -> None:
-    app = make_app(broker, tmp_path, shares=1)
+    app = make_app(broker, tmp_path, partitions=1)
     handled = collecting(app, topic)
 
-    async with app, working(app):
+    async with app, running_worker(app):
         await publish(app, topic, range(1), accounts=1)
         await abort(broker, topic, 1, 2, 3)
         await commit(broker, topic, 4, 5)
@@ -118,10 +118,10 @@ async def test_what_a_transaction_aborted_is_never_handled(broker: Broker, tmp_p
 async def test_behind_a_transaction_that_is_open_all_wait_in_their_order(
     broker: Broker, tmp_path: Path, topic: str
 ) -> None:
-    app = make_app(broker, tmp_path, shares=1)
+    app = make_app(broker, tmp_path, partitions=1)
     handled = collecting(app, topic)
 
-    async with app, working(app):
+    async with app, running_worker(app):
         await publish(app, topic, range(1), accounts=1)
         await eventually(lambda: handled == [0])
         async with in_transaction(broker, topic, 1, 2) as producer:
@@ -138,7 +138,7 @@ async def test_a_group_that_had_come_further_than_an_open_transaction_stays_ther
     broker: Broker, tmp_path: Path, topic: str
 ) -> None:
     """Declared meanwhile, say: what may be read ends before it, and its log was not cut off."""
-    app = make_app(broker, tmp_path, shares=2)
+    app = make_app(broker, tmp_path, partitions=2)
     handled = collecting(app, topic)
 
     async with app:
@@ -146,7 +146,7 @@ async def test_a_group_that_had_come_further_than_an_open_transaction_stays_ther
         await write_orders(broker, topic, 0, 1)
         async with in_transaction(broker, topic, 2, 3) as producer:
             await stand_at(broker, topic, 4)
-            async with working(app):
+            async with running_worker(app):
                 await write_orders(broker, topic, 4)
                 await write_orders(broker, topic, 5, partition=1)  # once it has come, there is a member
                 await eventually(lambda: 5 in handled)
@@ -167,10 +167,10 @@ async def stand_at(broker: Broker, topic: str, offset: int) -> None:
 async def test_a_group_that_has_handled_all_stands_at_the_end_of_a_log_that_ends_with_a_transaction(
     broker: Broker, tmp_path: Path, topic: str
 ) -> None:
-    app = make_app(broker, tmp_path, shares=1)
+    app = make_app(broker, tmp_path, partitions=1)
     handled = collecting(app, topic)
 
-    async with app, working(app):
+    async with app, running_worker(app):
         await commit(broker, topic, 0)
         await abort(broker, topic, 1)
         await eventually(lambda: handled == [0])
@@ -236,7 +236,7 @@ async def test_a_record_with_a_header_whose_name_is_no_text_rests_as_a_dead_lett
     broker: Broker, tmp_path: Path, topic: str, form: type[NoText]
 ) -> None:
     """C5 C11: byte for byte what it was but for the name, which is shown."""
-    app = make_app(broker, tmp_path, shares=2)
+    app = make_app(broker, tmp_path, partitions=2)
     handled = collecting(app, topic)
     settings = read_settings(broker.url, {})
 
@@ -245,7 +245,7 @@ async def test_a_record_with_a_header_whose_name_is_no_text_rests_as_a_dead_lett
         await publish(app, topic, range(100), accounts=20)
         await write(broker, topic, form(1 << 20, 0), b"\x80 no order", [("plain", b"text")])
         await publish(app, topic, range(100, 200), accounts=20)
-        async with working(app), open_dead_letters(settings) as dead_letters:
+        async with running_worker(app), open_dead_letters(settings) as dead_letters:
             await eventually(lambda: len(handled) >= 200)
             await publish(app, topic, range(200, 220), accounts=20)
             await eventually(lambda: len(handled) >= 220)
@@ -261,7 +261,7 @@ async def test_a_record_with_a_header_whose_name_is_no_text_rests_as_a_dead_lett
 async def test_a_message_to_which_others_added_headers_that_are_no_text_is_handled_and_shows_them(
     broker: Broker, tmp_path: Path, topic: str
 ) -> None:
-    app = make_app(broker, tmp_path, shares=1)
+    app = make_app(broker, tmp_path, partitions=1)
     orders = app.topic(topic, Order)
     handled: list[tuple[int, dict[str, str]]] = []
 
@@ -275,7 +275,7 @@ async def test_a_message_to_which_others_added_headers_that_are_no_text_is_handl
         await app.declare()
         added = [("plain", b"text"), ("binary", b"\xff\x00"), ("empty", None)]
         await write(broker, topic, batch, one.body, [*headers_of(one), *added])
-        async with working(app):
+        async with running_worker(app):
             await eventually(lambda: bool(handled))
 
     shown = {"plain": "text", "binary": "\\xff\x00", "empty": "", "name-\\xff\\xfe-a-header": "value"}

@@ -35,7 +35,7 @@ from reliamq_kafka.wire.admin import group_id, open_admin
 from tests.backends.all.test_foreign_topics import book_through_kills, invoice, letters
 from tests.backends.kafka.owner import KafkaOwner, open_owner, wait_for_leaders
 from tests.backends.kafka.test_permissions import ROLES, permit, url  # noqa: F401  # url is a fixture
-from tests.support.broker_app import Broker, make_app, working
+from tests.support.broker_app import Broker, make_app, running_worker
 from tests.support.brokers import on_kafka
 from tests.support.docs import titled
 from tests.support.external_topics import Invoice, Record
@@ -59,7 +59,7 @@ def topic() -> str:
 
 @pytest.fixture
 def app(broker: Broker, tmp_path: Path) -> Reliamq:
-    return make_app(broker, tmp_path, shares=1, trim_interval_seconds=0.2)
+    return make_app(broker, tmp_path, partitions=1, trim_interval_seconds=0.2)
 
 
 def collecting(app: Reliamq, topic: str, foreign: Plain | None = None, **options: Any) -> list[Message]:
@@ -171,7 +171,7 @@ async def test_a_worker_needs_no_right_on_the_topic_but_to_read_it_and_its_setti
     rights = {(right, of.replace("mail@", "g@")) for right, of in own} | {("Create", f"topic {DEAD_LETTERS_TOPIC}")}
     await permit(settings, [*rights, *foreign], again)
 
-    async with open_owner(kafka, topic) as owner, app, working(app):
+    async with open_owner(kafka, topic) as owner, app, running_worker(app):
         await owner.write([invoice(1)])
         await eventually(lambda: numbers(seen) == [1])
 
@@ -194,7 +194,7 @@ async def test_records_that_are_compressed_large_or_odd_are_read_and_hold_up_not
         async with owner.producer() as producer:
             await producer.send_and_wait(topic, None, b"ada")
             await producer.send_and_wait(topic, invoice(5).body, b"ada", timestamp_ms=86_400_000, headers=headers)
-        async with app, working(app):
+        async with app, running_worker(app):
             await eventually(lambda: numbers(seen) == [0, 1, 2, 3, 4, 5])
             dead = await letters(app, topic, 2)
 
@@ -211,7 +211,7 @@ async def test_records_that_are_compressed_large_or_odd_are_read_and_hold_up_not
 async def test_tombstones_are_passed_over_as_the_page_says(app: Reliamq, kafka: KafkaCluster, topic: str) -> None:
     seen = collecting(app, topic, Plain(type=lambda one: Invoice if one.body else "deleted"), unknown="pass")
 
-    async with open_owner(kafka, topic) as owner, owner.producer() as producer, app, working(app):
+    async with open_owner(kafka, topic) as owner, owner.producer() as producer, app, running_worker(app):
         await producer.send_and_wait(topic, None, b"ada")
         await owner.write([invoice(1)])
         await eventually(lambda: numbers(seen) == [1])
@@ -232,7 +232,7 @@ async def test_the_key_in_the_body_decides_what_waits_for_a_retry(
             raise RetryAfter(timedelta(seconds=0.5))
         seen.append(invoice.number)
 
-    async with open_owner(kafka, topic) as owner, app, working(app):
+    async with open_owner(kafka, topic) as owner, app, running_worker(app):
         await owner.write([Record(one.body, "same") for one in (invoice(1), invoice(2), invoice(3, "bob"))])
         await eventually(lambda: len(seen) == 3)
 
@@ -252,7 +252,7 @@ async def test_a_long_retry_of_a_record_that_is_too_large_to_come_again_gives_wa
             raise RetryAfter(timedelta(seconds=31))
         seen.append((invoice.number, delivery.attempt))
 
-    async with open_owner(kafka, topic, {"max.message.bytes": str(4 * MEBIBYTE)}) as owner, app, working(app):
+    async with open_owner(kafka, topic, {"max.message.bytes": str(4 * MEBIBYTE)}) as owner, app, running_worker(app):
         await owner.write([large_invoice(1, 3 * MEBIBYTE), invoice(2)])
         await eventually(lambda: len(seen) == 2, 100)
 
@@ -267,7 +267,7 @@ async def test_the_place_is_another_id_in_a_topic_that_was_made_anew(
     seen, now = collecting(app, topic), int(time.time() * 1000)
 
     for number in (1, 2):
-        async with open_owner(kafka, topic, partitions=1) as owner, owner.producer() as producer, app, working(app):
+        async with open_owner(kafka, topic, partitions=1) as owner, owner.producer() as producer, app, running_worker(app):
             await producer.send_and_wait(topic, invoice(number).body, timestamp_ms=now)
             await eventually(lambda: number in numbers(seen))  # noqa: B023
         async with owner.admin() as admin, open_admin(settings) as looking:
@@ -284,7 +284,7 @@ async def test_a_partition_that_is_added_under_a_worker_is_read_from_its_first_r
 ) -> None:
     seen = collecting(app, topic)
 
-    async with open_owner(kafka, topic, partitions=1) as owner, owner.admin() as admin, app, working(app):
+    async with open_owner(kafka, topic, partitions=1) as owner, owner.admin() as admin, app, running_worker(app):
         await owner.write([invoice(1)])
         await eventually(lambda: numbers(seen) == [1])
         await admin.create_partitions({topic: NewPartitions(2)})
@@ -316,7 +316,7 @@ async def test_a_worker_starts_after_unread_records_were_removed_and_says_which(
             await owner.write([invoice(number) for number in range(5)])
             await remove_before(settings, topic, 3)
             assert [one.unfinished for one in (await app.status()).groups or () if one.topic == topic] == [2]
-        async with app, working(app):
+        async with app, running_worker(app):
             await eventually(lambda: numbers(seen) == [3, 4])
 
     assert f"group g@{topic}: position is 3 messages before the start of the log" in caplog.text
@@ -337,7 +337,7 @@ async def test_a_running_worker_that_retention_overtakes_says_which_records_it_m
 
     async with open_owner(kafka, topic, partitions=1) as owner:
         await owner.write([large_invoice(number, 300) for number in range(last + 1)])
-        async with app, working(app):
+        async with app, running_worker(app):
             await eventually(lambda: seen == [0])
             await remove_before(settings, topic, last)
             removed.set()
@@ -353,17 +353,17 @@ async def test_a_topic_that_was_reliamqs_own_loses_and_gains_no_record_once_it_i
     app: Reliamq, broker: Broker, kafka: KafkaCluster, tmp_path: Path, topic: str
 ) -> None:
     """Its dead letter from the time before is replayed, too."""
-    before, owner = make_app(broker, tmp_path, shares=1), KafkaOwner(kafka, topic, 1)
+    before, owner = make_app(broker, tmp_path, partitions=1), KafkaOwner(kafka, topic, 1)
 
     @before.handler(before.topic(topic, Invoice, retention=timedelta(0)), group="g", effects="repeatable")
     async def book(invoice: Invoice) -> None: ...
 
-    async with before, working(before):
+    async with before, running_worker(before):
         await owner.write(written := [invoice(1)])
         dead = await letters(before, topic, 1)
     seen = collecting(app, topic, retention=timedelta(0))
 
-    async with app, working(app), app.dead_letters() as desk:
+    async with app, running_worker(app), app.dead_letters() as desk:
         await desk.replay(dead)
         await eventually(lambda: numbers(seen) == [1])
         await anyio.sleep(3)  # many intervals of trimming
@@ -408,7 +408,7 @@ async def test_the_plain_client_of_the_page_writes_what_workers_read(
     async def take(order: Order, delivery: Delivery) -> None:
         orders.append((delivery.message.id, order.number))
 
-    async with open_owner(kafka, topic, partitions=1), app, working(app):
+    async with open_owner(kafka, topic, partitions=1), app, running_worker(app):
         await names["write_and_read"](",".join(kafka.addresses))
         await eventually(lambda: (numbers(invoices), orders) == ([1], [("/shop 17", 17)]))
 

@@ -27,7 +27,7 @@ from reliamq_kafka.wire.consumers import open_consumer
 from reliamq_kafka.wire.producers import open_producers
 from tests.backends.kafka.conftest import create_topic, log_of, message
 from tests.backends.kafka.test_membership import receive
-from tests.support.broker_app import Order, make_app, publish, working
+from tests.support.broker_app import Order, make_app, publish, running_worker
 from tests.support.brokers import on_kafka
 from tests.support.servers.kafka import KafkaCluster
 from tests.support.servers.proxy import Proxy
@@ -180,8 +180,8 @@ async def test_a_worker_whose_connections_are_cut_handles_everything_in_order(
 ) -> None:
     """C1 C3"""
     topic = f"network-{uuid.uuid4()}"
-    app = make_app(on_kafka(kafka), tmp_path, shares=3)
-    distant = make_app(on_kafka(kafka), tmp_path, shares=3, url=kafka.proxied_url)
+    app = make_app(on_kafka(kafka), tmp_path, partitions=3)
+    distant = make_app(on_kafka(kafka), tmp_path, partitions=3, url=kafka.proxied_url)
     handled: list[tuple[str, int]] = []
     orders = distant.topic(topic, Order, key=lambda order: order.account)
     app.topic(topic, Order, key=lambda order: order.account, groups=["g"])
@@ -191,7 +191,7 @@ async def test_a_worker_whose_connections_are_cut_handles_everything_in_order(
         handled.append((order.account, order.number))
         await anyio.sleep(0.002)
 
-    async with app, distant, working(distant), anyio.create_task_group() as tasks:
+    async with app, distant, running_worker(distant), anyio.create_task_group() as tasks:
         tasks.start_soon(publish, app, topic, range(600), 12)
         for round in range(8):
             await anyio.sleep(0.5)

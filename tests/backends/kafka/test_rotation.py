@@ -24,7 +24,7 @@ from reliamq_kafka.settings import KafkaSettings, read_settings
 from reliamq_kafka.wire.admin import open_admin
 from reliamq_kafka.wire.connections import open_connection
 from tests.backends.kafka.issuer import CLIENT_SECRET, Issuer, run_issuer
-from tests.support.broker_app import Order, working
+from tests.support.broker_app import Order, running_worker
 from tests.support.servers.kafka import PASSWORD, ROTATING, SESSION_SECONDS, USER, KafkaCluster
 from tests.support.servers.proxy import Proxy
 from tests.support.waiting import eventually
@@ -70,7 +70,7 @@ class Load:
         """Keep up the load during the block. Then check that each order was handled, in the order of its key."""
         stop_adding = anyio.Event()
         stop_relay = anyio.Event()
-        async with self.app, working(self.app), anyio.create_task_group() as relay:
+        async with self.app, running_worker(self.app), anyio.create_task_group() as relay:
             relay.start_soon(self.app.run_relay, stop_relay)
             async with anyio.create_task_group() as adding:
                 adding.start_soon(self._add_orders, stop_adding)

@@ -14,7 +14,7 @@ from reliamq.parts.window import Entry
 from reliamq_kafka.consuming.window import ClockReading, PartitionWindow, entry_of
 from reliamq_kafka.wire.progress import MAX_CHARACTERS, MAX_TRACKED_RECORDS, Progress, decode, encode
 from reliamq_kafka.wire.records import Record
-from tests.support.partition_model import Share
+from tests.support.partition_model import PartitionModel
 from tests.support.tiers import examples
 
 
@@ -100,7 +100,7 @@ def test_a_text_that_reliamq_did_not_write_for_this_offset_is_ignored() -> None:
         assert decode(5, text) is None, text
 
 
-class Partition(Share[Record]):
+class Partition(PartitionModel[Record]):
     """A partition, and the progress that its members commit.  clock: by how much the wall clock is ahead of ``now``."""
 
     window: PartitionWindow
@@ -226,12 +226,12 @@ def test_attempts_survive_crashes_and_closings() -> None:
     assert attempts(part) == {0: (1, 0, True), 1: (0, 1, True), 2: (0, 0, True)}
 
 
-def partition_with_a_retry(delay: float, *, gives_way: bool = False) -> Partition:
+def partition_with_a_retry(delay: float, *, non_blocking: bool = False) -> Partition:
     """Return a partition with one record, which failed and waits."""
     part = Partition(Stored(0, b"k"))
     part.exchange()
     part.take(1)
-    part.retry(part.delivered()[0], delay, gives_way=gives_way)
+    part.retry(part.delivered()[0], delay, non_blocking=non_blocking)
     return part
 
 
@@ -340,10 +340,10 @@ def test_a_partition_whose_attempts_fill_what_can_be_written_down_goes_on_after_
     assert len(part.delivered()) >= MAX_TRACKED_RECORDS
 
 
-@pytest.mark.parametrize("gives_way", [True, False])
-def test_a_record_that_was_delivered_again_is_marked_when_its_member_dies(gives_way: bool) -> None:
+@pytest.mark.parametrize("non_blocking", [True, False])
+def test_a_record_that_was_delivered_again_is_marked_when_its_member_dies(non_blocking: bool) -> None:
     """C4"""
-    part = partition_with_a_retry(1, gives_way=gives_way)
+    part = partition_with_a_retry(1, non_blocking=non_blocking)
     part.commit()
     part.now += 2
     part.take(1)  # a delivery alone commits nothing

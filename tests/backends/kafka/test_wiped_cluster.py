@@ -15,7 +15,7 @@ from reliamq.settings import Settings
 from reliamq.spi import Durability, GroupSpec, TopicSpec
 from reliamq_kafka.backend import KafkaBackend
 from reliamq_kafka.wire.admin import open_admin
-from tests.support.broker_app import Order, working
+from tests.support.broker_app import Order, running_worker
 from tests.support.servers.restorable_kafka import RestorableKafka, run_restorable_kafka
 from tests.support.waiting import eventually
 
@@ -77,7 +77,7 @@ async def test_workers_publishers_and_relays_declare_a_wiped_cluster_again(
     relayed = relay.topic("relayed", Order)
     stop = anyio.Event()
 
-    async with worker, working(worker), publisher, relay, anyio.create_task_group() as tasks:
+    async with worker, running_worker(worker), publisher, relay, anyio.create_task_group() as tasks:
         tasks.start_soon(relay.run_relay, stop)
         await worker.topics["consumed"].publish(order(0))
         await published.publish(order(0))
@@ -97,7 +97,7 @@ async def test_workers_publishers_and_relays_declare_a_wiped_cluster_again(
     assert "rejected" not in caplog.text
 
     for late_worker, handled in late_workers:
-        async with late_worker, working(late_worker):
+        async with late_worker, running_worker(late_worker):
             await wait_until(lambda: handled == {1})  # noqa: B023
 
     errors = [record.getMessage() for record in caplog.records if record.levelname == "ERROR"]
@@ -130,7 +130,7 @@ async def test_a_relay_keeps_the_rows_of_a_wiped_topic_that_it_cannot_declare(
         await wait_until(lambda: "lost its declaration" in caplog.text or "rejected" in caplog.text)
         assert "rejected" not in caplog.text
 
-        async with worker, working(worker):
+        async with worker, running_worker(worker):
             await wait_until(lambda: handled == {1})
         stop.set()
 
@@ -142,7 +142,7 @@ async def test_a_worker_is_not_ready_while_its_external_topic_is_missing(server:
     async with open_admin(settings) as admin:
         await admin.create(NewTopic("external", 1, 1))
 
-        async with worker, working(worker):
+        async with worker, running_worker(worker):
             await wait_until(lambda: worker.health().ready)
 
             await delete_topic(server, "external")
@@ -180,7 +180,7 @@ async def test_a_group_that_is_newer_than_a_restored_snapshot_is_declared_again(
     server.snapshot()
     worker, handled = make_worker(server, topic.name)
 
-    async with worker, working(worker):
+    async with worker, running_worker(worker):
         await anyio.to_thread.run_sync(server.restore)
         await wait_until(lambda: "its groups ['g'] are no longer declared" in caplog.text)
         await wait_until(lambda: "are declared again" in caplog.text)

@@ -14,7 +14,7 @@ from nats.js import JetStreamContext
 from reliamq import CloudEvents, Delivery
 from tests.backends.all.test_cloudevents import STRUCTURED, Ping, envelope, record_deliveries
 from tests.backends.nats.owner import open_owner
-from tests.support.broker_app import make_app, working
+from tests.support.broker_app import make_app, running_worker
 from tests.support.brokers import on_nats
 from tests.support.external_topics import Record
 from tests.support.servers.nats import NatsCluster
@@ -45,7 +45,7 @@ async def streams(cluster: NatsCluster, topic: str) -> AsyncIterator[JetStreamCo
 async def test_the_sdk_reads_a_message_with_headers(
     cluster: NatsCluster, streams: JetStreamContext, tmp_path: Path, topic: str
 ) -> None:
-    app = make_app(on_nats(cluster), tmp_path, shares=1)
+    app = make_app(on_nats(cluster), tmp_path, partitions=1)
     pings = app.topic(topic, Ping, key=lambda _: "k", groups=["g"])
 
     async with app:
@@ -60,7 +60,7 @@ async def test_the_sdk_reads_a_message_with_headers(
 async def test_headers_are_read_in_the_current_and_in_the_earlier_form(
     cluster: NatsCluster, streams: JetStreamContext, tmp_path: Path, topic: str
 ) -> None:
-    app = make_app(on_nats(cluster), tmp_path, shares=1)
+    app = make_app(on_nats(cluster), tmp_path, partitions=1)
     pings = app.topic(topic, Ping, key=lambda _: "k")
     received = []
 
@@ -69,7 +69,7 @@ async def test_headers_are_read_in_the_current_and_in_the_earlier_form(
         received.append(dict(delivery.message.headers))
 
     earlier = {"ce-specversion": "1.0", "ce-type": "Ping", "ce-source": "/shop", "ce-id": "1", "ce-partitionkey": "k"}
-    async with app, working(app):
+    async with app, running_worker(app):
         await pings.publish(Ping(), headers=HEADERS)
         await streams.publish(f"reliamq.topic.{topic}.0", b"{}", 30, headers=earlier | {"ce-header-a%20b": "%22c%22"})
         await eventually(lambda: len(received) == 2)
@@ -80,12 +80,12 @@ async def test_headers_are_read_in_the_current_and_in_the_earlier_form(
 async def test_an_own_topic_reads_quoted_values_and_the_content_type(
     cluster: NatsCluster, streams: JetStreamContext, tmp_path: Path, topic: str
 ) -> None:
-    app = make_app(on_nats(cluster), tmp_path, shares=1)
+    app = make_app(on_nats(cluster), tmp_path, partitions=1)
     received = record_deliveries(app, app.topic(topic, Ping))
     subject = f"reliamq.topic.{topic}.0"
     structured = QUOTED | {"ce-datacontenttype": "application/json", "Content-Type": STRUCTURED}
 
-    async with app, working(app):
+    async with app, running_worker(app):
         await streams.publish(subject, b'{"number": 1}', 30, headers=QUOTED)
         await streams.publish(subject, envelope(2), 30, headers=structured)
         await eventually(lambda: len(received) == 2, 20)
@@ -94,10 +94,10 @@ async def test_an_own_topic_reads_quoted_values_and_the_content_type(
 
 
 async def test_an_external_topic_reads_quoted_values(cluster: NatsCluster, tmp_path: Path, topic: str) -> None:
-    app = make_app(on_nats(cluster), tmp_path, shares=1)
+    app = make_app(on_nats(cluster), tmp_path, partitions=1)
     received = record_deliveries(app, app.topic(topic, Ping, external=CloudEvents()))
 
-    async with open_owner(cluster, topic) as owner, app, working(app):
+    async with open_owner(cluster, topic) as owner, app, running_worker(app):
         await owner.write([Record(b'{"number": 1}', headers=QUOTED)])
         await eventually(lambda: len(received) == 1, 20)
 

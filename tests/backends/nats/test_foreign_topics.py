@@ -38,7 +38,7 @@ from reliamq_nats.connection import Connection
 from reliamq_nats.foreign import ExternalStream
 from reliamq_nats.settings import read_settings
 from tests.backends.nats.owner import open_owner
-from tests.support.broker_app import working
+from tests.support.broker_app import running_worker
 from tests.support.docs import DOCS, titled
 from tests.support.external_topics import Invoice
 from tests.support.servers.nats import NatsCluster, OwnNats, run_nats
@@ -87,7 +87,7 @@ class Stream:
         assert [one.body for one in self.seen] == [body_of(number) for number in numbers]
 
     async def work_until(self, *numbers: int) -> None:
-        async with self.app() as app, working(app):
+        async with self.app() as app, running_worker(app):
             await self.has_handled(*numbers)
 
     async def send(self, key: bytes | None, headers: Mapping[str, str], body: bytes = b"{}") -> Outcome:
@@ -193,7 +193,7 @@ async def test_an_own_topic_and_a_stream_of_the_same_name_do_not_share_their_pro
     await stream.write(1)
     await stream.work_until(1)
 
-    async with stream.app(None) as app, working(app):
+    async with stream.app(None) as app, running_worker(app):
         await app.topics[stream.name].publish(Invoice(number=2, account="ada"))
         await stream.has_handled(1, 2)
 
@@ -208,7 +208,7 @@ async def test_a_group_gets_and_counts_only_its_routes(stream: Stream) -> None:
 
     async with stream.app(Plain(routes=[f"{stream.name}.a.*", f"{stream.name}.c"])) as app:
         before = ((await app.status()).groups or ())[0]
-        async with working(app):
+        async with running_worker(app):
             await eventually(lambda: len(stream.seen) == 3)
         after = ((await app.status()).groups or ())[0]
 
@@ -220,7 +220,7 @@ async def test_a_group_gets_and_counts_only_its_routes(stream: Stream) -> None:
 async def test_a_group_that_starts_at_the_latest_gets_only_later_messages(stream: Stream) -> None:
     await stream.make()
     await stream.write(1)
-    async with stream.app(groups=[GroupSpec("g", "latest")]) as app, working(app):
+    async with stream.app(groups=[GroupSpec("g", "latest")]) as app, running_worker(app):
         await stream.write(2)
         await stream.has_handled(2)
 
@@ -241,7 +241,7 @@ async def test_a_binary_event_is_read_in_any_case_and_its_extensions_become_head
     await stream.make()
     event = {"Ce-Id": "1", "CE-type": "Invoice", "ce-source": "/caf%C3%A9", "ce-partitionkey": "k", "ce-tenant": "t"}
     await stream.write(1, headers={**event, "ce-specversion": "1.0", "note": "n"})
-    async with stream.app(CloudEvents()) as app, working(app):
+    async with stream.app(CloudEvents()) as app, running_worker(app):
         await stream.has_handled(1)
 
     assert [(one.id, one.key, one.headers) for one in stream.seen] == [("/café 1", b"k", {"tenant": "t", "note": "n"})]
@@ -266,7 +266,7 @@ async def test_a_running_worker_follows_a_stream_that_is_made_again(
     stream: Stream, caplog: pytest.LogCaptureFixture
 ) -> None:
     await stream.make()
-    async with stream.app() as app, working(app):
+    async with stream.app() as app, running_worker(app):
         await stream.write(1, 2)
         await stream.has_handled(1, 2)
         await stream.streams.delete_stream(stream.name)
@@ -287,7 +287,7 @@ async def test_messages_that_a_limit_removed_unread_are_logged(
     async with stream.app(Plain(routes=routes)) as app:
         await stream.write(1, to="bob")
         await stream.write(2, 3, 4)
-        async with working(app):
+        async with running_worker(app):
             await eventually(lambda: len(stream.seen) == 2)
 
     assert sorted(one.body for one in stream.seen) == [body_of(number) for number in left]
@@ -458,7 +458,7 @@ async def test_the_plain_client_and_the_rights_on_the_page_work_with_an_applicat
         got = await names["write_and_read"](url)
         async with stream.app() as app:
             assert ((await app.status()).groups or ())[0].unfinished == 2
-            async with working(app):
+            async with running_worker(app):
                 await eventually(lambda: len(stream.seen) == 2)
 
     assert got == [("invoice.bob", body_of(2)), ("invoice.ada", b'{"number": 1, "account": "ada"}')]
@@ -481,7 +481,7 @@ async def test_a_subject_that_is_no_utf8_stops_no_worker(nats: NatsCluster) -> N
     async def note(invoice: Invoice, delivery: Delivery) -> None:
         seen.append(delivery.message.key)
 
-    async with open_owner(nats, topic) as owner, app, working(app):
+    async with open_owner(nats, topic) as owner, app, running_worker(app):
         body = b'{"number": 1, "account": "ada"}'
         await owner.streams._nc._send_command(b"PUB %b.Zo\xeb %d\r\n%b\r\n" % (topic.encode(), len(body), body))
         await owner.streams._nc.flush()

@@ -16,7 +16,7 @@ from reliamq.database import open_engine
 from reliamq.spi import Confirmation
 from tests.backends.postgresql.test_postgresql import Order, connected, stage_on
 from tests.backends.postgresql.test_server_settings import on_each_message, set_default
-from tests.support.broker_app import working
+from tests.support.broker_app import running_worker
 from tests.support.servers.cluster import free_ports
 from tests.support.servers.pgbouncer import run_pgbouncer
 from tests.support.servers.postgresql import PORTS, PostgresqlServer, run_postgresql
@@ -68,7 +68,7 @@ async def test_retries_during_an_outage_do_not_flood_the_log(tcp_url: str, caplo
         async def handle(order: Order) -> None:
             handled.append(order.number)
 
-        async with app, open_engine(tcp_url) as engine, working(app), anyio.create_task_group() as tasks:
+        async with app, open_engine(tcp_url) as engine, running_worker(app), anyio.create_task_group() as tasks:
 
             async def place(number: int) -> None:
                 async with AsyncSession(engine) as session, session.begin():

@@ -28,9 +28,10 @@ from reliamq.spi import ConfigurationError, Confirmation, Durability, Durability
 from reliamq.testing.harness import Stage, bodies
 from reliamq_postgresql.tables import create_tables, metadata
 from tests import ROOT
-from tests.support.broker_app import working
+from tests.support.broker_app import running_worker
+from tests.support.fixtures.postgresql import PostgresqlBroker
 from tests.support.servers.cluster import certificate_with_key, free_ports
-from tests.support.servers.postgresql import PORTS, PostgresqlBroker, postgresql_15, run_postgresql, run_standby
+from tests.support.servers.postgresql import PORTS, postgresql_15, run_postgresql, run_standby
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.server]
@@ -71,7 +72,7 @@ async def test_one_url_is_database_and_broker_for_outbox_relay_and_handler(postg
     async def handle(order: Order, session: AsyncSession) -> None:
         seen.append(order.number)
 
-    async with app, open_engine(url) as engine, working(app), anyio.create_task_group() as tasks:
+    async with app, open_engine(url) as engine, running_worker(app), anyio.create_task_group() as tasks:
         tasks.start_soon(app.run_relay, stop)
         async with AsyncSession(engine) as session, session.begin():
             outbox.add(session, orders, Order(number=7))

@@ -31,7 +31,7 @@ def settings(rabbitmq: RabbitmqCluster) -> RabbitmqSettings:
 
 def on_rabbitmq(cluster: RabbitmqCluster) -> Broker:
     """With the address of its management API: an audit would ask a port of this machine that is not the tests'."""
-    return Broker("rabbitmq", cluster.url, "lanes", {"management_url": cluster.management_url})
+    return Broker("rabbitmq", cluster.url, options={"management_url": cluster.management_url})
 
 
 @pytest.fixture

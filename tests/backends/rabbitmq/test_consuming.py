@@ -36,7 +36,7 @@ from reliamq_rabbitmq.wire.frames import header_table
 from reliamq_rabbitmq.wire.journal import open_journal
 from tests.backends.all.test_consuming import count_runs
 from tests.backends.rabbitmq.conftest import amqp_url, declare, delete_queue, drain, message, on_rabbitmq
-from tests.support.broker_app import Broker, Order, make_app, publish, working
+from tests.support.broker_app import Broker, Order, make_app, publish, running_worker
 from tests.support.servers.rabbitmq import RabbitmqCluster
 from tests.support.waiting import eventually
 
@@ -57,7 +57,7 @@ def name() -> str:
 
 def attempts_app(broker: Broker, folder: Path, topic: str, wait: timedelta) -> tuple[Reliamq, list[tuple[int, int]]]:
     """Number 0 gives way twice."""
-    app, attempts = make_app(broker, folder, shares=1), list[tuple[int, int]]()
+    app, attempts = make_app(broker, folder, partitions=1), list[tuple[int, int]]()
     orders = app.topic(topic, Order, key=lambda order: order.account)
 
     @app.handler(orders, group="g", effects="repeatable")
@@ -77,11 +77,11 @@ async def test_what_gives_way_for_long_leaves_its_lane_and_comes_back_with_its_a
     monkeypatch.setattr("reliamq.parts.shares.LONG", timedelta(seconds=0.5))
     app, attempts = attempts_app(broker, tmp_path, name, timedelta(seconds=3.5))
     async with app:
-        async with working(app):
+        async with running_worker(app):
             began = time.monotonic()
             await publish(app, name, range(3), accounts=1)
             await eventually(lambda: len(attempts) == 3)
-        async with working(app):  # nobody worked meanwhile; the broker waited
+        async with running_worker(app):  # nobody worked meanwhile; the broker waited
             await eventually(lambda: len(attempts) == 5)
             assert time.monotonic() - began >= 7.0
 
@@ -141,9 +141,9 @@ async def test_a_queue_that_is_deleted_under_a_worker_is_reported_and_declared_a
     rabbitmq: RabbitmqCluster, broker: Broker, tmp_path: Path, name: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Never a silent idle."""
-    app = make_app(broker, tmp_path, shares=1)
+    app = make_app(broker, tmp_path, partitions=1)
     runs = count_runs(app, name)
-    async with app, working(app):
+    async with app, running_worker(app):
         await publish(app, name, range(10), accounts=3)
         await eventually(lambda: len(runs) == 10)
         with caplog.at_level(logging.ERROR, "reliamq.rabbitmq"):
@@ -174,9 +174,9 @@ async def test_a_queue_whose_end_the_broker_does_not_tell_is_missed_all_the_same
         pass
 
     monkeypatch.setattr(Channel, "_on_cancel_frame", hear_nothing)
-    app = make_app(broker, tmp_path, shares=1)
+    app = make_app(broker, tmp_path, partitions=1)
     runs = count_runs(app, name)
-    async with app, working(app):
+    async with app, running_worker(app):
         await publish(app, name, range(10), accounts=3)
         await eventually(lambda: len(runs) == 10)
         await delete_queue(rabbitmq, share_queue(name, "g", 0))
@@ -262,7 +262,7 @@ async def test_a_handler_that_takes_longer_than_the_brokers_ack_timeout_runs_onc
     impatient: RabbitmqCluster, broker: Broker, tmp_path: Path, name: str
 ) -> None:
     """C7: the broker would close its channel, and deliver all that is in it again."""
-    app = make_app(broker, tmp_path, shares=1, ack_timeout_seconds=4)
+    app = make_app(broker, tmp_path, partitions=1, ack_timeout_seconds=4)
     orders = app.topic(name, Order, key=lambda order: order.account)
     starts, done = Counter[int](), list[int]()
 
@@ -272,7 +272,7 @@ async def test_a_handler_that_takes_longer_than_the_brokers_ack_timeout_runs_onc
         await anyio.sleep(13 if order.number == 0 else 0)
         done.append(order.number)
 
-    async with app, working(app):
+    async with app, running_worker(app):
         await publish(app, name, range(40), accounts=4)
         await eventually(lambda: len(done) == 30)  # other keys go on
         await eventually(lambda: len(done) == 40)

@@ -51,7 +51,7 @@ from tests.backends.all.test_foreign_topics import book_through_kills, invoice
 from tests.backends.rabbitmq.conftest import amqp_url, delete_queue, drain, message, on_rabbitmq
 from tests.backends.rabbitmq.owner import QUORUM, RabbitmqOwner, open_owner, settings_of
 from tests.backends.rabbitmq.test_audit import policy
-from tests.support.broker_app import make_app, working
+from tests.support.broker_app import make_app, running_worker
 from tests.support.docs import titled
 from tests.support.external_topics import Invoice, Record
 from tests.support.installing import node_modules, program
@@ -78,7 +78,7 @@ async def owner(rabbitmq: RabbitmqCluster, name: str) -> AsyncIterator[RabbitmqO
 
 @pytest.fixture
 def app(rabbitmq: RabbitmqCluster, tmp_path: Path) -> Reliamq:
-    return make_app(on_rabbitmq(rabbitmq), tmp_path, shares=1)
+    return make_app(on_rabbitmq(rabbitmq), tmp_path, partitions=1)
 
 
 def spec(topic: str, foreign: Foreign = PLAIN, groups: str = "g") -> TopicSpec:
@@ -367,7 +367,7 @@ async def test_an_application_works_on_the_queue_of_another_program_and_its_star
             seen.append(invoice.number)
 
         await owner.write([invoice(1), invoice(2)])
-        async with app, working(app):
+        async with app, running_worker(app):
             await invoices.publish(Invoice(number=3, account="ada"))
             await eventually(lambda: sorted(seen) == [1, 2, 3])
 
@@ -403,10 +403,10 @@ async def test_a_long_retry_leaves_the_queue_of_another_program_and_comes_again(
 
     await owner.write([invoice(1), invoice(2)])
     async with app:
-        async with working(app):
+        async with running_worker(app):
             await eventually(lambda: len(seen) == 1)
         assert await owner.read() == []
-        async with working(app):
+        async with running_worker(app):
             await eventually(lambda: len(seen) == 2, 120)
 
     assert seen == [(owner.topic, "2", 1), (owner.topic, "1", 2)]
@@ -489,7 +489,7 @@ async def test_the_plain_client_of_the_manual_and_an_application_with_its_rights
 
     def app_of(user: str) -> Reliamq:
         url = f"rabbitmq://{user}:{quote(PASSWORD, safe='')}@{','.join(rabbitmq.addresses)}"
-        app = make_app(on_rabbitmq(rabbitmq), tmp_path, shares=1, url=url)
+        app = make_app(on_rabbitmq(rabbitmq), tmp_path, partitions=1, url=url)
         plain = Plain(id=InHeader("message-id"), type=InHeader("type"))
         invoices = app.topic(owner.topic, Invoice, key=lambda one: one.account, external=plain)
 
@@ -504,7 +504,7 @@ async def test_the_plain_client_of_the_manual_and_an_application_with_its_rights
     with rabbitmq.user(configure=own, write=own, read=with_exchange) as user:
         await app_of(user).declare()
     with rabbitmq.user(configure=r"^reliamq\..*$", write=with_exchange, read=own) as user:
-        async with (app := app_of(user)), working(app):
+        async with (app := app_of(user)), running_worker(app):
             await app.topics[owner.topic].publish(Invoice(number=2, account="bob"), id="i-2")
             await client["write"](owner.exchange)
             await eventually(lambda: sorted(seen) == ["i-1", "i-2"])

@@ -33,7 +33,7 @@ from reliamq_rabbitmq.wire.connection import await_reply, open_connection, tempo
 from reliamq_rabbitmq.wire.servers import order_servers
 from tests.backends.rabbitmq.conftest import LANES, bodies, drain, message, on_rabbitmq
 from tests.backends.rabbitmq.test_publishing import outcome_of, outcomes_of
-from tests.support.broker_app import Order, make_app, publish, working
+from tests.support.broker_app import Order, make_app, publish, running_worker
 from tests.support.servers.proxy import Proxy
 from tests.support.servers.rabbitmq import RabbitmqCluster
 from tests.support.tiers import soak
@@ -127,8 +127,8 @@ async def test_a_worker_whose_connections_are_cut_or_go_silent_has_each_effect_o
 ) -> None:
     """C1 C2 I2"""
     options = {"heartbeat_seconds": 1, "request_timeout_seconds": 3}
-    near = make_app(on_rabbitmq(rabbitmq), tmp_path, shares=LANES)
-    distant = make_app(on_rabbitmq(rabbitmq), tmp_path, shares=LANES, url=rabbitmq.proxied_url, **options)
+    near = make_app(on_rabbitmq(rabbitmq), tmp_path, partitions=LANES)
+    distant = make_app(on_rabbitmq(rabbitmq), tmp_path, partitions=LANES, url=rabbitmq.proxied_url, **options)
     near.topic(topic, Order, key=lambda order: order.account)
     orders = distant.topic(topic, Order, key=lambda order: order.account)
 
@@ -144,7 +144,7 @@ async def test_a_worker_whose_connections_are_cut_or_go_silent_has_each_effect_o
             async with engine.connect() as connection:
                 return [row[0] for row in await connection.execute(text("SELECT number FROM effects"))]
 
-        async with working(distant):
+        async with running_worker(distant):
             for wave, how in enumerate(["closed", "half a frame", "blackholed", "answers lost"]):
                 await publish(near, topic, range(wave * 100, wave * 100 + 100), accounts=10)
                 while len(await numbers()) < wave * 100 + 20:
@@ -424,7 +424,7 @@ async def test_while_an_alarm_is_on_workers_work_off_what_is_there_also_those_th
     rabbitmq: RabbitmqCluster, tmp_path: Path, topic: str
 ) -> None:
     """C1: who publishes is not read by the broker, who acknowledges must be, or the alarm would never end."""
-    app = make_app(on_rabbitmq(rabbitmq), tmp_path, shares=LANES)
+    app = make_app(on_rabbitmq(rabbitmq), tmp_path, partitions=LANES)
     orders = app.topic(topic, Order, key=lambda order: order.account)
     runs, failed = Counter[int](), set[int]()
     hurry = anyio.Event()
@@ -441,14 +441,14 @@ async def test_while_an_alarm_is_on_workers_work_off_what_is_there_also_those_th
     async with app:
         await publish(app, topic, range(200), accounts=20)
         async with alarm(rabbitmq, "memory"):
-            async with working(app):
+            async with running_worker(app):
                 await eventually(lambda: len(runs) >= 20)
                 hurry.set()
                 await eventually(lambda: len(runs) >= 100)
-            async with working(app):
+            async with running_worker(app):
                 await eventually(lambda: len(runs) == 200)
                 await anyio.sleep(1)  # they are acknowledged
-        async with working(app):
+        async with running_worker(app):
             await publish(app, topic, range(200, 220), accounts=20)
             await eventually(lambda: len(runs) == 220)
 

@@ -20,7 +20,7 @@ from reliamq import Reliamq, outbox
 from reliamq.database import open_engine
 from reliamq.settings import Settings
 from reliamq.spi import NotPermitted
-from tests.support.broker_app import working
+from tests.support.broker_app import running_worker
 from tests.support.forked_cli import run_forked
 from tests.support.servers.rabbitmq import PASSWORD, RabbitmqCluster
 from tests.support.waiting import eventually
@@ -111,7 +111,7 @@ async def test_with_the_documented_rights_an_application_publishes_relays_works_
             await relay_all(app, engine)
     with place.user(WORKS) as url:
         app = place.app(url)
-        async with app, working(app):
+        async with app, running_worker(app):
             await eventually(lambda: sorted(place.handled) == [1, 2])
             assert [status.dead_letters for status in (await app.status()).groups] == [0]
     with place.user(NOTHING) as url:

@@ -19,13 +19,13 @@ from reliamq.spi import Message
 from reliamq_rabbitmq.consuming.window import QueueEntry, ShareWindow
 from reliamq_rabbitmq.wire.attempts import decode_attempts_record, encode_attempts_record
 from reliamq_rabbitmq.wire.channel import Received
-from tests.support.partition_model import Share
+from tests.support.partition_model import PartitionModel
 from tests.support.tiers import examples
 
 PREFETCH = 8
 
 
-class Queue(Share[QueueEntry]):
+class Queue(PartitionModel[QueueEntry]):
     """A quorum queue, its ledger, and the member that has them.
 
     ready, returned: the ids of messages that wait.  Those that were delivered before are in ``returned``, and go first.

@@ -23,7 +23,7 @@ from reliamq_redis.publisher import open_publisher
 from reliamq_redis.settings import RedisSettings
 from reliamq_redis.storage.storage import open_storage
 from tests.backends.redis.steps import LEASE, bodies, declare, drain, message, outcomes_of, publishing, soon
-from tests.support.broker_app import Order, Service, make_app, publish, working
+from tests.support.broker_app import Order, Service, make_app, publish, running_worker
 from tests.support.brokers import on_redis
 from tests.support.servers.proxy import Proxy
 from tests.support.servers.redis import RedisServers
@@ -39,7 +39,7 @@ async def test_what_vanishes_under_a_worker_is_told_and_made_again_and_work_goes
     servers: RedisServers, tmp_path: Path, topic: str, what: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     """S1 C9: the group begins with the first entry that is there, never behind the last."""
-    app = make_app(on_redis(servers), tmp_path, shares=1)
+    app = make_app(on_redis(servers), tmp_path, partitions=1)
     runs, group = Counter[int](), "g"
     orders = app.topic(topic + what[-1], Order, key=lambda order: order.account)
 
@@ -47,7 +47,7 @@ async def test_what_vanishes_under_a_worker_is_told_and_made_again_and_work_goes
     async def handle(order: Order) -> None:
         runs[order.number] += 1
 
-    async with app, working(app):
+    async with app, running_worker(app):
         await publish(app, orders.name, range(20), accounts=5)
         await eventually(lambda: len(runs) == 20)
         await anyio.sleep(0.3)
@@ -281,7 +281,7 @@ async def test_a_primary_that_is_killed_and_started_again_costs_no_effect(
     whole: RedisServers, tmp_path: Path, topic: str
 ) -> None:
     """P1 C1"""
-    app = make_app(on_redis(whole), tmp_path, shares=4)
+    app = make_app(on_redis(whole), tmp_path, partitions=4)
     runs = Counter[int]()
     orders = app.topic(topic, Order, key=lambda order: order.account)
 
@@ -289,7 +289,7 @@ async def test_a_primary_that_is_killed_and_started_again_costs_no_effect(
     async def handle(order: Order) -> None:
         runs[order.number] += 1
 
-    async with app, working(app):
+    async with app, running_worker(app):
         for round_number in range(2):
             first = round_number * 300
             publishing_orders = asyncio.create_task(publish(app, topic, range(first, first + 300), accounts=20))

@@ -21,7 +21,7 @@ from reliamq_redis.consuming.subscription import open_subscription
 from reliamq_redis.publisher import open_publisher
 from reliamq_redis.settings import RedisSettings
 from tests.backends.redis.steps import LEASE, declare, drain, message, soon
-from tests.support.broker_app import Order, make_app, publish, working
+from tests.support.broker_app import Order, make_app, publish, running_worker
 from tests.support.brokers import on_redis
 from tests.support.servers.proxy import Proxy
 from tests.support.servers.redis import RedisServers
@@ -116,7 +116,7 @@ async def test_what_gives_way_for_long_leaves_its_lane_and_comes_back_with_its_a
     servers: RedisServers, tmp_path: Path, short: None, frequent_polls: None
 ) -> None:
     """C4 C6"""
-    app = make_app(on_redis(servers), tmp_path, shares=1, lease=30, member_timeout_seconds=30)
+    app = make_app(on_redis(servers), tmp_path, partitions=1, lease=30, member_timeout_seconds=30)
     attempts = list[tuple[int, int]]()
     orders = app.topic(f"delays-{time.time_ns()}", Order, key=lambda order: order.account)
 
@@ -128,10 +128,10 @@ async def test_what_gives_way_for_long_leaves_its_lane_and_comes_back_with_its_a
 
     async with app:
         await publish(app, orders.name, range(3), accounts=1)
-        async with working(app):
+        async with running_worker(app):
             began = time.monotonic()
             await eventually(lambda: len(attempts) >= 3)
-        async with working(app):  # nobody worked meanwhile
+        async with running_worker(app):  # nobody worked meanwhile
             await eventually(lambda: len(attempts) == 5)
             assert time.monotonic() - began >= 4
 

@@ -25,7 +25,7 @@ from reliamq.settings import Settings, WorkerSettings
 from reliamq.spi import ProcessedId
 from reliamq_redis.catalog.names import lease_of
 from tests import ROOT
-from tests.support.broker_app import working
+from tests.support.broker_app import running_worker
 from tests.support.servers.redis import RedisServers
 from tests.support.waiting import eventually
 
@@ -78,7 +78,7 @@ async def all_working(*workers: Worker) -> AsyncIterator[None]:
     async with AsyncExitStack() as stack:
         for worker in workers:
             await stack.enter_async_context(worker.app)
-            await stack.enter_async_context(working(worker.app))
+            await stack.enter_async_context(running_worker(worker.app))
         yield
 
 

@@ -19,7 +19,7 @@ from redis import Redis
 from reliamq import ConfigurationError, Delivery, Durability, InvalidMessage, Plain, Reliamq, RetryAfter
 from reliamq.spi import Severity
 from tests.backends.all.test_foreign_topics import letters
-from tests.support.broker_app import make_app, working
+from tests.support.broker_app import make_app, running_worker
 from tests.support.brokers import on_redis
 from tests.support.docs import python, titled
 from tests.support.servers.redis import PASSWORD, USER, RedisServers
@@ -65,7 +65,7 @@ async def test_the_fields_of_an_entry_are_those_of_the_model_and_its_id_is_its_p
     first = client.xadd(stream, {"number": "1", "note": "Zoë", "id": "7", "type": "x", "source": "y"}).decode()
     client.xadd(stream, {"number": "9", "note": b"Zo\xeb"})
 
-    async with app, working(app):
+    async with app, running_worker(app):
         second = (await app.topics[stream].publish(whole)).position
         await eventually(lambda: len(seen) == 2)
         (letter,) = await letters(app, stream, 1)
@@ -99,14 +99,14 @@ async def test_a_start_names_a_stream_with_maxlen_and_a_worker_says_what_was_rem
     app = make_app(on_redis(servers), tmp_path)
     seen = noting(app, stream)
     client.xadd(stream, {"number": 0})
-    async with app, working(app):
+    async with app, running_worker(app):
         await eventually(lambda: len(seen) == 1)
     assert [one.severity for one in await app.audit() if one.promise == "C13"] == [Severity.NOTE]
 
     for number in range(1, 6):
         client.xadd(stream, {"number": number}, maxlen=2, approximate=False)
     client.expire(stream, 1000)
-    async with app, working(app):
+    async with app, running_worker(app):
         await eventually(lambda: len(seen) == 3)
 
     said = [one.getMessage() for one in caplog.records if one.levelno >= logging.WARNING]
@@ -125,7 +125,7 @@ async def test_a_dead_letter_waits_for_no_replica_if_its_foreign_topic_does_not(
     noting(app, stream)
     client.xadd(stream, {"number": "none"})
 
-    async with app, working(app):
+    async with app, running_worker(app):
         await letters(app, stream, 1)
 
     assert client.xpending(stream, "reliamq:g")["pending"] == 0
@@ -174,7 +174,7 @@ async def test_on_a_cluster_a_long_retry_comes_again_without_a_new_entry(
         for number in (1, 2):
             await invoices.publish(Invoice(number=number, note=""))
 
-        async with working(app):
+        async with running_worker(app):
             await eventually(lambda: len(seen) == 1)
             with anyio.fail_after(60):
                 while await unfinished_retries() != 1:
@@ -204,7 +204,7 @@ async def test_the_programs_of_the_manual_work_together(
     printed = python(
         tmp_path, "-c", titled("brokers/redis.md", "invoicing.py").replace('"invoices"', repr(stream)), REDIS_URL=url
     )
-    async with billing["app"], working(billing["app"]):
+    async with billing["app"], running_worker(billing["app"]):
         await eventually(lambda: "invoice 17 is booked" in capsys.readouterr().out)
 
     assert "{b'number': b'17', b'account': b'ada'}" in printed

@@ -38,7 +38,7 @@ from tests.backends.redis.steps import (
     record_of,
     soon,
 )
-from tests.support.broker_app import Order, make_app, working
+from tests.support.broker_app import Order, make_app, running_worker
 from tests.support.brokers import on_redis
 from tests.support.servers.process import ServerProcess
 from tests.support.servers.redis import PASSWORD, USER, RedisServers
@@ -126,7 +126,7 @@ class Load:
 async def loaded(servers: RedisServers, url: str, folder: Path) -> AsyncIterator[Load]:
     """Whatever the block does to the servers: all that was confirmed has its effect once, and each key its order."""
     topic = f"test-{uuid.uuid4()}"
-    app = make_app(on_redis(servers), folder, url=url, shares=4)
+    app = make_app(on_redis(servers), folder, url=url, partitions=4)
     register(app, topic)
     async with app, open_engine(app.settings.database or "") as engine:
         async with engine.begin() as connection:
@@ -140,7 +140,7 @@ async def loaded(servers: RedisServers, url: str, folder: Path) -> AsyncIterator
                 return [(row[0], row[1]) for row in found]
 
         load = Load(app, topic)
-        async with working(app):
+        async with running_worker(app):
             async with anyio.create_task_group() as callers:
                 for caller in range(CALLERS):
                     callers.start_soon(load.call, caller)

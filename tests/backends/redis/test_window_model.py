@@ -37,7 +37,7 @@ from reliamq_redis.wire.records import (
     message_of,
     parse_attempts,
 )
-from tests.support.partition_model import Share
+from tests.support.partition_model import PartitionModel
 from tests.support.servers.redis import RedisServers, ValkeyServers
 
 PREFETCH, FETCHED = 8, 5
@@ -62,7 +62,7 @@ def client(request: pytest.FixtureRequest) -> Iterator[Redis]:
     shutil.rmtree(folder)
 
 
-class Stream(Share[Message]):
+class Stream(PartitionModel[Message]):
     """A stream on the server, and the member that has it.
 
     back_at: when each late retry is due, by the id of its message.  Late retries wait outside the stream.
@@ -222,7 +222,7 @@ class Stream(Share[Message]):
         if entry := self.draw(self.lots):
             message, delay = entry.content, self.lots.choice([1.0, 100.0])
             self.back_at[message.id] = self.now + delay
-            self.model.retry(message.id, due=AWAY, gives_way=True, counts=True)
+            self.model.retry(message.id, due=AWAY, non_blocking=True, counts=True)
             delivery = Delivery(message, "g", "", (), 0, 0, False)
             self.window.postpone(entry, Retry(delivery, timedelta(seconds=delay), keep_order=False))
 

@@ -28,7 +28,7 @@ from reliamq.settings import Settings
 from tests import ROOT
 from tests.core.brokers.bridge import with_topics
 from tests.core.dead_letters.conftest import own_cluster
-from tests.support.broker_app import Order, publish, working
+from tests.support.broker_app import Order, publish, running_worker
 from tests.support.brokers import on_rabbitmq, on_redis
 from tests.support.docs import reliamq, running, titled
 from tests.support.servers.kafka import KafkaCluster
@@ -76,7 +76,7 @@ async def check_bridge(folder: Path, brokers: dict[str, str], *, messages: int, 
     async with app:
         async with app.transaction() as session:
             await session.execute(text("CREATE TABLE shipped (number INTEGER)"))
-        async with working(app):
+        async with running_worker(app):
             for turn in range(kills):
                 await publish(app, old.name, range(turn * messages, (turn + 1) * messages), ACCOUNTS)
                 with until_killed(folder, name, brokers):  # they die as soon as new messages get through

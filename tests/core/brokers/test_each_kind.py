@@ -30,7 +30,7 @@ async def test_an_application_starts_and_stops_without_it(tmp_path: Path, kind: 
 
 
 async def test_it_carries_its_topic_and_keeps_its_dead_letters(tmp_path: Path, broker: Broker, topic: str) -> None:
-    url = f"{broker.url}{'&' if '?' in broker.url else '?'}{broker.shares}=1{broker.query}"
+    url = f"{broker.url}{'&' if '?' in broker.url else '?'}partitions=1{broker.query}"
     shop, seen = Shop(tmp_path, url, far=topic, far_durability=None), list[int]()
 
     @shop.app.handler(shop.far, group="picky", effects="repeatable")

@@ -8,11 +8,12 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.fixtures.postgresql import PostgresqlBroker
 from tests.support.servers.cluster import Cluster, free_ports
 from tests.support.servers.kafka import KafkaCluster
 from tests.support.servers.nats import PORTS, NatsCluster
 from tests.support.servers.own_redis import OwnPair
-from tests.support.servers.postgresql import PostgresqlBroker, run_postgresql
+from tests.support.servers.postgresql import run_postgresql
 
 NAMES = ("embedded", "kafka", "rabbitmq", "redis", "nats", "postgresql")
 

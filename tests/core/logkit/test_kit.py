@@ -29,7 +29,7 @@ from reliamq.spi import (
 )
 from reliamq.testing.harness import Member, Stage, bodies
 from tests.core.logkit.conftest import Fails, backend_on
-from tests.support.broker_app import Order, working
+from tests.support.broker_app import Order, running_worker
 from tests.support.tiers import examples
 from tests.support.waiting import eventually
 
@@ -250,11 +250,11 @@ async def test_a_worker_that_is_cut_off_ends_its_handler_before_another_starts_t
 
         return app
 
-    async with application("first", lambda *_: "before" if cut else None) as first, working(first):
+    async with application("first", lambda *_: "before" if cut else None) as first, running_worker(first):
         await first.topics["orders"].publish(Order(number=1, account="a"))
         await eventually(lambda: bool(events))
         cut = True
-        async with working(application("second", lambda *_: None)):
+        async with running_worker(application("second", lambda *_: None)):
             await eventually(lambda: len(events) == 4)
         cut = False
 

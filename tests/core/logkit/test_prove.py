@@ -9,9 +9,9 @@ from concurrent.futures import ThreadPoolExecutor, wait
 import pytest
 
 from tests.integrations.proving.test_prove import prove
-from tests.integrations.proving.test_prove_cluster import NONE_WRONG
+from tests.integrations.proving.test_prove_cluster import NO_VIOLATIONS
+from tests.support.fixtures.postgresql import PostgresqlBroker
 from tests.support.servers.nats import NatsCluster
-from tests.support.servers.postgresql import PostgresqlBroker
 from tests.support.tiers import soak
 
 pytestmark = [pytest.mark.parametrize("seed", [1, *soak(*range(2, 11))])]
@@ -21,7 +21,7 @@ def check(url: str, seed: int, *more: str) -> dict[str, int]:
     options = ("--seed", str(seed), "--seconds", "8", "--kill-every", "1", *more)
     code, counters = prove("--broker", f"{url}?member_timeout_seconds=2", *options, timeout=580)
 
-    assert {name: counters[name] for name in NONE_WRONG} == NONE_WRONG
+    assert {name: counters[name] for name in NO_VIOLATIONS} == NO_VIOLATIONS
     assert (code, counters["kills"] >= 3) == (0, True)
     assert counters["committed"] == counters["effects"] > 0
     return counters

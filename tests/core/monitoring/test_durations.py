@@ -12,7 +12,7 @@ from pydantic import BaseModel
 from reliamq import Backoff, Rejected, Reliamq, Settings
 from reliamq.telemetry import names
 from reliamq.telemetry.registry import metrics_registry
-from tests.support.broker_app import working
+from tests.support.broker_app import running_worker
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
@@ -45,7 +45,7 @@ async def test_durations_are_split_by_the_type_of_error() -> None:
         if errors:
             raise errors.pop()
 
-    async with app, working(app):
+    async with app, running_worker(app):
         await jobs.publish(Job())
         with pytest.raises(Rejected):
             await app.publish(replace(jobs.message(Job()), body=b" " * 200))

@@ -124,7 +124,7 @@ def stopped(cluster: Cluster) -> Iterator[None]:
 def test_without_its_broker_a_process_lives_and_is_not_ready_until_it_is_back(
     broker: Broker, topic: str, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
-    service = Service(tmp_path, f"{broker.url}?{broker.shares}=2{broker.query}", topic)
+    service = Service(tmp_path, broker.url_with(partitions=2), topic)
     service.publish()
 
     def all_ready(*commands: Running) -> set[bool]:

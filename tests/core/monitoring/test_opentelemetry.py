@@ -64,7 +64,7 @@ def check_silence(spans: list[dict[str, Any]]) -> None:
 def test_a_request_is_one_trace_through_outbox_relay_broker_retry_and_dead_letter(
     broker: Broker, topic: str, tmp_path: Path
 ) -> None:
-    service = Service(tmp_path, f"{broker.url}?{broker.shares}=1{broker.query}", topic)
+    service = Service(tmp_path, broker.url_with(partitions=1), topic)
 
     spans = exported(service, RELIAMQ_TRACES="continue")["spans"]
 

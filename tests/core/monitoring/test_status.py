@@ -110,7 +110,7 @@ async def test_a_backend_that_was_written_before_there_was_a_status_goes_on_with
 def test_the_status_names_a_hanging_message_a_dead_letter_and_the_worker(
     broker: Broker, topic: str, tmp_path: Path
 ) -> None:
-    service = Service(tmp_path, f"{broker.url}?{broker.shares}=2{broker.query}", topic)
+    service = Service(tmp_path, broker.url_with(partitions=2), topic)
     (tmp_path / "stuck").touch()
     service.publish(Job(number=1, does="hang"), Job(number=2, does="give up"), Job(number=3))
 

@@ -12,7 +12,7 @@ import pytest
 from sqlalchemy import make_url
 
 from reliamq import Delivery, Reliamq, Settings
-from tests.support.broker_app import Broker, Order, make_app, publish, working
+from tests.support.broker_app import Broker, Order, make_app, publish, running_worker
 from tests.support.brokers import broker as broker, on_redis, topic as topic
 from tests.support.servers.cluster import free_ports
 from tests.support.servers.postgresql import PORTS, run_postgresql
@@ -65,7 +65,7 @@ async def lose_and_regain_the_database(
     isolated = Worker(settings, proxied, topic, effects)
     healthy = Worker(settings, database, topic, effects)
 
-    async with isolated.app, healthy.app, working(isolated.app):
+    async with isolated.app, healthy.app, running_worker(isolated.app):
         await publish(healthy.app, topic, range(10), accounts=10)
         await eventually(lambda: len(isolated.attempts) == 10 and isolated.app.health().ready)
         # A lease handler that is still recording its effect would keep its partition until the attempt times out
@@ -82,7 +82,7 @@ async def lose_and_regain_the_database(
             await publish(healthy.app, topic, range(50, 60), accounts=20)
             await eventually(lambda: len(isolated.notified) == 60)
 
-            async with working(healthy.app):
+            async with running_worker(healthy.app):
                 await eventually(lambda: healthy.attempts.keys() >= set(range(10, 60)))
         finally:
             proxy.heal()
@@ -125,13 +125,13 @@ async def test_a_transactional_handler_that_is_running_is_cancelled_and_its_mess
         started.set()
         await anyio.sleep_forever()
 
-    async with isolated, healthy.app, working(isolated):
+    async with isolated, healthy.app, running_worker(isolated):
         await publish(healthy.app, "orders", range(1), accounts=1)
         await started.wait()
 
         proxy.refuse()
         try:
-            async with working(healthy.app):
+            async with running_worker(healthy.app):
                 await eventually(lambda: 0 in healthy.attempts, seconds=60)
         finally:
             proxy.heal()

@@ -17,7 +17,7 @@ from reliamq.asgi import Monitor
 from reliamq.settings import Settings
 from reliamq.testing import run
 from tests.core.outages.conftest import POISON, Carrier, Parcel, each_once_in_order, parcels, send, shipping
-from tests.support.broker_app import Broker, working
+from tests.support.broker_app import Broker, running_worker
 from tests.support.brokers import broker as broker  # a fixture
 from tests.support.waiting import eventually
 
@@ -54,7 +54,7 @@ async def test_ten_minutes_of_outage_cost_no_attempt_and_under_ten_calls(carrier
 
 @pytest.mark.soak
 async def test_ten_minutes_of_outage_cost_no_attempt_on_each_broker(carrier: Carrier, broker: Broker) -> None:
-    settings = Settings(backends={broker.name: {**broker.options, broker.shares: 4}})
+    settings = Settings(backends={broker.name: {**broker.options, "partitions": 4}})
     await ride_out_ten_minutes(carrier, settings, broker.url)
 
 
@@ -307,7 +307,7 @@ async def test_a_paused_worker_is_ready_shows_its_pause_and_stops_without_counti
 
     monitor = httpx.AsyncClient(transport=httpx.ASGITransport(Monitor(app)), base_url="http://monitor")
     async with app, monitor:
-        async with working(app):
+        async with running_worker(app):
             for number in range(20):
                 await jobs.publish(Parcel(account="", number=number))
             while (
@@ -317,6 +317,6 @@ async def test_a_paused_worker_is_ready_shows_its_pause_and_stops_without_counti
                 await anyio.sleep(0.05)
             await eventually(lambda: app.health().ready)
         system.is_down = False
-        async with working(app):
+        async with running_worker(app):
             await eventually(lambda: len(system.done) == 20)
     assert attempts == {1}

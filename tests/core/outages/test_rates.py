@@ -22,7 +22,7 @@ from reliamq.testing import run
 from tests import ROOT
 from tests.core.outages import limited
 from tests.core.outages.conftest import Carrier, Parcel, each_once_in_order, parcels, send, shipping
-from tests.support.broker_app import working
+from tests.support.broker_app import running_worker
 from tests.support.databases import DRIVERS, KINDS, database_url
 from tests.support.docs import titled
 from tests.support.tenants import sql
@@ -106,7 +106,7 @@ async def test_a_new_worker_keeps_the_rate_of_the_one_before(
     app, done = limited_to(Rate(1, per=timedelta(hours=1)), settings)
 
     async def until_finished_or_waiting(number: int) -> None:
-        async with working(app):
+        async with running_worker(app):
             await app.topics["parcels"].publish(Parcel(account=str(number), number=number))
             while (group := (await app.status()).groups[0]).unfinished != group.retrying:
                 await anyio.sleep(0.02)

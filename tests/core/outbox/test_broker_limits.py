@@ -120,7 +120,7 @@ def test_a_process_without_a_broker_still_adds_messages() -> None:
 @pytest.mark.anyio
 @pytest.mark.xdist_group("nats")
 async def test_an_open_application_applies_the_limit_of_its_nats_server(nats: NatsCluster, tmp_path: Path) -> None:
-    app = make_app(on_nats(nats), tmp_path, shares=1)
+    app = make_app(on_nats(nats), tmp_path, partitions=1)
     topic = app.topic(f"test-{uuid4()}", Note, groups=["g"], max_message_bytes=4_000_000)
 
     async with app:
@@ -136,7 +136,7 @@ async def test_an_open_application_applies_the_limit_of_its_nats_server(nats: Na
 @pytest.mark.anyio
 @pytest.mark.xdist_group("rabbitmq")
 async def test_rabbitmq_accepts_headers_just_below_the_limit(rabbitmq: RabbitmqCluster, tmp_path: Path) -> None:
-    app = make_app(on_rabbitmq(rabbitmq), tmp_path, shares=1)
+    app = make_app(on_rabbitmq(rabbitmq), tmp_path, partitions=1)
     topic = app.topic(f"test-{uuid4()}", Note, groups=["g"])
     headers = {"a": "x" * 95 * 1024}
 

@@ -22,7 +22,7 @@ from reliamq.asgi import Monitor
 from reliamq.settings import TableSettings
 from reliamq.spi import NotPermitted
 from tests.integrations.django_project.project import Project
-from tests.support.broker_app import working
+from tests.support.broker_app import running_worker
 from tests.support.databases import DRIVERS, database_url
 from tests.support.docs import reliamq
 from tests.support.tenants import Order, sql
@@ -102,7 +102,7 @@ async def test_a_group_pauses_on_all_its_brokers_stays_ready_and_other_groups_go
         await app.pause("billing", by="ada")
         await shop.orders.publish(Order(number=1))
         await shop.refunds.publish(Order(number=2))
-        async with working(app):
+        async with running_worker(app):
             while (
                 'paused_seconds_total{messaging_consumer_group_name="billing"'
                 not in (await monitor.get("/metrics")).text
@@ -119,7 +119,7 @@ async def test_with_tenants_the_pause_is_in_the_database_of_the_settings(databas
     async with shop.app as app:
         await app.pause("billing", by="ada")
         await shop.orders.publish(Order(number=1), tenant="one")
-        async with working(app):
+        async with running_worker(app):
             await eventually(lambda: bool(shop.done))
             assert (shop.done, list((await app.status()).paused or ())) == ({("mail", 1)}, ["billing"])
             await app.resume("billing", by="ada")
@@ -158,7 +158,7 @@ async def test_a_batch_that_gathers_or_fails_in_a_pause_waits_for_the_resume(
     async with app:
         for number in range(3):
             await orders.publish(Order(number=number))
-        async with working(app):
+        async with running_worker(app):
             while not await members():
                 await anyio.sleep(0.02)
             await app.pause("billing", by="ada")
@@ -190,7 +190,7 @@ async def test_a_worker_without_rights_to_the_table_runs_as_before_and_says_so(
 ) -> None:
     await sql(postgresql_url, f"REVOKE ALL ON reliamq_lock FROM {user}")
     shop = Shop(as_user(postgresql_url, user))
-    async with shop.app as app, working(app):
+    async with shop.app as app, running_worker(app):
         await shop.orders.publish(Order(number=1))
         await eventually(lambda: len(shop.done) == 2)
         assert (await app.status()).paused is None
@@ -205,7 +205,7 @@ async def test_a_worker_stays_paused_while_its_database_is_away(
     caplog.set_level(logging.INFO, "reliamq.pausing")
     shop, operator = Shop(as_user(postgresql_url, user)), Shop(postgresql_url).app
     await operator.pause("billing", by="ada")
-    async with shop.app as app, working(app):
+    async with shop.app as app, running_worker(app):
         await eventually(lambda: HEARD in caplog.text)
         await sql(postgresql_url, f"ALTER USER {user} CONNECTION LIMIT 0")
         await sql(

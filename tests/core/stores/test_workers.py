@@ -82,7 +82,7 @@ def service(request: pytest.FixtureRequest, tmp_path: Path) -> Deployment:
     if request.param == "embedded":
         return Deployment(f"embedded:///{tmp_path}/broker.db", tmp_path)
     broker = ON[request.param](request.getfixturevalue(request.param))
-    return Deployment(f"{broker.url}?{broker.shares}=4{broker.query}", tmp_path)
+    return Deployment(broker.url_with(partitions=4), tmp_path)
 
 
 def test_a_pause_under_load_lets_handlers_finish_starts_nothing_and_costs_no_attempt(service: Deployment) -> None:

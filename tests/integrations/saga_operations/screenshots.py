@@ -19,7 +19,7 @@ from reliamq import Reliamq, Saga, SagaContext, Settings, outbox
 from reliamq.ui import Page
 from tests.integrations.saga_operations.shop import Charge, OrderPlaced, Paid, PaymentOverdue
 from tests.integrations.ui.conftest import LOGINS, PASSWORD, QUIET, log_in, relaying, tab_of
-from tests.support.broker_app import working
+from tests.support.broker_app import running_worker
 from tests.support.installing import system_program
 from tests.support.servers.cluster import free_ports
 
@@ -90,7 +90,7 @@ async def main(pictures: Path) -> None:
 
     with TemporaryDirectory() as folder:
         app = make_app(folder)
-        async with app, working(app), relaying(app), anyio.create_task_group() as tasks:
+        async with app, running_worker(app), relaying(app), anyio.create_task_group() as tasks:
             server = uvicorn.Server(uvicorn.Config(Page(app, LOGINS), port=port, log_level="error"))
             tasks.start_soon(server.serve)
             await fill(app)

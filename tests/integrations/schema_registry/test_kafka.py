@@ -25,7 +25,7 @@ from reliamq.settings import RegistrySettings
 from tests.backends.all.test_foreign_topics import letters
 from tests.backends.kafka.owner import KafkaOwner, open_owner
 from tests.core.serializers.support import protobuf_classes
-from tests.support.broker_app import make_app, working
+from tests.support.broker_app import make_app, running_worker
 from tests.support.brokers import on_kafka
 from tests.support.external_topics import Record
 from tests.support.servers.apicurio import API_PATH, PORTS, Apicurio
@@ -79,7 +79,7 @@ def json_order(money: str, *added: str) -> dict[str, Any]:
 
 
 def new_app(kafka: KafkaCluster, folder: Path, url: str, timeout: float = 60) -> Reliamq:
-    app = make_app(on_kafka(kafka), folder, shares=2)
+    app = make_app(on_kafka(kafka), folder, partitions=2)
     app.settings = app.settings.model_copy(update={"registry": RegistrySettings(url=url, timeout=timeout)})
     return app
 
@@ -217,7 +217,7 @@ async def test_confluents_records_are_handled_and_its_deserializers_read_ours(
         await register(app, topic)
         sides.append((exchange, owner, topic, collect(app, topic, type(exchange.ours))))
 
-    async with app, working(app):
+    async with app, running_worker(app):
         for exchange, owner, topic, _ in sides:
             await owner.write([Record(exchange.write(exchange.theirs, context_of(owner)))])
             await topic.publish(exchange.ours)
@@ -242,7 +242,7 @@ async def test_a_record_without_a_schema_is_dead_lettered_with_its_bytes_and_blo
     handled = collect(app, app.topic(name, Order, serializer=avro(name), external=Plain()), Order)
     unreadable = [b"\0\x7f\xff\xff\xff\x02", b"\0\xff\xff\xff\xff\x02", b'{"number": 1}']
 
-    async with open_owner(kafka, name, partitions=1) as owner, app, working(app):
+    async with open_owner(kafka, name, partitions=1) as owner, app, running_worker(app):
         readable = confluent_avro(client, name)(order(1).model_dump(), context_of(owner))
         await owner.write([Record(body) for body in (*unreadable, readable)])
 
@@ -305,7 +305,7 @@ async def test_an_outage_under_load_makes_no_dead_letter_counts_no_attempt_and_k
     def has_handled(count: int) -> bool:
         return all(len(first_deliveries(handled)) == count for handled in results)
 
-    async with working(consumer):
+    async with running_worker(consumer):
         await send_round(0)
         await eventually(lambda: has_handled(sent))
 

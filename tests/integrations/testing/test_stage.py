@@ -32,7 +32,7 @@ def url(request: pytest.FixtureRequest) -> str | None:
     if request.param == "memory":
         return None
     broker = ON[request.param](request.getfixturevalue(request.param))
-    return f"{broker.url}?{broker.shares}=2{broker.query}"
+    return broker.url_with(partitions=2)
 
 
 @pytest.fixture

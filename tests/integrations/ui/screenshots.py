@@ -25,7 +25,7 @@ from reliamq.monitoring import gauges
 from reliamq.ui import Page, overview
 from reliamq.ui.activity import throughput
 from tests.integrations.ui.conftest import LOGINS, PASSWORD, QUIET, log_in, relaying, tab_of
-from tests.support.broker_app import working
+from tests.support.broker_app import running_worker
 from tests.support.installing import system_program
 from tests.support.servers.cluster import free_ports
 
@@ -149,7 +149,7 @@ async def main(pictures: Path) -> None:
 
     with TemporaryDirectory() as folder:
         app = make_app(folder)
-        async with app, working(app), relaying(app), anyio.create_task_group() as tasks:
+        async with app, running_worker(app), relaying(app), anyio.create_task_group() as tasks:
             server = uvicorn.Server(uvicorn.Config(Page(app, LOGINS), port=port, log_level="error"))
             tasks.start_soon(server.serve)
             await fill(app)

@@ -53,7 +53,7 @@ def url(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
             case name:
                 broker = ON[name](request.getfixturevalue(name))
                 # With a short timeout, a stalled worker would lose its partitions and handle messages twice
-                yield f"{broker.url}?{broker.shares}=2&member_timeout_seconds=30"
+                yield f"{broker.url}?partitions=2&member_timeout_seconds=30"
 
 
 def billed(folder: Path) -> list[int]:

@@ -25,7 +25,7 @@ from reliamq.ui.routes import ROUTES
 from tests.integrations.saga_operations import shop as sagas
 from tests.integrations.ui.conftest import LOGINS, PASSWORD, Order, Shop, client_of, ended, operating, read, start
 from tests.integrations.ui.test_browser import NASTY
-from tests.support.broker_app import working
+from tests.support.broker_app import running_worker
 from tests.support.servers.closed_port import CLOSED_ADDRESS
 from tests.support.waiting import eventually
 
@@ -216,7 +216,7 @@ async def test_a_job_that_does_not_fit_into_memory_goes_in_rounds_and_keeps_the_
     monkeypatch.setattr(jobs, "BATCH_BYTES", 5000)
     await shop.bury([shop.letter(number) for number in range(1900, -1, -100)])  # all have one key
 
-    async with shop.app, working(shop.app):
+    async with shop.app, running_worker(shop.app):
         job = await ended(ada, await start(ada, action="replay", scope="all"))
         await eventually(lambda: len(shop.handled) == 20)
 

@@ -23,7 +23,7 @@ from reliamq.ui.charts import build_chart
 from reliamq.ui.overview import GroupSample
 from tests.integrations.ui.conftest import Order, Shop, operating, relaying
 from tests.integrations.ui.test_page import HTML
-from tests.support.broker_app import working
+from tests.support.broker_app import running_worker
 from tests.support.servers.closed_port import CLOSED_ADDRESS
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("_unhurried_history")]
@@ -109,7 +109,7 @@ async def test_every_kind_of_handler_is_counted_from_what_a_worker_writes(tmp_pa
             return [await session.scalar(query) for query in (*queries, select(func.count()).where(lease.c.done))]
 
     async with app:
-        async with working(app), relaying(app):
+        async with running_worker(app), relaying(app):
             async with app.transaction() as session:
                 for number in range(3):
                     outbox.add(session, app.topics["orders"], Order(number=number))

@@ -41,7 +41,7 @@ def test_a_thousand_checkouts_end_correctly_on_kafka_with_postgresql(
     kafka: KafkaCluster, postgresql_server: PostgresqlServer, tmp_path: Path, record_property: RecordProperty
 ) -> None:
     broker = on_kafka(kafka)
-    url = f"{broker.url}?{broker.shares}=4{broker.query}"
+    url = broker.url_with(partitions=4)
 
     with postgresql_server.fresh_database() as shop, postgresql_server.fresh_database() as payments:
         check(Trial(tmp_path, SIZE, SEED, url, {"shop": shop, "payments": payments}), record_property)
