@@ -1,4 +1,4 @@
-"""A Kafka cluster of three brokers on three racks, on 127.0.0.1.
+"""Kafka on 127.0.0.1: a cluster of three brokers on three racks, or a single node.
 
 Each broker has five listeners:
 
@@ -15,17 +15,16 @@ import asyncio
 import base64
 import json
 import math
-import re
 import subprocess
 import time
 import uuid
 from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, fields
 from functools import cached_property
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, ClassVar, Self
 
 import trustme
 from aiokafka.admin import AIOKafkaAdminClient
@@ -43,30 +42,20 @@ from tests.support.servers.cluster import (
     free_ports,
     is_listening,
 )
+from tests.support.servers.kafka_cleanup import delete_all_data
 from tests.support.servers.process import ServerProcess
+from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 
-__all__ = [
-    "PASSWORD",
-    "RESTRICTED",
-    "ROTATING",
-    "SESSION_SECONDS",
-    "USER",
-    "KafkaCluster",
-    "kafka_cluster",
-    "kafka_runs",
-    "prepared_kafka",
-    "stop_kafka",
-]
+__all__ = ["PASSWORD", "RESTRICTED", "ROTATING", "SESSION_SECONDS", "USER", "KafkaCluster", "KafkaNode"]
 
 RESTRICTED = "restricted"
-"""A user on the secure listener who may do nothing but what a test permits; everybody else may do everything."""
+"""A user on the listener SECURE with only the permissions that a test grants. All others are superusers."""
 ROTATING = "rotating"
-"""A user who may do everything, and whose SCRAM password tests may set."""
+"""A superuser whose SCRAM password tests may set."""
 SESSION_SECONDS = 6
 """How long a connection to the listener EXPIRING stays authenticated."""
 TOKEN_CLAIMS = {"iss": "tests", "aud": "kafka", "sub": USER}
 KEY_ID = "tests"
-BROKERS = 3
 PORTS = range(20_000, 26_000)
 JAVA_OPTIONS = ["-Xmx512m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1"]
 
@@ -84,15 +73,19 @@ listener.security.protocol.map=PLAIN:PLAINTEXT,PROXIED:PLAINTEXT,CONTROLLER:PLAI
 EXPIRING:SASL_SSL,MUTUAL:SSL
 inter.broker.listener.name=PLAIN
 log.dirs={folder}/data
-default.replication.factor=3
-min.insync.replicas=2
-offsets.topic.replication.factor=3
+default.replication.factor={replicas}
+min.insync.replicas={min_in_sync}
+offsets.topic.replication.factor={replicas}
 offsets.topic.num.partitions=6
-transaction.state.log.replication.factor=3
-transaction.state.log.min.isr=2
+transaction.state.log.replication.factor={replicas}
+transaction.state.log.min.isr={min_in_sync}
 unclean.leader.election.enable=false
 auto.create.topics.enable=false
 group.initial.rebalance.delay.ms=0
+transaction.state.log.num.partitions=1
+controller.quorum.append.linger.ms=1
+log.cleaner.dedupe.buffer.size=4194304
+log.segment.delete.delay.ms=5000
 log.retention.check.interval.ms=5000
 authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer
 super.users=User:ANONYMOUS;User:{user};User:{rotating}
@@ -124,15 +117,22 @@ listener.name.mutual.ssl.truststore.location={folder}/../authority.pem
 listener.name.mutual.ssl.client.auth=required
 ssl.principal.mapping.rules=RULE:^.*$/{user}/
 """
+SINGLE_NODE_PROPERTIES = """\
+offsets.topic.num.partitions=1
+log.index.size.max.bytes=65536
+num.network.threads=1
+num.io.threads=4
+group.coordinator.threads=1
+group.coordinator.append.linger.ms=0
+"""
 
 
 @dataclass(frozen=True)
 class Ports:
     """The ports of one broker.
 
-    Clients connect directly to ``plain``, ``secure`` and ``expiring``. A proxy listens on ``proxied`` for the broker's
-    port ``behind``, and on ``mutual`` for ``behind_mutual``. The defaults let a cluster that was prepared without those
-    listeners be stopped and replaced.
+    Clients connect directly to `plain`, `secure` and `expiring`. A proxy listens on `proxied` for the broker's
+    port `behind`, and on `mutual` for `behind_mutual`.
     """
 
     plain: int
@@ -140,15 +140,22 @@ class Ports:
     behind: int
     secure: int
     controller: int
-    expiring: int = 0
-    mutual: int = 0
-    behind_mutual: int = 0
+    expiring: int
+    mutual: int
+    behind_mutual: int
 
 
 class KafkaCluster(Cluster):
-    """Handle of the cluster.  brokers: one server process each, numbered from 1 in their names."""
+    """Three brokers on three racks.
+
+    Attributes:
+        brokers: The processes, in the order of their broker ids, which start at 1.
+        ports: The ports of each broker.
+    """
 
     name = "kafka"
+    broker_count: ClassVar[int] = 3
+    overrides: ClassVar[str] = ""
 
     def __init__(self, folder: Path, ports: list[Ports]) -> None:
         self.ports = ports
@@ -166,47 +173,42 @@ class KafkaCluster(Cluster):
 
     @classmethod
     def of(cls, folder: Path) -> Self:
-        """The cluster that was prepared there."""
-        return cls(folder, [Ports(**each) for each in json.loads((folder / PORTS_FILE).read_text())])
+        return cls(folder, [Ports(**broker) for broker in json.loads((folder / PORTS_FILE).read_text())])
 
     @classmethod
     def prepare(cls, folder: Path) -> None:
-        """Draw ports, write each broker's settings and certificate and format its storage."""
-        free = free_ports(len(fields(Ports)) * BROKERS, PORTS)
-        ports = [Ports(*free[number::BROKERS]) for number in range(BROKERS)]
-        _format(folder, ports)
-        (folder / PORTS_FILE).write_text(json.dumps([vars(each) for each in ports]))
+        free = free_ports(len(fields(Ports)) * cls.broker_count, PORTS)
+        ports = [Ports(*free[number :: cls.broker_count]) for number in range(cls.broker_count)]
+        _configure(folder, ports, cls.overrides)
+        (folder / PORTS_FILE).write_text(json.dumps([vars(broker) for broker in ports]))
 
     @property
     def addresses(self) -> list[str]:
-        """``host:port`` of each broker, plain."""
+        """`host:port` of each broker, without TLS."""
         return [f"127.0.0.1:{ports.plain}" for ports in self.ports]
 
     @property
     def url(self) -> str:
-        """reliamq's URL of it."""
         return f"kafka://{','.join(self.addresses)}"
 
     @property
     def proxied_url(self) -> str:
-        """The same through the ports on which a test runs proxies."""
+        """The broker URL with the ports on which a test runs proxies."""
         return f"kafka://{','.join(f'127.0.0.1:{ports.proxied}' for ports in self.ports)}"
 
     @property
     def secure_addresses(self) -> list[str]:
-        """``host:port`` of each broker, TLS with SASL."""
+        """`host:port` of each broker, with TLS and SASL."""
         return [f"127.0.0.1:{ports.secure}" for ports in self.ports]
 
     @property
     def expiring_addresses(self) -> list[str]:
-        """``host:port`` of each broker, with TLS, tokens and short sessions."""
-        assert self.ports[0].expiring, "the running cluster lacks this listener; run make servers-stop"
+        """`host:port` of each broker, with TLS, tokens and short sessions."""
         return [f"127.0.0.1:{ports.expiring}" for ports in self.ports]
 
     @property
     def mutual_addresses(self) -> list[str]:
-        """``host:port`` of the proxy that a test must run for each broker's listener with client certificates."""
-        assert self.ports[0].mutual, "the running cluster lacks this listener; run make servers-stop"
+        """`host:port` of the proxy that a test must run for each broker's listener with client certificates."""
         return [f"127.0.0.1:{ports.mutual}" for ports in self.ports]
 
     @cached_property
@@ -217,7 +219,7 @@ class KafkaCluster(Cluster):
         )
 
     def sign_token(self, seconds: float, **claims: str) -> str:
-        """Return a new token that expires in ``seconds``. The brokers accept it unless ``claims`` are wrong."""
+        """Return a new token that expires in `seconds`. The brokers accept it unless `claims` are wrong."""
         import jwt  # the benchmarks start this cluster without the test dependencies
 
         now = time.time()
@@ -230,37 +232,26 @@ class KafkaCluster(Cluster):
         return serialization.load_pem_private_key((self.folder / "tokens.key").read_bytes(), password=None)
 
     def clear(self) -> None:
-        """Delete the topics that tests have made: a broker that was killed takes every log apart when it starts again.
-
-        What cannot be deleted just now stays.
-        """
-        with suppress(KafkaError, OSError):
-            asyncio.run(self._clear())
-
-    async def _clear(self) -> None:
-        async with self._admin() as admin:
-            topics = [topic for topic in await admin.list_topics() if not re.match(r"__|reliamq\.(?!again\.)", topic)]
-            if topics:
-                await admin.delete_topics(topics)
+        """Delete all topics and consumer groups, including the data in reliamq's internal topics."""
+        asyncio.run(delete_all_data(self.addresses))
 
     def _is_ready(self) -> bool:
-        if not all(is_listening(ports.plain) for ports in self.ports):  # the client complains about every refusal
+        if not all(is_listening(ports.plain) for ports in self.ports):  # the client logs every refused connection
             return False
-        return asyncio.run(self._brokers_seen()) == len(self.brokers)
+        return asyncio.run(self._count_live_brokers()) == len(self.brokers)
 
     def _is_replicated(self) -> bool:
-        """Whether every replica is in sync."""
-        return asyncio.run(self._replicas_behind()) == 0
+        return asyncio.run(self._count_lagging_replicas()) == 0
 
-    async def _brokers_seen(self) -> int:
+    async def _count_live_brokers(self) -> int:
         try:
             async with self._admin() as admin:
                 return len((await admin.describe_cluster())["brokers"])
         except (KafkaError, OSError):
             return 0
 
-    async def _replicas_behind(self) -> int:
-        """How many are not in sync; more than none where nobody answers."""
+    async def _count_lagging_replicas(self) -> int:
+        """Return how many replicas are out of sync, or 1 if the cluster does not respond."""
         try:
             async with self._admin() as admin:
                 topics = await admin.describe_topics()
@@ -278,22 +269,34 @@ class KafkaCluster(Cluster):
             await admin.close()
 
 
-kafka_cluster = KafkaCluster.shared
-kafka_runs = KafkaCluster.runs
-stop_kafka = KafkaCluster.stop_shared
-prepared_kafka = KafkaCluster.prepared
+class KafkaNode(KafkaCluster):
+    """A single broker, with the same listeners."""
+
+    name = "kafka-node"
+    broker_count = 1
+    overrides = SINGLE_NODE_PROPERTIES
+
+    @property
+    def options(self) -> dict[str, object]:
+        return {"replication_factor": 1, "min_insync_replicas": 1}
+
+    @property
+    def durability(self) -> str:
+        return "development"
 
 
-def _format(folder: Path, ports: list[Ports]) -> None:
+def _configure(folder: Path, ports: list[Ports], overrides: str) -> None:
     """Write each broker's settings and certificate and format its storage."""
     authority = trustme.CA()
-    voters = ",".join(f"{number}@127.0.0.1:{each.controller}" for number, each in enumerate(ports, 1))
-    for number, each in enumerate(ports, 1):
+    voters = ",".join(f"{number}@127.0.0.1:{broker.controller}" for number, broker in enumerate(ports, 1))
+    for number, broker in enumerate(ports, 1):
         home = folder / str(number)
         home.mkdir(parents=True)
         settings = PROPERTIES.format(
             number=number,
             voters=voters,
+            replicas=len(ports),
+            min_in_sync=min(2, len(ports)),
             folder=home,
             user=USER,
             restricted=RESTRICTED,
@@ -302,9 +305,9 @@ def _format(folder: Path, ports: list[Ports]) -> None:
             session_ms=SESSION_SECONDS * 1000,
             jwks_url=_jwks_url(folder),
             claims=TOKEN_CLAIMS,
-            **vars(each),
+            **vars(broker),
         )
-        (home / "server.properties").write_text(settings)
+        (home / "server.properties").write_text(settings + overrides)
         (home / "server.pem").write_bytes(certificate_with_key(authority))
     authority.cert_pem.write_to_path(folder / "authority.pem")
     authority.private_key_pem.write_to_path(folder / "authority.key")
@@ -339,6 +342,6 @@ def _format_storage(storage_tool: list[str], home: Path) -> None:
         [*storage_tool, "kafka.tools.StorageTool", "format", "-t", cluster, "-S", scram, "-c", "server.properties"],
         cwd=home,
         check=True,
-        timeout=120,
+        timeout=PROGRAM_TIMEOUT_SECONDS,
         stdout=subprocess.DEVNULL,
     )
