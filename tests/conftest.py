@@ -21,6 +21,7 @@ pytest_plugins = [
     "tests.support.fixtures.rabbitmq",
     "tests.support.fixtures.redis",
     "tests.support.fixtures.services",
+    "tests.support.virtual_time",
 ]
 
 SERVER_LOGS = ROOT / "build" / "server-logs"
