@@ -1,12 +1,9 @@
-"""A real MariaDB server for the tests, from the system's package.
-
-It listens on a unix socket in a folder of its own, and encrypted on a port.  Databases and their contents are left to
-the caller.
-"""
+"""MySQL and MariaDB servers, which listen on a Unix socket and offer TLS on a loopback port."""
 
 from __future__ import annotations
 
 import itertools
+import os
 import signal
 import socket
 import subprocess
@@ -16,40 +13,56 @@ from pathlib import Path
 
 import pymysql
 import trustme
+from pymysql.constants import ER
 from sqlalchemy import make_url
 
-from tests.support.installing import system_program
+from tests.support.installing import program, system_program
 from tests.support.run import server_folder
 from tests.support.servers.cluster import certificate_with_key, free_ports
+from tests.support.servers.data_directory import create_data_directory
 from tests.support.servers.short_lived import ShortLived, as_user, serve, user_for
 
 PORTS = range(14_000, 15_000)
-SUMMER_TIME = "CET-1CEST,M3.5.0,M10.5.0/3"
-"""A time zone in which an hour comes twice each year (POSIX, environment variable TZ)."""
+SERVER_VARIABLE = "TESTS_MYSQL_SERVER"
+"""The environment variable that selects the default server: `mysql` or `mariadb`."""
+DAYLIGHT_SAVING_ZONE = "CET-1CEST,M3.5.0,M10.5.0/3"
+"""A POSIX time zone in which one hour repeats each year."""
 NOT_JOINED = 1047
-"""The error of a Galera node that takes connections, and has not joined its group yet: it reads no table."""
+"""The error of a Galera node that accepts connections, but has not joined its cluster yet."""
+
+MYSQL_OPTIONS = ("--mysqlx=OFF", "--innodb-redo-log-capacity=32M", "--innodb-log-writer-threads=OFF", "--sync-binlog=0")
+MARIADB_OPTIONS = ("--innodb-log-file-size=32M",)
 
 
 class MysqlServer:
-    """A running server.  folder: where its socket is.  port: of 127.0.0.1.  process: for whoever breaks it."""
+    """A running server.
+
+    Attributes:
+        port: Its port on 127.0.0.1.
+        is_mariadb: Whether it is MariaDB instead of MySQL.
+        process: Kills, stops and restarts it.
+    """
 
     process: ShortLived
 
-    def __init__(self, folder: Path, port: int) -> None:
-        self._socket, self._port, self._authority = folder / "socket", port, folder / "authority.pem"
+    def __init__(self, folder: Path, port: int, *, is_mariadb: bool) -> None:
+        self.port = port
+        self.is_mariadb = is_mariadb
+        self._socket = folder / "socket"
+        self._authority = folder / "authority.pem"
         self._numbers = itertools.count(1)
 
     def url(self, database: str) -> str:
-        """The URL of one of its databases."""
+        """Return the URL of a database, over the Unix socket."""
         return f"mysql://root@localhost/{database}?unix_socket={self._socket}"
 
     def encrypted(self, url: str) -> str:
-        """The URL of the same database by TLS."""
-        return f"mysql://root@127.0.0.1:{self._port}/{make_url(url).database}?ssl_ca={self._authority}"
+        """Return the URL of the same database, over TLS."""
+        return f"mysql://root@127.0.0.1:{self.port}/{make_url(url).database}?ssl_ca={self._authority}"
 
     @contextmanager
     def fresh_database(self) -> Iterator[str]:
-        """The URL of an empty database, gone at the end."""
+        """Yield the URL of an empty database, and drop it afterwards."""
         name = f"test_{next(self._numbers)}"
         self.execute(f"CREATE DATABASE {name}")
         try:
@@ -57,9 +70,9 @@ class MysqlServer:
         finally:
             self.execute(f"DROP DATABASE {name}")
 
-    def answers(self) -> bool:
-        """Whether somebody can connect."""
-        with closing(socket.socket(socket.AF_UNIX)) as probe:  # PyMySQL leaves its own open where nobody listens
+    def is_ready(self) -> bool:
+        """Return whether a client can connect and read."""
+        with closing(socket.socket(socket.AF_UNIX)) as probe:  # PyMySQL leaks its socket if the connection is refused
             if probe.connect_ex(str(self._socket)):
                 return False
         try:
@@ -70,62 +83,103 @@ class MysqlServer:
             return False
         return True
 
-    def execute(self, statement: str) -> None:
-        """As root."""
-        with closing(pymysql.connect(unix_socket=str(self._socket), user="root")) as connection:
-            connection.cursor().execute(statement)
+    def execute(self, statement: str, *parameters: object) -> Sequence[tuple]:
+        """Execute a statement as root, and return its rows."""
+        with closing(pymysql.connect(unix_socket=str(self._socket), user="root", ssl_disabled=True)) as connection:
+            cursor = connection.cursor()
+            cursor.execute(statement, parameters or None)
+            return cursor.fetchall()
+
+    def disconnect(self, user: str) -> None:
+        """Close every connection of a user."""
+        for (connection_id,) in self.execute("SELECT id FROM information_schema.processlist WHERE user = %s", user):
+            try:
+                self.execute(f"KILL {connection_id}")
+            except pymysql.OperationalError as error:
+                if error.args[0] != ER.NO_SUCH_THREAD:
+                    raise
+
+
+def is_mariadb() -> bool:
+    """Return whether this run uses MariaDB in place of MySQL."""
+    return os.environ.get(SERVER_VARIABLE) == "mariadb"
 
 
 @contextmanager
-def run_mysql(*options: str) -> Iterator[MysqlServer]:
-    """Start a server, stop it at the end, leave no file.  options: of the server, besides."""
+def run_mysql(*options: str, mariadb: bool = False) -> Iterator[MysqlServer]:
+    """Run a server until the block ends, and then delete its files.
+
+    Args:
+        options: Additional command-line options.
+        mariadb: Whether to start MariaDB even in a run that uses MySQL.
+    """
+    mariadb = mariadb or is_mariadb()
     with server_folder("mysql") as folder:
-        server_program = system_program("mariadbd", "mariadb-server")
-        user, data = user_for(folder), folder / "data"
-        initialise = [system_program("mariadb-install-db", "mariadb-server"), "--no-defaults", f"--datadir={data}"]
-        subprocess.run(
-            [*initialise, "--auth-root-authentication-method=normal", "--skip-test-db"],
-            check=True,
-            **as_user(user),
-            cwd=folder,
-            stdout=subprocess.DEVNULL,
-        )
-        (port,) = free_ports(1, PORTS)
+        user = user_for(folder)
+        data = folder / "data"
+        if mariadb:
+            create_data_directory(data, "mariadb", _initialize_mariadb)
+            base_command = [system_program("mariadbd", "mariadb-server"), "--no-defaults", *MARIADB_OPTIONS]
+        else:
+            create_data_directory(data, "mysql", _initialize_mysql)
+            base_command = [program("mysqld", "mysql"), "--no-defaults", *MYSQL_OPTIONS]
+
         authority = trustme.CA()
         authority.cert_pem.write_to_path(folder / "authority.pem")
         (folder / "server.pem").write_bytes(certificate_with_key(authority))
-        server = MysqlServer(folder, port)
+
+        server = MysqlServer(folder, free_ports(1, PORTS)[0], is_mariadb=mariadb)
         command = [
-            *("/usr/bin/env", f"TZ={SUMMER_TIME}", server_program, "--no-defaults"),
-            *(f"--datadir={data}", f"--socket={folder / 'socket'}"),
+            *("/usr/bin/env", f"TZ={DAYLIGHT_SAVING_ZONE}", *base_command),
+            *(f"--datadir={data}", f"--socket={folder / 'socket'}", f"--tmpdir={folder}"),
             *(f"--pid-file={folder / 'pid'}", "--character-set-server=utf8mb4"),
-            *("--bind-address=127.0.0.1", f"--port={port}"),
+            *("--bind-address=127.0.0.1", f"--port={server.port}"),
             *(f"--ssl-cert={folder / 'server.pem'}", f"--ssl-key={folder / 'server.pem'}"),
-            # Processes are killed in the tests, never the machine: the server need not wait for the disk.
+            # Tests kill processes but never the machine, so the server need not wait for the disk.
             *("--innodb-flush-log-at-trx-commit=2", "--max-connections=200"),
             *options,
         ]
-        with serve("MariaDB", command, folder, user, server.answers, signal.SIGTERM) as process:
+        with serve(
+            "MariaDB" if mariadb else "MySQL", command, folder, user, server.is_ready, signal.SIGTERM
+        ) as process:
             server.process = process
             yield server
 
 
 @contextmanager
 def run_galera() -> Iterator[str]:
-    """Two nodes that replicate to each other, until the block ends.  Gives the URL of a database on the second."""
+    """Run a Galera cluster of two MariaDB nodes, and yield the URL of a database on the second."""
     ports = free_ports(6, PORTS)
-    first, second = ports[:3], ports[3:]
-    with run_mysql(*_node(first, [])), run_mysql(*_node(second, first)) as server, server.fresh_database() as url:
+    with (
+        run_mysql(*_galera_options(ports[:3], peer=""), mariadb=True),
+        run_mysql(*_galera_options(ports[3:], peer=f"127.0.0.1:{ports[0]}"), mariadb=True) as server,
+        server.fresh_database() as url,
+    ):
         yield url
 
 
-def _node(ports: Sequence[int], other: Sequence[int]) -> list[str]:
-    """Options of a node.  ports: for the group, for what it missed, for a whole copy.  other: of a node to join."""
-    group, missed, copy = ports
-    provider = f"base_port={group};gmcast.listen_addr=tcp://127.0.0.1:{group};ist.recv_addr=127.0.0.1:{missed}"
+def _initialize_mysql(data: Path) -> None:
+    _initialize(data, program("mysqld", "mysql"), "--initialize-insecure", "--innodb-redo-log-capacity=32M")
+    (data / "auto.cnf").unlink()  # each copy generates its own server UUID
+
+
+def _initialize_mariadb(data: Path) -> None:
+    installer = system_program("mariadb-install-db", "mariadb-server")
+    _initialize(data, installer, "--auth-root-authentication-method=normal", "--skip-test-db", *MARIADB_OPTIONS)
+
+
+def _initialize(data: Path, installer: str, *options: str) -> None:
+    command = [installer, "--no-defaults", f"--datadir={data}", f"--tmpdir={data.parent}", *options]
+    subprocess.run(command, check=True, cwd=data.parent, stdout=subprocess.DEVNULL, **as_user(user_for(data.parent)))
+
+
+def _galera_options(ports: Sequence[int], peer: str) -> list[str]:
+    """Return the options of a node that joins `peer`, or that bootstraps the cluster if `peer` is empty."""
+    group, incremental, snapshot = ports
+    provider = f"base_port={group};gmcast.listen_addr=tcp://127.0.0.1:{group};ist.recv_addr=127.0.0.1:{incremental}"
     return [
         *("--wsrep-on=ON", "--binlog-format=ROW", "--innodb-autoinc-lock-mode=2", "--wsrep-sst-method=rsync"),
         *("--wsrep-provider=/usr/lib/galera/libgalera_smm.so", f"--wsrep-provider-options={provider};gcache.size=32M"),
-        f"--wsrep-cluster-address=gcomm://{f'127.0.0.1:{other[0]}' if other else ''}",
-        *(f"--wsrep-node-address=127.0.0.1:{group}", f"--wsrep-sst-receive-address=127.0.0.1:{copy}"),
+        f"--wsrep-cluster-address=gcomm://{peer}",
+        *(f"--wsrep-node-address=127.0.0.1:{group}", f"--wsrep-sst-receive-address=127.0.0.1:{snapshot}"),
     ]

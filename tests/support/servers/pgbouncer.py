@@ -1,21 +1,16 @@
-"""A real PgBouncer in front of the tests' PostgreSQL, from the system's package.
-
-It pools transactions, as hosted databases do: each transaction of a client may run on another connection.
-"""
+"""PgBouncer in transaction mode, in which each transaction of a client may run on a different server connection."""
 
 from __future__ import annotations
 
-import shutil
 import signal
-import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
-from pathlib import Path
 
 import psycopg
 from sqlalchemy import make_url
 
 from tests.support.installing import system_program
+from tests.support.run import server_folder
 from tests.support.servers.cluster import free_ports
 from tests.support.servers.short_lived import serve, user_for
 
@@ -34,25 +29,22 @@ default_pool_size = 4
 
 @contextmanager
 def run_pgbouncer(url: str) -> Iterator[str]:
-    """Pool a database of a server.  Gives the URL of the same database through the pool."""
-    folder = Path(tempfile.mkdtemp(prefix="reliamq-pgb-"))
+    """Run PgBouncer in front of a database, and yield the URL that connects through it."""
     (port,) = free_ports(1, PORTS)
     server = make_url(url)
     host = server.host or server.query["host"]
     pooled = server.set(host="127.0.0.1", port=port, query={}).render_as_string()
 
-    def answers() -> bool:
+    def is_ready() -> bool:
         try:
             with psycopg.connect(pooled):
                 return True
         except psycopg.OperationalError:
             return False
 
-    try:
+    with server_folder("pgbouncer") as folder:
         user = user_for(folder)
         (folder / "ini").write_text(CONFIGURATION.format(host=host, server_port=server.port or 5432, port=port))
         command = [system_program("pgbouncer", "pgbouncer"), folder / "ini"]
-        with serve("PgBouncer", command, folder, user, answers, signal.SIGINT):
+        with serve("PgBouncer", command, folder, user, is_ready, signal.SIGINT):
             yield pooled
-    finally:
-        shutil.rmtree(folder)

@@ -1,4 +1,4 @@
-"""The server that other tests stand on."""
+"""The PostgreSQL server that other tests use."""
 
 import threading
 import time
@@ -28,4 +28,4 @@ def test_a_server_outlives_the_thread_that_restarted_it() -> None:
         restarting.join()
 
         time.sleep(0.2)  # a parent-death signal would arrive meanwhile
-        assert server.answers()
+        assert server.is_ready()
