@@ -47,9 +47,9 @@ class NatsOwner:
 
 @asynccontextmanager
 async def open_owner(servers: NatsCluster, topic: str) -> AsyncIterator[NatsOwner]:
-    async with await nats.connect([f"127.0.0.1:{port}" for port, _, _ in servers.ports]) as client:
+    async with await nats.connect(servers.addresses) as client:
         streams = client.jetstream(timeout=30)
-        await streams.add_stream(name=topic, subjects=[f"{topic}.>"], num_replicas=3)
+        await streams.add_stream(name=topic, subjects=[f"{topic}.>"], num_replicas=len(servers.servers))
         await streams.add_consumer(topic, durable_name=DURABLE, ack_policy="all")
         yield NatsOwner(streams, topic)
         await streams.delete_stream(topic)

@@ -11,7 +11,7 @@ from reliamq.spi import ConfigurationError, Confirmation, Rejection, RejectionRe
 from reliamq.testing.harness import bodies
 from tests.backends.nats.test_nats import check_works, stage_on
 from tests.support.servers.cluster import free_ports
-from tests.support.servers.nats import PORTS, configure, page, process_in, run_nats
+from tests.support.servers.nats import PORTS, configure, read_endpoint, process_in, run_nats
 from tests.support.servers.process import wait_for_servers
 
 pytestmark = [pytest.mark.anyio, pytest.mark.server]
@@ -85,4 +85,4 @@ async def test_a_jetstream_domain_is_reached_through_a_leaf_node(tmp_path: Path)
 
 
 def leaf_links(monitoring: int) -> list[dict[str, object]]:
-    return (page(monitoring, "/leafz") or {}).get("leafs") or []
+    return (read_endpoint(monitoring, "/leafz") or {}).get("leafs") or []

@@ -25,7 +25,7 @@ from reliamq_nats.private import PatchedClient
 from reliamq_nats.settings import read_settings
 from tests.backends.nats.test_nats import check_works, stage_on
 from tests.support.servers.cluster import free_ports
-from tests.support.servers.nats import PORTS, configure, page, process_in, run_nats
+from tests.support.servers.nats import PORTS, configure, read_endpoint, process_in, run_nats
 from tests.support.servers.process import wait_for_servers
 from tests.support.servers.proxy import Proxy
 
@@ -149,7 +149,7 @@ def cluster(tmp_path: Path) -> Iterator[SplittableCluster]:
             stack.callback(processes[-1].kill)
             processes[-1].start()
 
-        wait_for_servers(lambda: all(page(port, "/healthz") for port in monitoring), 90, processes)
+        wait_for_servers(lambda: all(read_endpoint(port, "/healthz") for port in monitoring), 90, processes)
         yield SplittableCluster(ports, monitoring, links)
 
 

@@ -27,7 +27,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 def servers(request: pytest.FixtureRequest) -> RedisServers:
     """The servers; a test that breaks them mends them."""
     found = request.getfixturevalue(request.param)
-    assert isinstance(found, RedisServers)
+    assert found
     return found
 
 

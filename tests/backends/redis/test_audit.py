@@ -60,7 +60,7 @@ def pair(own_pair: OwnPair, monkeypatch: pytest.MonkeyPatch) -> Iterator[OwnPair
     """The pair, mended after the test."""
     monkeypatch.setattr("reliamq_redis.audit.audit.RECHECK_SECONDS", 0.0)
     yield own_pair
-    own_pair.mend()
+    own_pair.reset()
 
 
 @pytest.fixture
@@ -184,7 +184,7 @@ async def test_an_application_does_not_start_where_messages_get_lost(pair: OwnPa
     assert "appendonly is no, required yes" in str(refused.value)
     assert "maxmemory-policy is allkeys-lru" in str(refused.value)
 
-    pair.mend()
+    pair.reset()
     await start(pair, orders)
 
 
@@ -237,7 +237,7 @@ async def test_a_replica_that_keeps_nothing_on_its_disk_is_named_and_confirms_no
     found = {one.setting: one for one in await audited(own, orders)}
     assert found["appendonly"].severity is RISKS  # it matters after a failover
     assert found["appendonly"].subject == f"replica 127.0.0.1:{pair.replica.port}"
-    assert ("replicas online" in found) is pair.can_wait_for_disk
+    assert ("replicas online" in found) is pair.has_waitaof
 
     run(found["appendonly"].fix)
     assert {"appendonly", "replicas online"}.isdisjoint(one.setting for one in await audited(own, orders))
@@ -382,7 +382,7 @@ async def test_what_may_not_be_read_is_unseen_and_never_a_pass(
     assert all("+config|get" in one.fix for one in unseen)
     pair.set("appendonly", "no")
     assert (LOSES, "appendonly") in severities(await audited(user("config"), orders))  # INFO tells that one
-    pair.mend()
+    pair.reset()
 
     found = await audited(user("config", "info", "command"), orders)
     assert LOSES not in {one.severity for one in found}

@@ -582,8 +582,8 @@ async def test_a_holder_that_was_stopped_past_its_lease_is_refused_when_it_compl
         async with LeaseGuard(store, lease=LONG) as guard:
             assert await guard.apply(one, effect) is True
         late.send_signal(signal.SIGCONT)
-        await late.go_on()
+        await late.proceed()
 
-        assert await late.said() == "lost"
+        assert await late.read_word() == "lost"
         assert await store.acquire(one, lease=LONG) == LeaseState(done=True)
     assert len(tokens) == 1

@@ -9,12 +9,13 @@ from pathlib import Path
 
 from tests.support.servers.own_redis import OwnServer
 from tests.support.servers.process import wait_for_servers
+from tests.support.timeouts import TIMEOUT_SECONDS
 
 __all__ = ["RestorableRedis", "run_restorable_redis"]
 
 
 class RestorableRedis:
-    """A single server without replicas, so applications must set ``durability`` to ``fsynced``."""
+    """A single server without replicas, so applications must set `durability` to `fsynced`."""
 
     def __init__(self, folder: Path, kind: str) -> None:
         folder.mkdir(parents=True, exist_ok=True)
@@ -24,7 +25,7 @@ class RestorableRedis:
         self.url = f"redis://127.0.0.1:{self.server.port}?replicas=0&member_timeout_seconds=3"
 
     def snapshot(self) -> None:
-        """Save the data.  Clients stay connected."""
+        """Save the data. Clients stay connected."""
         shutil.rmtree(self._snapshot, ignore_errors=True)
 
         self.server.process.pause()
@@ -48,16 +49,16 @@ class RestorableRedis:
 
     def _start(self) -> None:
         self.server.process.start()
-        wait_for_servers(self.server.answers, 30, [self.server.process])
+        wait_for_servers(self.server.is_ready, TIMEOUT_SECONDS, [self.server.process])
 
 
 @contextmanager
-def run_restorable_redis(folder: Path, kind: str = "valkey") -> Iterator[RestorableRedis]:
-    """Run a server in ``folder`` for the ``with`` block.
+def run_restorable_redis(folder: Path, kind: str = "redis") -> Iterator[RestorableRedis]:
+    """Run a server in `folder` for the `with` block.
 
     Args:
         folder: Where the server keeps its data and the snapshot.
-        kind: ``valkey`` or ``redis``.
+        kind: `valkey` or `redis`.
     """
     broker = RestorableRedis(folder, kind)
     try:

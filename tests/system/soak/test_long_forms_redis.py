@@ -13,7 +13,7 @@ from tests.backends.all.test_consuming import handle_slowly, stop_cleanly, storm
 from tests.backends.redis.steps import declare
 from tests.backends.redis.test_publishing import confirm_and_kill
 from tests.integrations.proving.test_prove import BROKEN, prove
-from tests.integrations.proving.test_prove_cluster import NONE_WRONG, kill_broker
+from tests.integrations.proving.test_prove_cluster import NO_VIOLATIONS, kill_broker
 from tests.support.broker_app import Service
 from tests.support.brokers import on_redis
 from tests.support.servers.redis import RedisServers
@@ -45,7 +45,7 @@ def test_twenty_thousand_messages_while_everything_is_killed(
     )
     note(record_property, counters)
 
-    assert {name: counters[name] for name in NONE_WRONG} == NONE_WRONG, counters
+    assert {name: counters[name] for name in NO_VIOLATIONS} == NO_VIOLATIONS, counters
     assert code == 0, counters
     assert counters["confirmed"] == counters["committed"] == counters["effects"] == 19_000
     assert counters["broker_kills"] >= 3

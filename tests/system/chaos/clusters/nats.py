@@ -5,7 +5,7 @@ from collections import Counter
 from contextlib import ExitStack, contextmanager
 from http.client import HTTPConnection, HTTPException
 
-from tests.support.servers.nats import PROGRAM
+from tests.support.installing import program
 from tests.system.chaos.clusters.base import Cluster
 from tests.system.chaos.infrastructure.commands import wait_for
 
@@ -36,7 +36,7 @@ class Nats(Cluster):
             jetstream {{ store_dir: "{host.disk.path}", sync_interval: always }}
             cluster {{ name: chaos, listen: "{host.address}:6222", routes: [{routes}] }}
         """)
-        return host.start(PROGRAM, "-c", "nats.conf")
+        return host.start(program("nats-server", "nats"), "-c", "nats.conf")
 
     def is_healthy(self):
         return all(_monitoring_page(host, "/healthz") for host in self.hosts)
