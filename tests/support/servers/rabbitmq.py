@@ -1,18 +1,17 @@
-"""A RabbitMQ cluster of three nodes, on 127.0.0.1: of version 4, and of the oldest version that reliamq promises.
+"""RabbitMQ on 127.0.0.1: a cluster of three nodes, a single node, and a cluster of the oldest supported version.
 
 Each node listens for AMQP, for AMQP over TLS, and for the HTTP of the management plugin.
 """
 
 from __future__ import annotations
 
+import copy
 import json
-import re
 import secrets
 import subprocess
 from base64 import b64encode
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass
 from http import HTTPStatus
 from pathlib import Path
@@ -22,8 +21,8 @@ from urllib.parse import quote
 from urllib.request import ProxyHandler, Request, build_opener
 
 import trustme
+from filelock import FileLock
 
-from tests.support.installing import system_program
 from tests.support.servers.cluster import (
     PASSWORD,
     PORTS_FILE,
@@ -35,33 +34,21 @@ from tests.support.servers.cluster import (
     is_listening,
 )
 from tests.support.servers.process import ServerDidNotStart, ServerProcess, wait_for_servers
+from tests.support.servers.rabbitmq_installation import Installation, write_home
+from tests.support.timeouts import TIMEOUT_SECONDS
 
-__all__ = [
-    "PASSWORD",
-    "USER",
-    "OldRabbitmqCluster",
-    "RabbitmqCluster",
-    "link_installation",
-    "prepared_rabbitmq",
-    "rabbitmq_cluster",
-    "rabbitmq_runs",
-    "stop_rabbitmq",
-]
+__all__ = ["PASSWORD", "USER", "OldRabbitmqCluster", "RabbitmqCluster", "RabbitmqNode"]
 
-SYSTEM = Path("/")
-NODES = 3
-ANSWER_SECONDS = 5.0
-GIVEN_UP_SECONDS = 30.0
-PLUGINS = ("rabbitmq_management", "rabbitmq_management_agent", "rabbitmq_web_dispatch")
-ERLANG_OPTIONS = "+S 1:1 +sbwt none -kernel inet_dist_use_interface {127,0,0,1} net_ticktime 20"
+PORTS = range(26_000, 32_000)
+MEMBER_RESTART_SECONDS = 30.0
 
-# A plugin has feature flags.  3.10 knows them only once it has loaded the plugin, and a node that in this moment meets
-# another one, which is a little further, makes that one give up its start.
-LOAD_PLUGIN_FIRST = "-eval application:load(rabbitmq_management_agent)"
+ERLANG_OPTIONS = (
+    "+S 1:1 +SDcpu 1:1 +sbwt none +sbwtdcpu none +sbwtdio none -start_epmd false "
+    "-kernel inet_dist_use_interface {127,0,0,1} net_ticktime 20"
+)
+"""For the nodes and for the command-line tools, which are Erlang nodes too."""
 
-# The nodes form the cluster one after the other, under a lock; the first finds nobody and need not look for long.
-# A node that was frozen for more than a minute comes back by itself with autoheal, never with pause_minority.
-# The limits of memory and disk are what no busy machine comes near: a node that does blocks every publisher.
+# The memory and disk limits are out of reach on a busy machine, because an alarm blocks every publisher.
 SETTINGS = """\
 listeners.tcp.1 = 127.0.0.1:{plain}
 listeners.ssl.1 = 127.0.0.1:{secure}
@@ -72,14 +59,6 @@ management.tcp.ip = 127.0.0.1
 management.tcp.port = {management}
 loopback_users = none
 load_definitions = {shared}/definitions.json
-cluster_formation.peer_discovery_backend = classic_config
-cluster_formation.classic_config.nodes.1 = rq1@localhost
-cluster_formation.classic_config.nodes.2 = rq2@localhost
-cluster_formation.classic_config.nodes.3 = rq3@localhost
-cluster_formation.discovery_retry_limit = 2
-cluster_formation.discovery_retry_interval = 100
-cluster_partition_handling = autoheal
-queue_leader_locator = balanced
 vm_memory_high_watermark.absolute = 2GB
 disk_free_limit.absolute = 50MB
 raft.wal_max_size_bytes = 67108864
@@ -88,14 +67,31 @@ log.console = true
 log.console.level = info
 """
 
-Queue = tuple[str, str]  # its virtual host and its name
+# A node of 3.10 that was frozen for over a minute rejoins with autoheal, but never with pause_minority.
+CLUSTER_SETTINGS = """\
+cluster_formation.peer_discovery_backend = classic_config
+cluster_formation.classic_config.nodes.1 = rq1@localhost
+cluster_formation.classic_config.nodes.2 = rq2@localhost
+cluster_formation.classic_config.nodes.3 = rq3@localhost
+cluster_partition_handling = autoheal
+queue_leader_locator = balanced
+"""
+
+Queue = tuple[str, str]
+"""The virtual host and the name."""
 
 
 @dataclass(frozen=True)
 class Ports:
-    """plain, secure, management: where clients connect.  proxied: where a proxy listens, for ``plain``.
+    """The ports of one node.
 
-    distribution: where the other nodes connect.  epmd: of the daemon that tells them where; the same for all nodes.
+    Attributes:
+        epmd: Erlang's port mapper, which all nodes of a cluster share.
+        distribution: For the other nodes.
+        plain: AMQP.
+        proxied: Reserved for a test's proxy in front of `plain`.
+        secure: AMQP over TLS.
+        management: The HTTP API.
     """
 
     epmd: int
@@ -107,265 +103,280 @@ class Ports:
 
 
 class RabbitmqCluster(Cluster):
-    """Handle of the cluster.  nodes: one server process each, numbered from 1 in their names."""
+    """Three nodes, named `rq1@localhost` to `rq3@localhost`.
+
+    Attributes:
+        nodes: The process of each node.
+        ports: The ports of each node.
+        virtual_host: The virtual host in this object's URLs. See `isolated`.
+    """
 
     name = "rabbitmq"
-    version = (4, 0)
-    among = range(28_000, 32_000)
-
-    @classmethod
-    def debian(cls) -> Path:
-        """The folder of the system whose RabbitMQ it is, put there if it is missing."""
-        return debian_13("rabbitmq-server")
+    package = "rabbitmq"
+    size = 3
+    erlang_options = ERLANG_OPTIONS
+    # A node that runs out of attempts to find its peers starts a cluster of its own.
+    cluster_settings = f"{CLUSTER_SETTINGS}cluster_formation.discovery_retry_limit = 180\n"
 
     def __init__(self, folder: Path, ports: list[Ports]) -> None:
-        self.ports, self._debian = ports, self.debian()
-        self.nodes = [
-            ServerProcess(
-                f"rabbitmq {number}",
-                folder / str(number),
-                self._command(str(folder / "installation" / "sbin" / "rabbitmq-server")),
-                _environment(folder, number, each),
-            )
-            for number, each in enumerate(ports, 1)
-        ]
+        self.ports = ports
+        self.virtual_host = "/"
+        self._installation = Installation(folder / "installation")
+
+        epmd = [str(self._installation.erlang / "epmd"), "-port", str(ports[0].epmd), "-address", "127.0.0.1"]
+        self.epmd = ServerProcess("epmd", folder / "epmd", epmd)
+        self.nodes = [self._create_node(folder, number) for number in range(1, self.size + 1)]
         super().__init__(folder, self.nodes)
 
     @classmethod
     def of(cls, folder: Path) -> Self:
-        """The cluster that was prepared there."""
-        return cls(folder, [Ports(**each) for each in json.loads((folder / PORTS_FILE).read_text())])
+        return cls(folder, [Ports(**ports) for ports in json.loads((folder / PORTS_FILE).read_text())])
 
     @classmethod
     def prepare(cls, folder: Path) -> None:
-        """Draw ports and write each node's settings and certificate, and what all nodes share."""
-        epmd, *free = free_ports(1 + 5 * NODES, cls.among)
-        ports = [Ports(epmd, *free[5 * number : 5 * number + 5]) for number in range(NODES)]
-        link_installation(folder / "installation", cls.debian())
-        _write_shared(folder)
-        _write_nodes(folder, ports)
-        (folder / PORTS_FILE).write_text(json.dumps([vars(each) for each in ports]))
+        Installation(folder / "installation").link(cls.package)
+        (folder / "epmd").mkdir()
+        write_home(folder)
+        _write_definitions(folder)
+
+        (epmd,) = free_ports(1, PORTS)
+        nodes = [Ports(epmd, *free_ports(5, PORTS)) for _ in range(cls.size)]
+        _write_nodes(folder, nodes, SETTINGS + cls.cluster_settings)
+        (folder / PORTS_FILE).write_text(json.dumps([vars(ports) for ports in nodes]))
 
     @property
     def addresses(self) -> list[str]:
-        """``host:port`` of each node, plain."""
+        """The `host:port` of each node, without TLS."""
         return [f"127.0.0.1:{ports.plain}" for ports in self.ports]
 
     @property
     def url(self) -> str:
-        """reliamq's URL of it."""
-        return _url("rabbitmq", [ports.plain for ports in self.ports])
+        return self._url("rabbitmq", [ports.plain for ports in self.ports])
 
     @property
     def proxied_url(self) -> str:
-        """The same through the ports on which a test runs proxies."""
-        return _url("rabbitmq", [ports.proxied for ports in self.ports])
+        """The URL with the ports on which a test runs proxies."""
+        return self._url("rabbitmq", [ports.proxied for ports in self.ports])
 
     @property
     def secure_url(self) -> str:
-        """The same over TLS."""
-        return _url("rabbitmqs", [ports.secure for ports in self.ports])
+        """The URL with TLS."""
+        return self._url("rabbitmqs", [ports.secure for ports in self.ports])
 
     @property
     def management_url(self) -> str:
-        """Of the first node."""
+        """The first node's management API."""
         return self.management_urls[0]
 
     @property
     def management_urls(self) -> list[str]:
-        """Of each node, without user and password."""
+        """Each node's management API, without credentials."""
         return [f"http://127.0.0.1:{ports.management}" for ports in self.ports]
 
-    def stop(self) -> None:
-        """Stop every node, and the daemon that the first of them started."""
-        super().stop()
-        epmd = self._command("/usr/bin/epmd", "-port", str(self.ports[0].epmd), "-kill")
-        subprocess.run(epmd, check=False, stdout=subprocess.DEVNULL)
+    @property
+    def options(self) -> dict[str, object]:
+        """Without `management_url`, the audit would connect to the default port, which is not the tests'."""
+        return {"management_url": self.management_url}
 
-    def _command(self, *command: str) -> list[str]:
-        """How that program of RabbitMQ's system is run."""
-        return [*(in_debian(self._debian) if self._debian != SYSTEM else ()), *command]
+    def amqp_url(self, node: int = 0) -> str:
+        """Return the URL of one node, for a plain AMQP client."""
+        return self._url("amqp", [self.ports[node].plain])
+
+    def start(self) -> None:
+        with FileLock(self.folder / "starting.lock"):
+            self.epmd.start()
+        wait_for_servers(lambda: is_listening(self.ports[0].epmd), START_SECONDS, [self.epmd])
+        super().start()
+
+    def stop(self) -> None:
+        super().stop()
+        self.epmd.kill()
 
     def control(self, node: ServerProcess, *arguments: str) -> str:
-        """What ``rabbitmqctl`` says to ``arguments``, for that node."""
-        number = self.nodes.index(node)
-        done = subprocess.run(
-            self._command(str(self.folder / "installation" / "sbin" / "rabbitmqctl"), *arguments),
-            env=_environment(self.folder, number + 1, self.ports[number]),
-            check=True,
-            capture_output=True,
-            text=True,
-            timeout=60,
-        )
-        return done.stdout
+        """Run `rabbitmqctl` against a node, and return its output."""
+        return _run([self._installation.scripts / "rabbitmqctl", *arguments], node)
 
     def evaluate(self, expression: str, node: ServerProcess | None = None) -> None:
-        """Have that node, or the first, evaluate some Erlang.
+        """Evaluate Erlang on a node, by default the first. Unlike `control`, this does not start an Erlang VM."""
+        node = node or self.nodes[0]
+        command = [self._installation.erlang / "erl_call", "-name", node.environment["RABBITMQ_NODENAME"], "-e"]
+        output = _run(command, node, stdin=f"{expression}.\n")
+        assert output.startswith("{ok"), f"{expression}: {output}"
 
-        In a hundredth of a second; :meth:`control` starts a virtual machine of its own, which takes seconds.
+    def call(self, path: str, method: str = "GET", body: object = None) -> Any:
+        """Send a request to the management API of the first node that responds, and return the decoded response.
+
+        Raises:
+            HTTPError: The API refused the request.
+            OSError: No node responds.
         """
-        number = self.nodes.index(node) + 1 if node is not None else 1
-        cookie = (self.folder / ".erlang.cookie").read_text()
-        done = subprocess.run(
-            self._command("/usr/bin/erl_call", "-c", cookie, "-name", f"rq{number}@localhost", "-e"),
-            env={"ERL_EPMD_PORT": str(self.ports[0].epmd)},
-            input=f"{expression}.\n",
-            check=True,
-            capture_output=True,
-            text=True,
-            timeout=60,
-        )
-        assert done.stdout.startswith("{ok"), f"{expression}: {done.stdout}{done.stderr}"
-
-    def call(self, path: str) -> Any:
-        """What the management API says, of the first node that answers.  path: such as ``queues/%2F/NAME``.
-
-        Raises HTTPError where it refuses, OSError where no node answers.
-        """
-        silence: OSError = OSError("no node")
-        for url in self.management_urls:
+        *others, last = self.management_urls
+        for url in others:
             try:
-                return _ask(url, path)
+                return _request(url, path, method, body)
             except HTTPError:
                 raise
-            except OSError as error:
-                silence = error
-        raise silence
-
-    def clear(self) -> None:
-        """Delete the queues that tests have made: each costs its nodes something for as long as it is there, and a
-        node that starts again more.  One that cannot be deleted just now stays.
-        """
-        with suppress(OSError), ThreadPoolExecutor() as pool:
-            found = [(queue["vhost"], queue["name"]) for queue in self.call("queues?columns=vhost,name")]
-            shared = re.compile(r"reliamq\.(?!again\.|checkpoints/)")
-            list(pool.map(self._delete, [queue for queue in found if not shared.match(queue[1])]))
-
-    def _delete(self, queue: Queue) -> None:
-        with suppress(OSError):
-            _ask(self.management_url, "/".join(("queues", *(quote(part, safe="") for part in queue))), "DELETE")
+            except OSError:
+                continue
+        return _request(last, path, method, body)
 
     @contextmanager
-    def virtual_host(self) -> Iterator[str]:
-        """The name of one that is empty, and gone at the end.
+    def isolated(self) -> Iterator[Self]:
+        """Yield these servers with a new virtual host, which is deleted with its contents at the end."""
+        view = copy.copy(self)
+        view.virtual_host = secrets.token_hex(8)
 
-        For whoever deletes what is there once only: a queue of an old name on a node that is killed a second later may
-        lack that member for ever (RabbitMQ 3.10: ``could not be restarted``).
-        """
-        name = secrets.token_hex(8)
-        _ask(self.management_url, f"vhosts/{name}", "PUT")
-        everything = dict.fromkeys(("configure", "write", "read"), ".*")
-        _ask(self.management_url, f"permissions/{name}/{quote(USER, safe='')}", "PUT", everything)
+        self.call(f"vhosts/{view.virtual_host}", "PUT")  # its creator gets all permissions
         try:
-            yield name
+            yield view
         finally:
-            _ask(self.management_url, f"vhosts/{name}", "DELETE")
+            self.call(f"vhosts/{view.virtual_host}", "DELETE")
 
     @contextmanager
     def user(self, *, configure: str = ".*", write: str = ".*", read: str = ".*") -> Iterator[str]:
-        """The name of one who may do that, whose password is PASSWORD, and who is gone at the end."""
+        """Yield the name of a temporary user with `PASSWORD`, and these permissions on the virtual host."""
         name = f"user-{secrets.token_hex(8)}"
-        _ask(self.management_url, f"users/{name}", "PUT", {"password": PASSWORD, "tags": ""})
+        self.call(f"users/{name}", "PUT", {"password": PASSWORD, "tags": ""})
         try:
-            may = {"configure": configure, "write": write, "read": read}
-            _ask(self.management_url, f"permissions/%2F/{name}", "PUT", may)
+            permissions = {"configure": configure, "write": write, "read": read}
+            self.call(f"permissions/{quote(self.virtual_host, safe='')}/{name}", "PUT", permissions)
             yield name
         finally:
-            _ask(self.management_url, f"users/{name}", "DELETE")
+            self.call(f"users/{name}", "DELETE")
+
+    def critical_queues(self) -> set[Queue]:
+        """Return the queues that would lose their quorum with one more node.
+
+        Raises:
+            OSError: A running node does not respond.
+        """
+        urls = [url for node, url in zip(self.nodes, self.management_urls, strict=True) if node.running]
+        return {queue for url in urls for queue in _critical_queues(url)}
+
+    def _create_node(self, home: Path, number: int) -> ServerProcess:
+        folder = home / str(number)
+        ports = self.ports[number - 1]
+        environment = {
+            **self._installation.environment(home=home, folder=folder, data=folder / "data"),
+            "ERL_AFLAGS": self.erlang_options,
+            "ERL_EPMD_ADDRESS": "127.0.0.1",
+            "ERL_EPMD_PORT": str(ports.epmd),
+            "RABBITMQ_NODENAME": f"rq{number}@localhost",
+            "RABBITMQ_DIST_PORT": str(ports.distribution),
+        }
+        command = [str(self._installation.scripts / "rabbitmq-server")]
+        return ServerProcess(f"rabbitmq {number}", folder, command, environment)
+
+    def _url(self, scheme: str, ports: list[int]) -> str:
+        addresses = ",".join(f"127.0.0.1:{port}" for port in ports)
+        path = "" if self.virtual_host == "/" else f"/{self.virtual_host}"
+        return f"{scheme}://{quote(USER, safe='')}:{quote(PASSWORD, safe='')}@{addresses}{path}"
 
     def _is_ready(self) -> bool:
         if not all(is_listening(ports.plain) for ports in self.ports):
             return False
         try:
-            return all(self._nodes_seen(url) == len(self.nodes) for url in self.management_urls)
+            return all(_count_connected_nodes(url) == self.size for url in self.management_urls)
         except OSError:
             return False
 
-    def _nodes_seen(self, url: str) -> int:
-        """How many run, and have not lost sight of another one."""
-        return sum(node["running"] and not node.get("partitions") for node in _ask(url, "nodes"))
-
-    def wait_until_healthy(self) -> None:
-        """See there.  A node gives a queue's member up that crashed several times while the node started, because what
-        3.10 dead-letters with was not there yet (``reached_max_restart_intensity``); only another start brings it back.
-        """
-        wait_for_servers(self._is_ready, START_SECONDS, self.servers)
-        try:
-            wait_for_servers(self._is_replicated, GIVEN_UP_SECONDS, self.servers)
-        except ServerDidNotStart:
-            for node in self._nodes_without_a_member():
-                node.kill()
-            self.start()
-            super().wait_until_healthy()
-
-    def _nodes_without_a_member(self) -> list[ServerProcess]:
-        queues = self.call("queues?columns=members,online")
-        missing = {name for queue in queues for name in {*queue.get("members", ())} - {*queue.get("online", ())}}
-        return [node for number, node in enumerate(self.nodes, 1) if f"rq{number}@localhost" in missing]
-
     def _is_replicated(self) -> bool:
-        """Whether every queue would survive the loss of one node, unless it is made to be on fewer than three."""
+        """Return whether every queue would survive a node failure, except those declared with fewer members."""
         try:
             critical = self.critical_queues()
             return not critical or critical <= self._small_queues()
         except OSError:
             return False
 
-    def critical_queues(self) -> set[Queue]:
-        """Those that would be lost with one more node.  Raises OSError where a node that runs does not answer."""
-        urls = [url for node, url in zip(self.nodes, self.management_urls, strict=True) if node.running]
-        return {queue for url in urls for queue in _critical_queues(url)}
-
     def _small_queues(self) -> set[Queue]:
-        queues = self.call("queues?columns=vhost,name,arguments")
         return {
             (queue["vhost"], queue["name"])
-            for queue in queues
-            if queue["arguments"].get("x-quorum-initial-group-size", NODES) < NODES
+            for queue in self.call("queues?columns=vhost,name,arguments")
+            if queue["arguments"].get("x-quorum-initial-group-size", self.size) < self.size
         }
 
 
+class RabbitmqNode(RabbitmqCluster):
+    """A single node."""
+
+    name = "rabbitmq-node"
+    size = 1
+    cluster_settings = ""
+
+    @property
+    def options(self) -> dict[str, object]:
+        return {**super().options, "replicas": 1}
+
+    @property
+    def durability(self) -> str:
+        return "fsynced"
+
+    def _is_replicated(self) -> bool:
+        return True
+
+
 class OldRabbitmqCluster(RabbitmqCluster):
-    """The same of version 3.10, which is Debian 12's."""
+    """Three nodes of version 3.10."""
 
     name = "rabbitmq-3.10"
-    version = (3, 10)
-    among = range(26_000, 28_000)
+    package = "rabbitmq-3.10"
+    # A node learns a plugin's feature flags when it loads the plugin. Until then, it makes a faster peer fail to start.
+    erlang_options = f"{ERLANG_OPTIONS} -eval application:load(rabbitmq_management_agent)"
+    # The nodes join one at a time, under a lock, so the first need not search for long.
+    cluster_settings = (
+        f"{CLUSTER_SETTINGS}"
+        "cluster_formation.discovery_retry_limit = 2\n"
+        "cluster_formation.discovery_retry_interval = 100\n"
+    )
 
-    @classmethod
-    def debian(cls) -> Path:
-        """This machine's own."""
-        system_program("/usr/lib/rabbitmq/bin/rabbitmq-server", "rabbitmq-server")
-        return SYSTEM
+    def wait_until_healthy(self) -> None:
+        """Also restart the nodes that have stopped a queue's member for good.
+
+        During startup, a member crashes until dead-lettering is available (`reached_max_restart_intensity`).
+        """
+        wait_for_servers(self._is_ready, START_SECONDS, self.servers)
+        try:
+            wait_for_servers(self._is_replicated, MEMBER_RESTART_SECONDS, self.servers)
+        except ServerDidNotStart:
+            for node in self._nodes_with_offline_members():
+                node.kill()
+            self.start()
+            super().wait_until_healthy()
+
+    def _nodes_with_offline_members(self) -> list[ServerProcess]:
+        queues = self.call("queues?columns=members,online")
+        offline = {name for queue in queues for name in {*queue.get("members", ())} - {*queue.get("online", ())}}
+        return [node for node in self.nodes if node.environment["RABBITMQ_NODENAME"] in offline]
 
 
-rabbitmq_cluster = RabbitmqCluster.shared
-rabbitmq_runs = RabbitmqCluster.runs
-stop_rabbitmq = RabbitmqCluster.stop_shared
-prepared_rabbitmq = RabbitmqCluster.prepared
+def _run(command: list[str | Path], node: ServerProcess, stdin: str = "") -> str:
+    result = subprocess.run(
+        command, env=node.environment, input=stdin, capture_output=True, text=True, timeout=START_SECONDS
+    )
+    assert result.returncode == 0, f"{command} failed:\n{result.stdout}{result.stderr}"
+    return result.stdout
 
 
-def _url(scheme: str, ports: list[int]) -> str:
-    addresses = ",".join(f"127.0.0.1:{port}" for port in ports)
-    return f"{scheme}://{quote(USER, safe='')}:{quote(PASSWORD, safe='')}@{addresses}"
+def _request(url: str, path: str, method: str = "GET", body: object = None) -> Any:
+    credentials = b64encode(f"{USER}:{PASSWORD}".encode()).decode()
+    headers = {"Authorization": f"Basic {credentials}", "Content-Type": "application/json"}
+    data = None if body is None else json.dumps(body).encode()
+    request = Request(f"{url}/api/{path}", data, headers, method=method)  # noqa: S310  # always http
+
+    without_proxy = build_opener(ProxyHandler({}))
+    with without_proxy.open(request, timeout=TIMEOUT_SECONDS) as response:
+        return json.loads(response.read() or b"null")
 
 
-def _ask(url: str, path: str, method: str = "GET", body: object = None) -> Any:
-    directly = build_opener(ProxyHandler({}))  # whatever proxy this machine uses otherwise
-    directly.addheaders = [("Authorization", f"Basic {b64encode(f'{USER}:{PASSWORD}'.encode()).decode()}")]
-    data = json.dumps(body).encode() if body is not None else None
-    request = Request(f"{url}/api/{path}", data, {"Content-Type": "application/json"}, method=method)  # noqa: S310  # http
-    with directly.open(request, timeout=ANSWER_SECONDS) as answer:
-        return json.loads(answer.read() or b"null")
+def _count_connected_nodes(url: str) -> int:
+    nodes = _request(url, "nodes?columns=running,partitions")
+    return sum(node["running"] and not node.get("partitions") for node in nodes)
 
 
 def _critical_queues(url: str) -> set[Queue]:
-    """Those of that node that would be lost with one more node.
-
-    The API's own check, because what it says of a queue's members elsewhere is seconds old.
-    """
+    """Use a node's health check, because the members in the list of queues are seconds out of date."""
     try:
-        _ask(url, "health/checks/node-is-quorum-critical")
+        _request(url, "health/checks/node-is-quorum-critical")
     except HTTPError as refusal:
         if refusal.code != HTTPStatus.SERVICE_UNAVAILABLE:
             raise
@@ -373,49 +384,7 @@ def _critical_queues(url: str) -> set[Queue]:
     return set()
 
 
-def _environment(folder: Path, number: int, ports: Ports) -> dict[str, str]:
-    """For the node, and for what controls it."""
-    own = folder / str(number)
-    return {
-        "PATH": "/usr/sbin:/usr/bin:/sbin:/bin",
-        "HOME": str(folder),  # the cookie, by which the nodes know each other, is there
-        "ERL_EPMD_PORT": str(ports.epmd),  # none of the machine's: its names are ours alone
-        "ERL_EPMD_ADDRESS": "127.0.0.1",
-        "RUNNING_UNDER_SYSTEMD": "true",  # the script becomes the virtual machine; it would wait for it otherwise
-        "RABBITMQ_SCRIPTS_DIR": str(folder / "installation" / "sbin"),
-        "RABBITMQ_NODENAME": f"rq{number}@localhost",
-        "RABBITMQ_DIST_PORT": str(ports.distribution),
-        "RABBITMQ_CONF_ENV_FILE": "/dev/null",
-        "RABBITMQ_CONFIG_FILE": str(own / "rabbitmq"),
-        "RABBITMQ_ENABLED_PLUGINS_FILE": str(folder / "enabled_plugins"),
-        "RABBITMQ_MNESIA_BASE": str(own / "data"),
-        "RABBITMQ_LOG_BASE": str(own),
-        "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": ERLANG_OPTIONS,
-        "ERL_AFLAGS": LOAD_PLUGIN_FIRST,
-    }
-
-
-def link_installation(folder: Path, debian: Path) -> None:
-    """RabbitMQ without the plugins that nobody uses: each module is looked for in every plugin's folder.
-
-    A node starts in half the time.
-    """
-    (there,) = (debian / "usr/lib/rabbitmq/lib").glob("rabbitmq_server-*")
-    installed = SYSTEM / there.relative_to(debian)
-    (folder / "plugins").mkdir(parents=True)
-    for part in ("sbin", "escript"):
-        (folder / part).symlink_to(installed / part)
-    for plugin in (there / "plugins").iterdir():
-        name = plugin.name.rpartition("-")[0]
-        if name in (*PLUGINS, "rabbitmq_prelaunch") or not name.startswith("rabbitmq_"):
-            (folder / "plugins" / plugin.name).symlink_to(installed / "plugins" / plugin.name)
-
-
-def _write_shared(folder: Path) -> None:
-    (folder / "enabled_plugins").write_text("[rabbitmq_management].\n")
-    cookie = folder / ".erlang.cookie"
-    cookie.write_text(secrets.token_hex(20))
-    cookie.chmod(0o400)
+def _write_definitions(folder: Path) -> None:
     users = {USER: PASSWORD, "guest": "guest"}
     everything = {"vhost": "/", "configure": ".*", "write": ".*", "read": ".*"}
     definitions = {
@@ -426,11 +395,11 @@ def _write_shared(folder: Path) -> None:
     (folder / "definitions.json").write_text(json.dumps(definitions))
 
 
-def _write_nodes(folder: Path, ports: list[Ports]) -> None:
+def _write_nodes(shared: Path, nodes: list[Ports], settings: str) -> None:
     authority = trustme.CA()
-    authority.cert_pem.write_to_path(folder / "authority.pem")
-    for number, each in enumerate(ports, 1):
-        own = folder / str(number)
-        own.mkdir()
-        (own / "rabbitmq.conf").write_text(SETTINGS.format(folder=own, shared=folder, **vars(each)))
-        (own / "server.pem").write_bytes(certificate_with_key(authority))
+    authority.cert_pem.write_to_path(shared / "authority.pem")
+    for number, ports in enumerate(nodes, 1):
+        folder = shared / str(number)
+        folder.mkdir()
+        (folder / "rabbitmq.conf").write_text(settings.format(folder=folder, shared=shared, **vars(ports)))
+        (folder / "server.pem").write_bytes(certificate_with_key(authority))

@@ -7,23 +7,17 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.support.servers.rabbitmq import RabbitmqCluster
+from tests.support.servers.rabbitmq import RabbitmqNode
 
 __all__ = ["RestorableRabbitmq", "run_restorable_rabbitmq"]
 
 
 class RestorableRabbitmq:
-    """A single node, so applications must set ``durability`` to ``fsynced``."""
+    """A single node, so applications must set `durability` to `fsynced`."""
 
     def __init__(self, folder: Path) -> None:
-        RabbitmqCluster.prepare(folder)
-        ports = RabbitmqCluster.of(folder).ports[:1]
-
-        configuration = folder / "1" / "rabbitmq.conf"
-        lines = configuration.read_text().splitlines(keepends=True)
-        configuration.write_text("".join(line for line in lines if not line.startswith("cluster_formation.")))
-
-        self.cluster = RabbitmqCluster(folder, ports)
+        RabbitmqNode.prepare(folder)
+        self.cluster = RabbitmqNode.of(folder)
         self.url = f"{self.cluster.url}?replicas=1&management_url={self.cluster.management_url}"
         self._data = folder / "1" / "data"
         self._snapshot = folder / "snapshot"
@@ -41,13 +35,13 @@ class RestorableRabbitmq:
             shutil.copytree(self._snapshot, self._data)
 
     def wipe(self) -> None:
-        """Restart RabbitMQ without data.  Users come back from the definitions file."""
+        """Restart RabbitMQ without data. Users come back from the definitions file."""
         with self._stopped():
             shutil.rmtree(self._data)
 
     @contextmanager
     def _stopped(self) -> Iterator[None]:
-        # Like ``rabbitmqctl stop_app``.  The Erlang VM keeps running, which saves most of the startup time.
+        # Like `rabbitmqctl stop_app`. The Erlang VM keeps running, which saves most of the startup time.
         self.cluster.evaluate("ok = rabbit:stop()")
         yield
         self.cluster.evaluate("ok = rabbit:start()")
@@ -56,7 +50,7 @@ class RestorableRabbitmq:
 
 @contextmanager
 def run_restorable_rabbitmq(folder: Path) -> Iterator[RestorableRabbitmq]:
-    """Run a node in ``folder`` for the ``with`` block."""
+    """Run a node in `folder` for the `with` block."""
     broker = RestorableRabbitmq(folder)
     try:
         broker.cluster.start()
