@@ -1,4 +1,4 @@
-"""An HTTP server on 127.0.0.1 that answers as a test scripts it, for responses that Apicurio cannot be made to give."""
+"""A schema registry on 127.0.0.1 with scripted responses, including errors that Apicurio cannot produce."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def scripted_registry(tls: ssl.SSLContext | None = None) -> Iterator[ScriptedReg
 
     class Handler(BaseHTTPRequestHandler):
         def handle(self) -> None:
-            with suppress(OSError):  # the client has given up, or the handshake has failed
+            with suppress(OSError):  # the client has disconnected, or the handshake has failed
                 super().handle()
 
         def answer(self) -> None:

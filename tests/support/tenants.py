@@ -1,4 +1,4 @@
-"""A small application on the memory broker, whose tables and tenants each test chooses."""
+"""A message type and an SQL helper for tests that inspect databases."""
 
 from __future__ import annotations
 

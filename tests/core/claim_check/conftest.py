@@ -4,13 +4,14 @@ from pathlib import Path
 import pytest
 
 from tests.core.claim_check.support import Billing, StubStore, run_stub
+from tests.support.timeouts import TIMEOUT_SECONDS
 
 
 @pytest.fixture(autouse=True)
-def _unhurried_check(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A check of the store that timed out under load would be an outage, where tests expect the store's answer."""
+def _long_store_check_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A check of the store that timed out under load would be an outage, where tests expect the response."""
     for module in ("store", "lifecycle"):
-        monkeypatch.setattr(f"reliamq.claim_check.{module}.CHECK_SECONDS", 60.0)
+        monkeypatch.setattr(f"reliamq.claim_check.{module}.CHECK_SECONDS", TIMEOUT_SECONDS)
 
 
 @pytest.fixture

@@ -1,10 +1,10 @@
-"""An application with a claim check, and an S3 stub whose answers a test controls."""
+"""An application with a claim check, and an S3 stub whose responses a test controls."""
 
 from __future__ import annotations
 
 import threading
 import uuid
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -17,10 +17,11 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from reliamq import Backoff, Delivery, Reliamq, Settings, outbox
 from reliamq.claim_check import ClaimCheck
 from reliamq.spi import DeadLetterRecord
+from tests.core.topics.support import dead_letters_of
+from tests.support.waiting import eventually
 
 THRESHOLD = 1000
 LARGE = 5000
-TIMEOUT_SECONDS = 60
 
 
 class Invoice(BaseModel):
@@ -56,9 +57,13 @@ class Billing:
         }
         self.app = Reliamq(Settings(**(defaults | settings)))
         self.invoices = self.app.topic(
-            "invoices", Invoice, key=lambda it: it.account, claim_check=claim_check, max_message_bytes=max_message_bytes
+            "invoices",
+            Invoice,
+            key=lambda invoice: invoice.account,
+            claim_check=claim_check,
+            max_message_bytes=max_message_bytes,
         )
-        self.notes = self.app.topic("notes", Invoice, key=lambda it: it.account)
+        self.notes = self.app.topic("notes", Invoice, key=lambda invoice: invoice.account)
 
         self.handled: list[Invoice] = []
         self.deliveries: list[Delivery] = []
@@ -96,30 +101,21 @@ class Billing:
             stop.set()
 
     async def relay_all(self) -> None:
+        async def is_empty() -> bool:
+            return not (await store.status()).waiting
+
         async with self.running(worker=False), self.app.outbox_store() as store:
-            with anyio.fail_after(TIMEOUT_SECONDS):
-                while (await store.status()).waiting:
-                    await anyio.sleep(0.02)
+            await eventually(is_empty)
 
     async def dead_letters(self) -> list[DeadLetterRecord]:
-        async with self.app.dead_letters() as queue:
-            return list(await queue.list())
+        return await dead_letters_of(self.app)
 
     async def wait_for_dead_letters(self, count: int = 1) -> list[DeadLetterRecord]:
-        with anyio.fail_after(TIMEOUT_SECONDS):
-            while len(letters := await self.dead_letters()) < count:
-                await anyio.sleep(0.02)
-        return letters
+        return await dead_letters_of(self.app, count)
 
     async def replay(self) -> None:
         async with self.app.dead_letters() as queue:
             await queue.replay(await queue.list())
-
-
-async def until(condition: Callable[[], object], seconds: float = TIMEOUT_SECONDS) -> None:
-    with anyio.fail_after(seconds):
-        while not condition():
-            await anyio.sleep(0.01)
 
 
 def objects_in(folder: Path) -> list[Path]:
@@ -130,7 +126,7 @@ class StubStore(ThreadingHTTPServer):
     """Enough of S3 on a loopback port to store objects.
 
     Attributes:
-        accepts_uploads: While this is cleared, an upload gets no answer.
+        accepts_uploads: While this is cleared, an upload gets no response.
         error: If set, the status and the body of every response.
         lifecycle: The XML of the lifecycle rules, or None if access to them is denied.
         requests: The method and the path of each request.
@@ -193,7 +189,7 @@ class _StubHandler(BaseHTTPRequestHandler):
             status = error[0]
             body = error[1].encode()
 
-        with suppress(ConnectionError):  # the client has given up
+        with suppress(ConnectionError):  # the client has disconnected
             self.send_response(status)
             self.send_header("Content-Length", str(len(body)))
             self.send_header("ETag", f'"{uuid.uuid4().hex}"')

@@ -1,4 +1,4 @@
-"""The audit reads the lifecycle rules that can apply to bodies, and says when it cannot read them."""
+"""The audit reads the lifecycle rules that can apply to bodies, and reports when it cannot read them."""
 
 import sys
 
@@ -7,7 +7,8 @@ import pytest
 from reliamq.claim_check import ClaimCheck
 from reliamq.operations.audit import audit_all
 from reliamq.spi import Severity
-from tests.core.claim_check.support import THRESHOLD, Billing, invoice, until
+from tests.core.claim_check.support import THRESHOLD, Billing, invoice
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 
@@ -49,7 +50,7 @@ async def test_only_rules_that_remove_bodies_count(tmp_path, stub):
         assert await severities(*harmless, rule) == [Severity.LOSES], rule
 
 
-async def test_the_audit_says_what_it_cannot_check(billing, tmp_path, stub, monkeypatch):
+async def test_the_audit_reports_rules_that_it_cannot_read(billing, tmp_path, stub, monkeypatch):
     (finding,) = await findings_about("lifecycle", billing.app)
     assert finding.severity is Severity.UNSEEN
     assert "less than 14 days old" in finding.fix
@@ -63,11 +64,12 @@ async def test_the_audit_says_what_it_cannot_check(billing, tmp_path, stub, monk
     assert "pip install botocore" in finding.found
 
 
+@pytest.mark.xdist_group("mysql")
 async def test_a_small_packet_limit_is_reported_and_a_body_within_it_is_relayed(tmp_path, bodies, mysql_url, caplog):
     billing = Billing(tmp_path, {"url": bodies}, database=mysql_url)
     async with billing.app, billing.running():
         await billing.add(invoice(1, size=5_000_000))
-        await until(lambda: billing.handled)
+        await eventually(lambda: billing.handled)
 
     (finding,) = await findings_about("max_allowed_packet", billing.app)
     assert str(finding) in caplog.text

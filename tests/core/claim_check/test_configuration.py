@@ -9,7 +9,8 @@ import pytest
 from reliamq import CloudEvents, ConfigurationError, Settings, Topic
 from reliamq.claim_check import ClaimCheck
 from reliamq.spi import NotPermitted
-from tests.core.claim_check.support import Billing, Invoice, invoice, until
+from tests.core.claim_check.support import Billing, Invoice, invoice
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 
@@ -100,7 +101,7 @@ async def test_each_provider_reports_a_missing_bucket_and_carries_a_body(tmp_pat
     billing = Billing(tmp_path, providers(stub)[provider])
     async with billing.app, billing.running(relay=False):
         await billing.invoices.publish(invoice(1))
-        await until(lambda: billing.handled == [invoice(1)])
+        await eventually(lambda: billing.handled == [invoice(1)])
 
 
 async def test_denied_access_is_an_error_that_does_not_quote_the_response(tmp_path, stub):

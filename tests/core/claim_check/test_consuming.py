@@ -1,4 +1,4 @@
-"""A worker verifies each body, and reads only from its own store, whatever a message says."""
+"""A worker verifies each body, and reads only from its own store, regardless of the reference."""
 
 import logging
 from dataclasses import replace
@@ -9,8 +9,9 @@ import pytest
 from reliamq import Reliamq, Settings
 from reliamq.claim_check import ClaimCheck
 from reliamq.testing import run
-from tests.core.claim_check.support import LARGE, THRESHOLD, Billing, Invoice, invoice, objects_in, until
+from tests.core.claim_check.support import LARGE, THRESHOLD, Billing, Invoice, invoice, objects_in
 from tests.support.tiers import soak
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 
@@ -40,7 +41,7 @@ async def test_a_damaged_object_becomes_a_dead_letter_that_can_be_replayed(billi
 
             stored.write_bytes(original)
             await billing.replay()
-            await until(lambda: billing.handled == [invoice(1)])
+            await eventually(lambda: billing.handled == [invoice(1)])
 
 
 async def test_a_message_cannot_name_another_location(billing, bodies, tmp_path):
@@ -67,7 +68,7 @@ async def test_a_message_cannot_name_another_location(billing, bodies, tmp_path)
     async with billing.app, billing.running(relay=False):
         for message in [*messages, reference(digest, tenant="acme")]:
             await billing.app.publish(message)
-        await until(lambda: billing.handled)
+        await eventually(lambda: billing.handled)
         letters = await billing.wait_for_dead_letters(len(messages))
 
     assert {letter.message.id for letter in letters} == {message.id for message in messages}
@@ -111,14 +112,14 @@ async def test_a_failing_store_makes_the_key_wait_without_an_attempt(tmp_path, s
         stub.error = error
 
         async with billing.running(relay=False):
-            await until(lambda: "cannot download the body" in caplog.text)
+            await eventually(lambda: "cannot download the body" in caplog.text)
             await billing.invoices.publish(invoice(3, size=10, account="bob"))
-            await until(lambda: billing.handled)
+            await eventually(lambda: billing.handled)
 
             stub.error = None
-            await until(lambda: len(billing.handled) == 3)
+            await eventually(lambda: len(billing.handled) == 3)
 
-    assert [it.number for it in billing.handled] == [3, 1, 2]
+    assert [message.number for message in billing.handled] == [3, 1, 2]
     assert [delivery.attempt for delivery in billing.deliveries] == [1, 1, 1]
 
 
@@ -129,16 +130,18 @@ async def test_a_missing_directory_is_an_outage_and_is_not_recreated(billing, bo
         unmounted = bodies.rename(bodies.with_name("unmounted"))
 
         async with billing.running():
-            await until(lambda: "cannot download the body" in caplog.text and "cannot upload a body" in caplog.text)
+            await eventually(
+                lambda: "cannot download the body" in caplog.text and "cannot upload a body" in caplog.text
+            )
             assert not bodies.exists()
             unmounted.rename(bodies)
-            await until(lambda: billing.handled == [invoice(1), invoice(2)])
+            await eventually(lambda: billing.handled == [invoice(1), invoice(2)])
 
 
 async def test_a_consumer_without_the_claim_check_waits_for_a_deployment_and_then_dead_letters(tmp_path, caplog):
     producer = Reliamq(Settings())
     invoices = producer.topic(
-        "invoices", Invoice, key=lambda it: it.account, claim_check=ClaimCheck(threshold_bytes=100)
+        "invoices", Invoice, key=lambda message: message.account, claim_check=ClaimCheck(threshold_bytes=100)
     )
     consumer = Billing(tmp_path, {}, claim_check=None, worker={"unknown_patience": "5s"})
 

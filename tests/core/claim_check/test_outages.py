@@ -7,14 +7,16 @@ import anyio
 import pytest
 
 from reliamq import Rejected
-from tests.core.claim_check.support import Billing, invoice, until
+from tests.core.claim_check.support import Billing, invoice
+from tests.support.timeouts import TIMEOUT_SECONDS
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 
 OVERLOADED = (503, "<Code>SlowDown</Code>")
 
 
-async def test_an_upload_that_outlasts_the_lease_is_finished_once_while_other_messages_go_on(tmp_path, stub):
+async def test_an_upload_that_outlasts_the_lease_runs_once_and_blocks_no_other_topic(tmp_path, stub):
     billing = Billing(
         tmp_path, stub.settings, relay={"poll": "10ms", "attempts": 1, "lease": "2s", "batch_bytes": 2000}
     )
@@ -22,16 +24,16 @@ async def test_an_upload_that_outlasts_the_lease_is_finished_once_while_other_me
 
     async with billing.app, billing.running():
         await billing.add(invoice(1), invoice(2, size=10))
-        await until(lambda: stub.count("PUT"))
+        await eventually(lambda: stub.count("PUT"))
         await billing.add_note(3)
-        await until(lambda: billing.noted)
+        await eventually(lambda: billing.noted)
         await anyio.sleep(2)
         assert billing.handled == []
 
         stub.accepts_uploads.set()
-        await until(lambda: len(billing.handled) == 2)
+        await eventually(lambda: len(billing.handled) == 2)
 
-    assert [it.number for it in billing.handled] == [1, 2]
+    assert [message.number for message in billing.handled] == [1, 2]
     assert stub.count("PUT") == 1
 
 
@@ -42,14 +44,14 @@ async def test_the_relay_counts_no_attempt_and_holds_back_only_the_key(tmp_path,
         await billing.add(invoice(1), invoice(2, size=10), invoice(3, size=10, account="bob"))
 
         async with billing.running():
-            await until(lambda: billing.handled and stub.count("PUT") > 2)
+            await eventually(lambda: billing.handled and stub.count("PUT") > 2)
             status = await store.status()
             assert (status.parked, status.retrying) == (0, 0)
 
             stub.error = None
-            await until(lambda: len(billing.handled) == 3)
+            await eventually(lambda: len(billing.handled) == 3)
 
-    assert [it.number for it in billing.handled] == [3, 1, 2]
+    assert [message.number for message in billing.handled] == [3, 1, 2]
 
 
 async def test_a_relay_stops_during_an_upload_and_keeps_the_row(tmp_path, stub):
@@ -59,12 +61,12 @@ async def test_a_relay_stops_during_an_upload_and_keeps_the_row(tmp_path, stub):
     async with billing.app, billing.app.outbox_store() as store:
         await billing.add(invoice(1))
         async with billing.running(worker=False):
-            await until(lambda: stub.count("PUT"))
+            await eventually(lambda: stub.count("PUT"))
 
         assert (await store.status()).waiting == 1
 
 
-@pytest.mark.parametrize("fault", ["error", "no answer"])
+@pytest.mark.parametrize("fault", ["error", "no response"])
 async def test_direct_publishing_is_certainly_rejected_at_the_deadline(tmp_path, stub, fault):
     billing = Billing(tmp_path, stub.settings)
     async with billing.app, billing.running(relay=False):
@@ -79,7 +81,7 @@ async def test_direct_publishing_is_certainly_rejected_at_the_deadline(tmp_path,
         stub.error = None
         stub.accepts_uploads.set()
         await billing.invoices.publish(invoice(2))
-        await until(lambda: billing.handled)
+        await eventually(lambda: billing.handled)
 
     assert billing.handled == [invoice(2)]
 
@@ -89,28 +91,28 @@ async def test_direct_publishing_retries_and_holds_back_only_the_key(tmp_path, s
     async with billing.app, billing.running(relay=False):
         stub.error = OVERLOADED
         invoices = [invoice(1), invoice(2, size=10), invoice(3, size=10)]
-        calls = [asyncio.create_task(billing.invoices.publish(it)) for it in invoices]
-        await until(lambda: stub.count("PUT") > 2)
+        calls = [asyncio.create_task(billing.invoices.publish(message)) for message in invoices]
+        await eventually(lambda: stub.count("PUT") > 2)
         calls.pop(1).cancel()
 
         await billing.invoices.publish(invoice(4, size=10, account="bob"))
         await billing.notes.publish(invoice(5))
-        await until(lambda: billing.handled)
+        await eventually(lambda: billing.handled)
 
         stub.error = None
         await asyncio.gather(*calls)
-        await until(lambda: len(billing.handled) == 3)
+        await eventually(lambda: len(billing.handled) == 3)
 
-    assert [it.number for it in billing.handled] == [4, 1, 3]
+    assert [message.number for message in billing.handled] == [4, 1, 3]
 
 
 async def test_closing_waits_for_an_upload(tmp_path, stub):
-    billing = Billing(tmp_path, stub.settings)
+    billing = Billing(tmp_path, stub.settings, publisher={"close_deadline": TIMEOUT_SECONDS})
     stub.accepts_uploads.clear()
 
     async with billing.app:
         call = asyncio.create_task(billing.invoices.publish(invoice(1), id="first"))
-        await until(lambda: stub.count("PUT"))
+        await eventually(lambda: stub.count("PUT"))
         asyncio.get_running_loop().call_later(0.1, stub.accepts_uploads.set)
 
     assert (await call).message_id == "first"
@@ -122,7 +124,7 @@ async def test_closing_rejects_and_names_an_upload_that_does_not_finish(tmp_path
 
     async with billing.app:
         call = asyncio.create_task(billing.invoices.publish(invoice(1), id="first"))
-        await until(lambda: stub.count("PUT"))
+        await eventually(lambda: stub.count("PUT"))
 
     with pytest.raises(Rejected, match="closed before the body was uploaded"):
         await call

@@ -1,4 +1,4 @@
-"""Every way of publishing uploads a large body, and the size limits apply to what the broker gets."""
+"""Every way of publishing uploads a large body, and the size limits apply to the reference."""
 
 import asyncio
 import subprocess
@@ -18,8 +18,11 @@ from reliamq.operations.bodies import show_body_offline
 from reliamq.operations.failures import ParkedMessages
 from reliamq.spi import Undecodable
 from reliamq.testing import run
-from tests.core.claim_check.support import LARGE, THRESHOLD, Billing, Invoice, invoice, objects_in, until
+from tests.core.claim_check.support import LARGE, THRESHOLD, Billing, Invoice, invoice, objects_in
+from tests.support.outbox import database as database
+from tests.support.tenants import sql
 from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 
@@ -34,7 +37,7 @@ async def test_the_relay_uploads_only_committed_large_bodies(billing, bodies):
         assert objects_in(bodies) == []
 
         async with billing.running():
-            await until(lambda: len(billing.handled) == 3)
+            await eventually(lambda: len(billing.handled) == 3)
 
     assert billing.handled == [invoice(1), invoice(2, size=10), invoice(3)]
     stored = [invoice(number).model_dump_json().encode() for number in (1, 3)]
@@ -58,7 +61,7 @@ async def test_concurrent_calls_with_one_key_are_stored_in_call_order(billing):
     invoices = [invoice(number, size=(LARGE, 10, 10)[number % 3]) for number in range(12)]
     async with billing.app, billing.running(relay=False):
         await asyncio.gather(*map(billing.invoices.publish, invoices))
-        await until(lambda: len(billing.handled) == 12)
+        await eventually(lambda: len(billing.handled) == 12)
 
     assert billing.handled == invoices
 
@@ -66,7 +69,7 @@ async def test_concurrent_calls_with_one_key_are_stored_in_call_order(billing):
 async def test_another_event_loop_can_publish(billing):
     async with billing.app, billing.running(relay=False):
         await anyio.to_thread.run_sync(asyncio.run, billing.invoices.publish(invoice(1)))
-        await until(lambda: billing.handled == [invoice(1)])
+        await eventually(lambda: billing.handled == [invoice(1)])
 
 
 async def test_a_replayed_dead_letter_keeps_its_reference(billing, bodies):
@@ -79,7 +82,7 @@ async def test_a_replayed_dead_letter_keeps_its_reference(billing, bodies):
 
         billing.fails = False
         await billing.replay()
-        await until(lambda: billing.handled == [invoice(1)])
+        await eventually(lambda: billing.handled == [invoice(1)])
 
     size = stored.stat().st_size
     assert letter.message.body == f"sha256={stored.name} size={size} content-type=application/json".encode()
@@ -93,14 +96,12 @@ async def test_an_outbox_replay_uploads_again(tmp_path, bodies):
     billing = Billing(tmp_path, {"url": bodies}, outbox={"keep": "1h"})
     async with billing.app, billing.running(worker=False), billing.app.outbox_store() as store:
         await billing.add(invoice(1))
-        with anyio.fail_after(60):
-            while not (await store.status()).kept:
-                await anyio.sleep(0.02)
+        await eventually(lambda: sql(billing.app.settings.database, "SELECT 1 FROM reliamq_outbox_sent"))
         (stored,) = objects_in(bodies)
         stored.unlink()
 
         assert await store.replay(since=timedelta(hours=1)) == 1
-        await until(stored.exists)
+        await eventually(stored.exists)
 
 
 @pytest.mark.usefixtures("_unhurried_history")
@@ -114,7 +115,7 @@ async def test_a_repair_uploads_again(tmp_path, bodies):
     billing = Billing(tmp_path, {"url": bodies}, outbox={"keep": "1h"}, broker=f"embedded:///{tmp_path}/new.db")
     async with billing.app, billing.running(relay=False):
         await billing.app.reconcile(repair=True)
-        await until(lambda: billing.handled == [invoice(1)])
+        await eventually(lambda: billing.handled == [invoice(1)])
 
 
 async def test_a_body_over_the_maximum_is_refused_before_any_upload(tmp_path, bodies):
@@ -148,7 +149,7 @@ def test_the_limits_of_the_broker_apply_to_the_reference(tmp_path, bodies, url):
         assert len(session.new) == 1
 
 
-async def test_a_relay_without_the_claim_check_parks_what_the_broker_cannot_take(tmp_path, bodies, billing):
+async def test_a_relay_without_the_claim_check_parks_an_oversized_message(tmp_path, bodies, billing):
     async with billing.app:
         await billing.add(invoice(1), invoice(2, size=2000, account="bob"))
 
@@ -158,14 +159,7 @@ async def test_a_relay_without_the_claim_check_parks_what_the_broker_cannot_take
         assert await store.requeue(None) == 1
 
     async with billing.app, billing.running():
-        await until(lambda: len(billing.handled) == 2)
-
-
-@pytest.fixture(params=["sqlite", "postgresql", pytest.param("mariadb", marks=pytest.mark.xdist_group("mysql"))])
-def database(request, tmp_path):
-    if request.param == "sqlite":
-        return f"sqlite:///{tmp_path}/database.db"
-    return request.getfixturevalue(f"{request.param}_url")
+        await eventually(lambda: len(billing.handled) == 2)
 
 
 async def test_a_list_of_parked_rows_does_not_load_large_bodies(tmp_path, bodies, database):
@@ -203,7 +197,7 @@ async def test_each_of_several_brokers_gets_references(tmp_path, bodies):
         await scans.publish(invoice(2, size=2_000_000))
         async with billing.app.transaction() as session:
             outbox.add(session, scans, invoice(3, size=2_000_000))
-        await until(lambda: billing.handled and sorted(scanned) == [2, 3])
+        await eventually(lambda: billing.handled and sorted(scanned) == [2, 3])
 
     assert [path.parent.name for path in objects_in(bodies)] == ["invoices", "scans", "scans"]
 
@@ -226,7 +220,7 @@ async def test_each_tenant_has_its_own_folder(tmp_path, bodies):
         async with app.transaction(tenant="..") as session:
             outbox.add(session, invoices, invoice(1))
         await invoices.publish(invoice(1), tenant="acme")
-        await until(lambda: len(handled) == 2)
+        await eventually(lambda: len(handled) == 2)
         stop.set()
 
     assert dict(handled) == {"..": invoice(1), "acme": invoice(1)}
@@ -265,7 +259,8 @@ async def test_applications_in_one_harness_share_the_store_and_pass_on_correlati
     @consumer.handler(copies, group="archive", effects="transaction", batch=Batch())
     async def archive(batch: list[Invoice], deliveries: list[Delivery]) -> None:
         seen.extend(
-            (len(it.document), delivery.message.correlation_id) for it, delivery in zip(batch, deliveries, strict=True)
+            (len(message.document), delivery.message.correlation_id)
+            for message, delivery in zip(batch, deliveries, strict=True)
         )
 
     async with run(producer) as stage:

@@ -11,8 +11,9 @@ from botocore.session import Session
 from reliamq import ConfigurationError
 from reliamq.operations.audit import audit_all
 from reliamq.spi import NotPermitted, Severity
-from tests.core.claim_check.support import LARGE, Billing, invoice, until
+from tests.core.claim_check.support import LARGE, Billing, invoice
 from tests.support.servers.seaweedfs import ACCESS_KEY, BUCKET, REGION, SECRET_KEY
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("seaweedfs")]
 
@@ -51,7 +52,7 @@ async def test_an_expired_object_becomes_a_dead_letter(seaweedfs, tmp_path):
 async def test_an_outage_under_load_uses_no_attempt_and_keeps_keys_in_order(
     seaweedfs, tmp_path, caplog, fault, seconds
 ):
-    billing = Billing(tmp_path, seaweedfs.new_store() | {"timeout": "1s" if fault == "pause" else "60s"})
+    billing = Billing(tmp_path, seaweedfs.new_store() | {"timeout": "5s" if fault == "pause" else "60s"})
     added = []
     stop = anyio.Event()
 
@@ -68,7 +69,7 @@ async def test_an_outage_under_load_uses_no_attempt_and_keeps_keys_in_order(
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(produce)
             async with billing.running(relay=False):
-                await until(lambda: len(billing.handled) > 3)
+                await eventually(lambda: len(billing.handled) > 3)
 
             # Without a worker for a moment, so that references are on the broker when the store stops
             await billing.invoices.publish(direct := invoice(-1, account="direct"), deadline=timedelta(minutes=2))
@@ -76,24 +77,28 @@ async def test_an_outage_under_load_uses_no_attempt_and_keeps_keys_in_order(
 
             async with billing.running(relay=False):
                 await anyio.sleep(seconds)
-                await until(lambda: "cannot download the body" in caplog.text and "cannot upload a body" in caplog.text)
+                await eventually(
+                    lambda: "cannot download the body" in caplog.text and "cannot upload a body" in caplog.text
+                )
 
                 notes = len(billing.noted)
-                await until(lambda: len(billing.noted) > notes + 3)
+                await eventually(lambda: len(billing.noted) > notes + 3)
                 status = await store.status()
                 assert status.waiting
                 assert (status.parked, status.retrying) == (0, 0)
 
                 await anyio.to_thread.run_sync(seaweedfs.start)
                 stop.set()
-                await until(lambda: len(billing.handled) == len(added) + 1, 300)
+                await eventually(lambda: len(billing.handled) == len(added) + 1, 300)
 
         assert await billing.dead_letters() == []
 
     assert direct in billing.handled
     assert {delivery.attempt for delivery in billing.deliveries} == {1}
     for account in ACCOUNTS:
-        assert [it for it in billing.handled if it.account == account] == [it for it in added if it.account == account]
+        assert [message for message in billing.handled if message.account == account] == [
+            message for message in added if message.account == account
+        ]
 
 
 @pytest.fixture

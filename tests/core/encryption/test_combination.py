@@ -117,7 +117,8 @@ async def test_an_upcast_gets_the_downloaded_and_decrypted_record() -> None:
 
 @pytest.mark.parametrize("size", [1, 2000])
 async def test_a_worker_whose_topic_is_not_yet_encrypted_never_handles_ciphertext(size: int) -> None:
-    old, new = Reliamq(Settings(worker={"unknown_patience": 60})), Reliamq(Settings())
+    old = Reliamq(Settings(worker={"unknown_patience": 60}))
+    new = Reliamq(Settings())
     claim_check = ClaimCheck(threshold_bytes=1000)
     encrypted = new.topic("files", bytes, serializer=Raw(), encryption=KEYS, claim_check=claim_check)
     plain = old.topic("files", bytes, serializer=Raw(), claim_check=claim_check)

@@ -1,4 +1,4 @@
-"""Encrypted topics from publisher to handler: rotation, change-over, tampering, and where the plaintext must not be."""
+"""Encrypted topics from publisher to handler: key rotation, migration, tampering and plaintext leaks."""
 
 from __future__ import annotations
 
@@ -21,8 +21,11 @@ from reliamq.encryption import Keyring, keys
 from reliamq.settings import HistorySettings, OutboxSettings
 from reliamq.spi import DeadLetterRecord, InvalidMessage
 from reliamq.testing import run
+from tests.core.topics.support import dead_letters_of
 from tests.support.docs import python, titled
 from tests.support.local_app import Cancelled, Order, settings, working
+from tests.support.tenants import sql
+from tests.support.timeouts import TIMEOUT_SECONDS
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
@@ -64,7 +67,7 @@ class Service:
             self.handled.append(-cancelled.number)
 
 
-def on_files(folder: Path, **changes: Any) -> Settings:
+def embedded_settings(folder: Path, **changes: Any) -> Settings:
     return settings(f"embedded:///{folder}/broker.db", folder, lease=30).model_copy(update=changes)
 
 
@@ -77,14 +80,6 @@ async def relaying(app: Reliamq) -> AsyncIterator[None]:
         stop.set()
 
 
-async def dead_letters(app: Reliamq, count: int = 0) -> list[DeadLetterRecord]:
-    with anyio.fail_after(60):
-        async with app.dead_letters() as queue:
-            while len(records := await queue.list()) < count:
-                await anyio.sleep(0.02)
-    return list(records)
-
-
 @pytest.mark.parametrize(
     "versions",
     [
@@ -92,13 +87,13 @@ async def dead_letters(app: Reliamq, count: int = 0) -> list[DeadLetterRecord]:
             [Keyring({"a": OLD}), Keyring({"a": OLD, "b": NEW}), Keyring({"b": NEW, "a": OLD})], id="rotation"
         ),
         pytest.param(
-            [None, Keyring({"a": OLD}, plaintext="publish"), Keyring({"a": OLD}, plaintext="accept")], id="change-over"
+            [None, Keyring({"a": OLD}, plaintext="publish"), Keyring({"a": OLD}, plaintext="accept")], id="migration"
         ),
     ],
 )
 async def test_a_rolling_deploy_causes_no_dead_letter(tmp_path: Path, versions: list[Keyring | None]) -> None:
     """Each version publishes while the one before and the one after it consume."""
-    services = [Service(keyring, on_files(tmp_path)) for keyring in versions]
+    services = [Service(keyring, embedded_settings(tmp_path)) for keyring in versions]
     handled: list[int] = []
     for service in services:
         service.handled = handled
@@ -115,11 +110,11 @@ async def test_a_rolling_deploy_causes_no_dead_letter(tmp_path: Path, versions: 
                 for publisher in publishers * 3:
                     await services[publisher].orders.publish(Order(number=published))
                     published += 1
-                await eventually(lambda: len(handled) >= published, seconds=60)  # noqa: B023
+                await eventually(lambda: len(handled) >= published)  # noqa: B023
                 stop.set()
 
     assert handled == list(range(published))
-    assert await dead_letters(services[0].app) == []
+    assert await dead_letters_of(services[0].app) == []
 
 
 @pytest.mark.usefixtures("_unhurried_history")
@@ -128,8 +123,9 @@ async def test_the_plaintext_is_in_no_file_log_or_dead_letter_and_the_relay_has_
 ) -> None:
     caplog.set_level(logging.DEBUG)
     day = timedelta(days=1)
-    configured = on_files(tmp_path, outbox=OutboxSettings(keep=day), history=HistorySettings(keep=day))
-    app, relay = Reliamq(configured), Reliamq(configured)
+    configured = embedded_settings(tmp_path, outbox=OutboxSettings(keep=day), history=HistorySettings(keep=day))
+    app = Reliamq(configured)
+    relay = Reliamq(configured)
     notes = app.topic("notes", StrictNote, encryption=Keyring({"a": OLD}))
     relay.topic("notes", StrictNote, groups=["ward"], encryption=Keyring.from_file(tmp_path / "absent"))
     lenient = Topic("notes", Note, encryption=Keyring({"a": OLD}))
@@ -145,7 +141,7 @@ async def test_the_plaintext_is_in_no_file_log_or_dead_letter_and_the_relay_has_
             outbox.add(session, notes, StrictNote(text=SECRET), id="fails")
             outbox.add(session, lenient, Note(text=SECRET, is_valid=False), id="invalid")
             outbox.add(session, notes, StrictNote(text=SECRET), delay=day)
-        records = await dead_letters(app, 2)
+        records = await dead_letters_of(app, 2)
 
     stored = b"".join(file.read_bytes() for file in tmp_path.iterdir() if file.is_file())
     assert seen == [SECRET, SECRET]
@@ -157,8 +153,8 @@ async def test_the_plaintext_is_in_no_file_log_or_dead_letter_and_the_relay_has_
 
 
 async def test_a_modified_moved_or_plain_body_becomes_a_dead_letter_with_its_reason(tmp_path: Path) -> None:
-    service = Service(Keyring({"a": OLD}), on_files(tmp_path))
-    intruder = Service(None, on_files(tmp_path))
+    service = Service(Keyring({"a": OLD}), embedded_settings(tmp_path))
+    intruder = Service(None, embedded_settings(tmp_path))
     genuine = service.orders.message(Order(number=1), id="genuine")
     of_other_topic = Topic("returns", Order, encryption=Keyring({"a": OLD})).message(Order(number=1), id="topic")
     forged = {
@@ -175,8 +171,8 @@ async def test_a_modified_moved_or_plain_body_becomes_a_dead_letter_with_its_rea
         for message_id, (message, _) in forged.items():
             await intruder.app.publish(replace(message, id=message_id))
         await intruder.app.publish(genuine)
-        records = await dead_letters(service.app, len(forged))
-        await eventually(lambda: bool(service.handled), seconds=60)
+        records = await dead_letters_of(service.app, len(forged))
+        await eventually(lambda: service.handled)
 
     assert service.handled == [1]
     for record in records:
@@ -248,7 +244,7 @@ async def test_tenants_long_ids_and_delays() -> None:
 
 @pytest.mark.usefixtures("_unhurried_history")
 async def test_a_repair_needs_no_key(tmp_path: Path) -> None:
-    configured = on_files(tmp_path, outbox=OutboxSettings(keep=timedelta(days=1)))
+    configured = embedded_settings(tmp_path, outbox=OutboxSettings(keep=timedelta(days=1)))
 
     def create(keyring: Keyring, broker: str) -> tuple[Reliamq, Topic[Order]]:
         app = Reliamq(configured.model_copy(update={"broker": f"embedded:///{tmp_path}/{broker}"}))
@@ -265,15 +261,13 @@ async def test_a_repair_needs_no_key(tmp_path: Path) -> None:
     async with relaying(app):
         async with app.transaction() as session:
             outbox.add(session, orders, Order(number=1))
-        with anyio.fail_after(60):
-            while (await app.status()).outbox.waiting:
-                await anyio.sleep(0.02)
+        await eventually(lambda: sql(configured.database, "SELECT 1 FROM reliamq_outbox_sent"))
 
     operator, _ = create(Keyring.from_env("ABSENT_KEYS"), "new.db")
     await operator.declare()
     await operator.reconcile(repair=True)
     async with working(create(Keyring({"a": OLD}), "new.db")[0]):
-        await eventually(lambda: handled == [1], seconds=60)
+        await eventually(lambda: handled == [1])
 
 
 async def test_a_handler_cannot_republish_the_decrypted_message() -> None:
@@ -295,7 +289,7 @@ async def test_a_handler_cannot_republish_the_decrypted_message() -> None:
 
 
 async def test_only_a_replay_may_send_plaintext_to_one_group() -> None:
-    """A handler sees `only_group` on a replayed message, so that attribute does not exempt what the handler sends."""
+    """A handler sees `only_group` on a replayed message, so that attribute does not exempt its own messages."""
     service = Service(Keyring({"a": OLD}, plaintext="accept"))
     plain = Service(None).orders.message(Order(number=1))
 
@@ -311,10 +305,10 @@ async def test_only_a_replay_may_send_plaintext_to_one_group() -> None:
 
 
 async def test_a_worker_without_keys_does_not_start(tmp_path: Path) -> None:
-    service = Service(Keyring.from_env("ABSENT_KEYS"), on_files(tmp_path))
+    service = Service(Keyring.from_env("ABSENT_KEYS"), embedded_settings(tmp_path))
 
     async with service.app:
-        with anyio.fail_after(60), pytest.raises(ConfigurationError, match="ABSENT_KEYS: it is not set"):
+        with anyio.fail_after(TIMEOUT_SECONDS), pytest.raises(ConfigurationError, match="ABSENT_KEYS: it is not set"):
             await service.app.run_worker(anyio.Event())
 
 

@@ -1,4 +1,4 @@
-"""Where keys come from, that they are never shown, and the stored format."""
+"""Key sources, the masking of keys, and the stored format."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def test_every_changed_or_missing_byte_is_detected() -> None:
 
 
 @pytest.mark.parametrize(
-    ("value", "says"),
+    ("value", "error"),
     [
         (None, "is not set"),
         ("", "there is no key"),
@@ -88,13 +88,13 @@ def test_every_changed_or_missing_byte_is_detected() -> None:
     ],
 )
 def test_invalid_keys_are_explained_without_showing_them(
-    value: str | None, says: str, monkeypatch: pytest.MonkeyPatch
+    value: str | None, error: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if value is not None:
         monkeypatch.setenv("ORDERS_KEYS", value)
     orders = orders_with(Keyring.from_env("ORDERS_KEYS"))
 
-    with pytest.raises(ConfigurationError, match=f"environment variable ORDERS_KEYS: .*{says}") as raised:
+    with pytest.raises(ConfigurationError, match=f"environment variable ORDERS_KEYS: .*{error}") as raised:
         orders.message(Order(number=1))
 
     inner_frames = raised.tb.tb_next
@@ -107,7 +107,7 @@ def fail_with_key() -> dict[str, bytes]:
 
 
 @pytest.mark.parametrize(
-    ("create", "says"),
+    ("create", "error"),
     [
         (lambda: Keyring(TEXT), "must be a dict"),
         (lambda: Keyring({"a": b"short"}), "32 random bytes"),
@@ -120,8 +120,8 @@ def fail_with_key() -> dict[str, bytes]:
         (lambda: Topic("orders", Order, external=CloudEvents(), encryption=Keyring({"a": KEY})), "is external"),
     ],
 )
-def test_wrong_arguments_are_refused(create: Any, says: str) -> None:
-    with pytest.raises(ConfigurationError, match=says) as raised:
+def test_wrong_arguments_are_refused(create: Any, error: str) -> None:
+    with pytest.raises(ConfigurationError, match=error) as raised:
         create()
 
     assert TEXT[:20] not in "".join(traceback.format_exception(raised.value))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
 from contextlib import asynccontextmanager, closing, nullcontext
 from datetime import timedelta
 from pathlib import Path
@@ -16,7 +16,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from reliamq import DeadLetter, Delivery, GroupSpec, Reliamq, RetryAfter, Settings, outbox
 from reliamq.history.results import GroupTotals, Reconciliation
 from tests.support.tenants import sql
-from tests.support.timeouts import TIMEOUT_SECONDS
+from tests.support.waiting import eventually
 
 STATES = ("handled", "skipped", "dead", "dropped", "pending", "missing", "unknown")
 
@@ -105,7 +105,7 @@ class Service:
                 for message_id in ids:
                     outbox.add(session, self.orders, model or Order(), id=message_id)
             async with self.running(self.app.run_relay):
-                await wait_for(is_empty)
+                await eventually(is_empty)
 
     async def work(self, *, retrying: int = 0) -> None:
         """Run a worker until its groups have nothing left but this many retries."""
@@ -116,7 +116,7 @@ class Service:
             return all(group.unfinished == group.retrying == retrying for group in groups)
 
         async with self.running(self.app.run_worker):
-            await wait_for(is_done)
+            await eventually(is_done)
 
     def lose(self, *ids: str) -> None:
         """Delete messages from the broker."""
@@ -159,9 +159,3 @@ def counts_of(result: Reconciliation, group: str = "billing", tenant: str | None
 
 def reasons_of(result: Reconciliation, group: str = "billing") -> str:
     return "\n".join(totals_of(result, group).unknown_reasons)
-
-
-async def wait_for(condition: Callable[[], Awaitable[bool]]) -> None:
-    with anyio.fail_after(TIMEOUT_SECONDS):
-        while not await condition():
-            await anyio.sleep(0.03)

@@ -11,7 +11,6 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
-import anyio
 import pytest
 from sqlalchemy.ext.asyncio import AsyncSession
 
@@ -85,16 +84,17 @@ class Service:
             rows = await store.claim("lossy", limit=len(numbers), lease=timedelta(minutes=1))
             await store.settle("lossy", confirmed=rows, rejected=[])
 
-    async def wait_for(self, condition: Callable[[ReconciliationStatus], object]) -> ReconciliationStatus:
-        with anyio.fail_after(60):
-            while (status := await self.app.reconciliation_status()) is None or not condition(status):
-                await anyio.sleep(0.05)
-        return status
+    async def wait_for_status(self, condition: Callable[[ReconciliationStatus], object]) -> ReconciliationStatus:
+        async def matching_status() -> ReconciliationStatus | None:
+            status = await self.app.reconciliation_status()
+            return status if status is not None and condition(status) else None
+
+        return await eventually(matching_status)
 
     async def wait_until_verified(self) -> ReconciliationStatus:
         """Wait until everything that has been sent so far is verified."""
         now = datetime.now(UTC)
-        return await self.wait_for(lambda status: status.verified_until and status.verified_until > now)
+        return await self.wait_for_status(lambda status: status.verified_until and status.verified_until > now)
 
 
 @pytest.mark.parametrize("url", KINDS, indirect=True)
@@ -107,13 +107,13 @@ async def test_a_loss_is_counted_and_holds_back_the_verified_time_until_it_is_re
     async with shop.app, running(shop.app.run_worker):
         await shop.lose(1, 2)
         lost_at = datetime.now(UTC)
-        await shop.wait_for(lambda status: status.missing == 2)
+        await shop.wait_for_status(lambda status: status.missing == 2)
 
         async with running(shop.app.run_relay):
             await shop.add(3)
             await eventually(lambda: shop.handled)
             handled_at = datetime.now(UTC)
-            status = await shop.wait_for(lambda status: status.checked_at > handled_at + 3 * EVERY)
+            status = await shop.wait_for_status(lambda status: status.checked_at > handled_at + 3 * EVERY)
         assert (status.missing, status.unknown, shop.handled) == (2, 0, [3])
         assert status.verified_until is not None
         assert status.verified_until < lost_at
@@ -172,7 +172,7 @@ async def test_verified_messages_are_eventually_checked_again(url: str, broker: 
         await shop.wait_until_verified()
 
         await sql(url, "DELETE FROM reliamq_processed")
-        assert (await shop.wait_for(lambda status: status.missing)).missing == 1
+        assert (await shop.wait_for_status(lambda status: status.missing)).missing == 1
 
 
 async def test_a_sent_row_that_is_committed_late_is_not_left_out(
@@ -190,7 +190,7 @@ async def test_a_sent_row_that_is_committed_late_is_not_left_out(
             await shop.wait_until_verified()
 
             await sql(url, "INSERT INTO reliamq_outbox_sent SELECT * FROM uncommitted")
-            assert (await shop.wait_for(lambda status: status.missing)).missing == 1
+            assert (await shop.wait_for_status(lambda status: status.missing)).missing == 1
 
 
 async def test_one_process_checks_at_a_time_and_a_missing_message_causes_no_rescan(
@@ -217,20 +217,19 @@ async def test_one_process_checks_at_a_time_and_a_missing_message_causes_no_resc
             active.remove(reconciler)
 
     monkeypatch.setattr(Reconciler, "check", observed_check)
-    first, second = Service(url, broker), Service(url, broker)
+    first = Service(url, broker)
+    second = Service(url, broker)
 
     async with first.app, second.app:
         await first.lose(0)
         async with running(first.app.run_worker, second.app.run_relay):
-            await first.wait_for(lambda status: status.missing)
+            await first.wait_for_status(lambda status: status.missing)
 
             # Hold a round until the sent rows are committed, because a late commit does cause a rescan
             may_finish.clear()
             await eventually(lambda: active)
             await first.add(*range(1, 21))
-            with anyio.fail_after(60):
-                while await sql(url, "SELECT count(*) FROM reliamq_outbox_sent") != [21]:
-                    await anyio.sleep(0.05)
+            await eventually(lambda: sql(url, "SELECT count(*) FROM reliamq_outbox_sent HAVING count(*) = 21"))
             may_finish.set()
 
             await eventually(lambda: len(first.handled) == 20 and sizes[-5:] == [1] * 5 and max(sizes) > 1)
@@ -250,7 +249,7 @@ async def test_messages_are_not_verified_while_their_service_is_unreadable(
         async with running(shop.app.run_relay, billing.app.run_worker):
             await shop.add(1)
             await eventually(lambda: billing.handled)
-            unreadable = await shop.wait_for(lambda status: status.unknown)
+            unreadable = await shop.wait_for_status(lambda status: status.unknown)
 
             await sql(billing_url, "ALTER TABLE reliamq_history_group RENAME COLUMN broken TO evidence")
             verified = await shop.wait_until_verified()
@@ -286,7 +285,7 @@ async def test_each_tenant_has_its_own_gauges_and_a_broken_one_does_not_stop_the
         with pytest.raises(ConfigurationError, match="there is no folder"):
             await shop.app.reconciliation_status()
         del tenants[0]
-        assert (await shop.wait_for(lambda status: status.verified_until)).missing == 1
+        assert (await shop.wait_for_status(lambda status: status.verified_until)).missing == 1
 
     assert gauges(names.MISSING) == {}
 

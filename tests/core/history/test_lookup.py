@@ -79,15 +79,15 @@ def shape(messages: Sequence[MessageHistory]) -> dict[str, Any]:
     return {message.id: shape(message.caused) for message in messages}
 
 
-async def handled(app: Reliamq, query: str, count: int) -> History:
+async def wait_until_handled(app: Reliamq, query: str, count: int) -> History:
     """Return the history as soon as it has this many messages, and every group has handled them."""
-    with anyio.fail_after(60):
-        while True:
-            history = await app.history(query)
-            states = [[group.state for group in message.groups] for message in walk(history.messages)]
-            if states == [[GroupState.HANDLED]] * count:
-                return history
-            await anyio.sleep(0.1)
+
+    async def complete_history() -> History | None:
+        history = await app.history(query)
+        states = [[group.state for group in message.groups] for message in walk(history.messages)]
+        return history if states == [[GroupState.HANDLED]] * count else None
+
+    return await eventually(complete_history)
 
 
 @every_driver
@@ -104,7 +104,7 @@ async def test_every_message_of_a_chain_finds_the_whole_chain(database: str) -> 
     async with serving(app):
         await add(app, orders, Order(number=3, account="unrelated"), id="m10", correlation_id='№ "47%_\\11" ')
         await add(app, orders, id="m1", correlation_id='№ "47%_\\11"')
-        history = await handled(app, "m1", 3)
+        history = await wait_until_handled(app, "m1", 3)
 
     assert shape(history.messages) == {"m1": {"m2": {"m3": {}}}}
     for query in ("m3", "key 2", '№ "47%_\\11"'):
@@ -150,7 +150,7 @@ async def test_a_sent_message_still_has_its_due_time_and_consumers_get_no_header
     async with serving(app):
         await add(app, orders, at=due)
         await add(app, orders, delay=timedelta(milliseconds=50))
-        at, delayed = (await handled(app, "ada", 2)).messages
+        at, delayed = (await wait_until_handled(app, "ada", 2)).messages
 
     assert (at.due_at, headers) == (due, [{}, {}])
     assert delayed.due_at is not None
@@ -172,7 +172,7 @@ async def test_without_retention_the_inbox_and_the_dead_letters_are_searched(tmp
 
     async with serving(app):
         await orders.publish(ORDER, id="first")
-        await eventually(lambda: bool(dead))
+        await eventually(lambda: dead)
 
     for query in ("first", "second", "bob"):
         history = await app.history(query)
@@ -195,7 +195,7 @@ async def test_the_records_of_a_repeatable_handler_are_searched(tmp_path: Path) 
 
     async with serving(app):
         await orders.publish(ORDER, id="first")
-        history = await handled(app, long_key, 2)
+        history = await wait_until_handled(app, long_key, 2)
 
     assert shape(history.messages) == {"first": {"second": {}}}
 
@@ -213,7 +213,7 @@ async def test_a_chain_crosses_tenants_unless_the_lookup_names_one(tmp_path: Pat
     async with serving(app):
         await add(app, orders, Order(number=2, account="eve"), tenant="zeta", id="first")
         await add(app, orders, tenant="acme", id="first")
-        history = await handled(app, "bob", 2)
+        history = await wait_until_handled(app, "bob", 2)
 
     first, second = walk(history.messages)
     assert (first.id, first.tenant, first.caused) == ("first", "acme", (second,))
@@ -316,9 +316,7 @@ async def test_a_table_that_the_user_may_not_read_is_named(postgresql_url: str) 
     assert "reliamq_outbox_sent of this application cannot be read" in history.notes[0]
 
 
-async def test_a_scan_of_too_many_dead_letters_says_that_it_stopped(
-    app: Reliamq, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_truncated_scan_of_dead_letters_is_reported(app: Reliamq, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("reliamq.history.lookup.dead_letters.MAX_DEAD_LETTERS", 1)
     orders = orders_of(app)
     messages = [orders.message(ORDER, id=f"m{number}") for number in range(PAGE + 1)]
@@ -348,7 +346,7 @@ async def test_a_lookup_works_in_the_test_harness() -> None:
     assert shape(history.messages) == {"first": {"second": {}}}
 
 
-async def test_an_empty_result_says_what_was_searched_and_which_settings_would_help(tmp_path: Path) -> None:
+async def test_an_empty_result_lists_the_searched_sources_and_the_relevant_settings(tmp_path: Path) -> None:
     app = Reliamq(settings(f"sqlite:///{tmp_path}/app.db"))
     await app.create_tables()
 
@@ -372,7 +370,7 @@ async def test_an_application_without_a_database_searches_its_dead_letters() -> 
     async with app, anyio.create_task_group() as tasks:
         tasks.start_soon(app.run_worker, stop)
         await orders.publish(ORDER)
-        await eventually(lambda: bool(dead))
+        await eventually(lambda: dead)
         stop.set()
 
     (message,) = (await app.history("ada")).messages

@@ -1,4 +1,4 @@
-"""`app.reconcile` finds exactly the lost messages, raises no false alarm, and says what it cannot know."""
+"""`app.reconcile` finds exactly the lost messages, raises no false alarm, and explains unknown states."""
 
 from __future__ import annotations
 
@@ -113,7 +113,7 @@ async def test_a_replayed_dead_letter_is_pending_and_missing_if_the_broker_loses
     assert await shop.counts() == {"missing": 1}
 
 
-async def test_a_restored_consumer_database_misses_what_it_handled_after_the_backup(billing: Service) -> None:
+async def test_messages_handled_after_the_backup_are_missing_from_a_restored_database(billing: Service) -> None:
     shop = publisher_for(billing)
     await shop.send(["before"])
     await billing.work()
@@ -199,8 +199,8 @@ async def test_no_query_scans_or_sorts_a_table_of_messages(
 async def test_a_repair_after_a_wipe_keeps_the_order_of_each_key_and_a_second_sends_nothing(tmp_path: Path) -> None:
     shop = Service(tmp_path).handle("billing", concurrency=4).handle("mail", effects="repeatable")
     ids = {account: [f"{account}-{number}" for number in range(12, 0, -1)] for account in ("ada", "eve")}
-    for account, its_ids in ids.items():
-        await shop.send(its_ids, Order(account=account))
+    for account, account_ids in ids.items():
+        await shop.send(account_ids, Order(account=account))
     await sql(shop.database, "UPDATE reliamq_outbox_sent SET sent_at = sent_at - position / 1e6")
     shop.wipe()
 
@@ -211,8 +211,8 @@ async def test_a_repair_after_a_wipe_keeps_the_order_of_each_key_and_a_second_se
     assert (first.missing, first.repaired) == (24, 24)
     assert (counts_of(second), second.repaired) == ({"pending": 24}, 0)
     assert {group for group, _ in shop.effects} == {"billing"}
-    for account, its_ids in ids.items():
-        assert [message_id for _, message_id in shop.effects if message_id.startswith(account)] == its_ids
+    for account, account_ids in ids.items():
+        assert [message_id for _, message_id in shop.effects if message_id.startswith(account)] == account_ids
 
 
 async def test_a_group_that_the_broker_rejects_does_not_stop_the_repair_of_others(billing: Service) -> None:
@@ -415,7 +415,7 @@ async def test_a_service_url_that_cannot_be_opened_is_named_and_creates_no_file(
     assert list(tmp_path.glob("typo*")) == []
 
 
-async def test_what_an_unreadable_service_has_handled_in_a_shared_group_is_not_repaired(billing: Service) -> None:
+async def test_a_group_that_is_shared_with_an_unreadable_service_is_not_repaired(billing: Service) -> None:
     shop = publisher_for(billing).handle("billing")
     await shop.send(["a"])
     await billing.work()
@@ -564,7 +564,7 @@ async def test_invalid_arguments_are_refused(arguments: dict[str, Any], problem:
         await shop.app.reconcile(**arguments)
 
 
-async def test_an_application_that_keeps_no_rows_is_told_the_setting() -> None:
+async def test_reconciling_without_retained_rows_names_the_setting() -> None:
     with pytest.raises(ConfigurationError, match=r"set outbox\.keep"):
         await Reliamq(Settings(broker="memory://")).reconcile()
 

@@ -39,7 +39,7 @@ from tests.support.waiting import eventually
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("_unhurried_history")]
 HOUR = timedelta(hours=1)
 KEEP = HistorySettings(keep=HOUR)
-QUICK = Backoff(attempts=2, first=timedelta(milliseconds=20))
+FAST_RETRY = Backoff(attempts=2, first=timedelta(milliseconds=20))
 
 
 class Refund(BaseModel):
@@ -68,7 +68,7 @@ class Shop:
                 raise DeadLetter("negative")
             self.handled.append(order.number)
 
-    async def kill(self, *message_ids: str, **options: Any) -> None:
+    async def create_dead_letters(self, *message_ids: str, **options: Any) -> None:
         """Publish messages, and wait until they are dead letters. One at a time, because hooks run concurrently."""
         async with self.app, running(self.app.run_worker):
             for message_id in message_ids:
@@ -89,19 +89,20 @@ async def read_events(url: str, *kinds: str) -> list[Any]:
 
 
 async def wait_for_events(url: str, count: int) -> list[Any]:
-    with anyio.fail_after(60):
-        while len(events := await read_events(url)) != count:
-            await anyio.sleep(0.02)
-    return events
+    async def expected_events() -> list[Any] | None:
+        events = await read_events(url)
+        return events if len(events) == count else None
+
+    return await eventually(expected_events)
 
 
 # --- dropped and replayed dead letters --------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("url", DRIVERS, indirect=True)
-async def test_drops_and_replays_are_recorded_for_as_long_as_the_inbox_reaches(url: str) -> None:
+async def test_drops_and_replays_are_retained_for_the_deduplication_window(url: str) -> None:
     shop = Shop(url)
-    await shop.kill("first", "second")
+    await shop.create_dead_letters("first", "second")
 
     async with shop.app.dead_letters() as queue:
         await queue.drop(shop.dead[:1])
@@ -120,8 +121,8 @@ async def test_a_drop_is_recorded_in_the_database_of_its_tenant(url: str, tmp_pa
     acme, bolt, gone = (f"sqlite:///{tmp_path}/{name}.db" for name in ("acme", "bolt", "gone"))
     tenants = [Tenant("acme", database=acme), Tenant("bolt", database=bolt), Tenant("gone", database=gone)]
     shop = Shop(url, tenants, history=KEEP)
-    await shop.kill("one", tenant="bolt")
-    await shop.kill("one", tenant="gone")
+    await shop.create_dead_letters("one", tenant="bolt")
+    await shop.create_dead_letters("one", tenant="gone")
     tenants.pop()
 
     assert await shop.drop() == 2
@@ -134,7 +135,7 @@ async def test_a_drop_is_recorded_in_the_database_of_its_tenant(url: str, tmp_pa
 
 async def test_dropping_needs_no_database() -> None:
     shop = Shop(None)
-    await shop.kill("one")
+    await shop.create_dead_letters("one")
 
     assert await shop.drop() == 1
 
@@ -144,7 +145,7 @@ async def test_only_an_application_that_uses_history_keeps_a_dead_letter_whose_d
     url: str, problem: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     shop = Shop(url)
-    await shop.kill("one")
+    await shop.create_dead_letters("one")
     await sql(url, "DROP TABLE reliamq_history_event")
     broken = url if problem == "no table" else f"sqlite:///{tmp_path}/no/such/folder.db"
     broker = shop.app.settings.broker
@@ -162,7 +163,7 @@ async def test_a_frozen_database_delays_a_drop_once_and_not_once_for_each_tenant
     tenants = [Tenant(name, database=f"sqlite:///{tmp_path}/{name}.db") for name in ("acme", "bolt")]
     shop = Shop(url, tenants)
     for tenant in tenants:
-        await shop.kill("one", tenant=tenant.name)
+        await shop.create_dead_letters("one", tenant=tenant.name)
     monkeypatch.setattr(removals, "TIMEOUT_SECONDS", 0.05)
     monkeypatch.setattr(removals, "prepared_source", lambda *_: anyio.sleep_forever())
 
@@ -173,12 +174,13 @@ async def test_a_frozen_database_delays_a_drop_once_and_not_once_for_each_tenant
 # --- attempts ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.usefixtures("virtual_time")
 async def test_failures_are_recorded_for_all_handlers_and_successes_only_without_an_inbox(url: str) -> None:
     shop = Shop(url, history=KEEP)
     shop.app.redact_errors(lambda text: text.replace("4111", "…"))
     booked = []
 
-    @shop.app.handler(shop.orders, group="books", effects="transaction", retry=QUICK)
+    @shop.app.handler(shop.orders, group="books", effects="transaction", retry=FAST_RETRY)
     async def book(order: Order, session: AsyncSession, delivery: Delivery) -> None:
         if order.number > 0 and delivery.attempt == 1:
             raise ValueError("card 4111 is\0declined")
@@ -210,7 +212,7 @@ async def test_each_message_of_a_batch_is_recorded_but_not_a_replay_for_another_
     async def audit(orders: list[Order]) -> None:
         seen.extend(order.number for order in orders)
 
-    await shop.kill("dead")
+    await shop.create_dead_letters("dead")
     async with shop.app, shop.app.dead_letters() as queue:
         await queue.replay(shop.dead)
         for number in range(3):
@@ -226,7 +228,7 @@ async def test_the_error_text_of_a_sensitive_topic_is_not_recorded(url: str) -> 
     shop = Shop(url, history=KEEP)
     cards = shop.app.topic("cards", Order, sensitive=True)
 
-    @shop.app.handler(cards, group="charges", effects="repeatable", retry=QUICK)
+    @shop.app.handler(cards, group="charges", effects="repeatable", retry=FAST_RETRY)
     async def charge(order: Order) -> None:
         raise ValueError(order.account)
 
@@ -276,7 +278,7 @@ async def test_any_key_fits_and_events_expire(url: str, monkeypatch: pytest.Monk
     assert remaining.happened_at <= time.time()
 
 
-async def test_handlers_go_on_while_events_cannot_be_written_and_the_newest_are_written_later(
+async def test_handlers_continue_while_events_cannot_be_written_and_the_newest_are_written_later(
     url: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     for name, value in {"MAX_EVENTS": 10, "BATCH_SIZE": 2, "FLUSH_SECONDS": 0.01, "RETRY_SECONDS": 0.01}.items():
@@ -292,9 +294,8 @@ async def test_handlers_go_on_while_events_cannot_be_written_and_the_newest_are_
             await eventually(lambda: len(shop.handled) == 50 and "cannot write history events" in caplog.text)
 
             await sql(url, "DROP TRIGGER refuse")
-            with anyio.fail_after(60):
-                while "49" not in (written := [row.message_id for row in await read_events(url)]):
-                    await anyio.sleep(0.02)
+            await eventually(lambda: sql(url, "SELECT 1 FROM reliamq_history_event WHERE message_id = '49'"))
+            written = await read_events(url)
 
     assert len(written) <= 14
     assert "discarding 2 history events" in caplog.text

@@ -225,11 +225,8 @@ async def test_a_new_tenant_gets_the_rows_from_a_running_worker(
         added_at = time.time()
         tenants.append(Tenant("bolt", database=bolt))
 
-        with anyio.fail_after(60):
-            while not await sql(bolt, "SELECT 1 FROM sqlite_master WHERE name = 'reliamq_history_progress'"):
-                await anyio.sleep(0.05)
-            while not (rows := await read_rows(bolt)):
-                await anyio.sleep(0.05)
+        await eventually(lambda: sql(bolt, "SELECT 1 FROM sqlite_master WHERE name = 'reliamq_history_progress'"))
+        rows = await eventually(lambda: read_rows(bolt))
 
     assert rows["Placed"].first_seen_at < added_at
 
@@ -246,7 +243,7 @@ async def test_the_test_harness_records_in_its_own_database(tmp_path: Path) -> N
 
 
 @pytest.fixture
-async def limited(url: str) -> AsyncIterator[str]:
+async def restricted_url(url: str) -> AsyncIterator[str]:
     """The URL of a user who may create nothing, and may only use the tables of earlier releases."""
     await create_app(url).create_tables()
     name = f"user_{uuid.uuid4().hex[:8]}"
@@ -263,10 +260,10 @@ async def limited(url: str) -> AsyncIterator[str]:
 @pytest.mark.parametrize("url", ["psycopg", MYSQL], indirect=True)
 @pytest.mark.parametrize("changes", [DROP, ("SELECT 1",)], ids=["no tables", "no permission"])
 async def test_a_user_without_the_history_tables_runs_as_before_with_one_log_line(
-    url: str, limited: str, changes: tuple[str, ...], caplog: pytest.LogCaptureFixture
+    url: str, restricted_url: str, changes: tuple[str, ...], caplog: pytest.LogCaptureFixture
 ) -> None:
     await sql(url, *changes)
-    app = create_app(limited)
+    app = create_app(restricted_url)
     orders = app.topics["orders"]
     handled = []
 

@@ -1,4 +1,4 @@
-"""An application whose handlers do what their messages say.  The environment says where, and names its topic."""
+"""An application whose messages select the behavior of its handler. Its settings come from the environment."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from pydantic import BaseModel
 from reliamq import Backoff, DeadLetter, Reliamq
 
 logger = logging.getLogger("tests.service")
-QUICK = Backoff(attempts=2, first=timedelta(milliseconds=10))
+FAST_RETRY = Backoff(attempts=2, first=timedelta(milliseconds=10))
 
 
 class Job(BaseModel):
-    """does: nothing, ``fail``, ``give up``, or ``hang`` or ``block`` for as long as the file ``stuck`` exists."""
+    """The action is empty, `fail`, `reject`, `hang` or `block`. The last two last while the file `stuck` exists."""
 
     number: int
-    does: str = ""
+    action: str = ""
 
 
 app = Reliamq()
@@ -29,7 +29,7 @@ jobs = app.topic(os.environ.get("SERVICE_TOPIC", "jobs"), Job, key=lambda job: s
 
 
 def load() -> Path:
-    """Block the start for as long as the file ``loading`` exists."""
+    """Block startup while the file `loading` exists."""
     while Path("loading").exists():
         logger.info("it is loading")
         time.sleep(1)
@@ -39,18 +39,18 @@ def load() -> Path:
 app.provide(Path, load)
 
 
-@app.handler(jobs, group="g", effects="repeatable", retry=QUICK, timeout=timedelta(minutes=15))
+@app.handler(jobs, group="g", effects="repeatable", retry=FAST_RETRY, timeout=timedelta(minutes=15))
 async def work(job: Job) -> None:
     with open("started", "a") as file:  # noqa: ASYNC230  # one line
         file.write(f"{job.number}\n")
-    if job.does == "fail":
+    if job.action == "fail":
         logger.info("about to fail", extra={"customer": {1: float("nan")}})
         await asyncio.to_thread(logger.info, "also from a thread")
         raise KeyError("no such account")
-    if job.does == "give up":
+    if job.action == "reject":
         raise DeadLetter("not ours")
-    while job.does and Path("stuck").exists():
-        if job.does == "hang":
+    while job.action and Path("stuck").exists():
+        if job.action == "hang":
             await asyncio.sleep(0.1)
         else:
             time.sleep(0.1)  # noqa: ASYNC251  # on purpose

@@ -23,7 +23,7 @@ class Job(BaseModel):
 
 
 @pytest.fixture(autouse=True)
-def metrics_are_read(monkeypatch: pytest.MonkeyPatch) -> None:
+def _enable_metrics(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(metrics_registry, "enabled", True)
 
 

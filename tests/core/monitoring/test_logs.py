@@ -17,23 +17,23 @@ from tests.support.waiting import eventually, wait_until
 TRACE = "4bf92f3577b34da6a3ce929d0e0e4736"
 
 
-def test_lines_of_json_name_message_attempt_and_trace_and_only_some_have_a_traceback(service: Service) -> None:
-    service.publish(Job(number=1, does="fail"), traceparent=f"00-{TRACE}-00f067aa0ba902b7-01")
+def test_json_logs_have_the_message_context_and_omit_repeated_tracebacks(service: Service) -> None:
+    service.publish(Job(number=1, action="fail"), traceparent=f"00-{TRACE}-00f067aa0ba902b7-01")
     with service.running("run", "--log-format", "json") as run:
         wait_until(lambda: "next: dead letter" in run.log.read_text())
 
     lines = [json.loads(line) for line in run.log.read_text().splitlines()]
-    about = {"message_id": "job-1", "topic": "jobs", "group": "g", "trace_id": TRACE}
-    own = [line for line in lines if line["logger"] == "tests.service"]
-    assert [(line["message"], line["attempt"]) for line in own] == [
+    context = {"message_id": "job-1", "topic": "jobs", "group": "g", "trace_id": TRACE}
+    handler_lines = [line for line in lines if line["logger"] == "tests.service"]
+    assert [(line["message"], line["attempt"]) for line in handler_lines] == [
         (text, attempt) for attempt in (1, 2) for text in ("about to fail", "also from a thread")
     ]
-    assert all(about.items() <= line.items() for line in own)
-    assert own[0]["customer"] == "{1: nan}"
+    assert all(context.items() <= line.items() for line in handler_lines)
+    assert handler_lines[0]["customer"] == "{1: nan}"
     first, second, last = (line for line in lines if line["logger"] == "reliamq.consuming")
     assert first["exception"].endswith("KeyError: 'no such account'")
     assert ("exception" in second, second["message"].endswith("failure 2 of this kind")) == (False, True)
-    assert (about | {"level": "error", "attempt": 2}).items() <= last.items()
+    assert (context | {"level": "error", "attempt": 2}).items() <= last.items()
     assert last["exception"].endswith("KeyError: 'no such account'")
     assert [line["message"][:7] for line in lines[-2:]] == ["stoppin", "stopped"]
     assert "message_id" not in lines[-1]
@@ -43,7 +43,7 @@ def test_lines_of_json_name_message_attempt_and_trace_and_only_some_have_a_trace
 
 
 @pytest.mark.anyio
-async def test_a_plain_handler_names_its_message_in_an_application_with_its_own_logging(
+async def test_a_synchronous_handler_logs_its_message_context_with_custom_logging(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(caplog.handler, "filters", [MessageFilter()])
@@ -56,7 +56,7 @@ async def test_a_plain_handler_names_its_message_in_an_application_with_its_own_
         logging.getLogger("mine").warning("at work", extra={"topic": "its\nown"})
 
     async with working(app):
-        await jobs.publish(Job(number=1), id="job-1", headers={"traceparent": "rubbish"})
+        await jobs.publish(Job(number=1), id="job-1", headers={"traceparent": "invalid"})
         await eventually(lambda: "at work" in caplog.text)
         logging.getLogger("mine").warning("outside")
 

@@ -17,10 +17,11 @@ from tests.support.broker_app import Broker
 from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 from tests.support.waiting import wait_until
 
-ID, OUTCOME = "messaging.message.id", "reliamq.outcome"
+ID = "messaging.message.id"
+OUTCOME = "reliamq.outcome"
 
 
-def exported(service: Service, **variables: str) -> dict[str, Any]:
+def run_traced(service: Service, **variables: str) -> dict[str, Any]:
     command = [sys.executable, "-m", "tests.core.monitoring.traced"]
     environment = service.environment | variables
     done = subprocess.run(
@@ -31,15 +32,15 @@ def exported(service: Service, **variables: str) -> dict[str, Any]:
     return json.loads(done.stdout)
 
 
-def of(spans: list[dict[str, Any]], message_id: str) -> list[dict[str, Any]]:
-    """The spans of a message: where it was made, the relay's, the attempts."""
+def spans_of(spans: list[dict[str, Any]], message_id: str) -> list[dict[str, Any]]:
+    """Return the spans of a message: its creation, the relay's send, and the attempts."""
     found = [span for span in spans if span.get(ID) == message_id]
     return sorted(found, key=lambda span: ["PRODUCER", "CLIENT", "CONSUMER"].index(span["kind"]))
 
 
-def check_one_picture(spans: list[dict[str, Any]], system: str) -> None:
+def assert_single_trace(spans: list[dict[str, Any]], system: str) -> None:
     (request,) = (span for span in spans if span["name"] == "request")
-    created, *later = added = of(spans, "added")
+    created, *later = added = spans_of(spans, "added")
     assert [(span["name"], span.get(OUTCOME), span.get("error.type"), span["failed"]) for span in added] == [
         ("create", None, None, False),
         ("send", "confirmed", None, False),
@@ -48,13 +49,13 @@ def check_one_picture(spans: list[dict[str, Any]], system: str) -> None:
     ]
     assert [span.get("reliamq.attempt") for span in later] == [None, 1, 2]
     assert {(span["parent"], span["messaging.system"]) for span in later} == {(created["id"], system)}
-    sent, processed = of(spans, "published")
+    sent, processed = spans_of(spans, "published")
     assert (created["parent"], sent["parent"], processed["parent"]) == (request["id"], request["id"], sent["id"])
     assert {span["trace"] for span in [*added, sent, processed]} == {request["trace"]}
 
 
-def check_silence(spans: list[dict[str, Any]]) -> None:
-    """The statements of request and handlers have spans, and those of polls and cleaning have none."""
+def assert_no_background_spans(spans: list[dict[str, Any]]) -> None:
+    """SQL statements of the request and the handlers have spans. Polling and cleanup have none."""
     assert {span["name"] for span in spans if span["parent"] is None} <= {"request", "send", "process"}
     assert {span["parent"] for span in spans} <= {None, *(span["id"] for span in spans)}
     attempts = {span["id"] for span in spans if span["name"] == "process"}
@@ -64,38 +65,42 @@ def check_silence(spans: list[dict[str, Any]]) -> None:
 def test_a_request_is_one_trace_through_outbox_relay_broker_retry_and_dead_letter(
     broker: Broker, topic: str, tmp_path: Path
 ) -> None:
-    service = Service(tmp_path, broker.url_with(partitions=1), topic)
+    service = Service(tmp_path, broker.url_with(partitions=1), topic, durability=broker.durability)
 
-    spans = exported(service, RELIAMQ_TRACES="continue")["spans"]
+    spans = run_traced(service, RELIAMQ_TRACES="continue")["spans"]
 
-    check_one_picture(spans, broker.name)
-    check_silence(spans)
+    assert_single_trace(spans, broker.name)
+    assert_no_background_spans(spans)
 
 
-def test_so_it_is_on_the_embedded_broker_and_a_message_at_the_limit_travels_without_its_trace(service: Service) -> None:
-    spans = exported(service, RELIAMQ_TRACES="continue")["spans"]
+def test_a_request_is_one_trace_on_the_embedded_broker_except_for_a_message_at_the_size_limit(service: Service) -> None:
+    spans = run_traced(service, RELIAMQ_TRACES="continue")["spans"]
 
-    check_one_picture(spans, "embedded")
-    sent, processed = of(spans, "too large for its trace")
+    assert_single_trace(spans, "embedded")
+    sent, processed = spans_of(spans, "too large for its trace")
     assert (sent["failed"], processed[OUTCOME], processed["parent"], processed["links"]) == (False, "done", None, [])
 
 
 def series(page: str) -> dict[tuple[str, frozenset], float]:
-    samples = [one for family in text_string_to_metric_families(page) for one in family.samples]
+    samples = [sample for family in text_string_to_metric_families(page) for sample in family.samples]
     return {
-        (one.name, frozenset(pair for pair in one.labels.items() if pair[1] and "otel_" not in pair[0])): one.value
-        for one in samples
-        if one.name.startswith(("reliamq", "messaging"))
+        (
+            sample.name,
+            frozenset(pair for pair in sample.labels.items() if pair[1] and "otel_" not in pair[0]),
+        ): sample.value
+        for sample in samples
+        if sample.name.startswith(("reliamq", "messaging"))
     }
 
 
-def test_by_default_spans_link_to_their_message_and_the_sdk_has_the_metrics_of_the_own_page(service: Service) -> None:
-    found = exported(service, OTEL_TRACES_SAMPLER="always_on")
+def test_spans_link_to_their_message_by_default_and_the_sdk_exports_the_built_in_metrics(service: Service) -> None:
+    found = run_traced(service, OTEL_TRACES_SAMPLER="always_on")
 
-    created, *later = of(found["spans"], "added")
+    created, *later = spans_of(found["spans"], "added")
     assert [(span["parent"], span["links"]) for span in later] == [(None, [created["id"]])] * 3
-    check_silence(found["spans"])
-    own, sdk = series(found["own"]), series(found["sdk"])
+    assert_no_background_spans(found["spans"])
+    own = series(found["own"])
+    sdk = series(found["sdk"])
     assert own.keys() == sdk.keys()
     assert own == pytest.approx(sdk)
 
@@ -106,9 +111,9 @@ def test_relay_and_handler_are_sampled_as_the_request_was(
 ) -> None:
     caller = f"00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-{flags}"
 
-    found = exported(service, SERVICE_CALLER=caller, OTEL_TRACES_SAMPLER=f"parentbased_{sampler}")
+    found = run_traced(service, SERVICE_CALLER=caller, OTEL_TRACES_SAMPLER=f"parentbased_{sampler}")
 
-    assert len(of(found["spans"], "added")) == spans
+    assert len(spans_of(found["spans"], "added")) == spans
     # Three attempts at messages of the request, and one at the message that was too large for its trace
     assert sum("SELECT 42" in span.values() for span in found["spans"]) == (3 if spans else 1)
 
@@ -137,7 +142,9 @@ anyio.run(main)
 from reliamq.telemetry.registry import metrics_registry
 print(metrics_registry.read(), "opentelemetry" in sys.modules, "prometheus_client" in sys.modules)
 """
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60)
+    done = subprocess.run(
+        [sys.executable, "-c", program], capture_output=True, text=True, timeout=PROGRAM_TIMEOUT_SECONDS
+    )
 
     assert done.stdout == f"{{}}\n{{}} {bool(before)} False\n", done.stderr
 
@@ -149,7 +156,7 @@ from opentelemetry.sdk.trace import TracerProvider, export, sampling
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from pydantic import BaseModel
 from reliamq import Delivery, Reliamq, Settings
-provider, exporter, carried = TracerProvider(sampling.ParentBasedTraceIdRatio(0.5)), InMemorySpanExporter(), []
+provider, exporter, propagated = TracerProvider(sampling.ParentBasedTraceIdRatio(0.5)), InMemorySpanExporter(), []
 provider.add_span_processor(export.SimpleSpanProcessor(exporter))
 trace.set_tracer_provider(provider)
 class Order(BaseModel): ...
@@ -157,8 +164,8 @@ app = Reliamq(Settings(broker="memory://", traces="continue"))
 orders = app.topic("orders", Order)
 @app.handler(orders, group="g", effects="repeatable")
 async def handle(order: Order, delivery: Delivery):
-    carried.append(delivery.message.headers["traceparent"].split("-")[1::2])
-    if len(carried) == 100:
+    propagated.append(delivery.message.headers["traceparent"].split("-")[1::2])
+    if len(propagated) == 100:
         stop.set()
 async def main():
     global stop
@@ -168,17 +175,19 @@ async def main():
             await orders.publish(Order())
         await app.run_worker(stop)
 anyio.run(main)
-print(json.dumps([carried, [f"{span.context.trace_id:032x}" for span in exporter.get_finished_spans()]]))
+print(json.dumps([propagated, [f"{span.context.trace_id:032x}" for span in exporter.get_finished_spans()]]))
 """
 
 
-def test_a_message_outside_of_any_trace_begins_one_that_the_sampler_judges_by_its_id() -> None:
-    done = subprocess.run([sys.executable, "-c", OUTSIDE_OF_ANY_TRACE], capture_output=True, text=True, timeout=60)
-    carried, spans = json.loads(done.stdout)
+def test_a_message_outside_a_trace_starts_a_trace_that_is_sampled_by_its_id() -> None:
+    done = subprocess.run(
+        [sys.executable, "-c", OUTSIDE_OF_ANY_TRACE], capture_output=True, text=True, timeout=PROGRAM_TIMEOUT_SECONDS
+    )
+    propagated, spans = json.loads(done.stdout)
 
-    sampled = [trace for trace, flags in carried if int(flags, 16) & 1]
-    assert len({trace for trace, _ in carried}) == 100
-    assert sampled == [trace for trace, _ in carried if int(trace[16:], 16) < 2**63]
+    sampled = [trace for trace, flags in propagated if int(flags, 16) & 1]
+    assert len({trace for trace, _ in propagated}) == 100
+    assert sampled == [trace for trace, _ in propagated if int(trace[16:], 16) < 2**63]
     assert sorted(spans) == sorted(sampled * 2)  # one span for sending, and one for the attempt
 
 
@@ -192,14 +201,14 @@ metrics.set_meter_provider(MeterProvider([reader]))
 """
 
 
-def test_the_supervisor_does_not_export_again_what_its_workers_have_counted(service: Service) -> None:
+def test_the_supervisor_does_not_export_the_metrics_of_its_workers_again(service: Service) -> None:
     (service.folder / "sitecustomize.py").write_text(EXPORTING)
     service.environment["PYTHONPATH"] += f":{service.folder}"
     service.publish(Job(number=1))
     with service.running("run", "--metrics", "0") as run:
-        wait_until(lambda: run.number("reliamq_deliveries_total") == 1)
-        of_worker = service.folder / f"exported-{run.workers[0]}"
-        wait_until(lambda: "reliamq.group.unfinished" in of_worker.read_text())
+        wait_until(lambda: run.metric("reliamq_deliveries_total") == 1)
+        worker_export = service.folder / f"exported-{run.workers[0]}"
+        wait_until(lambda: "reliamq.group.unfinished" in worker_export.read_text())
 
-    assert "reliamq.deliveries" in of_worker.read_text()
+    assert "reliamq.deliveries" in worker_export.read_text()
     assert "reliamq.deliveries" not in (service.folder / f"exported-{run.process.pid}").read_text()

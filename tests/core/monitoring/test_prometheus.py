@@ -1,4 +1,4 @@
-"""A real Prometheus scrapes workers and relay, and runs the alerts and the dashboard of the folder ``monitoring``."""
+"""A real Prometheus scrapes workers and relay, and runs the alerts and the dashboard of the folder `monitoring`."""
 
 from __future__ import annotations
 
@@ -26,14 +26,16 @@ from reliamq import Reliamq, Settings, outbox
 from reliamq.settings import OutboxSettings
 from reliamq.telemetry.names import METRICS
 from tests import ROOT
-from tests.core.monitoring.conftest import Running, Service
+from tests.core.monitoring.conftest import RunningCommand, Service
 from tests.core.monitoring.service import Job
 from tests.support.installing import system_program
 from tests.support.servers.cluster import free_ports
 from tests.support.tenants import sql
+from tests.support.timeouts import TIMEOUT_SECONDS
 from tests.support.waiting import wait_until
 
-ALERTS, DASHBOARD = ROOT / "monitoring" / "alerts.yml", ROOT / "monitoring" / "dashboard.json"
+ALERTS = ROOT / "monitoring" / "alerts.yml"
+DASHBOARD = ROOT / "monitoring" / "dashboard.json"
 PORTS = range(10_000, 11_000)
 DONE = 'sum(reliamq_deliveries_total{reliamq_outcome="done"})'
 
@@ -42,35 +44,38 @@ class Prometheus:
     def __init__(self, port: int) -> None:
         self._url = f"http://127.0.0.1:{port}/api/v1"
 
-    def ask(self, path: str, **parameters: str) -> Any:
-        answer = httpx.get(f"{self._url}/{path}", params=parameters, trust_env=False, verify=False, timeout=30)  # noqa: S501  # no TLS
-        assert answer.status_code == 200, answer.text
-        return answer.json()["data"]
+    def get(self, path: str, **parameters: str) -> Any:
+        url = f"{self._url}/{path}"
+        response = httpx.get(url, params=parameters, trust_env=False, verify=False, timeout=TIMEOUT_SECONDS)  # noqa: S501  # no TLS
+        assert response.status_code == 200, response.text
+        return response.json()["data"]
 
-    def answers(self) -> bool:
+    def is_ready(self) -> bool:
         with suppress(httpx.TransportError, AssertionError):
-            return bool(self.ask("query", query="1"))
+            return bool(self.get("query", query="1"))
         return False
 
     def values(self, query: str) -> list[float]:
-        return [float(one["value"][1]) for one in self.ask("query", query=query)["result"]]
+        return [float(sample["value"][1]) for sample in self.get("query", query=query)["result"]]
 
     def firing(self) -> set[str]:
-        return {one["labels"]["alertname"] for one in self.ask("alerts")["alerts"] if one["state"] == "firing"}
+        return {alert["labels"]["alertname"] for alert in self.get("alerts")["alerts"] if alert["state"] == "firing"}
 
     def histories(self, job: str) -> list[list[float]]:
-        """All values that each counter and each histogram of a job ever had."""
-        found = self.ask("query", query=f'{{job="{job}", __name__=~".*_(total|count|bucket|sum)"}}[1h]')["result"]
-        return [[float(value) for _, value in one["values"]] for one in found]
+        """Return the time series of each counter and histogram of a job."""
+        found = self.get("query", query=f'{{job="{job}", __name__=~".*_(total|count|bucket|sum)"}}[1h]')["result"]
+        return [[float(value) for _, value in series["values"]] for series in found]
 
 
 @contextmanager
 def scraping(folder: Path, **jobs: str) -> Iterator[Prometheus]:
-    """jobs: the address of each."""
+    """Run a Prometheus that scrapes the address of each job."""
     configuration = {
         "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
         "rule_files": [str(ALERTS)],
-        "scrape_configs": [{"job_name": job, "static_configs": [{"targets": [at]}]} for job, at in jobs.items()],
+        "scrape_configs": [
+            {"job_name": job, "static_configs": [{"targets": [address]}]} for job, address in jobs.items()
+        ],
     }
     (folder / "prometheus.yml").write_text(json.dumps(configuration))
     (port,) = free_ports(1, PORTS)
@@ -79,7 +84,7 @@ def scraping(folder: Path, **jobs: str) -> Iterator[Prometheus]:
         process = subprocess.Popen([system_program("prometheus", "prometheus"), *options], cwd=folder, stderr=log)
     try:
         prometheus = Prometheus(port)
-        wait_until(lambda: process.poll() is not None or prometheus.answers())
+        wait_until(lambda: process.poll() is not None or prometheus.is_ready())
         assert process.poll() is None, (folder / "prometheus.log").read_text()
         yield prometheus
     finally:
@@ -88,16 +93,15 @@ def scraping(folder: Path, **jobs: str) -> Iterator[Prometheus]:
 
 
 def queries() -> list[str]:
-    """Those of the dashboard, with what Grafana puts in place of its variables, and that of KEDA."""
+    """Return the queries of the dashboard and of KEDA, with Grafana's variables substituted."""
     found = [target["expr"] for panel in json.loads(DASHBOARD.read_text())["panels"] for target in panel["targets"]]
     found += re.findall("query: (.*)", (ROOT / "docs" / "operations/kubernetes.md").read_text("utf-8"))
-    return [re.sub(r"\$topic|\$group", ".*", one).replace("$__rate_interval", "1m") for one in found]
+    return [re.sub(r"\$topic|\$group", ".*", query).replace("$__rate_interval", "1m") for query in found]
 
 
-@pytest.mark.timeout(900)  # it may have to be installed
-@pytest.mark.server
-def test_prometheus_counts_what_happened_loads_the_alerts_and_fills_every_panel(service: Service) -> None:
-    service.publish(Job(number=100, does="fail"))
+@pytest.mark.full("integrations")
+def test_prometheus_scrapes_the_counters_loads_the_alerts_and_fills_every_panel(service: Service) -> None:
+    service.publish(Job(number=100, action="fail"))
     service.add(*(Job(number=number) for number in range(20)))
     with (
         service.running("run", "--workers", "2", "--metrics", "0") as run,
@@ -106,24 +110,23 @@ def test_prometheus_counts_what_happened_loads_the_alerts_and_fills_every_panel(
     ):
         wait_until(lambda: prometheus.values(DONE) == [20] and all(map(prometheus.values, queries())))
         wait_until(lambda: prometheus.firing() == {"ReliamqDeadLetters"})
-        (group,) = prometheus.ask("rules")["groups"]
+        (group,) = prometheus.get("rules")["groups"]
         assert [rule["health"] for rule in group["rules"]] == ["ok"] * 9
 
-        wait_until(lambda: run.number("reliamq_deliveries_total", reliamq_outcome="dead") == 1)
-        assert run.number("reliamq_deliveries_total", reliamq_outcome="retried", reliamq_message_type="Job") == 1
-        assert run.number("reliamq_failures_total", error_type="KeyError") == 2
-        assert run.number("reliamq_effect_delay_seconds_count") == 20
-        assert relay.number("messaging_client_sent_messages_total", reliamq_outcome="confirmed") == 20
+        wait_until(lambda: run.metric("reliamq_deliveries_total", reliamq_outcome="dead") == 1)
+        assert run.metric("reliamq_deliveries_total", reliamq_outcome="retried", reliamq_message_type="Job") == 1
+        assert run.metric("reliamq_failures_total", error_type="KeyError") == 2
+        assert run.metric("reliamq_effect_delay_seconds_count") == 20
+        assert relay.metric("messaging_client_sent_messages_total", reliamq_outcome="confirmed") == 20
 
         os.kill(run.workers[0], signal.SIGKILL)
         os.kill(run.workers[1], signal.SIGKILL)
         service.add(Job(number=21))
         wait_until(lambda: prometheus.values(DONE) == [21])
-        assert run.number("reliamq_worker_restarts_total") == 2
+        assert run.metric("reliamq_worker_restarts_total") == 2
 
 
-@pytest.mark.timeout(900)
-@pytest.mark.server
+@pytest.mark.full("integrations")
 @pytest.mark.usefixtures("_unhurried_history")
 def test_a_message_that_the_broker_has_lost_fires_an_alert(service: Service) -> None:
     service.environment |= {"RELIAMQ_OUTBOX__KEEP": "1h", "RELIAMQ_RECONCILE__EVERY": "1s"}
@@ -149,9 +152,9 @@ def test_a_message_that_the_broker_has_lost_fires_an_alert(service: Service) -> 
     anyio.run(lose_a_message)
     with service.running("run", "--metrics", "0") as run, scraping(service.folder, run=run.address) as prometheus:
         wait_until(lambda: prometheus.firing() == {"ReliamqMessagesMissing"})
-        assert run.number("reliamq_reconcile_missing") == 1
-        assert run.number("reliamq_reconcile_unknown") == 0
-        assert 0 < (run.number("reliamq_reconcile_verified_until_seconds") or 0) < time.time() - 60
+        assert run.metric("reliamq_reconcile_missing") == 1
+        assert run.metric("reliamq_reconcile_unknown") == 0
+        assert 0 < (run.metric("reliamq_reconcile_verified_until_seconds") or 0) < time.time() - 60
 
 
 def test_alerts_dashboard_and_manual_name_only_metrics_that_exist() -> None:
@@ -167,15 +170,17 @@ def test_alerts_dashboard_and_manual_name_only_metrics_that_exist() -> None:
     assert named(ALERTS, DASHBOARD, *pages) <= known
 
 
-def alive(run: Running) -> list[psutil.Process]:
-    return [one for one in psutil.Process(run.process.pid).children() if one.status() != psutil.STATUS_ZOMBIE]
+def live_workers(run: RunningCommand) -> list[psutil.Process]:
+    return [child for child in psutil.Process(run.process.pid).children() if child.status() != psutil.STATUS_ZOMBIE]
 
 
 @pytest.mark.soak
-def test_no_counter_goes_backwards_and_no_traffic_is_invented_while_processes_are_killed(service: Service) -> None:
+def test_counters_neither_decrease_nor_overcount_while_processes_are_killed(service: Service) -> None:
     service.publish()
-    service.environment["RELIAMQ_RELAY__LEASE"] = "2s"
-    chance, added, port = random.Random(1), 0, str(free_ports(1, PORTS)[0])
+    service.environment |= {"RELIAMQ_RELAY__LEASE": "2s", "RELIAMQ_WORKER__LEASE": "3s"}
+    generator = random.Random(1)
+    added = 0
+    port = str(free_ports(1, PORTS)[0])
     with (
         service.running("run", "--workers", "4", "--metrics", "0") as run,
         scraping(service.folder, run=run.address, relay=f"127.0.0.1:{port}") as prometheus,
@@ -187,8 +192,8 @@ def test_no_counter_goes_backwards_and_no_traffic_is_invented_while_processes_ar
                     service.add(*(Job(number=number) for number in range(added, added + 200)))
                     added += 200
                     time.sleep(1)
-                wait_until(lambda: len(alive(run)) == 4)
-                for worker in chance.sample(alive(run), 2):
+                wait_until(lambda: len(live_workers(run)) == 4)
+                for worker in generator.sample(live_workers(run), 2):
                     worker.kill()
                 relay.process.kill()
         with service.running("relay", "--metrics", port):
@@ -196,19 +201,19 @@ def test_no_counter_goes_backwards_and_no_traffic_is_invented_while_processes_ar
             wait_until(lambda: prometheus.values("max(reliamq_group_unfinished)") == [0])
 
         wait_until(lambda: prometheus.values("reliamq_worker_restarts_total") == [20])
-        assert all(before <= after for one in prometheus.histories("run") for before, after in pairwise(one))
-        # A killed worker takes the numbers of its last second with it
+        assert all(before <= after for series in prometheus.histories("run") for before, after in pairwise(series))
+        # A killed worker loses the counts of its last second
         assert added / 2 < prometheus.values(DONE)[0] <= len(service.started())
-        sent = prometheus.ask("query", query='messaging_client_sent_messages_total{reliamq_outcome="confirmed"}[1h]')
+        sent = prometheus.get("query", query='messaging_client_sent_messages_total{reliamq_outcome="confirmed"}[1h]')
         values = [0, *(float(value) for _, value in sent["result"][0]["values"])]
-        # As Prometheus reads it: a lower value is a new process, which began at zero
+        # Prometheus treats a lower value as a counter reset
         assert 0 < sum(after - before if after >= before else after for before, after in pairwise(values)) <= added
 
 
 @pytest.mark.soak
 def test_the_alert_for_old_messages_fires_while_a_handler_hangs_and_clears(service: Service) -> None:
     (service.folder / "stuck").touch()
-    service.publish(Job(number=1, does="hang"), age=timedelta(seconds=285))
+    service.publish(Job(number=1, action="hang"), age=timedelta(seconds=285))
     with (
         service.running("run", "--workers", "4", "--metrics", "0") as run,
         scraping(service.folder, run=run.address) as prometheus,

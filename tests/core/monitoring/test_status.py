@@ -1,4 +1,4 @@
-"""``reliamq status`` shows what waits (S4).  What each broker tells is in the conformance kit."""
+"""`reliamq status` shows the backlog (S4). The conformance suite checks the figures of each broker."""
 
 from __future__ import annotations
 
@@ -26,29 +26,30 @@ from tests.support.broker_app import Broker
 from tests.support.servers.closed_port import CLOSED_ADDRESS
 from tests.support.servers.kafka import KafkaCluster
 from tests.support.servers.redis import RedisServers
+from tests.support.timeouts import TIMEOUT_SECONDS
 from tests.support.waiting import wait_until
 
 
-def test_the_status_shows_groups_beside_the_outbox_and_says_what_is_too_old(service: Service) -> None:
-    service.publish(*(Job(number=number) for number in range(3)), age=timedelta(minutes=10))
+def test_the_status_shows_groups_and_the_outbox_and_checks_the_maximum_age(service: Service) -> None:
+    service.publish(*(Job(number=number) for number in range(3)), age=timedelta(hours=10))
     service.add(Job(number=9))
 
-    young, old = (service.reliamq("status", TARGET, "--max-age", age) for age in ("1h", "5m"))
+    young, old = (service.reliamq("status", TARGET, "--max-age", age) for age in ("1d", "5h"))
 
     assert (young.returncode, young.stderr) == (0, "")
     assert young.stdout.splitlines()[:3] == [
         "topic  group  lag  oldest  retrying  dead  consumers",
-        "jobs   g        3     10m         0     0         ~0",
+        "jobs   g        3     10h         0     0         ~0",
         "",
     ]
     assert young.stdout.splitlines()[3].startswith("outbox: 1 pending, the oldest for ")
     assert (old.returncode, old.stderr) == (
         1,
-        "reliamq: topic 'jobs', group 'g': the oldest message has waited for 10m\n",
+        "reliamq: topic 'jobs', group 'g': the oldest message has waited for 10h\n",
     )
 
 
-def test_a_row_that_waits_in_the_outbox_can_be_too_old_too(service: Service) -> None:
+def test_the_maximum_age_applies_to_the_outbox(service: Service) -> None:
     service.publish()
     service.add(Job(number=1))
 
@@ -58,7 +59,7 @@ def test_a_row_that_waits_in_the_outbox_can_be_too_old_too(service: Service) -> 
     assert json.loads(done.stdout)["outbox"]["waiting"] == 1
 
 
-def test_before_the_first_start_the_status_says_so_and_creates_nothing(service: Service) -> None:
+def test_the_status_reports_undeclared_groups_and_creates_nothing(service: Service) -> None:
     del service.environment["RELIAMQ_DATABASE"]
 
     done = service.reliamq("status", TARGET)
@@ -68,30 +69,30 @@ def test_before_the_first_start_the_status_says_so_and_creates_nothing(service: 
 
 
 @pytest.mark.parametrize("age", ["soon", "-5s", ""])
-def test_an_age_that_is_none_is_refused(service: Service, age: str) -> None:
+def test_an_invalid_maximum_age_is_refused(service: Service, age: str) -> None:
     done = service.reliamq("status", TARGET, f"--max-age={age}")
 
     assert (done.returncode, "must be a duration" in done.stderr) == (2, True)
 
 
-def test_a_broker_that_is_away_is_no_empty_backlog(tmp_path: Path) -> None:
+def test_an_unreachable_broker_is_an_error_instead_of_an_empty_backlog(tmp_path: Path) -> None:
     done = Service(tmp_path, f"redis://:hush@{CLOSED_ADDRESS}").reliamq("status", TARGET, "--max-age", "1m")
 
     assert (done.returncode, done.stdout, "hush" in done.stderr) == (2, "", False)
 
 
-def test_watching_prints_a_line_of_json_again_and_again_until_it_is_interrupted(service: Service) -> None:
+def test_watch_prints_json_lines_until_it_is_interrupted(service: Service) -> None:
     service.publish()
     with service.running("status", "--watch", "--json") as watch:
         wait_until(lambda: '"unfinished": 0' in watch.log.read_text())
         service.publish(Job(number=1))
         wait_until(lambda: '"unfinished": 1' in watch.log.read_text())
         watch.process.send_signal(signal.SIGINT)
-        assert watch.process.wait(30) == 130
+        assert watch.process.wait(TIMEOUT_SECONDS) == 130
 
 
 @pytest.mark.anyio
-async def test_a_backend_that_was_written_before_there_was_a_status_goes_on_without() -> None:
+async def test_a_backend_without_status_support_reports_no_groups() -> None:
     class Older:
         def __init__(self) -> None:
             backend = open_backend("memory://older")
@@ -110,9 +111,9 @@ async def test_a_backend_that_was_written_before_there_was_a_status_goes_on_with
 def test_the_status_names_a_hanging_message_a_dead_letter_and_the_worker(
     broker: Broker, topic: str, tmp_path: Path
 ) -> None:
-    service = Service(tmp_path, broker.url_with(partitions=2), topic)
+    service = Service(tmp_path, broker.url_with(partitions=2), topic, durability=broker.durability)
     (tmp_path / "stuck").touch()
-    service.publish(Job(number=1, does="hang"), Job(number=2, does="give up"), Job(number=3))
+    service.publish(Job(number=1, action="hang"), Job(number=2, action="reject"), Job(number=3))
 
     def settled(log: Path) -> list[dict]:
         """Return the statuses in which only the hanging message is left, and the dead letter has been counted."""
@@ -130,16 +131,16 @@ def test_the_status_names_a_hanging_message_a_dead_letter_and_the_worker(
             status = settled(watch.log)[-1]
 
     assert (status["dead_letters"], status["retrying"], status["oldest_seconds"] > 0) == (1, 0, True)
-    assert [member["shares"] for member in status["members"]] == [[0, 1]]
+    assert [consumer["shares"] for consumer in status["members"]] == [[0, 1]]
 
 
 @pytest.mark.anyio
 @pytest.mark.xdist_group("redis")
-async def test_a_late_retry_that_is_due_and_that_nobody_fetches_has_an_age(redis: RedisServers) -> None:
-    stage = Stage(lambda: open_backend(redis.url, {"redis": {"lanes": 1}}))
-    async with stage.member_for(stage.message(key=b"key")) as member:
-        (delivery,) = await member.take(1)
-        await member.settle(Retry(delivery, timedelta(hours=1), keep_order=False))
+async def test_an_overdue_non_blocking_retry_has_an_age(redis: RedisServers) -> None:
+    stage = Stage(lambda: open_backend(redis.url, {"redis": {**redis.options, "partitions": 1}}))
+    async with stage.member_for(stage.message(key=b"key")) as consumer:
+        (delivery,) = await consumer.take(1)
+        await consumer.settle(Retry(delivery, timedelta(hours=1), keep_order=False))
     async with stage.backend.status() as reader:
         (waiting,) = await reader.read([stage.spec()])
         with redis.client(redis.primary) as client:
@@ -153,11 +154,11 @@ async def test_a_late_retry_that_is_due_and_that_nobody_fetches_has_an_age(redis
 
 @pytest.mark.anyio
 @pytest.mark.xdist_group("kafka")
-async def test_a_kafka_group_whose_offsets_were_deleted_has_all_its_messages_before_it(kafka: KafkaCluster) -> None:
-    stage = Stage(lambda: open_backend(kafka.url, {"kafka": {"partitions": 2}}))
+async def test_a_kafka_group_without_offsets_lags_by_the_whole_topic(kafka: KafkaCluster) -> None:
+    stage = Stage(lambda: open_backend(kafka.url, {"kafka": {**kafka.options, "partitions": 2}}))
     await stage.declare()
     await stage.publish(*stage.numbered(3))
-    settings = read_settings(kafka.url, {})
+    settings = read_settings(kafka.url, kafka.options)
     async with open_admin(settings) as admin:
         await GroupTable(admin, settings).add([DeclaredGroup(stage.topic, "forgotten", (0, 0), timedelta(days=7))])
 
@@ -167,7 +168,7 @@ async def test_a_kafka_group_whose_offsets_were_deleted_has_all_its_messages_bef
     assert (status.unfinished, status.oldest_seconds > 0) == (3, True)
 
 
-def test_the_status_says_when_no_relay_sends_the_outbox(service):
+def test_the_status_reports_that_no_relay_is_running(service):
     service.publish()
     assert "no relay" not in service.reliamq("status", TARGET).stdout
 

@@ -46,11 +46,11 @@ def raise_in_group(name: str) -> None:
     raise ExceptionGroup("several", [ValueError(name)])
 
 
-def give_up(name: str) -> None:
+def raise_dead_letter(name: str) -> None:
     raise DeadLetter(name)
 
 
-FAILURES = [raise_plainly, raise_from_cause, raise_with_note, raise_in_group, give_up]
+FAILURES = [raise_plainly, raise_from_cause, raise_with_note, raise_in_group, raise_dead_letter]
 
 
 def assert_not_forged(log: str) -> None:
@@ -82,7 +82,7 @@ async def test_an_error_that_quotes_a_message_cannot_forge_log_lines(
     assert_not_forged(formatted(caplog, TextFormatter()))
 
 
-def test_the_text_format_escapes_what_a_handler_logs(caplog: pytest.LogCaptureFixture) -> None:
+def test_the_text_format_escapes_the_log_records_of_a_handler(caplog: pytest.LogCaptureFixture) -> None:
     logging.getLogger("shop").error("customer %s", FORGED, exc_info=ValueError(FORGED))
 
     assert_not_forged(TextFormatter().format(caplog.records[0]))

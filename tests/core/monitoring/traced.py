@@ -1,6 +1,6 @@
 """Follows one request through outbox, relay, broker and handler with OpenTelemetry's SDK, and prints what it exported.
 
-A process of its own, because an SDK can be set up only once.  The settings come from the environment.
+It runs in a separate process, because an SDK can be set up only once. The settings come from the environment.
 """
 
 from __future__ import annotations
@@ -20,7 +20,8 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from prometheus_client import generate_latest
 from pydantic import BaseModel
 
-spans, provider = InMemorySpanExporter(), TracerProvider()
+spans = InMemorySpanExporter()
+provider = TracerProvider()
 provider.add_span_processor(SimpleSpanProcessor(spans))
 trace.set_tracer_provider(provider)
 metrics.set_meter_provider(MeterProvider([PrometheusMetricReader()]))
@@ -32,6 +33,7 @@ from sqlalchemy.ext.asyncio import AsyncSession  # noqa: E402
 from reliamq import Backoff, Reliamq, outbox  # noqa: E402
 from reliamq.database import open_engine  # noqa: E402
 from reliamq.telemetry.prometheus import ReliamqCollector, page  # noqa: E402
+from tests.support.waiting import eventually  # noqa: E402
 
 
 class Order(BaseModel):
@@ -39,7 +41,9 @@ class Order(BaseModel):
     padding: str = ""
 
 
-app, tracer, handled = Reliamq(), trace.get_tracer("shop"), []
+app = Reliamq()
+tracer = trace.get_tracer("shop")
+handled = []
 orders = app.topic(os.environ["SERVICE_TOPIC"], Order, max_message_bytes=1000)
 twice = Backoff(attempts=2, first=timedelta(milliseconds=10))
 
@@ -64,21 +68,19 @@ async def main() -> None:
                 outbox.add(session, orders, Order(fails=True), id="added")
             await orders.publish(Order(), id="published")
             await orders.publish(Order(padding="x" * 970), id="too large for its trace")
-        with anyio.fail_after(90):
-            while len(handled) < 4 or not {'reliamq_outcome="dead"} 1.0', "reliamq_broker_up 1"} <= said():
-                await anyio.sleep(0.1)
+        await eventually(is_finished)
         await anyio.sleep(0.3)  # the relay polls meanwhile
         pages = {"sdk": generate_latest().decode(), "own": page(ReliamqCollector()).decode()}
         stop.set()
-    print(json.dumps({"spans": [described(one) for one in spans.get_finished_spans()], **pages}))  # noqa: T201
+    print(json.dumps({"spans": [describe(span) for span in spans.get_finished_spans()], **pages}))  # noqa: T201
 
 
-def said() -> set[str]:
-    now = page(ReliamqCollector()).decode()
-    return {part for part in ('reliamq_outcome="dead"} 1.0', "reliamq_broker_up 1") if part in now}
+def is_finished() -> bool:
+    exposed = page(ReliamqCollector()).decode()
+    return len(handled) >= 4 and 'reliamq_outcome="dead"} 1.0' in exposed and "reliamq_broker_up 1" in exposed
 
 
-def described(span: ReadableSpan) -> dict[str, object]:
+def describe(span: ReadableSpan) -> dict[str, object]:
     return {
         "name": span.name.split()[0],
         "kind": span.kind.name,

@@ -1,19 +1,17 @@
-"""A saga whose messages say what its functions do, and helpers that read its tables."""
+"""A saga whose messages control its functions, and helpers that read its tables."""
 
 from __future__ import annotations
 
 import uuid
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Callable, Collection
 from datetime import timedelta
 from typing import Any
 
-import anyio
 from pydantic import BaseModel, Field
 from sqlalchemy import text
 
 from reliamq import Reliamq, Saga, SagaContext, Settings
 from reliamq.testing import Stage
-from tests.support.timeouts import TIMEOUT_SECONDS
 
 
 class Begin(BaseModel):
@@ -130,9 +128,3 @@ async def replay_all(stage: Stage) -> None:
     async with stage.app.dead_letters() as dead_letters:
         await dead_letters.replay(await dead_letters.list())
     await stage.settled()
-
-
-async def eventually(condition: Callable[[], Awaitable[object]]) -> None:
-    with anyio.fail_after(3 * TIMEOUT_SECONDS):
-        while not await condition():
-            await anyio.sleep(0.05)

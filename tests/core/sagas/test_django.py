@@ -74,7 +74,7 @@ except ConfigurationError as error:
     print(error)
 call_command("migrate", "reliamq", verbosity=0)
 
-from trials.tests.case import work_until
+from testapp.tests.case import work_until
 with transaction.atomic():
     for number in range(12):
         outbox.add(votes, Vote(poll=number // 4))

@@ -1,4 +1,4 @@
-"""What one message does to an instance, in each phase and on each database."""
+"""The effect of a message on an instance, in each phase and on each database."""
 
 from __future__ import annotations
 
@@ -86,14 +86,14 @@ async def test_a_step_that_fails_at_its_last_statement_leaves_nothing_behind(url
 async def test_a_crash_before_the_commit_repeats_no_effect() -> None:
     notebook = Notebook()
 
-    async def story(stage: Stage) -> None:
+    async def scenario(stage: Stage) -> None:
         await notebook.feed(stage, Begin(remind_in=1))
         await stage.advance()
         assert [message.note for message in stage.published(notebook.outputs)] == ["begin", "reminder begin"]
 
-    cuts = await crash_matrix(notebook.app, story)
+    crashes = await crash_matrix(notebook.app, scenario)
 
-    assert {cut.handler for cut in cuts} == {"saga.notebook.Begin", "saga.notebook.SagaTimeout"}
+    assert {crash.handler for crash in crashes} == {"saga.notebook.Begin", "saga.notebook.SagaTimeout"}
 
 
 async def test_a_step_that_is_repeated_after_a_conflict_gets_the_original_message() -> None:

@@ -18,10 +18,12 @@ from reliamq.database import open_sync_engine
 from reliamq.sagas import cleaning
 from reliamq.settings import TableSettings, WorkerSettings
 from reliamq.testing import run
-from tests.core.sagas.notebook import Add, Begin, Notebook, eventually, rows
+from tests.core.sagas.notebook import Add, Begin, Notebook, rows
 from tests.support.databases import KINDS, MYSQL
 from tests.support.outbox import running
 from tests.support.tenants import sql
+from tests.support.timeouts import TIMEOUT_SECONDS
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 DAY_SECONDS = 86_400
@@ -36,7 +38,7 @@ async def has_count(app: Reliamq, table: str, count: int, tenant: str | None = N
 
 
 @pytest.fixture
-def _eager_cleaning(monkeypatch: pytest.MonkeyPatch) -> None:
+def _immediate_cleanup(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cleaning, "INITIAL_DELAY_SECONDS", 0)
     monkeypatch.setattr(cleaning, "BATCH", 2)
 
@@ -110,8 +112,9 @@ async def test_an_early_message_locks_no_gap_that_a_start_needs(url: str) -> Non
     def start_another(_connection: object, _cursor: object, statement: str, *_: object) -> None:
         if "FROM reliamq_saga " in statement and statement.endswith("FOR UPDATE"):
             with other_engine.connect() as other:
+                other.exec_driver_sql("SET SESSION innodb_lock_wait_timeout = 1")
                 try:
-                    other.exec_driver_sql(f"SET STATEMENT innodb_lock_wait_timeout = 0 FOR {insert}")
+                    other.exec_driver_sql(insert)
                     blocked.append(False)
                 except OperationalError:
                     blocked.append(True)
@@ -151,7 +154,7 @@ async def test_a_flood_of_early_messages_does_not_hold_back_the_start_behind_the
         await notebook.inputs.publish(Begin())
 
         async with running(notebook.app.run_worker):
-            await eventually(notebook.notes)
+            await eventually(notebook.notes, 3 * TIMEOUT_SECONDS)
 
 
 async def test_an_application_without_a_saga_gets_no_saga_tables(url: str) -> None:
@@ -189,7 +192,7 @@ async def test_a_user_who_cannot_use_the_tables_is_stopped_at_startup(url: str, 
 # --- expiry ----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.usefixtures("_eager_cleaning")
+@pytest.mark.usefixtures("_immediate_cleanup")
 @pytest.mark.parametrize("url", KINDS, indirect=True)
 async def test_only_completed_instances_expire_and_their_history_goes_with_them(url: str) -> None:
     """G7."""
@@ -247,7 +250,7 @@ async def test_each_tenant_has_its_own_instances_and_timeouts(url: str) -> None:
             await notebook.notes()
 
 
-@pytest.mark.usefixtures("_eager_cleaning")
+@pytest.mark.usefixtures("_immediate_cleanup")
 async def test_the_instances_of_every_tenant_expire(tmp_path: Path) -> None:
     tenants = [Tenant(name, database=f"sqlite:///{tmp_path}/{name}.db") for name in ("acme", "bolt")]
     notebook = Notebook(app=Reliamq(Settings(broker=f"memory://{uuid.uuid4().hex}"), tenants=lambda: tenants))

@@ -1,4 +1,4 @@
-"""Databases whose clocks the tests set, and short words."""
+"""A database clock that tests can set, and helpers that add, cancel and relay messages."""
 
 from __future__ import annotations
 
@@ -17,9 +17,10 @@ from reliamq.outbox import SqlOutboxStore, delayed
 from reliamq.topics import Topic
 from tests.support.outbox import Order, database as database, engine as engine, orders
 
-HOUR, DAY = timedelta(hours=1), timedelta(days=1)
+HOUR = timedelta(hours=1)
+DAY = timedelta(days=1)
 PAST = datetime(2020, 1, 1, tzinfo=UTC)
-SHADOW = (
+CREATE_FAKE_CLOCK = (
     "CREATE SCHEMA clock",
     "CREATE TABLE clock.now AS SELECT now() AS moment",
     "CREATE FUNCTION clock.statement_timestamp() RETURNS timestamptz STABLE RETURN (SELECT moment FROM clock.now)",
@@ -29,16 +30,18 @@ only_postgresql = pytest.mark.parametrize("database", ["psycopg"], indirect=True
 
 
 @pytest.fixture(autouse=True)
-def _relays_look_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Relays pause by the machine's clock, which does not jump when a test sets the database's."""
+def _poll_delayed_messages_continuously(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Relays sleep on the system clock, which does not jump when a test sets the database's."""
     monkeypatch.setattr(delayed, "POLL_SECONDS", 0.0)
 
 
 class DatabaseClock:
-    """The clock that a database shows to the engines that are opened here.  It stands still until it is set."""
+    """The database time for engines from `open`. It changes only when it is set."""
 
     def __init__(self, url: str, engine: AsyncEngine) -> None:
-        self._url, self._engine, self.now = url, engine, 0.0
+        self._url = url
+        self._engine = engine
+        self.now = 0.0
 
     async def set(self, moment: datetime) -> None:
         self.now = moment.timestamp()
@@ -49,10 +52,10 @@ class DatabaseClock:
     @asynccontextmanager
     async def open(self) -> AsyncIterator[AsyncEngine]:
         async with open_engine(self._url) as engine:
-            event.listen(engine.sync_engine, "checkout", self._show)
+            event.listen(engine.sync_engine, "checkout", self._install)
             yield engine
 
-    def _show(self, connection: Any, *_: object) -> None:
+    def _install(self, connection: Any, *_: object) -> None:
         if self._engine.dialect.name == "sqlite":
             connection.create_function("julianday", 1, lambda _: self.now / 86400 + 2440587.5)
             return
@@ -68,7 +71,7 @@ class DatabaseClock:
 @pytest.fixture
 async def clock(database: str, engine: AsyncEngine) -> DatabaseClock:
     if engine.dialect.name == "postgresql":
-        await execute(engine, *SHADOW)
+        await execute(engine, *CREATE_FAKE_CLOCK)
     return DatabaseClock(database, engine)
 
 
@@ -93,9 +96,10 @@ async def cancel(engine: AsyncEngine, id: str) -> bool:
 
 
 async def sent(engine: AsyncEngine, **options: Any) -> list[str]:
-    """Do what a relay does until it finds nothing, and return the ids of the messages in their order."""
-    store, ids = SqlOutboxStore(engine, **options), list[str]()
+    """Drain the outbox as a relay does, and return the message ids in order."""
+    store = SqlOutboxStore(engine, **options)
+    ids = list[str]()
     while rows := await store.claim("relay", limit=1000, lease=DAY):
         await store.settle("relay", confirmed=rows, rejected=())
-        ids += [one.message.id for one in rows]
+        ids += [row.message.id for row in rows]
     return ids

@@ -1,4 +1,4 @@
-"""Later messages and schedules with older databases, other names, tenants, the command line, and the manual."""
+"""Delayed messages and schedules with older databases, custom table names, tenants, the CLI and the guide."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ pytestmark = pytest.mark.anyio
 OLD_TABLES = ("outbox", "outbox_lease", "outbox_key_lock", "processed", "lease", "lock")
 DROP = ("DROP TABLE reliamq_outbox_later", "DROP TABLE reliamq_outbox_schedule")
 on_servers = pytest.mark.parametrize("database", ["psycopg", MYSQL], indirect=True)
-NEWCOMER = """
+GUIDE_PROGRAM = """
 import anyio
 from reminders import app, billed, paid
 
@@ -49,16 +49,17 @@ class Note(BaseModel):
     text: str
 
 
-def application(database: str, tables: TableSettings | None = None, tenants: list[Tenant] | None = None) -> Reliamq:
+def create_app(database: str, tables: TableSettings | None = None, tenants: list[Tenant] | None = None) -> Reliamq:
     settings = Settings(broker=f"memory://{uuid.uuid4()}", database=database, tables=tables or TableSettings())
     return Reliamq(settings, tenants=None if tenants is None else lambda: tenants)
 
 
 @pytest.fixture
-async def limited(engine: AsyncEngine, database: str) -> AsyncIterator[str]:
-    """The URL of a user who may create nothing, and has rights only to the tables of the first release."""
+async def restricted_url(engine: AsyncEngine, database: str) -> AsyncIterator[str]:
+    """The URL of a user who may create nothing, and has permissions only on the tables of the first release."""
     await idempotency.create_tables_async(engine)
-    name, on_postgresql = f"user_{uuid.uuid4().hex[:8]}", engine.dialect.name == "postgresql"
+    name = f"user_{uuid.uuid4().hex[:8]}"
+    on_postgresql = engine.dialect.name == "postgresql"
     user = name if on_postgresql else f"{name}@localhost"
     grants = [f"GRANT SELECT, INSERT, UPDATE, DELETE ON reliamq_{table} TO {user}" for table in OLD_TABLES]
     sequences = [f"GRANT ALL ON reliamq_outbox_position_seq TO {user}"] * on_postgresql
@@ -68,35 +69,35 @@ async def limited(engine: AsyncEngine, database: str) -> AsyncIterator[str]:
 
 
 @on_servers
-@pytest.mark.parametrize("changes", [DROP, ()], ids=["no tables", "no rights"])
+@pytest.mark.parametrize("changes", [DROP, ()], ids=["no tables", "no permissions"])
 async def test_a_user_without_the_new_tables_starts_and_relays_as_before(
-    engine: AsyncEngine, limited: str, changes: tuple[str, ...]
+    engine: AsyncEngine, restricted_url: str, changes: tuple[str, ...]
 ) -> None:
     await execute(engine, *changes)
-    app = application(limited)
+    app = create_app(restricted_url)
     app.every("0 3 * * *")(lambda: None)
-    async with app, open_engine(limited) as own:
-        await add(own, "one")
-        assert ((await SqlOutboxStore(own).status()).waiting, await sent(own)) == (1, ["one"])
+    async with app, open_engine(restricted_url) as restricted:
+        await add(restricted, "one")
+        assert ((await SqlOutboxStore(restricted).status()).waiting, await sent(restricted)) == (1, ["one"])
         with pytest.raises(ConfigurationError, match="reliamq_outbox_schedule"):
             await app.run_worker(anyio.Event())
 
 
 @pytest.mark.parametrize("database", [MYSQL], indirect=True)
 async def test_a_user_who_may_create_tables_but_no_indexes_can_start_again(
-    engine: AsyncEngine, limited: str, caplog: pytest.LogCaptureFixture
+    engine: AsyncEngine, restricted_url: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    url = make_url(limited)
+    url = make_url(restricted_url)
     await execute(engine, *DROP, f"GRANT SELECT, CREATE ON `{url.database}`.* TO {url.username}@localhost")
     for _ in range(2):  # the first start leaves a table without its indexes
-        async with application(limited):
+        async with create_app(restricted_url):
             pass
 
     assert "lacks an index of reliamq_outbox_later" in caplog.text
 
 
 @only_postgresql
-async def test_a_database_that_refuses_new_tables_for_another_reason_does_not_end_the_start(
+async def test_a_read_only_database_does_not_fail_the_creation_of_optional_tables(
     engine: AsyncEngine, caplog: pytest.LogCaptureFixture
 ) -> None:
     await execute(engine, *DROP)
@@ -107,12 +108,12 @@ async def test_a_database_that_refuses_new_tables_for_another_reason_does_not_en
 
 @only_postgresql
 @pytest.mark.soak
-async def test_the_command_says_in_one_line_that_the_table_of_schedules_is_missing(
-    engine: AsyncEngine, limited: str, tmp_path: Path
+async def test_the_command_reports_a_missing_schedule_table_in_one_line(
+    engine: AsyncEngine, restricted_url: str, tmp_path: Path
 ) -> None:
     await execute(engine, *DROP)
     (tmp_path / "nightly_close.py").write_text(titled("guides/cron.md", "nightly_close.py"))
-    (tmp_path / "reliamq.toml").write_text(f'broker = "embedded:///broker.db"\ndatabase = "{limited}"\n')
+    (tmp_path / "reliamq.toml").write_text(f'broker = "embedded:///broker.db"\ndatabase = "{restricted_url}"\n')
 
     ended = reliamq(tmp_path, "run", "nightly_close:app")
 
@@ -121,12 +122,12 @@ async def test_the_command_says_in_one_line_that_the_table_of_schedules_is_missi
     assert "Traceback" not in ended.stderr
 
 
-async def test_without_its_table_the_feature_says_what_to_do_and_the_next_start_makes_it(engine: AsyncEngine) -> None:
+async def test_a_missing_table_is_explained_and_the_next_startup_creates_it(engine: AsyncEngine) -> None:
     await execute(engine, *DROP)
-    said = "no table reliamq_outbox_later.*start the application once.*migration"
-    with pytest.raises(ConfigurationError, match=said):
+    error = "no table reliamq_outbox_later.*start the application once.*migration"
+    with pytest.raises(ConfigurationError, match=error):
         await add(engine, "one", at=PAST)
-    with pytest.raises(ConfigurationError, match=said):
+    with pytest.raises(ConfigurationError, match=error):
         await cancel(engine, "one")
 
     await outbox.create_tables_async(engine)
@@ -136,7 +137,8 @@ async def test_without_its_table_the_feature_says_what_to_do_and_the_next_start_
 
 async def test_both_features_use_the_tables_that_the_settings_name(database: str) -> None:
     names = TableSettings(prefix="p" * 31 + "_", schema="Mess-ages" if database.startswith("postgresql") else None)
-    app, seen = application(database, names), set[str]()
+    app = create_app(database, names)
+    seen = set[str]()
     notes = app.topic("notes", Note, key=lambda note: note.text)
     app.every("* * * * * *", name="tick")(lambda: seen.add("tick"))
 
@@ -152,9 +154,10 @@ async def test_both_features_use_the_tables_that_the_settings_name(database: str
 
 
 @only_postgresql
-async def test_each_tenant_has_its_own_later_messages_and_runs(database: str, tmp_path: Path) -> None:
+async def test_each_tenant_has_its_own_delayed_messages_and_runs(database: str, tmp_path: Path) -> None:
     tenants = [Tenant("acme", schema="acme"), Tenant("bolt", database=f"sqlite:///{tmp_path}/bolt.db")]
-    app, seen = application(database, tenants=tenants), set[str]()
+    app = create_app(database, tenants=tenants)
+    seen = set[str]()
     notes = app.topic("notes", Note, key=lambda note: "one key")
 
     @app.handler(notes, group="readers", effects="repeatable")
@@ -168,7 +171,9 @@ async def test_each_tenant_has_its_own_later_messages_and_runs(database: str, tm
     async with open_engine(database) as shared:
         await execute(shared, "CREATE SCHEMA acme")
         await app.create_tables()
-        await execute(shared, *[one.replace("TABLE ", "TABLE acme.") for one in DROP])  # as the first release left it
+        await execute(
+            shared, *[statement.replace("TABLE ", "TABLE acme.") for statement in DROP]
+        )  # as the first release left it
         acme = shared.execution_options(schema_translate_map={None: "acme"})
         async with app, AsyncSession(acme) as adding:
             await add_note(acme, notes, "due")
@@ -190,6 +195,6 @@ def test_the_program_of_the_manual_runs_and_the_status_counts_its_reminder(tmp_p
     (tmp_path / "reminders.py").write_text(titled("guides/delayed-messages.md", "reminders.py"))
     (tmp_path / "reliamq.toml").write_text('broker = "embedded:///broker.db"\ndatabase = "sqlite:///app.db"\n')
 
-    assert python(tmp_path, "-c", NEWCOMER) == "too late to cancel the reminder\n"
+    assert python(tmp_path, "-c", GUIDE_PROGRAM) == "too late to cancel the reminder\n"
     assert reliamq(tmp_path, "outbox", "status", "--app", "reminders:app").stdout == "0 pending; 1 delayed; 0 parked\n"
     assert json.loads(reliamq(tmp_path, "outbox", "status", "--app", "reminders:app", "--json").stdout)["later"] == 1

@@ -1,4 +1,4 @@
-"""Later messages and schedules in a project of Django."""
+"""Delayed messages and schedules in a Django project."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from datetime import timedelta
 from django.db import connection, transaction
 from reliamq import ConfigurationError
 from reliamq.django import app, outbox
-from trials.handlers import Query, queries
+from testapp.handlers import Query, queries
 
 with connection.cursor() as cursor:
     cursor.execute("DROP TABLE reliamq_outbox_later")
@@ -26,9 +26,9 @@ PROGRAM = """
 from datetime import timedelta
 from django.db import transaction
 from reliamq.django import app, outbox
-from trials.handlers import Query, queries
-from trials.models import Note
-from trials.tests.case import notes, work_until
+from testapp.handlers import Query, queries
+from testapp.models import Note
+from testapp.tests.case import notes, work_until
 
 @app.every("* * * * * *", effects="transaction")
 def in_a_transaction() -> None:

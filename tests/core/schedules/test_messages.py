@@ -1,4 +1,4 @@
-"""Messages that wait for later, and their cancellation."""
+"""Delayed messages and their cancellation."""
 
 from __future__ import annotations
 
@@ -41,14 +41,14 @@ async def test_a_message_is_sent_at_its_time_by_the_clock_of_the_database(clock:
         await add(engine, "delay", delay=HOUR)
         await add(engine, "now")
         seen = []
-        for passed in (HOUR - SECOND, HOUR + SECOND, 2 * HOUR - SECOND, 2 * HOUR + SECOND):
-            await clock.set(NOON + passed)
+        for elapsed in (HOUR - SECOND, HOUR + SECOND, 2 * HOUR - SECOND, 2 * HOUR + SECOND):
+            await clock.set(NOON + elapsed)
             seen.append(await sent(engine))
 
     assert seen == [["now"], ["delay"], [], ["at"]]
 
 
-async def test_the_messages_of_a_key_go_by_their_times_and_then_as_they_were_added(engine: AsyncEngine) -> None:
+async def test_the_messages_of_a_key_are_ordered_by_due_time_and_then_by_insertion(engine: AsyncEngine) -> None:
     """O3"""
     async with AsyncSession(engine) as session, session.begin():
         last = outbox.add(session, orders, order(0), at=PAST + HOUR)
@@ -57,20 +57,20 @@ async def test_the_messages_of_a_key_go_by_their_times_and_then_as_they_were_add
     assert await sent(engine) == [*first, last]
 
 
-async def test_a_cancellation_says_whether_the_message_was_waiting(engine: AsyncEngine) -> None:
+async def test_cancel_returns_whether_the_message_was_still_delayed(engine: AsyncEngine) -> None:
     await add(engine, "gone", at=PAST)
     assert await sent(engine) == ["gone"]
     await add(engine, "waits", at=PAST)
     await add(engine, "waits", topic=unordered, at=PAST)
     await add(engine, "at once")
 
-    answers = [await cancel(engine, id) for id in ("waits", "waits", "gone", "at once", "unknown")]
+    results = [await cancel(engine, id) for id in ("waits", "waits", "gone", "at once", "unknown")]
 
-    assert answers == [True, False, False, False, False]
+    assert results == [True, False, False, False, False]
     assert sorted(await sent(engine)) == ["at once", "waits"]
 
 
-async def test_adding_and_cancelling_share_the_fate_of_the_transaction(engine: AsyncEngine) -> None:
+async def test_a_rollback_undoes_add_and_cancel(engine: AsyncEngine) -> None:
     """O1"""
     await add(engine, "kept", at=PAST)
     async with AsyncSession(engine) as session:
@@ -81,13 +81,13 @@ async def test_adding_and_cancelling_share_the_fate_of_the_transaction(engine: A
     assert await sent(engine) == ["kept"]
 
 
-async def test_a_message_is_moved_by_cancelling_and_adding_in_one_transaction(
+async def test_a_message_is_rescheduled_by_cancelling_and_adding_in_one_transaction(
     engine: AsyncEngine, database: str
 ) -> None:
     await add(engine, "one", delay=DAY)
     with pytest.raises(IntegrityError):
         await add(engine, "one", delay=HOUR)
-    with open_sync_engine(database) as plain, Session(plain, autoflush=False) as session, session.begin():
+    with open_sync_engine(database) as sync_engine, Session(sync_engine, autoflush=False) as session, session.begin():
         for at in (NOON, NOON, PAST):
             assert outbox.cancel(session, orders, "one") is True
             outbox.add(session, orders, order(1), id="one", at=at)
@@ -96,19 +96,19 @@ async def test_a_message_is_moved_by_cancelling_and_adding_in_one_transaction(
     assert not await cancel(engine, "one")
 
 
-async def test_an_id_that_the_outbox_has_waits_for_it_and_holds_up_nothing(engine: AsyncEngine) -> None:
-    await add(engine, "twin")
+async def test_a_message_whose_id_is_in_the_outbox_stays_delayed_and_blocks_no_other(engine: AsyncEngine) -> None:
+    await add(engine, "duplicate")
     await execute(engine, "UPDATE reliamq_outbox SET parked_at = 1")
-    await add(engine, "twin", at=PAST)
+    await add(engine, "duplicate", at=PAST)
     await add(engine, "other", at=PAST + HOUR)
 
     assert await sent(engine) == ["other"]
     await SqlOutboxStore(engine).purge(None)
-    assert await sent(engine) == ["twin"]
+    assert await sent(engine) == ["duplicate"]
 
 
 @on_servers
-async def test_an_open_transaction_holds_up_only_the_keys_that_it_has_touched(engine: AsyncEngine) -> None:
+async def test_an_open_transaction_blocks_only_its_own_keys(engine: AsyncEngine) -> None:
     """O3"""
     for id in ("a1", "a2", "b1", "c1"):
         await add(engine, id, id[0], at=PAST)
@@ -139,7 +139,7 @@ async def test_the_age_of_a_message_counts_from_its_due_time(clock: DatabaseCloc
             await store.claim("relay", limit=10, lease=DAY)
 
 
-async def test_chosen_rows_are_released_whatever_the_clock_says(engine: AsyncEngine) -> None:
+async def test_selected_rows_can_be_released_before_they_are_due(engine: AsyncEngine) -> None:
     await add(engine, "second", delay=DAY)
     await add(engine, "first", delay=HOUR, headers={"h": "ü"})
     rows = LaterRows(engine, DEFAULT_TABLES)
@@ -150,9 +150,9 @@ async def test_chosen_rows_are_released_whatever_the_clock_says(engine: AsyncEng
     assert await sent(engine) == ["first"]
 
 
-async def test_a_plain_connection_adds_for_later_and_cancels(engine: AsyncEngine, database: str) -> None:
-    with open_sync_engine(database) as plain, plain.begin() as open_one:
-        connection = open_one.connection.driver_connection
+async def test_a_driver_connection_adds_and_cancels_delayed_messages(engine: AsyncEngine, database: str) -> None:
+    with open_sync_engine(database) as sync_engine, sync_engine.begin() as transaction:
+        connection = transaction.connection.driver_connection
         outbox.insert(connection, orders, order(1), id="due", at=PAST)
         outbox.insert(connection, orders, order(2), id="waits", delay=DAY)
         outbox.insert(connection, orders, order(3), id="cancelled", delay=timedelta(0))
@@ -163,7 +163,9 @@ async def test_a_plain_connection_adds_for_later_and_cancels(engine: AsyncEngine
 
 @only_postgresql
 @pytest.mark.parametrize("connect", [asyncpg.connect, psycopg.AsyncConnection.connect], ids=["asyncpg", "psycopg"])
-async def test_an_asynchronous_connection_does_so_too(engine: AsyncEngine, postgresql_url: str, connect: Any) -> None:
+async def test_an_async_driver_connection_adds_and_cancels_delayed_messages(
+    engine: AsyncEngine, postgresql_url: str, connect: Any
+) -> None:
     connection = await connect(postgresql_url)
     async with connection.transaction():
         await outbox.insert_async(connection, orders, order(1), id="due", at=PAST)
@@ -176,7 +178,7 @@ async def test_an_asynchronous_connection_does_so_too(engine: AsyncEngine, postg
 
 
 @pytest.mark.parametrize(
-    ("when", "said"),
+    ("when", "error"),
     [
         ({"at": datetime(2031, 1, 1)}, "at must be a datetime with a time zone"),
         ({"at": "tomorrow"}, "at must be a datetime with a time zone"),
@@ -185,9 +187,9 @@ async def test_an_asynchronous_connection_does_so_too(engine: AsyncEngine, postg
         ({"delay": -HOUR}, "delay must not be negative"),
     ],
 )
-def test_a_wrong_time_is_refused_by_its_name(when: dict[str, Any], said: str) -> None:
+def test_an_invalid_due_time_names_the_parameter(when: dict[str, Any], error: str) -> None:
     session = Session(create_engine("sqlite://"))
-    with pytest.raises(ConfigurationError, match=f"topic 'orders': {said}"):
+    with pytest.raises(ConfigurationError, match=f"topic 'orders': {error}"):
         outbox.add(session, orders, order(1), **when)
     assert not session.new
 

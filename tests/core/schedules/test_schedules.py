@@ -47,7 +47,7 @@ from reliamq import Reliamq
 from reliamq.schedules import ScheduledRun
 from reliamq.settings import Settings
 
-# With a broker of its own and no guard, nothing would hide a second run
+# A separate broker and no deduplication, so that a duplicate run is visible
 app = Reliamq(Settings(broker="memory://own", database=database))
 
 @app.every("* * * * * *", missed="all", effects="repeatable")
@@ -68,7 +68,7 @@ anyio.run(main)
 """
 
 
-class At(Clock):
+class FixedClock(Clock):
     def __init__(self, moment: str) -> None:
         self._seconds = datetime.fromisoformat(f"2031-05-{moment}Z").timestamp()
 
@@ -82,33 +82,33 @@ def scheduled(expression: str, **options: Any) -> Reliamq:
     return app
 
 
-async def look(app: Reliamq, engine: AsyncEngine, moment: str) -> float | None:
-    return await add_due_runs(app.schedules.values(), engine, app.settings, At(moment))
+async def poll(app: Reliamq, engine: AsyncEngine, moment: str) -> float | None:
+    return await add_due_runs(app.schedules.values(), engine, app.settings, FixedClock(moment))
 
 
-async def added(engine: AsyncEngine, *looks: tuple[Reliamq, str]) -> Sequence[str]:
-    """Let workers look at these moments in May, and return the times of all runs in the outbox."""
-    for app, moment in looks:
-        await look(app, engine, moment)
+async def runs_added_by(engine: AsyncEngine, *polls: tuple[Reliamq, str]) -> Sequence[str]:
+    """Poll the schedules at these moments in May, and return the times of all runs in the outbox."""
+    for app, moment in polls:
+        await poll(app, engine, moment)
     rows = await SqlOutboxStore(engine).claim("relay", limit=10_000, lease=DAY)
-    return [f"{ScheduledRun.model_validate_json(one.message.body).due_at:%dT%H:%M}" for one in rows]
+    return [f"{ScheduledRun.model_validate_json(row.message.body).due_at:%dT%H:%M}" for row in rows]
 
 
 @only_sqlite
-async def test_the_first_start_makes_up_for_nothing_and_waits_for_the_next_time(engine: AsyncEngine) -> None:
+async def test_the_first_startup_has_no_missed_runs(engine: AsyncEngine) -> None:
     app = scheduled("0 3 * * *", zone="Europe/Berlin")
 
-    assert await look(app, engine, "01T01:00:30") == 86_370
-    assert await added(engine, (app, "02T00:59:59")) == []
-    assert await added(engine, (app, "02T01:00"), (app, "02T01:00"), (app, "01T12:00"), (app, "02T02:00")) == [
+    assert await poll(app, engine, "01T01:00:30") == 86_370
+    assert await runs_added_by(engine, (app, "02T00:59:59")) == []
+    assert await runs_added_by(engine, (app, "02T01:00"), (app, "02T01:00"), (app, "01T12:00"), (app, "02T02:00")) == [
         "02T01:00"
     ]
-    assert await look(Reliamq(app.settings), engine, "01T12:00") is None
+    assert await poll(Reliamq(app.settings), engine, "01T12:00") is None
 
 
 @only_sqlite
 @pytest.mark.parametrize(
-    ("options", "back", "runs"),
+    ("options", "restarted_at", "runs"),
     [
         ({}, "04T12:00", ["04T03:00"]),
         ({"missed": "all"}, "04T12:00", ["02T03:00", "03T03:00", "04T03:00"]),
@@ -116,31 +116,32 @@ async def test_the_first_start_makes_up_for_nothing_and_waits_for_the_next_time(
         ({"missed": "skip"}, "04T03:00:59", ["04T03:00"]),
     ],
 )
-async def test_missed_runs_are_made_up_for_as_chosen(
-    engine: AsyncEngine, options: dict[str, str], back: str, runs: list[str]
+async def test_missed_runs_follow_the_catch_up_policy(
+    engine: AsyncEngine, options: dict[str, str], restarted_at: str, runs: list[str]
 ) -> None:
     app = scheduled("0 3 * * *", **options)
 
-    assert await added(engine, (app, "01T12:00"), (app, back), (app, "05T03:00")) == [*runs, "05T03:00"]
+    assert await runs_added_by(engine, (app, "01T12:00"), (app, restarted_at), (app, "05T03:00")) == [*runs, "05T03:00"]
 
 
-async def test_workers_that_look_at_the_same_moment_add_each_run_once(engine: AsyncEngine) -> None:
+async def test_concurrent_workers_add_each_run_once(engine: AsyncEngine) -> None:
     """O10"""
     app = scheduled("* * * * *", missed="all")
     for moment in ("01T00:00", "01T00:01", "01T10:00"):
         async with anyio.create_task_group() as workers:
             for _ in range(4):
-                workers.start_soon(look, app, engine, moment)
+                workers.start_soon(poll, app, engine, moment)
 
-    assert await added(engine) == [f"01T{minute // 60:02}:{minute % 60:02}" for minute in range(1, 601)]
+    assert await runs_added_by(engine) == [f"01T{minute // 60:02}:{minute % 60:02}" for minute in range(1, 601)]
 
 
 @only_sqlite
 async def test_a_new_expression_has_missed_nothing_and_runs_beside_the_old_one(engine: AsyncEngine) -> None:
-    old, new = scheduled("0 3,20 * * *", missed="all"), scheduled("0 5,15,20 * * *", missed="all")
+    old = scheduled("0 3,20 * * *", missed="all")
+    new = scheduled("0 5,15,20 * * *", missed="all")
     both = [(app, moment) for moment in ("01T10:00", "01T15:00:01", "01T20:00:01", "02T03:00:01") for app in (old, new)]
 
-    assert await added(engine, (old, "01T00:00"), (old, "01T03:00"), *both) == [
+    assert await runs_added_by(engine, (old, "01T00:00"), (old, "01T03:00"), *both) == [
         *("01T03:00", "01T15:00", "01T20:00", "02T03:00")
     ]
 
@@ -156,14 +157,18 @@ async def test_a_new_expression_has_missed_nothing_and_runs_beside_the_old_one(e
         ("30 * * * *", "10-26T02:00+02:00", ["10-26T02:30+02:00", "10-26T02:30+01:00"]),
     ],
 )
-def test_summer_time_neither_drops_nor_doubles_a_daily_run(expression: str, after: str, times: list[str]) -> None:
-    start, *expected = [int(datetime.fromisoformat(f"2031-{one}").timestamp()) for one in (after, *times)]
+def test_daylight_saving_time_neither_skips_nor_repeats_a_daily_run(
+    expression: str, after: str, times: list[str]
+) -> None:
+    start, *expected = [int(datetime.fromisoformat(f"2031-{moment}").timestamp()) for moment in (after, *times)]
 
     assert list(islice(Times(expression, "Europe/Berlin").after(start), len(times))) == expected
 
 
-async def test_a_function_takes_what_it_needs_and_is_retried_like_a_handler(tmp_path: Path) -> None:
-    app, seen = Reliamq(settings(f"embedded:///{tmp_path}/broker.db", tmp_path)), dict[str, list[Any]]()
+@pytest.mark.usefixtures("virtual_time")
+async def test_a_scheduled_function_has_dependencies_and_retries_like_a_handler(tmp_path: Path) -> None:
+    app = Reliamq(settings(f"embedded:///{tmp_path}/broker.db", tmp_path))
+    seen = dict[str, list[Any]]()
     app.provide(Path, tmp_path)
 
     @app.every(EACH_SECOND)
@@ -181,8 +186,8 @@ async def test_a_function_takes_what_it_needs_and_is_retried_like_a_handler(tmp_
 
     async with app, running(app.run_worker, app.run_relay):
         await eventually(lambda: len(seen) == 3 and len(seen["failing"]) > 3)
-    async with app.dead_letters() as desk:
-        assert {one.message.topic for one in await desk.list()} == {"schedule.failing"}
+    async with app.dead_letters() as queue:
+        assert {record.message.topic for record in await queue.list()} == {"schedule.failing"}
 
     assert [handler.effects for handler in app.handlers] == ["lease", "transaction", "transaction"]
     assert (seen["thread"], seen["failing"][:3]) == ([1, tmp_path], [seen["failing"][0]] * 3)
@@ -191,7 +196,7 @@ async def test_a_function_takes_what_it_needs_and_is_retried_like_a_handler(tmp_
 
 
 def runs_in(log: Path) -> list[list[float]]:
-    """When each run was due, and when it began by the true clock."""
+    """Return the due time of each run, and its start on the real clock."""
     return [[float(value) for value in line.split()] for line in log.read_text().splitlines()]
 
 
@@ -202,14 +207,14 @@ async def test_two_processes_whose_clocks_are_a_minute_apart_run_each_time_once(
     (log := tmp_path / "runs").touch()
     with ExitStack() as stack:
         commands = [[sys.executable, "-c", PROCESS, database, skew, str(log)] for skew in ("-30", "30")]
-        both = [stack.enter_context(subprocess.Popen(one, stdin=-1, stdout=-1)) for one in commands]  # noqa: ASYNC220
+        both = [stack.enter_context(subprocess.Popen(command, stdin=-1, stdout=-1)) for command in commands]  # noqa: ASYNC220
         for process in both:
             assert process.stdout is not None
             assert await anyio.to_thread.run_sync(process.stdout.readline) == b"runs\n"
-        await eventually(lambda: bool(runs_in(log)), seconds=60)  # a schedule has no runs before its first start
-        both_run = int(time.time())
-        wanted = set(range(both_run + 1, both_run + 5))
-        await eventually(lambda: wanted <= {due for due, _ in runs_in(log)}, seconds=60)
+        await eventually(lambda: bool(runs_in(log)))  # a schedule has no runs before its first start
+        started_at = int(time.time())
+        wanted = set(range(started_at + 1, started_at + 5))
+        await eventually(lambda: wanted <= {due for due, _ in runs_in(log)})
 
     assert max(Counter(due for due, _ in runs_in(log)).values()) == 1
     assert all(due <= began for due, began in runs_in(log))
@@ -217,7 +222,7 @@ async def test_two_processes_whose_clocks_are_a_minute_apart_run_each_time_once(
 
 
 @pytest.mark.parametrize(
-    ("arguments", "said"),
+    ("arguments", "error"),
     [
         ({"expression": "at three"}, "expression must be a cron expression.*Wrong number of fields"),
         ({"expression": "0 25 * * *"}, "Bad hour"),
@@ -233,21 +238,21 @@ async def test_two_processes_whose_clocks_are_a_minute_apart_run_each_time_once(
         ({"effects": "none"}, "effects must be one of"),
     ],
 )
-def test_a_wrong_option_is_refused_by_its_name(arguments: dict[str, Any], said: str) -> None:
+def test_an_invalid_option_is_named(arguments: dict[str, Any], error: str) -> None:
     app = scheduled("0 3 * * *")
-    with pytest.raises(ConfigurationError, match=said):
+    with pytest.raises(ConfigurationError, match=error):
         app.every(**{"expression": "0 3 * * *", **arguments})(lambda: None)
     assert list(app.topics) == ["schedule.job"]
 
 
-def test_a_parameter_that_cannot_be_filled_is_refused_by_its_name() -> None:
+def test_a_parameter_without_a_provider_is_named() -> None:
     def job(days: int) -> None: ...
 
     with pytest.raises(HandlerSignatureError, match="job: parameter 'days' has type int"):
         Reliamq().every("0 3 * * *")(job)
 
 
-async def test_a_worker_without_a_database_says_that_a_schedule_needs_one() -> None:
+async def test_a_schedule_needs_a_database() -> None:
     async with scheduled("0 3 * * *", effects="repeatable") as app:
         with pytest.raises(ConfigurationError, match="a schedule needs a database"):
             await app.run_worker(anyio.Event())
@@ -262,7 +267,7 @@ def test_declaring_a_schedule_loads_no_sqlalchemy() -> None:
 
 
 @pytest.mark.parametrize(
-    ("written", "meant"),
+    ("written", "canonical"),
     [
         ("@daily", "0 0 * * *"),
         ("@Hourly", "0 * * * *"),
@@ -271,10 +276,12 @@ def test_declaring_a_schedule_loads_no_sqlalchemy() -> None:
         ("0 9 * * 1, 3", "0 9 * * 1,3"),
     ],
 )
-def test_common_spellings_of_an_expression_are_accepted(written, meant):
+def test_common_spellings_of_an_expression_are_accepted(written, canonical):
     start = int(time.time())
 
-    assert list(islice(Times(written, "UTC").after(start), 10)) == list(islice(Times(meant, "UTC").after(start), 10))
+    assert list(islice(Times(written, "UTC").after(start), 10)) == list(
+        islice(Times(canonical, "UTC").after(start), 10)
+    )
 
 
 @pytest.mark.parametrize(("zone", "name"), [(ZoneInfo("Europe/Berlin"), "Europe/Berlin"), (UTC, "UTC")])
@@ -282,21 +289,25 @@ def test_a_zone_object_means_the_same_schedule_as_its_name(zone, name):
     assert scheduled("0 3 * * *", zone=zone).schedules["schedule.job"].times.rule == Times("0 3 * * *", name).rule
 
 
+@pytest.mark.usefixtures("virtual_time")
 @pytest.mark.parametrize(
     ("missed", "skips"), [("latest", True), pytest.param("skip", True, marks=pytest.mark.soak), ("all", False)]
 )
-async def test_runs_that_pile_up_behind_a_slow_run_are_skipped_as_chosen(tmp_path, missed, skips):
+async def test_runs_behind_a_slow_run_follow_the_catch_up_policy(tmp_path, missed, skips):
     app = Reliamq(settings(f"embedded:///{tmp_path}/broker.db", tmp_path))
     due_times = []
+
+    async def has_backlog() -> bool:
+        return (await app.status()).groups[0].unfinished >= 5
 
     @app.every(EACH_SECOND, missed=missed, effects="repeatable")
     async def report(run: ScheduledRun) -> None:
         due_times.append(int(run.due_at.timestamp()))
-        while len(due_times) == 1 and (await app.status()).groups[0].unfinished < 5:
-            await anyio.sleep(0.1)
+        if len(due_times) == 1:
+            await eventually(has_backlog)
 
     async with app, running(app.run_worker, app.run_relay):
-        await eventually(lambda: len(due_times) >= 2, seconds=60)
+        await eventually(lambda: len(due_times) >= 2)
 
     gap = due_times[1] - due_times[0]
     assert gap >= 3 if skips else gap == 1
@@ -307,10 +318,10 @@ async def test_the_latest_run_is_not_skipped_when_the_expression_changes_during_
     old = scheduled("0 * * * *")
     new = scheduled("0 3 * * *")
     backlog = old.schedules["schedule.job"].backlog
-    await added(engine, (old, "01T09:30"), (old, "01T10:00"))
+    await runs_added_by(engine, (old, "01T09:30"), (old, "01T10:00"))
 
-    with backlog.running(int(At("01T10:00").shared(0))):
-        runs = await added(engine, (old, "01T11:00"), (new, "01T11:30"), (old, "01T11:30"))
+    with backlog.running(int(FixedClock("01T10:00").shared(0))):
+        runs = await runs_added_by(engine, (old, "01T11:00"), (new, "01T11:30"), (old, "01T11:30"))
 
     assert runs[-1] == "01T11:00"
-    assert not backlog.is_superseded(int(At("01T11:00").shared(0)))
+    assert not backlog.is_superseded(int(FixedClock("01T11:00").shared(0)))

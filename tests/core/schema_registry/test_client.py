@@ -22,6 +22,7 @@ from reliamq.schema_registry import (
     open_registry,
 )
 from tests.support.scripted_registry import NO_SCHEMA, NO_SUBJECT, WRONG_PATH, Answer, Request, ScriptedRegistry
+from tests.support.timeouts import TIMEOUT_SECONDS
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
@@ -50,7 +51,7 @@ async def test_concurrent_calls_share_one_request_even_if_the_first_is_cancelled
     server: ScriptedRegistry, registry: Registry
 ) -> None:
     release = threading.Event()
-    server.answers[FETCH] = lambda _: FOUND if release.wait(60) else WRONG_PATH
+    server.answers[FETCH] = lambda _: FOUND if release.wait(TIMEOUT_SECONDS) else WRONG_PATH
 
     first, *others = [asyncio.create_task(registry.schema(1)) for _ in range(50)]
     await eventually(lambda: server.count(FETCH) > 0)
@@ -172,7 +173,7 @@ async def test_an_exponential_tree_of_references_is_refused(server: ScriptedRegi
         await registry.schema(1)
 
 
-async def test_an_own_schema_past_a_limit_is_never_sent(server: ScriptedRegistry, registry: Registry) -> None:
+async def test_a_local_schema_over_a_limit_is_never_sent(server: ScriptedRegistry, registry: Registry) -> None:
     deep = STRING
     for _ in range(21):
         deep = Schema("AVRO", "x", (Reference("x", "x", deep),))
@@ -199,11 +200,11 @@ def has_older_version(server: ScriptedRegistry, subject: str, verdict: Any) -> N
 async def test_the_reasons_of_a_schema_and_its_references_are_reported(
     server: ScriptedRegistry, registry: Registry
 ) -> None:
-    def judge_order(request: Request) -> Answer:
+    def check_order(request: Request) -> Answer:
         return 200, {"is_compatible": False, "messages": [f"with version {request.body['references'][0]['version']}"]}
 
     has_older_version(server, "money", (200, {"is_compatible": False, "messages": ["cents has no default"]}))
-    has_older_version(server, "orders", judge_order)
+    has_older_version(server, "orders", check_order)
 
     reasons = await registry.incompatibilities("orders", ORDER)
 
@@ -223,7 +224,7 @@ async def test_a_schema_that_needs_an_unregistered_reference_is_not_called_compa
         await registry.incompatibilities("orders", ORDER)
 
 
-async def test_a_registry_that_cannot_check_is_not_taken_to_agree(server: ScriptedRegistry, registry: Registry) -> None:
+async def test_a_failed_compatibility_check_is_an_error(server: ScriptedRegistry, registry: Registry) -> None:
     has_older_version(server, "s", WRONG_PATH)
 
     with pytest.raises(RegistryUnavailable):

@@ -179,7 +179,7 @@ async def test_startup_needs_no_global_permission(server: ScriptedRegistry) -> N
     assert server.count(PROBE) == 1
 
 
-async def test_startup_gives_up_on_a_closed_port() -> None:
+async def test_startup_fails_on_a_closed_port() -> None:
     with socket.socket() as reserved:
         reserved.bind(("127.0.0.1", 0))
         with pytest.raises(RegistryUnavailable, match=r"connection refused; check registry\.url"):

@@ -10,15 +10,15 @@ from datetime import date, timedelta
 from decimal import Decimal
 from typing import Any
 
-import anyio
 import pytest
 from pydantic import BaseModel, create_model
 
 from reliamq import Batch, Delivery, Plain, Reliamq, Topic
 from reliamq.schema_registry import Reference, Schema
 from reliamq.serializers import Avro
-from reliamq.spi import DeadLetterRecord, Message, Undecodable
+from reliamq.spi import Message, Undecodable
 from tests.core.serializers.support import CANCELLED, ORDER, Order, StoppableRegistry, avro_body, loaded, record
+from tests.core.topics.support import dead_letters_of
 from tests.support.local_app import working
 from tests.support.waiting import eventually
 
@@ -46,14 +46,7 @@ def collect(app: Reliamq, topic: Topic[Any]) -> list[tuple[Order, int]]:
     return handled
 
 
-async def dead_letters(app: Reliamq, count: int) -> list[DeadLetterRecord]:
-    with anyio.fail_after(30):
-        async with app.dead_letters() as queue:
-            while len(records := await queue.list()) < count:
-                await anyio.sleep(0.02)
-    return list(records)
-
-
+@pytest.mark.usefixtures("virtual_time")
 async def test_messages_wait_in_order_for_a_newer_schema(app: Reliamq, registry: StoppableRegistry) -> None:
     orders = app.topic("orders", Order, key=lambda order: "same", serializer=Avro(ORDER))
     handled = collect(app, orders)
@@ -72,6 +65,7 @@ async def test_messages_wait_in_order_for_a_newer_schema(app: Reliamq, registry:
     assert handled == [(Order(number=1, account="bob"), 1), (Order(number=2), 1)]
 
 
+@pytest.mark.usefixtures("virtual_time")
 async def test_a_batch_may_have_several_writers(app: Reliamq, registry: StoppableRegistry) -> None:
     orders = app.topic("orders", Order, serializer=Avro(ORDER))
     batches: list[set[int]] = []
@@ -162,7 +156,7 @@ async def test_unreadable_bytes_become_dead_letters_unchanged(app: Reliamq, regi
         }
         for message in by_reason.values():
             await app.publish(message)
-        records = {record.message.id: record for record in await dead_letters(app, len(by_reason))}
+        records = {record.message.id: record for record in await dead_letters_of(app, len(by_reason))}
 
     assert handled == []
     for reason, message in by_reason.items():
@@ -176,7 +170,7 @@ async def test_an_external_record_is_replayed_once_its_schema_exists(app: Reliam
 
     async with working(app):
         await app.publish(replace(with_body(orders, avro_body(2, NEWER, {"account": "bob", "number": 1})), type=""))
-        records = await dead_letters(app, 1)
+        records = await dead_letters_of(app, 1)
         assert await registry.register("any", Schema("AVRO", json.dumps(NEWER))) == 2
 
         async with app.dead_letters() as queue:
@@ -235,12 +229,12 @@ def test_damaged_bodies_raise_nothing_but_undecodable() -> None:
     parts = {"type": "map", "values": {"type": "array", "items": ["null", price]}}
     topic = loaded(Note, serializer=Avro(record("Note", parts=parts, at={"type": "int", "logicalType": "date"})))
     message = topic.message(Note(parts={"a": [Decimal(1), None], "é": []}, at=date(2026, 1, 1)))
-    chance = random.Random(53)
+    generator = random.Random(53)
     decoded = 0
 
     for _ in range(2000):
-        start = chance.randrange(len(message.body))
-        body = message.body[:start] + chance.randbytes(chance.randrange(4)) + message.body[start + 1 :]
+        start = generator.randrange(len(message.body))
+        body = message.body[:start] + generator.randbytes(generator.randrange(4)) + message.body[start + 1 :]
         with suppress(Undecodable):
             decoded += isinstance(topic.decode(replace(message, body=body)), Note)
 

@@ -189,24 +189,24 @@ def test_random_models_arrive_unchanged() -> None:
     lines = {"type": "map", "values": line}
     schema = record("Basket", number="long", text="string", data="bytes", ratio="double", at=MICROS, lines=lines)
     topic = loaded(Basket, serializer=Avro(schema))
-    chance = random.Random(53)
+    generator = random.Random(53)
 
     def text() -> str:
-        return "".join(chr(chance.randrange(0xD800)) for _ in range(chance.randrange(5)))
+        return "".join(chr(generator.randrange(0xD800)) for _ in range(generator.randrange(5)))
 
     def new_line(depth: int) -> Line:
-        cents = chance.randrange(-(1 << (bits := chance.randrange(120))), 1 << bits)
-        parts = [new_line(depth - 1) for _ in range(chance.randrange(depth))]
-        return Line(price=Decimal(f"{cents}e-2"), color=chance.choice([None, *Color]), parts=parts)
+        cents = generator.randrange(-(1 << (bits := generator.randrange(120))), 1 << bits)
+        parts = [new_line(depth - 1) for _ in range(generator.randrange(depth))]
+        return Line(price=Decimal(f"{cents}e-2"), color=generator.choice([None, *Color]), parts=parts)
 
     for _ in range(200):
         basket = Basket(
-            number=chance.randrange(-(2**63), 2**63) >> chance.randrange(64),
+            number=generator.randrange(-(2**63), 2**63) >> generator.randrange(64),
             text=text(),
-            data=chance.randbytes(chance.randrange(200)),
-            ratio=chance.uniform(-1, 1) * 10 ** chance.randrange(-300, 300),
-            at=NOON + timedelta(microseconds=chance.randrange(-(10**16), 10**16)),
-            lines={text(): new_line(3) for _ in range(chance.randrange(3))},
+            data=generator.randbytes(generator.randrange(200)),
+            ratio=generator.uniform(-1, 1) * 10 ** generator.randrange(-300, 300),
+            at=NOON + timedelta(microseconds=generator.randrange(-(10**16), 10**16)),
+            lines={text(): new_line(3) for _ in range(generator.randrange(3))},
         )
         assert topic.decode(topic.message(basket)) == basket
 

@@ -48,18 +48,18 @@ def stored(body: bytes) -> Message:
 
 
 def as_fetched(topic: Topic[Any], body: bytes) -> Message:
-    foreign = topic.reader.for_backend()
-    assert foreign is not None
-    return foreign.read(stored(body))
+    reader = topic.reader.for_backend()
+    assert reader is not None
+    return reader.read(stored(body))
 
 
 def test_avro_is_written_as_confluent_writes_it(client: Any) -> None:
     topic = loaded(Order, key=lambda order: order.account, serializer=Avro(ORDER), external=Plain(id=InBody("number")))
-    theirs = AvroSerializer(client, json.dumps(ORDER), conf=BY_TOPIC)({"number": 7, "account": "bob"}, CONTEXT)
+    confluent_body = AvroSerializer(client, json.dumps(ORDER), conf=BY_TOPIC)({"number": 7, "account": "bob"}, CONTEXT)
     ours = topic.message(Order(number=7, account="bob"))
-    fetched = as_fetched(topic, theirs)
+    fetched = as_fetched(topic, confluent_body)
 
-    assert ours.body == theirs
+    assert ours.body == confluent_body
     assert AvroDeserializer(client, conf=BY_TOPIC)(ours.body, CONTEXT) == {"number": 7, "account": "bob"}
     assert (fetched.type, fetched.id, fetched.key) == ("Order", "shop.Order 7", b"bob")
     assert (ours.id, ours.key) == (fetched.id, fetched.key)
@@ -68,8 +68,8 @@ def test_avro_is_written_as_confluent_writes_it(client: Any) -> None:
 def test_json_is_read_by_confluent_and_the_other_way_round(client: Any) -> None:
     topic = loaded(Order, serializer=JsonSchema(), external=Plain(key=InBody("account")))
     text = subjects_of(topic)[0][1].text
-    theirs = JSONSerializer(text, client, conf=BY_TOPIC)({"number": 7, "account": "bob"}, CONTEXT)
-    fetched = as_fetched(topic, theirs)
+    confluent_body = JSONSerializer(text, client, conf=BY_TOPIC)({"number": 7, "account": "bob"}, CONTEXT)
+    fetched = as_fetched(topic, confluent_body)
     ours = topic.message(Order(number=7))
 
     assert (topic.decode(fetched), fetched.key) == (Order(number=7, account="bob"), b"bob")
@@ -79,10 +79,10 @@ def test_json_is_read_by_confluent_and_the_other_way_round(client: Any) -> None:
 @pytest.mark.parametrize("model", [Placed(number=1, total=Money(cents=5)), Paid(number=1), Paid.Receipt(text="x")])
 def test_protobuf_is_written_as_confluent_writes_it(client: Any, model: Any) -> None:
     topic = loaded(Placed, Paid, Paid.Receipt, serializer=Protobuf(), external=Plain())
-    theirs = ProtobufSerializer(type(model), client, BY_TOPIC)(model, CONTEXT)
+    confluent_body = ProtobufSerializer(type(model), client, BY_TOPIC)(model, CONTEXT)
 
-    assert topic.message(model).body[5:] == theirs[5:]
-    assert topic.decode(as_fetched(topic, theirs)) == model
+    assert topic.message(model).body[5:] == confluent_body[5:]
+    assert topic.decode(as_fetched(topic, confluent_body)) == model
     assert subjects_of(topic)[0][1].text == client.get_latest_version("orders-value").schema.schema_str
 
 
@@ -103,10 +103,12 @@ async def test_the_writers_record_is_the_type_once_its_schema_is_fetched(
     app: Reliamq, registry: StoppableRegistry
 ) -> None:
     serializer = Avro({Order: {**ORDER, "aliases": ["Sale"]}, Cancelled: CANCELLED}, subject="record")
-    topic = app.topic("orders", Order, Cancelled, key=lambda it: it.number, serializer=serializer, external=Plain())
-    foreign = topic.reader.for_backend()
-    assert foreign is not None
-    assert foreign.prepare is not None
+    topic = app.topic(
+        "orders", Order, Cancelled, key=lambda model: model.number, serializer=serializer, external=Plain()
+    )
+    reader = topic.reader.for_backend()
+    assert reader is not None
+    assert reader.prepare is not None
     found = []
 
     async with app:
@@ -115,16 +117,16 @@ async def test_the_writers_record_is_the_type_once_its_schema_is_fetched(
             schema_id = await registry.register("any", Schema("AVRO", json.dumps(schema)))
             message = stored(avro_body(schema_id, schema, {"number": 7, "account": ""}))
 
-            assert not foreign.is_prepared(message)
-            await foreign.prepare(message)
-            found.append((foreign.read(message).type, foreign.read(message).key))
+            assert not reader.is_prepared(message)
+            await reader.prepare(message)
+            found.append((reader.read(message).type, reader.read(message).key))
 
         unknown = stored(avro_body(999, "null", None))
-        await foreign.prepare(unknown)
+        await reader.prepare(unknown)
 
     assert found == [("Order", b"7"), ("Cancelled", b"7"), ("shop.Shipped", b"of the record")]
     with pytest.raises(Undecodable, match="no schema with id 999"):
-        topic.decode(foreign.read(unknown))
+        topic.decode(reader.read(unknown))
 
 
 @pytest.mark.parametrize(
@@ -161,6 +163,8 @@ def test_only_kafka_may_need_a_schema_to_identify_a_record(external: Any, key: A
         ([Order, Cancelled], JsonSchema(subject="record"), Plain(), r"Plain\(type=…\)"),
     ],
 )
-def test_what_cannot_be_identified_is_refused(models: Any, serializer: Any, external: Plain, error: str) -> None:
+def test_a_topic_whose_messages_cannot_be_identified_is_refused(
+    models: Any, serializer: Any, external: Plain, error: str
+) -> None:
     with pytest.raises(ConfigurationError, match=error):
         Topic("orders", *models, serializer=serializer, external=external)

@@ -1,4 +1,4 @@
-"""From a URL to a backend, with plugins that are installed whole, in part, or wrongly."""
+"""Resolving a URL to a backend, with valid, incomplete and broken plugins."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from reliamq.cli.backends import backends
 from reliamq.parts.connecting import read_url
 from reliamq.spi import BrokenPlugin, ConfigurationError, Durability, MissingExtra, UnknownScheme
 
-Plant = Callable[..., None]
+Install = Callable[..., None]
 _numbers = itertools.count()
 
-SOUND = """
+VALID_PLUGIN = """
     from reliamq_embedded.backend import MEMORY, EmbeddedBackend
     from reliamq.spi import hookimpl
 
@@ -33,39 +33,39 @@ SOUND = """
 
 
 @pytest.fixture
-def plant(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Plant:
-    """Install a distribution with one backend plugin, for the length of the test."""
+def install(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Install:
+    """Install a distribution with one backend plugin, for the duration of the test."""
 
-    def plant(source: str, *, name: str = "parcel", distribution: str = "parcel-post", module: str = "") -> None:
+    def install(source: str, *, name: str = "parcel", distribution: str = "parcel-post", module: str = "") -> None:
         folder = tmp_path / f"site-{next(_numbers)}"
-        information = folder / f"{distribution.replace('-', '_')}-1.0.dist-info"
-        information.mkdir(parents=True)
-        imported = f"planted_{next(_numbers)}"
+        metadata = folder / f"{distribution.replace('-', '_')}-1.0.dist-info"
+        metadata.mkdir(parents=True)
+        imported = f"plugin_{next(_numbers)}"
         (folder / f"{imported}.py").write_text(textwrap.dedent(source))
-        (information / "METADATA").write_text(f"Metadata-Version: 2.1\nName: {distribution}\nVersion: 1.0\n")
-        (information / "entry_points.txt").write_text(f"[reliamq.backends]\n{name} = {module or imported}\n")
+        (metadata / "METADATA").write_text(f"Metadata-Version: 2.1\nName: {distribution}\nVersion: 1.0\n")
+        (metadata / "entry_points.txt").write_text(f"[reliamq.backends]\n{name} = {module or imported}\n")
         monkeypatch.syspath_prepend(str(folder))
 
-    return plant
+    return install
 
 
-def test_an_installed_plugin_serves_its_schemes(plant: Plant) -> None:
-    plant(SOUND)
+def test_an_installed_plugin_serves_its_schemes(install: Install) -> None:
+    install(VALID_PLUGIN)
 
     assert open_backend("parcel://a").name == "embedded"
     assert open_backend("parcels://a").url == "memory://a"
-    (found,) = [one for one in installed_backends() if one.name == "parcel"]
+    (found,) = [backend for backend in installed_backends() if backend.name == "parcel"]
     assert (found.distribution, set(found.schemes), found.fault) == ("parcel-post", {"parcel", "parcels"}, None)
 
 
-def test_an_unknown_scheme_lists_the_known_ones(plant: Plant) -> None:
-    plant(SOUND)
+def test_an_unknown_scheme_lists_the_known_ones(install: Install) -> None:
+    install(VALID_PLUGIN)
 
     with pytest.raises(UnknownScheme, match=r"kafkaa.*embedded.*memory.*parcel.*parcels"):
         open_backend("kafkaa://localhost")
 
 
-def test_what_is_no_url_is_refused_with_an_example() -> None:
+def test_an_invalid_url_is_refused_with_an_example() -> None:
     with pytest.raises(ConfigurationError, match="embedded:///"):
         open_backend("localhost:9092")
     with pytest.raises(ConfigurationError) as caught:
@@ -74,7 +74,7 @@ def test_what_is_no_url_is_refused_with_an_example() -> None:
 
 
 def test_a_file_name_that_would_be_cut_at_a_number_sign_is_refused() -> None:
-    """Two sites would have had one file."""
+    """Otherwise `site#1.db` and `site#2.db` would be the same file."""
     with pytest.raises(
         ConfigurationError, match=r"write embedded:///site to keep the file that was used so far, or '%23'"
     ):
@@ -84,7 +84,7 @@ def test_a_file_name_that_would_be_cut_at_a_number_sign_is_refused() -> None:
 
 
 @pytest.mark.parametrize("scheme", ["kafka", "rabbitmq", "redis"])
-def test_a_forgotten_host_shows_no_password(scheme: str) -> None:
+def test_a_url_without_a_host_does_not_reveal_its_password(scheme: str) -> None:
     with pytest.raises(ConfigurationError, match="not a valid host:port") as caught:
         open_backend(f"{scheme}://ada:hunter2")
     assert "hunter2" not in str(caught.value)
@@ -99,24 +99,24 @@ def test_servers_may_be_written_with_spaces_between_them() -> None:
     [("reliamq", "pip install 'reliamq[parcel]'"), ("parcel-post", "pip install 'parcel-post'")],
 )
 def test_a_missing_extra_names_the_module_and_the_install_command(
-    plant: Plant, distribution: str, command: str
+    install: Install, distribution: str, command: str
 ) -> None:
-    plant("import parcel_client", distribution=distribution)
+    install("import parcel_client", distribution=distribution)
 
     with pytest.raises(MissingExtra, match="parcel_client") as caught:
         open_backend("parcel://localhost")
     assert command in str(caught.value)
 
 
-def test_a_backend_without_its_extra_is_listed_with_the_whole_command_and_is_no_failure(
-    plant: Plant, capsys: pytest.CaptureFixture[str]
+def test_listing_a_backend_without_its_extra_succeeds_and_shows_the_install_command(
+    install: Install, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    plant("import parcel_client", distribution="parcel[post]")
+    install("import parcel_client", distribution="parcel[post]")
 
-    with pytest.raises(typer.Exit) as ended:
+    with pytest.raises(typer.Exit) as raised:
         backends()
 
-    assert ended.value.exit_code == 0
+    assert raised.value.exit_code == 0
     assert "pip install 'parcel[post]'" in " ".join(capsys.readouterr().out.replace("│", " ").split())
 
 
@@ -124,48 +124,54 @@ def test_a_backend_without_its_extra_is_listed_with_the_whole_command_and_is_no_
     ("source", "fault"),
     [
         ("raise RuntimeError('out of stamps')", "RuntimeError: out of stamps"),
-        (SOUND.replace("def reliamq_schemes", "def reliamq_scheme"), "reliamq_scheme"),
-        (SOUND.replace("(url, settings)", "(url, options)", 1), "options"),
-        (SOUND.replace("@hookimpl\n    def reliamq_backend", "def make"), "does not implement reliamq_backend"),
-        (SOUND.replace('{"parcel": MEMORY, "parcels": MEMORY}', '("parcel",)'), "not return a mapping of URL schemes"),
-        (SOUND.replace('{"parcel": MEMORY, "parcels": MEMORY}', '1 / 0'), "reliamq_schemes failed: ZeroDivisionError"),
+        (VALID_PLUGIN.replace("def reliamq_schemes", "def reliamq_scheme"), "reliamq_scheme"),
+        (VALID_PLUGIN.replace("(url, settings)", "(url, options)", 1), "options"),
+        (VALID_PLUGIN.replace("@hookimpl\n    def reliamq_backend", "def make"), "does not implement reliamq_backend"),
+        (
+            VALID_PLUGIN.replace('{"parcel": MEMORY, "parcels": MEMORY}', '("parcel",)'),
+            "not return a mapping of URL schemes",
+        ),
+        (
+            VALID_PLUGIN.replace('{"parcel": MEMORY, "parcels": MEMORY}', "1 / 0"),
+            "reliamq_schemes failed: ZeroDivisionError",
+        ),
     ],
     ids=["import fails", "hook misspelt", "argument misspelt", "hook missing", "wrong schemes", "schemes fail"],
-)  # fmt: skip
-def test_a_broken_plugin_names_itself_and_its_fault_and_hides_no_other(plant: Plant, source: str, fault: str) -> None:
-    plant(source, name="broken")
+)
+def test_a_broken_plugin_is_reported_and_does_not_affect_others(install: Install, source: str, fault: str) -> None:
+    install(source, name="broken")
 
-    found = {one.name: one for one in installed_backends()}
+    found = {backend.name: backend for backend in installed_backends()}
     assert fault in str(found["broken"].fault)
     assert "broken" in str(found["broken"].fault)
     assert found["embedded"].fault is None
     assert open_backend("memory://a").name == "embedded"
 
 
-def test_a_plugin_whose_own_module_is_missing_is_broken_and_no_missing_extra(plant: Plant) -> None:
-    plant("", module="parcel_post_that_moved")
+def test_a_missing_plugin_module_is_not_reported_as_a_missing_extra(install: Install) -> None:
+    install("", module="parcel_post_that_moved")
 
     with pytest.raises(BrokenPlugin, match=r"parcel.*its own module is missing"):
         open_backend("parcel://localhost")
 
 
-def test_a_plugin_that_makes_no_backend_is_broken(plant: Plant) -> None:
-    plant(SOUND.replace("return EmbeddedBackend", "return url or EmbeddedBackend"))
+def test_a_plugin_that_returns_no_backend_is_broken(install: Install) -> None:
+    install(VALID_PLUGIN.replace("return EmbeddedBackend", "return url or EmbeddedBackend"))
 
     with pytest.raises(BrokenPlugin, match=r"reliamq_backend returned str, which is not a Backend"):
         open_backend("parcel://localhost")
 
 
-def test_a_plugin_gets_its_own_section_of_the_configuration(plant: Plant) -> None:
-    plant(SOUND)
+def test_a_plugin_gets_its_own_section_of_the_configuration(install: Install) -> None:
+    install(VALID_PLUGIN)
 
     open_backend("parcel://a", {"parcel": {"patience_seconds": 1}, "embedded": {"nonsense": True}})
     with pytest.raises(ConfigurationError, match="colour"):
         open_backend("parcel://a", {"parcel": {"colour": "red"}})
 
 
-def test_a_section_of_no_installed_backend_is_refused_with_the_nearest_one(plant: Plant) -> None:
-    plant(SOUND)
+def test_a_section_for_an_unknown_backend_is_refused_with_a_suggestion(install: Install) -> None:
+    install(VALID_PLUGIN)
 
     with pytest.raises(
         ConfigurationError, match=r"'backends\.embeded': did you mean 'embedded'\? Installed backends are"
@@ -177,8 +183,8 @@ def test_a_section_of_no_installed_backend_is_refused_with_the_nearest_one(plant
         open_backend("memory://a", {"pigeon": {}})
 
 
-def test_the_case_of_a_scheme_does_not_matter(plant: Plant) -> None:
-    plant(SOUND)
+def test_the_case_of_a_scheme_does_not_matter(install: Install) -> None:
+    install(VALID_PLUGIN)
 
     assert open_backend("PARCEL://a").name == "embedded"
     assert open_backend("Embedded:///app.db").name == "embedded"
@@ -186,10 +192,10 @@ def test_the_case_of_a_scheme_does_not_matter(plant: Plant) -> None:
 
 # --- leases -----------------------------------------------------------------------------------------------------------
 
-KEEPING = (
-    SOUND
+LEASE_PLUGIN = (
+    VALID_PLUGIN
     + """
-    class Kept:
+    class StubLeases:
         def __init__(self, *arguments):
             self.arguments = arguments
         def idempotency_store(self, *, remember):
@@ -199,13 +205,13 @@ KEEPING = (
 
     @hookimpl
     def reliamq_leases(url, settings, durability):
-        return Kept(url, settings, durability)
+        return StubLeases(url, settings, durability)
 """
 )
 
 
-def test_a_plugin_may_keep_leases_and_gets_its_section_and_what_they_must_survive(plant: Plant) -> None:
-    plant(KEEPING)
+def test_a_lease_plugin_gets_its_section_and_the_durability(install: Install) -> None:
+    install(LEASE_PLUGIN)
 
     leases = open_leases("parcel://a", {"parcel": {"colour": "red"}}, durability=Durability.FSYNCED)
 
@@ -213,19 +219,19 @@ def test_a_plugin_may_keep_leases_and_gets_its_section_and_what_they_must_surviv
     assert vars(open_leases("parcels://a"))["arguments"][2] is Durability.REPLICATED
 
 
-def test_a_backend_that_keeps_no_leases_says_so() -> None:
+def test_a_backend_without_lease_support_is_refused() -> None:
     with pytest.raises(ConfigurationError, match=r"'embedded' cannot store leases; name a backend that can"):
         open_leases("memory://a")
 
 
-def test_a_plugin_that_makes_no_leases_is_broken(plant: Plant) -> None:
-    plant(KEEPING.replace("return Kept(url, settings, durability)", "return url"))
+def test_a_plugin_that_returns_no_lease_store_is_broken(install: Install) -> None:
+    install(LEASE_PLUGIN.replace("return StubLeases(url, settings, durability)", "return url"))
 
     with pytest.raises(BrokenPlugin, match=r"reliamq_leases returned str, which is not a Leases"):
         open_leases("parcel://a")
 
 
-def test_leases_at_no_url_or_one_that_nobody_serves_are_refused() -> None:
+def test_an_invalid_or_unsupported_lease_url_is_refused() -> None:
     with pytest.raises(ConfigurationError, match=r"leases 'localhost' is not a URL; write something like redis://host"):
         open_leases("localhost")
     with pytest.raises(UnknownScheme, match="pigeon"):

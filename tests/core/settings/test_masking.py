@@ -69,11 +69,22 @@ def test_a_connection_string_that_is_not_a_url_is_masked(database: str) -> None:
     ("url", "shown"),
     [
         ("nats://hunter2@a:4222,b:4222?replicas=3", "nats://***@a:4222,b:4222?replicas=3"),
+        ("redis://:hunter2@host/0", "redis://:***@host/0"),
+        ("redis://user:p%40ss/w@host", "redis://user:***@host"),
+        ("amqp://user:a@b@host", "amqp://user:***@host"),
+        ("rabbitmq://user:pa?ss#w@host/", "rabbitmq://user:***@host/"),
+        ("amqp://us/er:se#cret@host/", "amqp://us/er:***@host/"),
+        ("kafka://host?token=hunter2&acks=all", "kafka://host?token=***&acks=all"),
+        ("mysql://host/app?user=ada&passwd=hunter2", "mysql://host/app?user=ada&passwd=***"),
+        ("rabbitmq://user:hunter2", "rabbitmq://user:***"),
+        ("kafka://host1:9092,host2:9092?acks=all", "kafka://host1:9092,host2:9092?acks=all"),
+        ("redis://[::1]:6379/0", "redis://[::1]:6379/0"),
+        ("embedded:///app.db", "embedded:///app.db"),
         ("nats://a:4222,nats://b:4222", "nats://a:4222,nats://b:4222"),
         ("postgresql+psycopg://ada@db:5432/shop", "postgresql+psycopg://ada@db:5432/shop"),
         ("embedded:///home/ada@corp/broker.db", "embedded:///home/ada@corp/broker.db"),
         ("sqlite:///C:/Users/ada@corp/shop.db", "sqlite:///C:/Users/ada@corp/shop.db"),
     ],
 )
-def test_what_is_not_secret_stays_readable(url: str, shown: str) -> None:
+def test_only_the_secrets_of_a_url_are_masked(url: str, shown: str) -> None:
     assert masked(url) == shown

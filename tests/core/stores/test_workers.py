@@ -18,14 +18,17 @@ import pytest
 from reliamq import Reliamq, Settings
 from tests import ROOT
 from tests.core.outages.conftest import each_once_in_order
-from tests.core.stores.service import ACCOUNTS, application
+from tests.core.stores.service import ACCOUNTS, add_handler
 from tests.support.broker_app import Order
 from tests.support.brokers import ON, SESSION_SECONDS
 from tests.support.forked_cli import run_forked
+from tests.support.timeouts import TIMEOUT_SECONDS
 from tests.support.waiting import wait_until
 
-TARGET, COUNT, LEASE_SECONDS = "tests.core.stores.service:app", 2000, 3
-HEARD = "group 'billing' stops consuming"
+TARGET = "tests.core.stores.service:app"
+COUNT = 2000
+LEASE_SECONDS = 10
+PAUSED_LOG = "group 'billing' stops consuming"
 BROKERS = ["embedded", *(pytest.param(name, marks=[pytest.mark.xdist_group(name), pytest.mark.soak]) for name in ON)]
 
 
@@ -33,7 +36,8 @@ class Deployment:
     """The service in a folder, with a topic of its own."""
 
     def __init__(self, broker: str, folder: Path) -> None:
-        self.folder, self.topic = folder, f"test-{uuid.uuid4()}"
+        self.folder = folder
+        self.topic = f"test-{uuid.uuid4()}"
         self.settings = Settings(broker=broker, database=f"sqlite:///{folder}/app.db")
         self.environment = os.environ | {
             "RELIAMQ_BROKER": broker,
@@ -46,7 +50,7 @@ class Deployment:
 
     async def publish(self, numbers: range) -> None:
         async with (
-            application(Reliamq(self.settings), self.topic, self.folder) as app,
+            add_handler(Reliamq(self.settings), self.topic, self.folder) as app,
             anyio.create_task_group() as tasks,
         ):
             for number in numbers:
@@ -67,14 +71,14 @@ class Deployment:
         finally:
             (self.folder / "hold").unlink(missing_ok=True)
             process.terminate()
-            assert process.wait(60) == 0
+            assert process.wait(TIMEOUT_SECONDS) == 0
 
     def rows(self, kind: str) -> list[list[int]]:
         path = self.folder / kind
         return [list(map(int, line.split())) for line in path.read_text().split("\n")[:-1]] if path.exists() else []
 
-    def wait_until_heard(self, workers: int) -> None:
-        wait_until(lambda: (self.folder / "log").read_text().count(HEARD) == workers)
+    def wait_until_paused(self, workers: int) -> None:
+        wait_until(lambda: (self.folder / "log").read_text().count(PAUSED_LOG) == workers)
 
 
 @pytest.fixture(params=BROKERS)
@@ -87,7 +91,8 @@ def service(request: pytest.FixtureRequest, tmp_path: Path) -> Deployment:
 
 def test_a_pause_under_load_lets_handlers_finish_starts_nothing_and_costs_no_attempt(service: Deployment) -> None:
     """C16"""
-    slowly, hold = service.folder / "slowly", service.folder / "hold"
+    slowly = service.folder / "slowly"
+    hold = service.folder / "hold"
     slowly.touch()
     anyio.run(service.publish, range(COUNT - 100))
     with ExitStack() as workers:
@@ -98,14 +103,14 @@ def test_a_pause_under_load_lets_handlers_finish_starts_nothing_and_costs_no_att
         wait_until(lambda: len(service.rows("started")) > len(service.rows("done")))
 
         service.reliamq("pause", TARGET, "billing")
-        service.wait_until_heard(2)
+        service.wait_until_paused(2)
         started = len(service.rows("started"))
         hold.unlink()
         wait_until(lambda: len(service.rows("done")) >= started)
         workers.enter_context(service.worker("third"))
-        service.wait_until_heard(3)
+        service.wait_until_paused(3)
         anyio.run(service.publish, range(COUNT - 100, COUNT))
-        time.sleep(LEASE_SECONDS + 1 if "embedded" in str(service.settings.broker) else SESSION_SECONDS + 2)
+        time.sleep(max(LEASE_SECONDS, SESSION_SECONDS) + 1)  # a message that is still held would be redelivered
 
         status = json.loads(service.reliamq("status", TARGET, "--json"))
         assert (list(status["paused"]), status["groups"][0]["unfinished"]) == (["billing"], COUNT - started)

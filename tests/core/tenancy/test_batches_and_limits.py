@@ -25,11 +25,6 @@ ONCE = Backoff(attempts=1)
 HOUR = timedelta(hours=1)
 
 
-@pytest.fixture(autouse=True)
-def short_delays(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("reliamq.tenancy.guards.OUTAGE_PAUSE", timedelta(seconds=0.2))
-
-
 async def available(folder: Path, name: str) -> Tenant:
     url = f"sqlite:///{folder}/{name}.db"
     await sql(url, BOOKINGS)
@@ -127,6 +122,7 @@ async def test_a_batch_stores_its_processed_ids_in_the_schema_of_its_tenant(post
         assert sorted(processed) == [f"{tenant.name}/{number}" for number in range(6)]
 
 
+@pytest.mark.usefixtures("virtual_time")
 async def test_the_batches_of_an_unavailable_tenant_block_no_other_tenant(tmp_path: Path) -> None:
     acme = await available(tmp_path, "acme")
     bolt = unavailable(tmp_path, "bolt")
@@ -150,6 +146,7 @@ async def test_the_batches_of_an_unavailable_tenant_block_no_other_tenant(tmp_pa
     assert await bookings(bolt) == list(range(100, 109))
 
 
+@pytest.mark.usefixtures("virtual_time")
 async def test_all_tenants_share_one_rate_limit(tmp_path: Path) -> None:
     tenants = [await available(tmp_path, name) for name in ("acme", "bolt")]
     app, orders = create_app(tmp_path, *tenants)
@@ -170,6 +167,7 @@ async def test_all_tenants_share_one_rate_limit(tmp_path: Path) -> None:
     assert called_at[-1] - started_at > 1.2  # a limit for each tenant would allow the last call after 0.5 s
 
 
+@pytest.mark.usefixtures("virtual_time")
 @pytest.mark.parametrize(
     ("rate", "outage"),
     [(RateLimit(1, per=HOUR), None), (None, CircuitBreaker(on=Exception, after=1, pause=HOUR, longest_pause=HOUR))],
@@ -196,14 +194,14 @@ async def test_an_unavailable_tenant_neither_uses_up_the_rate_limit_nor_opens_th
     assert "circuit breaker opened" not in caplog.text
 
 
+@pytest.mark.usefixtures("virtual_time")
 async def test_another_tenant_closes_the_breaker_that_the_failures_of_one_tenant_opened(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     acme = await available(tmp_path, "acme")
     bolt = await available(tmp_path, "bolt")
     app, orders = create_app(tmp_path, acme, bolt)
-    short = timedelta(seconds=0.05)
-    breaker = CircuitBreaker(on=ConnectionError, after=1, pause=short, longest_pause=short)
+    breaker = CircuitBreaker(on=ConnectionError, after=1)
     down = {"bolt"}
     mailed: list[str] = []
 

@@ -1,4 +1,4 @@
-"""The commands, and the program of the manual's page, with tenants and with processes of their own."""
+"""The commands and the program of the guide, with tenants and in separate processes."""
 
 from __future__ import annotations
 
@@ -54,14 +54,14 @@ source, time, content_type, body)
 VALUES ('1', 10, 0, 1, 1, 0, 'orders', 'Order', 's', '2026-01-01T00:00:00+00:00', '', x'')"""
 
 
-def test_the_commands_reach_the_tenant_that_is_named_and_show_all(tmp_path: Path) -> None:
-    files = {"acme": "acme.db", "bolt": "bolt.db", "cleo": "away/cleo.db"}
+def test_the_commands_change_the_named_tenant_and_report_all_tenants(tmp_path: Path) -> None:
+    files = {"acme": "acme.db", "bolt": "bolt.db", "cleo": "missing/cleo.db"}
     tenants = f"[Tenant(name, database='sqlite:///' + file) for name, file in {files}.items()]"
     (tmp_path / "hotel.py").write_text(HOTEL.format(tenants=tenants))
     (tmp_path / "reliamq.toml").write_text('broker = "embedded:///broker.db"\n[tables]\nprefix = "shop_"\n')
     (tmp_path / "orders.jsonl").write_text('{"number": 1}\n')
     publish = ("publish", "orders", "--file", "orders.jsonl", *APP, "--tenant")
-    assert [reliamq(tmp_path, *publish, name).returncode for name in ("acme", "nobody")] == [0, 2]
+    assert [reliamq(tmp_path, *publish, name).returncode for name in ("acme", "unknown")] == [0, 2]
     for name in ("acme", "bolt"):
         with closing(sqlite3.connect(tmp_path / files[name])) as connection, connection:
             connection.execute(PARKED)
@@ -91,7 +91,7 @@ def test_the_commands_reach_the_tenant_that_is_named_and_show_all(tmp_path: Path
 
 
 @pytest.mark.soak
-async def test_the_program_of_the_page_books_for_each_tenant(postgresql_url: str, tmp_path: Path) -> None:
+async def test_the_program_of_the_guide_books_for_each_tenant(postgresql_url: str, tmp_path: Path) -> None:
     bolt = f"sqlite:///{tmp_path}/bolt.db"
     (tmp_path / "tenants.py").write_text(titled("guides/multi-tenancy.md", "tenants.py"))
     (tmp_path / "reliamq.toml").write_text(f'broker = "embedded:///broker.db"\ndatabase = "{postgresql_url}"\n')
@@ -99,12 +99,12 @@ async def test_the_program_of_the_page_books_for_each_tenant(postgresql_url: str
     await sql(bolt, BOOKINGS)
 
     async def are_booked() -> bool:
-        of_acme = await sql(postgresql_url, "SELECT * FROM acme.bookings")
-        return (of_acme, await sql(bolt, "SELECT * FROM bookings")) == ([5], [7])
+        acme_bookings = await sql(postgresql_url, "SELECT * FROM acme.bookings")
+        return (acme_bookings, await sql(bolt, "SELECT * FROM bookings")) == ([5], [7])
 
     python(tmp_path, "-c", PLACE)
     with running(tmp_path, "relay", "tenants:app"), running(tmp_path, "run", "tenants:app"):
-        await eventually(are_booked, seconds=90)
+        await eventually(are_booked)
 
 
 @pytest.mark.soak
@@ -112,7 +112,8 @@ async def test_every_order_of_every_tenant_is_booked_once_and_in_order_through_k
     postgresql_url: str, tmp_path: Path
 ) -> None:
     tenants = await in_schemas(postgresql_url, [f"t{number}" for number in range(5)])
-    hotel, placed = Hotel(postgresql_url, *tenants), 0
+    hotel = Hotel(postgresql_url, *tenants)
+    placed = 0
     (tmp_path / "hotel.py").write_text(HOTEL.format(tenants=tenants))
     (tmp_path / "reliamq.toml").write_text(
         f'broker = "embedded:///broker.db"\ndatabase = "{postgresql_url}"\n[relay]\nlease = "2s"\nbatch = 2\n'
@@ -133,11 +134,12 @@ async def test_every_order_of_every_tenant_is_booked_once_and_in_order_through_k
         for _ in range(5):
             for tenant in tenants:
                 await hotel.place(tenant, *range(placed, placed + 30))
-            placed, waiting = placed + 30, await count("reliamq_outbox")
+            placed = placed + 30
+            waiting = await count("reliamq_outbox")
             command = [*RELIAMQ, "relay", "hotel:app"]
             async with await anyio.open_process(command, cwd=tmp_path, stderr=subprocess.DEVNULL) as relay:
                 try:
-                    await eventually(lambda: has_fewer_rows(waiting), seconds=60)  # noqa: B023  # it is used at once
+                    await eventually(lambda: has_fewer_rows(waiting))  # noqa: B023  # it is used at once
                     await anyio.sleep(random.uniform(0, 0.1))
                 finally:
                     relay.kill()

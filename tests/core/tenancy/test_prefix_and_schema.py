@@ -1,4 +1,4 @@
-"""Services that share a database keep their tables apart by a prefix or a schema."""
+"""Services that share a database separate their tables with a prefix or a schema."""
 
 from __future__ import annotations
 
@@ -26,6 +26,7 @@ from reliamq.settings import OutboxSettings, TableSettings
 from tests.support.databases import DRIVERS, database_url
 from tests.support.outbox import running
 from tests.support.tenants import Order, sql
+from tests.support.timeouts import TIMEOUT_SECONDS
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
@@ -33,7 +34,7 @@ HOUR = timedelta(hours=1)
 
 
 class Shop:
-    """An application with both kinds of guarded effects.  All shops use the same names for topics and groups."""
+    """An application with a transactional and a leased handler. All shops use the same topic and group names."""
 
     def __init__(self, url: str, tables: TableSettings) -> None:
         keep = OutboxSettings(keep=HOUR)
@@ -50,7 +51,7 @@ class Shop:
             self.handled.append(order.number)
 
     async def counts(self) -> tuple[int, int]:
-        """Return how many rows wait, and how many are kept."""
+        """Return the numbers of pending and of retained rows."""
         async with self.app.outbox_store() as store:
             status = await store.status()
         return status.waiting, status.kept
@@ -62,16 +63,19 @@ def url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
 
 
 @pytest.fixture
-async def elsewhere(url: str) -> AsyncIterator[TableSettings]:
-    """Names that need quotes: the table ``lock``, and a schema with upper case and a hyphen."""
+async def quoted_tables(url: str) -> AsyncIterator[TableSettings]:
+    """Names that need quotes: the table `lock`, and a schema with upper case and a hyphen."""
     schema = None if url.startswith("sqlite") else f"Order-{uuid.uuid4().hex}"
     yield TableSettings(prefix="", schema=schema)
     if url.startswith(("mysql", "mariadb")):
         await sql(url, f"DROP DATABASE IF EXISTS `{schema}`")
 
 
-async def test_two_services_in_one_database_touch_none_of_each_others_rows(url: str, elsewhere: TableSettings) -> None:
-    first, second = Shop(url, TableSettings(prefix="x" * 31 + "_")), Shop(url, elsewhere)
+async def test_two_services_in_one_database_touch_none_of_each_others_rows(
+    url: str, quoted_tables: TableSettings
+) -> None:
+    first = Shop(url, TableSettings(prefix="x" * 31 + "_"))
+    second = Shop(url, quoted_tables)
     async with first.app, second.app, open_engine(url) as engine:
         async with AsyncSession(engine) as session, session.begin():
             outbox.add(session, first.orders, Order(number=1), id="same")
@@ -88,27 +92,27 @@ async def test_two_services_in_one_database_touch_none_of_each_others_rows(url: 
         async with first.app.lock("nightly"), second.app.lock("nightly", wait=timedelta(0)):
             assert (await first.counts(), await second.counts()) == ((0, 1), (2, 0))
         async with engine.connect() as connection:
-            names = await connection.run_sync(lambda plain: inspect(plain).get_table_names())
-        found = await audit_database(engine, tables=elsewhere)
+            names = await connection.run_sync(lambda sync_connection: inspect(sync_connection).get_table_names())
+        found = await audit_database(engine, tables=quoted_tables)
 
     assert (first.handled, sorted(second.handled)) == ([1, 1], [2, 2, 3, 3])
     assert not [name for name in names if "reliamq" in name]
     assert not [finding for finding in found if "tables" in finding.setting]
 
 
-async def test_plain_connections_add_to_the_outbox_of_the_topics_application(postgresql_url: str) -> None:
+async def test_driver_connections_add_to_the_outbox_of_the_topics_application(postgresql_url: str) -> None:
     shop = Shop(postgresql_url, TableSettings(prefix="shop_", schema="user"))
     await shop.app.create_tables()
     async with await psycopg.AsyncConnection.connect(postgresql_url) as connection:
         await outbox.insert_async(connection, shop.orders, Order(number=1))
-    with closing(psycopg.connect(postgresql_url)) as plain, plain.transaction():
-        outbox.insert(plain, shop.orders, Order(number=2))
+    with closing(psycopg.connect(postgresql_url)) as sync_connection, sync_connection.transaction():
+        outbox.insert(sync_connection, shop.orders, Order(number=2))
 
     assert await sql(postgresql_url, 'SELECT count(*) FROM "user".shop_outbox') == [2]
 
 
 @pytest.mark.parametrize("messages", [1, 2])
-async def test_a_locked_key_holds_up_its_own_outbox_and_no_other(postgresql_url: str, messages: int) -> None:
+async def test_a_key_lock_blocks_only_its_own_outbox(postgresql_url: str, messages: int) -> None:
     first, second = (Shop(postgresql_url, TableSettings(schema=name)) for name in ("first", "second"))
     async with first.app, second.app, open_engine(postgresql_url) as engine, AsyncSession(engine) as session:
         outbox.add_all(session, first.orders, [Order(number=number) for number in range(messages)])
@@ -120,7 +124,8 @@ async def test_a_locked_key_holds_up_its_own_outbox_and_no_other(postgresql_url:
 
 
 async def test_a_commit_wakes_the_relays_of_its_own_outbox(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    url, notified = f"sqlite:///{tmp_path}/app.db", list[Wakeup]()
+    url = f"sqlite:///{tmp_path}/app.db"
+    notified = list[Wakeup]()
     shop = Shop(url, TableSettings(prefix="shop_"))
     monkeypatch.setattr(Wakeup, "notify", lambda wakeup: notified.append(wakeup))
     async with shop.app, open_engine(url) as engine, AsyncSession(engine) as session:
@@ -132,30 +137,34 @@ async def test_a_commit_wakes_the_relays_of_its_own_outbox(tmp_path: Path, monke
 
 
 async def test_each_outbox_has_a_trigger_and_a_channel_of_its_own(postgresql_url: str) -> None:
-    places = [TableSettings(schema="A" * 63), TableSettings(schema="b"), TableSettings(prefix="shop_")]
+    outboxes = [TableSettings(schema="A" * 63), TableSettings(schema="b"), TableSettings(prefix="shop_")]
     with open_sync_engine(postgresql_url) as engine:
-        for tables in places:
+        for tables in outboxes:
             outbox.create_tables(engine, tables=tables)
             outbox.create_notify_trigger(engine, tables=tables)
         bodies = await sql(postgresql_url, "SELECT DISTINCT prosrc FROM pg_proc WHERE proname LIKE '%outbox_notify'")
-        outbox.drop_notify_trigger(engine, tables=places[1])
-    with anyio.fail_after(10), register_wakeup(places[0]) as wakeup:
-        async with listening(postgresql_url, places[0]):
-            await wakeup.wait()  # it listens
+        outbox.drop_notify_trigger(engine, tables=outboxes[1])
+    with anyio.fail_after(TIMEOUT_SECONDS), register_wakeup(outboxes[0]) as wakeup:
+        async with listening(postgresql_url, outboxes[0]):
+            await wakeup.wait()  # the listener has connected
             await sql(postgresql_url, f'INSERT INTO "{"A" * 63}".reliamq_outbox SELECT * FROM b.reliamq_outbox')
             await wakeup.wait()
 
     assert len(bodies) == 3
 
 
-async def test_the_audit_looks_at_the_tables_of_the_application_alone(postgresql_url: str) -> None:
-    own, other = TableSettings(prefix="shop_", schema="a"), TableSettings(prefix="shop_", schema="b")
+async def test_the_audit_checks_only_the_tables_of_the_application(postgresql_url: str) -> None:
+    own = TableSettings(prefix="shop_", schema="a")
+    other = TableSettings(prefix="shop_", schema="b")
     async with open_engine(postgresql_url) as engine:
         await outbox.create_tables_async(engine, tables=own)
         await sql(postgresql_url, "ALTER TABLE a.shop_outbox SET UNLOGGED")
         found = [await audit_database(engine, tables=tables) for tables in (own, other)]
 
-    assert [[one.found for one in some if one.setting == "unlogged tables"] for some in found] == [["shop_outbox"], []]
+    assert [[finding.found for finding in findings if finding.setting == "unlogged tables"] for findings in found] == [
+        ["shop_outbox"],
+        [],
+    ]
     assert {f"reliamq_{name}" for name in TABLES} == set(reliamq.metadata.tables)
 
 
@@ -183,7 +192,7 @@ async def test_a_topic_without_an_application_follows_the_configured_settings(
     statements: list[str] = []
     async with open_engine(f"sqlite:///{tmp_path}/app.db") as engine:
         await outbox.create_tables_async(engine, tables=configured)
-        event.listen(engine.sync_engine, "before_cursor_execute", lambda *given: statements.append(given[2]))
+        event.listen(engine.sync_engine, "before_cursor_execute", lambda *arguments: statements.append(arguments[2]))
         async with AsyncSession(engine) as session, session.begin():
             outbox.add(session, Topic("orders", Order), Order(number=1))
 
@@ -192,10 +201,10 @@ async def test_a_topic_without_an_application_follows_the_configured_settings(
 
 @pytest.mark.parametrize(
     ("name", "value"),
-    [*(("prefix", one) for one in ("Shop_", "1_", "a b", "a" * 33, "sqlite_", "a\n"))]
-    + [("schema", one) for one in ("a.b", "a'b", 'a"b', "a" * 64)],
+    [*(("prefix", value) for value in ("Shop_", "1_", "a b", "a" * 33, "sqlite_", "a\n"))]
+    + [("schema", value) for value in ("a.b", "a'b", 'a"b', "a" * 64)],
 )
-def test_a_name_that_would_not_stay_a_name_is_refused(name: str, value: str) -> None:
+def test_an_invalid_prefix_or_schema_name_is_refused(name: str, value: str) -> None:
     with pytest.raises(ConfigurationError, match=f"setting 'tables.{name}' in code must be"):
         Settings(tables={name: value})  # type: ignore[arg-type]
 

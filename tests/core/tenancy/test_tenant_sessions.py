@@ -24,7 +24,7 @@ pytestmark = pytest.mark.anyio
 
 @pytest.fixture(params=["psycopg", "asyncpg"])
 async def app(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Reliamq]:
-    """An open application whose tenants and whose schema ``public`` each have a table ``bookings``."""
+    """An open application whose tenants and whose schema `public` each have a table `bookings`."""
     url = database_url(request, request.param, tmp_path)
     await sql(url, BOOKINGS)
     tenants = await in_schemas(url, ["acme", "bolt"])

@@ -20,14 +20,15 @@ from sqlalchemy.orm import Session
 from reliamq import Backoff, ConfigurationError, Delivery, InvalidMessage, Reliamq, Settings, Tenant, TooLarge, outbox
 from reliamq.database import open_engine
 from reliamq.settings import OutboxSettings, RelaySettings
-from reliamq.spi import DeadLetterRecord, OutboxStatus, StoreUnavailable
+from reliamq.spi import OutboxStatus, StoreUnavailable
 from reliamq.telemetry.registry import metrics_registry
 from reliamq.tenancy.listing import list_tenants
 from reliamq.topics.tenant import of_tenant
+from tests.core.topics.support import dead_letters_of
 from tests.support.databases import MYSQL, database_url
 from tests.support.outbox import running
 from tests.support.tenants import Order, sql
-from tests.support.waiting import eventually, eventually as until_true
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 ONCE = Backoff(attempts=1)
@@ -36,7 +37,7 @@ BOOKINGS = "CREATE TABLE bookings (number integer)"
 
 
 @pytest.fixture(autouse=True)
-def hurry(monkeypatch: pytest.MonkeyPatch) -> None:
+def _short_tenant_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("reliamq.tenancy.directory.REFRESH_INTERVAL_SECONDS", 0.1)
     monkeypatch.setattr("reliamq.tenancy.guards.OUTAGE_PAUSE", timedelta(seconds=0.1))
     monkeypatch.setattr("reliamq.tenancy.context.LIST_PAUSE", timedelta(seconds=0.1))
@@ -46,7 +47,9 @@ class Hotel:
     """An application that books each order, adds a receipt to the outbox for it, and mails the receipt."""
 
     def __init__(self, url: str | None, *tenants: Tenant, **settings: Any) -> None:
-        self.url, self.tenants, self.is_listed = url, list(tenants), True
+        self.url = url
+        self.tenants = list(tenants)
+        self.can_list_tenants = True
         settings = {
             "broker": f"memory://{uuid.uuid4().hex}",
             "relay": RelaySettings(poll=timedelta(seconds=0.01)),
@@ -66,12 +69,12 @@ class Hotel:
             self.mailed.append((tenant.name, order.number))
 
     async def list_tenants(self) -> Sequence[Tenant]:
-        if not self.is_listed:
+        if not self.can_list_tenants:
             raise OSError("cannot reach postgresql://me:secret@catalog/tenants")
         return self.tenants
 
     async def place(self, tenant: Tenant, *numbers: int) -> None:
-        """Add orders to a tenant's outbox.  All tenants use the same ids and the same key."""
+        """Add orders to a tenant's outbox. All tenants use the same ids and the same key."""
         async with open_engine(tenant.database or self.url or "") as engine:
             options: dict[str, Any] = {"schema_translate_map": {None: tenant.schema}} if tenant.schema else {}
             async with AsyncSession(engine.execution_options(**options)) as session, session.begin():
@@ -81,15 +84,6 @@ class Hotel:
     async def column(self, tenant: Tenant, name: str, table: str) -> list[Any]:
         schema = f'"{tenant.schema}".' if tenant.schema else ""
         return await sql(tenant.database or self.url or "", f"SELECT {name} FROM {schema}{table}")
-
-    async def dead_letters(self, count: int) -> Sequence[DeadLetterRecord]:
-        async with self.app.dead_letters() as desk:
-
-            async def are_there() -> bool:
-                return len(await desk.list()) == count
-
-            await until_true(are_there)
-            return await desk.list()
 
     def serving(self) -> Any:
         return running(self.app.run_relay, self.app.run_worker)
@@ -115,7 +109,7 @@ async def test_many_schemas_are_served_by_one_relay_and_one_is_added_while_it_ru
     driver: str, count: int, request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:
     url = database_url(request, driver, tmp_path)
-    *first, late = everybody = await in_schemas(url, [*(f"t{number}" for number in range(count)), "late"])
+    *first, late = tenants = await in_schemas(url, [*(f"t{number}" for number in range(count)), "late"])
     hotel = Hotel(url, *first, outbox=OutboxSettings(keep=timedelta(hours=1)))
     async with hotel.app, hotel.serving():
         for number, tenant in enumerate(first):
@@ -126,13 +120,13 @@ async def test_many_schemas_are_served_by_one_relay_and_one_is_added_while_it_ru
         async def has_tables() -> bool:
             return bool(await sql(url, "SELECT 1 FROM pg_tables WHERE schemaname = 'Of-late' AND tablename ~ 'box$'"))
 
-        await until_true(has_tables)
+        await eventually(has_tables)
         await hotel.place(late, 0, count + 1)
         await eventually(lambda: len(hotel.mailed) == 2 * count + 2)
 
-    for number, tenant in enumerate(everybody):
+    for number, tenant in enumerate(tenants):
         assert await hotel.column(tenant, "number", "bookings") == [0, number + 1]
-        assert [one for name, one in hotel.mailed if name == tenant.name] == [0, number + 1]
+        assert [mailed for name, mailed in hotel.mailed if name == tenant.name] == [0, number + 1]
     processed = await hotel.column(late, "message_id", "reliamq_processed")
     assert sorted(processed) == ["late/order-0", f"late/order-{count + 1}"]
     async with hotel.app.outbox_store(tenant="late") as store:
@@ -154,9 +148,10 @@ async def test_tenants_with_databases_of_their_own_may_use_the_same_ids(
     assert [await hotel.column(tenant, "number", "bookings") for tenant in tenants] == [[1], [1]]
 
 
-async def test_a_plain_handler_runs_in_the_schema_of_the_outbox_and_not_of_a_header(postgresql_url: str) -> None:
+async def test_a_synchronous_handler_runs_in_the_schema_of_the_outbox_and_not_of_a_header(postgresql_url: str) -> None:
     acme, bolt = await in_schemas(postgresql_url, ["acme", "bolt"])
-    hotel, seen = Hotel(postgresql_url, acme, bolt), list[Delivery]()
+    hotel = Hotel(postgresql_url, acme, bolt)
+    seen = list[Delivery]()
     refunds = hotel.app.topic("refunds", Order, key=lambda order: order.account)
 
     @hotel.app.handler(refunds, group="books", effects="transaction")
@@ -174,11 +169,11 @@ async def test_a_plain_handler_runs_in_the_schema_of_the_outbox_and_not_of_a_hea
     assert (seen[0].message.key, seen[0].message.headers["tenant"]) == (b"acme/a", "acme")
 
 
-async def test_a_key_is_locked_in_its_tenant_alone_however_the_session_finds_the_outbox(postgresql_url: str) -> None:
+async def test_a_key_lock_is_per_tenant_with_a_schema_map_or_a_search_path(postgresql_url: str) -> None:
     hotel = Hotel(postgresql_url, *await in_schemas(postgresql_url, ["acme", "bolt"]))
     async with hotel.app, open_engine(postgresql_url) as engine:
-        of_acme = engine.execution_options(schema_translate_map={None: "Of-acme"})
-        async with AsyncSession(of_acme) as session:
+        acme_engine = engine.execution_options(schema_translate_map={None: "Of-acme"})
+        async with AsyncSession(acme_engine) as session:
             outbox.add(session, hotel.orders, Order(number=1))
             await session.flush()
             for name, outcome in (("bolt", nullcontext()), ("acme", pytest.raises(psycopg.errors.LockNotAvailable))):
@@ -191,7 +186,7 @@ async def test_a_session_without_a_tenant_cannot_add_a_message(tmp_path: Path) -
     hotel = Hotel(f"sqlite:///{tmp_path}/main.db", await in_file(tmp_path, "acme"))
     async with hotel.app:
         with pytest.raises(DBAPIError, match="no such table: reliamq_outbox"):
-            await hotel.place(Tenant("nobody"), 1)
+            await hotel.place(Tenant("unlisted"), 1)
 
 
 async def test_an_outbox_that_belongs_to_no_tenant_is_refused(tmp_path: Path) -> None:
@@ -202,12 +197,13 @@ async def test_an_outbox_that_belongs_to_no_tenant_is_refused(tmp_path: Path) ->
     await Hotel(url, Tenant("main")).app.create_tables()
 
 
-async def test_a_tenant_whose_database_is_away_stops_no_other_and_loses_nothing(
+async def test_an_unavailable_tenant_blocks_no_other_and_loses_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(metrics_registry, "enabled", True)
-    acme, away = await in_file(tmp_path, "acme"), Tenant("bolt", database=f"sqlite:///{tmp_path}/later/bolt.db")
-    hotel = Hotel(f"sqlite:///{tmp_path}/main.db", away, acme)
+    acme = await in_file(tmp_path, "acme")
+    unavailable = Tenant("bolt", database=f"sqlite:///{tmp_path}/later/bolt.db")
+    hotel = Hotel(f"sqlite:///{tmp_path}/main.db", unavailable, acme)
 
     def gauges() -> set[object]:
         return {
@@ -217,7 +213,7 @@ async def test_a_tenant_whose_database_is_away_stops_no_other_and_loses_nothing(
         }
 
     async with hotel.app, hotel.serving():
-        for number in range(40):  # more than there are lanes
+        for number in range(40):  # more than there are handler tasks
             await hotel.orders.publish(Order(account=str(number % 20), number=number), tenant="bolt")
         await hotel.place(acme, 1)
         await eventually(lambda: hotel.mailed == [("acme", 1)] and hotel.app.health().ready)
@@ -230,11 +226,13 @@ async def test_a_tenant_whose_database_is_away_stops_no_other_and_loses_nothing(
         (tmp_path / "ready").rename(tmp_path / "later")
         await eventually(lambda: len(hotel.mailed) == 41)
 
-    assert [type(one) for one in status.values()] == [OutboxStatus, ConfigurationError]
-    assert sorted(await hotel.column(away, "number", "bookings")) == list(range(40))
+    assert [type(result) for result in status.values()] == [OutboxStatus, ConfigurationError]
+    assert sorted(await hotel.column(unavailable, "number", "bookings")) == list(range(40))
 
 
-async def test_a_dropped_schema_stops_no_other_and_a_relay_that_serves_nobody_is_not_ready(postgresql_url: str) -> None:
+async def test_a_dropped_schema_blocks_no_other_and_a_relay_without_a_working_tenant_is_not_ready(
+    postgresql_url: str,
+) -> None:
     acme, bolt = await in_schemas(postgresql_url, ["acme", "bolt"])
     hotel = Hotel(postgresql_url, acme, bolt)
     async with hotel.app, hotel.serving():
@@ -243,10 +241,10 @@ async def test_a_dropped_schema_stops_no_other_and_a_relay_that_serves_nobody_is
         await hotel.place(acme, 1)
         await eventually(lambda: hotel.mailed == [("acme", 1)])
         hotel.tenants.remove(acme)
-        await eventually(lambda: any("it serves no tenant" in why for why in hotel.app.health().not_ready))
+        await eventually(lambda: any("it serves no tenant" in reason for reason in hotel.app.health().not_ready))
 
 
-async def test_a_tenant_that_is_no_longer_listed_is_left_as_it_is(
+async def test_the_outbox_of_a_removed_tenant_is_left_unchanged(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("INFO", "reliamq.tenants")
@@ -270,27 +268,29 @@ async def test_messages_of_unknown_tenants_become_dead_letters_that_can_be_repla
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("reliamq.tenancy.directory.REFRESH_INTERVAL_SECONDS", 3600)
-    acme, hotel = await in_file(tmp_path, "acme"), Hotel(None)
+    acme = await in_file(tmp_path, "acme")
+    hotel = Hotel(None)
     async with hotel.app, running(hotel.app.run_worker):
         for tenant in ("bolt", "cleo", None):
             await hotel.orders.publish(Order(number=1), id="same", tenant=tenant)
-        dead = {one.message.id: one for one in await hotel.dead_letters(3)}
+        dead = {record.message.id: record for record in await dead_letters_of(hotel.app, 3)}
         hotel.tenants += [acme, bolt := await in_file(tmp_path, "bolt")]
-        await hotel.orders.publish(Order(number=2), headers={"tenant": "acme"})  # it makes the worker ask again
+        await hotel.orders.publish(Order(number=2), headers={"tenant": "acme"})  # this refreshes the list
 
         async def is_booked(tenant: Tenant) -> bool:
             return bool(await hotel.column(tenant, "number", "bookings"))
 
-        await until_true(lambda: is_booked(acme))
-        async with hotel.app.dead_letters() as desk:
-            await desk.replay([dead["bolt/same"]])
-        await until_true(lambda: is_booked(bolt))
+        await eventually(lambda: is_booked(acme))
+        async with hotel.app.dead_letters() as queue:
+            await queue.replay([dead["bolt/same"]])
+        await eventually(lambda: is_booked(bolt))
 
+    assert len(dead) == 3
     assert "there is no tenant 'cleo'" in dead["cleo/same"].reason
     assert "the message names no tenant" in dead["same"].reason
 
 
-async def test_while_the_list_fails_known_tenants_go_on_and_unknown_ones_wait(
+async def test_while_listing_fails_known_tenants_continue_and_unknown_tenants_wait(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     acme, bolt = [await in_file(tmp_path, name) for name in ("acme", "bolt")]
@@ -298,12 +298,13 @@ async def test_while_the_list_fails_known_tenants_go_on_and_unknown_ones_wait(
     async with hotel.app, hotel.serving():
         await hotel.place(acme, 1)
         await eventually(lambda: hotel.mailed)
-        hotel.is_listed = False
+        hotel.can_list_tenants = False
         await eventually(lambda: caplog.text.count("keeping the previous list") >= 4)
         await hotel.orders.publish(Order(number=1), tenant="bolt")
         await hotel.place(acme, 2)
         await eventually(lambda: len(hotel.mailed) == 2)
-        hotel.tenants, hotel.is_listed = [acme, bolt], True
+        hotel.tenants = [acme, bolt]
+        hotel.can_list_tenants = True
         await eventually(lambda: ("bolt", 1) in hotel.mailed)
 
     assert "secret" not in caplog.text
@@ -328,16 +329,16 @@ async def test_old_processed_ids_and_kept_rows_of_every_tenant_are_removed(
 
     async def are_clean() -> bool:
         tables = ("reliamq_processed", "reliamq_outbox_sent")
-        return [await hotel.column(one, "message_id", table) for one in tenants for table in tables] == [
+        return [await hotel.column(tenant, "message_id", table) for tenant in tenants for table in tables] == [
             ["new"],
             [],
         ] * 2
 
     async with hotel.app, hotel.serving():
-        await until_true(are_clean)
+        await eventually(are_clean)
 
 
-async def test_a_new_row_is_found_without_waiting_for_the_next_look_of_its_tenant(
+async def test_a_new_row_is_found_before_the_next_poll_of_its_tenant(
     postgresql_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The relay of the tenant sleeps for an hour, so only the query for all schemas can wake it."""
@@ -347,11 +348,16 @@ async def test_a_new_row_is_found_without_waiting_for_the_next_look_of_its_tenan
         "'1', 0, 0, 0, 0, 'receipts', 'Order', 's', '2026-01-01T00:00:00+00:00', 'application/json', '{\"number\": 1}'"
     )
     columns = "message_id, attempts, available_at, created_at, bucket, topic, type, source, time, content_type, body"
+
+    async def is_mailed_after_sequence_change() -> bool:
+        # The relay may have seen the previous change before the commit
+        await sql(postgresql_url, """SELECT nextval('"Of-bolt".reliamq_outbox_position_seq')""")
+        return bool(hotel.mailed)
+
     async with hotel.app, hotel.serving():
         await eventually(lambda: hotel.app.health().ready)
         await sql(postgresql_url, f'INSERT INTO "Of-bolt".reliamq_outbox ({columns}) VALUES ({row})')
-        while not hotel.mailed:  # the relay may have looked before the commit
-            await sql(postgresql_url, """SELECT nextval('"Of-bolt".reliamq_outbox_position_seq')""")
+        await eventually(is_mailed_after_sequence_change)
 
     assert hotel.mailed == [("bolt", 1)]
 
@@ -364,28 +370,29 @@ async def test_idle_schemas_share_one_pool_and_are_read_as_rarely_as_one_outbox(
 ) -> None:
     monkeypatch.setattr("reliamq.tenancy.directory.REFRESH_INTERVAL_SECONDS", 5.0)
     tenants = await in_schemas(postgresql_url, [f"t{number}" for number in range(count)])
-    hotel, statements = Hotel(postgresql_url, *tenants, relay=RelaySettings()), list[str]()
+    hotel = Hotel(postgresql_url, *tenants, relay=RelaySettings())
+    statements = list[str]()
 
-    def note(*given: Any) -> None:
+    def record(*given: Any) -> None:
         statements.append(given[2])
 
     async with hotel.app, running(hotel.app.run_relay):
         await anyio.sleep(count / 8)
-        event.listen(Engine, "before_cursor_execute", note)
+        event.listen(Engine, "before_cursor_execute", record)
         began = anyio.current_time()
         await anyio.sleep(10)
-        event.remove(Engine, "before_cursor_execute", note)
+        event.remove(Engine, "before_cursor_execute", record)
         seconds = anyio.current_time() - began
         (connections,) = await sql(
             postgresql_url, "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database()"
         )
 
-    assert 0 < sum("generate_series" in one and "LATERAL" in one for one in statements) / seconds < 40
+    assert 0 < sum("generate_series" in statement and "LATERAL" in statement for statement in statements) / seconds < 40
     assert connections <= 16
 
 
 @pytest.mark.parametrize(
-    ("tenants", "why"),
+    ("tenants", "reason"),
     [
         ([Tenant("a", schema="a"), Tenant("a", schema="b")], "two tenants named 'a'"),
         ([Tenant("a", schema="a"), Tenant("b", schema="a")], "tenants 'a' and 'b' have the same tables"),
@@ -394,9 +401,9 @@ async def test_idle_schemas_share_one_pool_and_are_read_as_rarely_as_one_outbox(
         ([], "there is no tenant 'a'"),
     ],
 )
-async def test_a_wrong_list_is_refused(tenants: list[Tenant], why: str, tmp_path: Path) -> None:
+async def test_a_wrong_list_is_refused(tenants: list[Tenant], reason: str, tmp_path: Path) -> None:
     app = Reliamq(Settings(database=f"sqlite:///{tmp_path}/main.db"), tenants=lambda: iter(tenants))
-    with pytest.raises(ConfigurationError, match=why):
+    with pytest.raises(ConfigurationError, match=reason):
         await app.create_tables(tenant="a")
 
 
@@ -412,7 +419,7 @@ def test_wrong_arguments_are_refused_and_show_no_secret() -> None:
     assert "secret" not in repr(Tenant("a", database="postgresql://me:secret@host/a"))
 
 
-def test_a_message_that_is_published_again_with_the_id_of_its_error_keeps_that_id() -> None:
+def test_republishing_does_not_prefix_the_id_twice() -> None:
     orders = Hotel(None).orders
     for given in (None, "x" * 200):
         first = orders.message(Order(number=1), id=given, tenant="acme")
@@ -420,7 +427,7 @@ def test_a_message_that_is_published_again_with_the_id_of_its_error_keeps_that_i
 
 
 @pytest.mark.parametrize(
-    ("one", "other", "tables"),
+    ("first", "other", "tables"),
     [
         (Tenant("a"), Tenant("b", schema="public"), {}),
         (Tenant("a"), Tenant("b", database="postgresql+asyncpg://other@db:5432/shop?sslmode=require"), {}),
@@ -428,12 +435,12 @@ def test_a_message_that_is_published_again_with_the_id_of_its_error_keeps_that_i
         (Tenant("a", database="sqlite:///a.db"), Tenant("b", database="sqlite+aiosqlite:///./a.db"), {}),
     ],
 )
-async def test_two_spellings_of_one_place_are_refused(one: Tenant, other: Tenant, tables: dict[str, str]) -> None:
+async def test_two_urls_for_the_same_tables_are_refused(first: Tenant, other: Tenant, tables: dict[str, str]) -> None:
     """Each relay would send the other's messages as its own tenant's."""
     settings = Settings(database="postgresql://me@db/shop", tables=tables)
 
     with pytest.raises(ConfigurationError, match="tenants 'a' and 'b' have the same tables"):
-        await list_tenants(lambda: [one, other], settings)
+        await list_tenants(lambda: [first, other], settings)
 
 
 @pytest.mark.parametrize("driver", ["asyncpg", pytest.param("psycopg", marks=pytest.mark.soak)])
@@ -448,27 +455,28 @@ async def test_each_schema_may_have_types_of_its_own(
         await sql(url, f'SET LOCAL search_path = "{tenant.schema}"', *steps)
 
     @hotel.app.handler(hotel.orders, group="states", effects="transaction", retry=ONCE)
-    async def note(order: Order, session: AsyncSession) -> None:
+    async def record(order: Order, session: AsyncSession) -> None:
         await session.execute(text("INSERT INTO states VALUES (:state)"), {"state": "new"})
 
-    async def all_are_noted() -> bool:
-        return [len(await hotel.column(one, "state", "states")) for one in tenants] == [12, 12]
+    async def all_are_recorded() -> bool:
+        return [len(await hotel.column(tenant, "state", "states")) for tenant in tenants] == [12, 12]
 
     async with hotel.app, hotel.serving():
         for tenant in tenants:
             await hotel.place(tenant, *range(12))
-        await until_true(all_are_noted)
+        await eventually(all_are_recorded)
 
 
 async def test_a_tenant_with_a_wrong_url_or_a_broken_row_stops_no_other(tmp_path: Path) -> None:
-    broken, sound = await in_file(tmp_path, "broken"), await in_file(tmp_path, "sound")
-    hotel = Hotel(None, Tenant("wrong", database=f"sqlite:///{tmp_path}/x.db?timeout=5s"), broken, sound)
+    broken = await in_file(tmp_path, "broken")
+    healthy = await in_file(tmp_path, "healthy")
+    hotel = Hotel(None, Tenant("wrong", database=f"sqlite:///{tmp_path}/x.db?timeout=5s"), broken, healthy)
     async with hotel.app:
         await hotel.place(broken, 1)
         await sql(broken.database, "UPDATE reliamq_outbox SET headers = '{'")
         async with hotel.serving():
-            await hotel.place(sound, 2)
-            await eventually(lambda: hotel.mailed == [("sound", 2)])
+            await hotel.place(healthy, 2)
+            await eventually(lambda: hotel.mailed == [("healthy", 2)])
 
 
 def test_a_message_leaves_room_for_the_name_that_the_relay_adds() -> None:

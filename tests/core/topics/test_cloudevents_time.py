@@ -1,4 +1,4 @@
-"""A message's time is written as every reader of CloudEvents expects it, and read back as it was."""
+"""A message's time is formatted as RFC 3339, as CloudEvents requires, and survives a round trip."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ def test_a_time_is_written_as_the_standard_library_writes_it(time: datetime) -> 
     assert datetime.fromisoformat(rfc3339(time)) == time
 
 
-class Finer(datetime):
-    """With a fraction of its own, as pandas' timestamps have."""
+class NanosecondTime(datetime):
+    """Formats nanoseconds, like a pandas timestamp."""
 
     def isoformat(self, *_: object, **__: object) -> str:
         return f"{datetime.isoformat(self.replace(microsecond=0, tzinfo=None))}.000000123+00:00"
 
 
-def test_a_time_with_a_finer_fraction_changes_no_other_of_its_second() -> None:
-    rfc3339(Finer(2026, 1, 1, 0, 0, 0, 1, tzinfo=UTC))
+def test_a_nanosecond_time_does_not_affect_other_times_in_the_same_second() -> None:
+    rfc3339(NanosecondTime(2026, 1, 1, 0, 0, 0, 1, tzinfo=UTC))
     time = datetime(2026, 1, 1, 0, 0, 0, 7, tzinfo=UTC)
     assert rfc3339(time) == time.isoformat()

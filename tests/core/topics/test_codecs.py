@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
 from dataclasses import replace
 from datetime import timedelta
-from typing import Any
 
 import anyio
 import pytest
@@ -15,7 +13,8 @@ from sqlalchemy.ext.asyncio import AsyncSession
 
 from reliamq import Batch, CloudEvents, DeadLetter, Delivery, Plain, Reliamq, Topic, outbox
 from reliamq.asyncapi import document_of
-from reliamq.spi import ConfigurationError, DeadLetterRecord, EffectBusy, InvalidMessage, Message, TooLarge, Undecodable
+from reliamq.spi import ConfigurationError, EffectBusy, InvalidMessage, Message, TooLarge, Undecodable
+from tests.core.topics.support import dead_letters_of
 from tests.support.local_app import Cancelled, Order, app as app, broker as broker, working
 from tests.support.waiting import eventually
 
@@ -71,22 +70,6 @@ class ClaimCheck:
         return replace(message, body=self.bodies[message.headers["claim"]])
 
 
-def add_serializer(topic: Topic[Any]) -> None:
-    topic._set_serializer(Pipes)
-
-
-def add_transform(topic: Topic[Any]) -> None:
-    topic._add_transform(Scramble())
-
-
-async def first_dead_letter(app: Reliamq) -> DeadLetterRecord:
-    with anyio.fail_after(30):
-        async with app.dead_letters() as dead_letters:
-            while not (records := await dead_letters.list()):
-                await anyio.sleep(0.02)
-    return records[0]
-
-
 async def test_codecs_work_through_outbox_relay_inbox_dead_letter_and_replay(app: Reliamq) -> None:
     orders = app.topic("orders", Order, key=lambda order: "same", max_message_bytes=1000)
     orders._set_serializer(Pipes)
@@ -112,7 +95,7 @@ async def test_codecs_work_through_outbox_relay_inbox_dead_letter_and_replay(app
             outbox.add(session, orders, small, id="duplicate")
             outbox.add(session, orders, rejected)
 
-        record = await first_dead_letter(app)
+        (record,) = await dead_letters_of(app, 1)
         await orders.publish(small, id="duplicate")
         async with app.dead_letters() as dead_letters:
             await dead_letters.replay([record])
@@ -137,12 +120,13 @@ async def test_a_message_that_cannot_be_unwrapped_is_dead_lettered_unless_the_gr
     async with working(app):
         await orders.publish(Cancelled(number=1), headers={"claim": "expired"})
         await orders.publish(Order(number=2), headers={"claim": "expired"})
-        record = await first_dead_letter(app)
+        (record,) = await dead_letters_of(app, 1)
 
     assert (record.message.type, record.attempts) == ("Order", 1)
     assert "its body has expired" in record.reason
 
 
+@pytest.mark.usefixtures("virtual_time")
 async def test_a_serializer_works_with_batches(app: Reliamq) -> None:
     orders = app.topic("orders", Order)
     orders._set_serializer(Pipes)
@@ -155,7 +139,7 @@ async def test_a_serializer_works_with_batches(app: Reliamq) -> None:
     async with working(app):
         await orders.publish(Order(number=1))
         await orders.publish(Order(number=2))
-        await eventually(lambda: bool(batches))
+        await eventually(lambda: batches)
 
     assert batches == [[1, 2]]
 
@@ -242,21 +226,19 @@ def test_input_files_stay_json_and_asyncapi_names_the_content_type(app: Reliamq)
     assert document["channels"]["orders"]["messages"]["Order"]["contentType"] == "text/x-pipes"
 
 
-@pytest.mark.parametrize("attach", [add_transform])
 @pytest.mark.parametrize("external", [CloudEvents(), Plain()])
-def test_external_topics_are_refused(attach: Callable[[Topic[Any]], None], external: CloudEvents | Plain) -> None:
+def test_external_topics_are_refused(external: CloudEvents | Plain) -> None:
     with pytest.raises(ConfigurationError, match="'orders' is external"):
-        attach(Topic("orders", Order, external=external))
+        Topic("orders", Order, external=external)._add_transform(Scramble())
 
 
-@pytest.mark.parametrize("attach", [add_serializer])
-def test_upcasts_are_refused_in_either_order(attach: Callable[[Topic[Any]], None]) -> None:
+def test_upcasts_are_refused_in_either_order() -> None:
     with_upcast = Topic("orders", Order)
     with_upcast.upcast(Order)(lambda body: body)
     with pytest.raises(ConfigurationError, match="upcasts cannot be combined"):
-        attach(with_upcast)
+        with_upcast._set_serializer(Pipes)
 
     with_codec = Topic("orders", Order)
-    attach(with_codec)
+    with_codec._set_serializer(Pipes)
     with pytest.raises(ConfigurationError, match="upcasts cannot be combined"):
         with_codec.upcast(Order)(lambda body: body)

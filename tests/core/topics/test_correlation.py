@@ -70,7 +70,7 @@ async def created_in_handler(app: Reliamq, create: Any, **published: Any) -> Any
 
     async with working(app):
         await orders.publish(ORDER, id="cause", **published)
-        await eventually(lambda: bool(results))
+        await eventually(lambda: results)
     return results[0]
 
 
@@ -137,7 +137,7 @@ async def test_a_native_connection_inherits_the_ids(postgresql_url: str) -> None
 
     async with working(app):
         await orders.publish(ORDER, id="cause")
-        await eventually(lambda: bool(done))
+        await eventually(lambda: done)
 
     assert await outbox_headers(app) == [
         {"correlationid": "cause", "causationid": "cause"},
@@ -162,11 +162,12 @@ async def test_a_blocking_publish_inherits_the_ids(app: Reliamq) -> None:
 
     async with working(app):
         await orders.publish(ORDER, id="cause")
-        await eventually(lambda: bool(seen))
+        await eventually(lambda: seen)
 
     assert ids_of(seen[0]) == ("own", "cause")
 
 
+@pytest.mark.usefixtures("virtual_time")
 async def test_each_message_of_a_shared_commit_is_the_cause_of_its_own_messages(app: Reliamq) -> None:
     orders = app.topic("orders", Order)
     sessions: list[AsyncSession] = []
@@ -186,6 +187,7 @@ async def test_each_message_of_a_shared_commit_is_the_cause_of_its_own_messages(
     assert all(headers["causationid"] == headers["number"] for headers in added)
 
 
+@pytest.mark.usefixtures("virtual_time")
 @pytest.mark.parametrize(("size", "expected"), [(1, ("m0", "m0")), (2, (None, None))])
 async def test_a_list_has_a_cause_only_if_it_has_one_message(app: Reliamq, size: int, expected: object) -> None:
     orders = app.topic("orders", Order)
@@ -197,7 +199,7 @@ async def test_a_list_has_a_cause_only_if_it_has_one_message(app: Reliamq, size:
 
     async with working(app):
         await asyncio.gather(*[orders.publish(ORDER, id=f"m{number}") for number in range(size)])
-        await eventually(lambda: bool(created))
+        await eventually(lambda: created)
 
     assert [ids_of(message) for message in created] == [expected]
 
@@ -267,7 +269,7 @@ async def test_a_structured_event_passes_on_the_ids_in_its_body(app: Reliamq) ->
 
     async with working(app):
         await app.publish(replace(orders.message(ORDER), body=body, content_type="application/cloudevents+json"))
-        await eventually(lambda: bool(created))
+        await eventually(lambda: created)
 
     assert ids_of(created[0]) == ("c", "/shop 17")
 
@@ -283,7 +285,7 @@ async def test_an_external_topic_gets_only_the_id_that_the_caller_sets(app: Reli
     assert (plain.headers, chosen.headers) == ({}, {"correlationid": "c"})
 
 
-async def test_a_message_at_its_size_limit_goes_without_the_inherited_ids(app: Reliamq) -> None:
+async def test_a_message_at_its_size_limit_omits_the_inherited_ids(app: Reliamq) -> None:
     size = Topic("replies", Order).message(ORDER).size
     topic = Topic("replies", Order, max_message_bytes=size)
     forwarded = {"correlationid": "first", "causationid": "earlier"}
@@ -297,7 +299,7 @@ async def test_a_message_at_its_size_limit_goes_without_the_inherited_ids(app: R
         topic.message(ORDER, correlation_id="chosen")
 
 
-async def test_a_message_at_the_limit_of_its_broker_goes_without_the_inherited_ids(app: Reliamq) -> None:
+async def test_a_message_at_the_limit_of_its_broker_omits_the_inherited_ids(app: Reliamq) -> None:
     topic = Reliamq(Settings(broker="rabbitmq://127.0.0.1")).topic("replies", Order)  # it never connects
 
     def is_rejected(size: int) -> bool:

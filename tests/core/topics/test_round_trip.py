@@ -1,4 +1,4 @@
-"""What a model writes arrives as it was, or is refused before anything is stored."""
+"""A model survives a round trip unchanged, or is refused before anything is stored."""
 
 from __future__ import annotations
 
@@ -75,11 +75,11 @@ class Computed(BaseModel):
         return self.net * 2
 
 
-class Spoken(BaseModel):
+class Revealed(BaseModel):
     token: SecretStr
 
     @field_serializer("token", when_used="json")
-    def speak(self, token: SecretStr) -> str:
+    def reveal(self, token: SecretStr) -> str:
         return token.get_secret_value()
 
 
@@ -112,7 +112,7 @@ class Secret(BaseModel):
     token: SecretStr | None = None
 
 
-class BuiltLater(BaseModel):
+class Deferred(BaseModel):
     model_config = ConfigDict(defer_build=True)
     token: SecretStr
 
@@ -151,7 +151,7 @@ class Point:
 
 
 @dataclass
-class Far(Point):
+class Point2d(Point):
     y: int
 
 
@@ -174,7 +174,7 @@ NOW = datetime(2026, 1, 2, tzinfo=UTC)
         Swapped(first=1, second=2),
         Packed(payload="[1, 2]"),
         Computed(net=3),
-        Spoken(token=SecretStr("tok-123")),
+        Revealed(token=SecretStr("tok-123")),
         Either(payment=Card(amount=1, number="4")),
         Order(payment=Payment(amount=1)),
         Secret(account="ada"),
@@ -188,7 +188,7 @@ NOW = datetime(2026, 1, 2, tzinfo=UTC)
 )
 def test_every_value_arrives(model: BaseModel) -> None:
     topic = Topic("models", type(model))
-    for _ in range(2):  # the second goes by what was learned from the first
+    for _ in range(2):  # the second call uses the cached checks
         assert topic.decode(topic.message(model)) == model
 
 
@@ -196,7 +196,7 @@ def test_every_value_arrives(model: BaseModel) -> None:
     ("model", "field"),
     [
         (Secret(account="ada", token=SecretStr("tok-123")), "token"),
-        (BuiltLater.model_construct(token=SecretStr("tok-123")), "token"),
+        (Deferred.model_construct(token=SecretStr("tok-123")), "token"),
         (Measured(value=math.nan), "value"),
         (Measured(value=math.inf, note="null"), "value"),
         (Series(values=[1.0, -math.inf]), "values.1"),
@@ -204,20 +204,20 @@ def test_every_value_arrives(model: BaseModel) -> None:
         (Hidden(number=1, note="kept inside"), "note"),
         (HiddenAndRequired(note="never sent"), "note"),
         (Order(payment=Card(amount=1, number="4")), "payment.number"),
-        (Place(point=Far(1, 2)), "point.y"),
+        (Place(point=Point2d(1, 2)), "point.y"),
         (Binary(data=b"abc"), "data"),
         (Legacy(at=NOW), "at"),
     ],
     ids=repr,
 )
-def test_a_value_that_would_not_arrive_is_refused_by_the_name_of_its_field(model: BaseModel, field: str) -> None:
+def test_a_value_that_would_be_lost_is_refused_with_the_name_of_its_field(model: BaseModel, field: str) -> None:
     topic = Topic("models", type(model))
     for _ in range(2):
         with pytest.raises(InvalidMessage, match=f"it is not a valid {type(model).__name__}: field '{field}'"):
             topic.message(model)
 
 
-def test_a_nan_is_found_after_many_sound_messages() -> None:
+def test_a_nan_is_detected_after_valid_messages() -> None:
     topic = Topic("measured", Measured)
     for note in ("a", None, "null"):
         topic.message(Measured(value=1.5, note=note))
@@ -225,7 +225,7 @@ def test_a_nan_is_found_after_many_sound_messages() -> None:
             topic.message(Measured(value=math.nan, note=note))
 
 
-def test_what_a_serializer_changes_on_purpose_is_written() -> None:
+def test_a_field_serializer_may_change_a_value() -> None:
     topic = Topic("rounded", Rounded)
 
     assert topic.decode(topic.message(Rounded(amount=1.234))) == Rounded(amount=1.23)
@@ -246,7 +246,7 @@ def test_a_subclass_without_fields_of_its_own_is_written_as_its_base() -> None:
         (Camel(order_number=1, voucher_code="a"), b'{"orderNumber":1,"voucherCode":"a"}'),
     ],
 )
-def test_json_fields_keep_the_names_that_other_programs_know(model: BaseModel, body: bytes) -> None:
+def test_json_field_names_stay_compatible_with_external_consumers(model: BaseModel, body: bytes) -> None:
     assert Topic("models", type(model)).message(model).body == body
 
 
@@ -258,7 +258,7 @@ def test_a_field_is_read_under_its_name_and_under_its_alias(name: str) -> None:
 
 
 @pytest.mark.parametrize("line", ['{"value":NaN}', '{"value":1e400}', '{"value":-Infinity}'])
-def test_a_line_with_a_number_that_json_does_not_have_is_not_written(line: str) -> None:
+def test_an_input_line_with_a_non_finite_number_is_refused(line: str) -> None:
     topic = Topic("measured", Measured)
 
     with pytest.raises(InvalidMessage, match="field 'value'"):

@@ -1,4 +1,4 @@
-"""What a topic refuses: when it is made, and when a model becomes a message."""
+"""Validation when a topic is declared, and when a model becomes a message."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ class Order(BaseModel):
     account: str = "ada"
 
 
-# --- as it is declared ------------------------------------------------------------------------------------------------
+# --- declaration ------------------------------------------------------------------------------------------------------
 
-WRONG_NAMES = [3, None, b"orders", "", "a b", "a/b", "a@b", "a\nb", "\udcff", "x" * 151]
+INVALID_NAMES = [3, None, b"orders", "", "a b", "a/b", "a@b", "a\nb", "\udcff", "x" * 151]
 
 
-@pytest.mark.parametrize("name", WRONG_NAMES)
-def test_a_name_that_no_broker_could_hold_is_refused(name: Any) -> None:
+@pytest.mark.parametrize("name", INVALID_NAMES)
+def test_an_invalid_topic_or_group_name_is_refused(name: Any) -> None:
     with pytest.raises(ConfigurationError, match="topic name must be 1 to 150 printable characters"):
         Topic(name, Order)
     with pytest.raises(ConfigurationError, match=r"^group name must be 1 to 150 printable characters"):
@@ -39,7 +39,7 @@ def test_names_may_be_as_long_as_the_columns_that_hold_them() -> None:
 
 
 @pytest.mark.parametrize(
-    ("groups", "said"),
+    ("groups", "error"),
     [
         ("accounting", r"groups must be a list of names, such as \['accounting'\], not str 'accounting'"),
         (3, "groups must be a list, not int 3"),
@@ -47,18 +47,18 @@ def test_names_may_be_as_long_as_the_columns_that_hold_them() -> None:
         ([GroupSpec("a", "latest"), "a"], "groups must be a list without duplicates"),
     ],
 )
-def test_groups_are_a_list_of_names_once_each(groups: Any, said: str) -> None:
-    with pytest.raises(ConfigurationError, match=f"topic 'orders': {said}"):
+def test_groups_must_be_a_list_of_unique_names(groups: Any, error: str) -> None:
+    with pytest.raises(ConfigurationError, match=f"topic 'orders': {error}"):
         Topic("orders", Order, groups=groups)
 
 
-def test_a_group_that_starts_nowhere_is_refused() -> None:
+def test_an_invalid_start_position_is_refused() -> None:
     with pytest.raises(ConfigurationError, match=r"group 'a': start must be .*, not str 'lattest'"):
         GroupSpec("a", start="lattest")  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(
-    ("arguments", "said"),
+    ("arguments", "error"),
     [
         ({"retention": 5}, r"retention must be a timedelta, not int 5; write timedelta\(seconds=5\)"),
         ({"retention": timedelta(-1)}, "retention must not be negative"),
@@ -71,12 +71,12 @@ def test_a_group_that_starts_nowhere_is_refused() -> None:
         ({"source": ""}, "source must be 1 to 255 printable characters"),
     ],
 )
-def test_a_wrong_parameter_is_named_with_what_it_must_be(arguments: dict[str, Any], said: str) -> None:
-    with pytest.raises(ConfigurationError, match=f"topic 'orders': {said}"):
+def test_an_invalid_parameter_is_named_with_its_requirement(arguments: dict[str, Any], error: str) -> None:
+    with pytest.raises(ConfigurationError, match=f"topic 'orders': {error}"):
         Topic("orders", Order, **arguments)
 
 
-def test_a_coroutine_function_is_no_key() -> None:
+def test_an_async_key_function_is_refused() -> None:
     async def key(order: Order) -> str:
         return order.account
 
@@ -84,7 +84,7 @@ def test_a_coroutine_function_is_no_key() -> None:
         Topic("orders", Order, key=key)  # type: ignore[arg-type]
 
 
-def test_a_durability_can_be_named_as_in_a_file() -> None:
+def test_a_durability_can_be_a_string() -> None:
     assert Topic("orders", Order, durability="fsynced").durability is Durability.FSYNCED
 
 
@@ -96,11 +96,11 @@ def test_a_message_type_that_could_not_be_stored_is_refused(name: Any) -> None:
         Topic("orders", model)
 
 
-# --- what it could not decode itself ----------------------------------------------------------------------------------
+# --- undecodable models -----------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
-    ("order", "said"),
+    ("order", "error"),
     [
         (Order.model_construct(number="three"), "field 'number': Input should be a valid integer"),  # type: ignore[arg-type]
         (Order.model_construct(account="bob"), "field 'number': Field required"),
@@ -108,12 +108,12 @@ def test_a_message_type_that_could_not_be_stored_is_refused(name: Any) -> None:
         (Order(number=1).model_copy(update={"account": "\udcff"}), "it is not a valid Order"),
     ],
 )
-def test_a_model_that_the_topic_could_not_decode_is_not_written(order: Order, said: str) -> None:
+def test_a_model_that_the_topic_could_not_decode_is_not_written(order: Order, error: str) -> None:
     topic = Topic("orders", Order)
     for _ in range(2):
-        with pytest.raises(InvalidMessage, match=said):
+        with pytest.raises(InvalidMessage, match=error):
             topic.message(order)
-        topic.message(Order(number=1))  # what is remembered of a sound one helps none that is not
+        topic.message(Order(number=1))  # the cached checks of a valid model must not admit an invalid one
 
 
 class Padded(BaseModel):
@@ -130,7 +130,7 @@ class Aliased(BaseModel):
     number: int = Field(alias="orderNumber")
 
 
-class WrittenOtherwise(BaseModel):
+class SerializationAlias(BaseModel):
     number: int = Field(serialization_alias="orderNumber")
 
 
@@ -143,7 +143,7 @@ class ByName(BaseModel):
     ("model", "body"),
     [
         (Aliased(orderNumber=1), b'{"orderNumber":1}'),
-        (WrittenOtherwise(number=1), b'{"number":1}'),
+        (SerializationAlias(number=1), b'{"number":1}'),
         (ByName(number=1), b'{"number":1}'),
     ],
 )
@@ -159,18 +159,18 @@ def test_a_field_is_written_under_a_name_under_which_it_is_read(model: BaseModel
 
 
 @pytest.mark.parametrize("id", [3, "", "a\n", "a\x00b", "x" * 201, "x" * 100_000, b"a"])
-def test_an_id_that_could_not_be_kept_is_refused(id: Any) -> None:
+def test_an_invalid_id_is_refused(id: Any) -> None:
     with pytest.raises(InvalidMessage, match="its id must be 1 to 200 printable characters") as caught:
         Topic("orders", Order).message(Order(number=1), id=id)
     assert len(str(caught.value)) < 400
 
 
-def test_an_id_that_can_be_kept_is_kept() -> None:
+def test_an_id_of_the_maximum_length_is_accepted() -> None:
     assert Topic("orders", Order).message(Order(number=1), id="ü" * 200).id == "ü" * 200
 
 
 @pytest.mark.parametrize(
-    ("headers", "said"),
+    ("headers", "error"),
     [
         (["a"], r"headers must be a mapping, not list \['a'\]"),
         ({"a": 1}, "header 'a' must be text, not int 1"),
@@ -179,13 +179,13 @@ def test_an_id_that_can_be_kept_is_kept() -> None:
         ({"\udcff": "a"}, "must be text, not str"),
     ],
 )
-def test_headers_are_text_to_text(headers: Any, said: str) -> None:
-    with pytest.raises(InvalidMessage, match=said):
+def test_header_names_and_values_must_be_text(headers: Any, error: str) -> None:
+    with pytest.raises(InvalidMessage, match=error):
         Topic("orders", Order).message(Order(number=1), headers=headers)
 
 
 @pytest.mark.parametrize(
-    ("key", "said"),
+    ("key", "error"),
     [
         (lambda order: True, "key must be text, bytes, an integer or a UUID, not bool True"),
         (lambda order: "\udcff", "key cannot be encoded as UTF-8"),
@@ -193,12 +193,12 @@ def test_headers_are_text_to_text(headers: Any, said: str) -> None:
         (lambda: "no parameter", "the topic's key function failed: TypeError"),
     ],
 )
-def test_a_key_that_orders_nothing_is_refused(key: Callable[..., Any], said: str) -> None:
-    with pytest.raises(InvalidMessage, match=said):
+def test_an_invalid_key_is_refused(key: Callable[..., Any], error: str) -> None:
+    with pytest.raises(InvalidMessage, match=error):
         Topic("orders", Order, key=key).message(Order(number=1))
 
 
-def test_a_topic_is_declared_before_what_its_model_refers_to() -> None:
+def test_a_model_may_have_a_forward_reference_when_its_topic_is_declared() -> None:
     class Basket(BaseModel):
         lines: list[Line]
 

@@ -13,7 +13,7 @@ from obstore.store import S3Store
 
 from tests.support.installing import program
 from tests.support.run import server_folder
-from tests.support.servers.cluster import free_ports
+from tests.support.servers.cluster import START_SECONDS, free_ports
 from tests.support.servers.process import ServerProcess, wait_for_servers
 
 __all__ = ["BUCKET", "Seaweedfs", "run_seaweedfs"]
@@ -23,7 +23,6 @@ SERVICES = ("master", "volume", "filer", "s3")
 ACCESS_KEY = "reliamq-tests"
 SECRET_KEY = "only-for-the-tests"  # noqa: S105
 REGION = "us-east-1"
-START_SECONDS = 90.0
 BUCKET = "bodies"
 
 
@@ -74,7 +73,7 @@ class Seaweedfs:
         }
 
     def start(self) -> None:
-        """Start the server unless it runs, and wait until it stores objects."""
+        """Start the server unless it is running, and wait until it stores objects."""
         self.process.resume()
         self.process.start()
         wait_for_servers(self._stores_objects, START_SECONDS, [self.process])

@@ -70,7 +70,7 @@ def test_a_line_that_is_not_an_assignment_is_refused(line: str) -> None:
         ("OTHER: 1\nMY_RELIAMQ_KEY=${UNSET}\n# RELIAMQ_OUTBOX__KEEP: 1d", 0),
     ],
 )
-def test_defaults_comments_and_other_programs_lines_are_accepted(content: str, days: int) -> None:
+def test_defaults_comments_and_unrelated_lines_are_accepted(content: str, days: int) -> None:
     assert load(".env", content).outbox.keep == timedelta(days=days)
 
 

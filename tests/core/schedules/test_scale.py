@@ -1,4 +1,4 @@
-"""Many messages for later, with several relays, cancellations and kills."""
+"""Many delayed messages, with several relays, cancellations and kills."""
 
 from __future__ import annotations
 
@@ -29,8 +29,10 @@ from .conftest import DAY, HOUR, PAST, DatabaseClock, order, sent
 pytestmark = pytest.mark.anyio
 BERLIN = ZoneInfo("Europe/Berlin")
 EVENING = datetime(2031, 3, 29, 22, tzinfo=BERLIN).astimezone(UTC)
-STEP, STEPS, KEYS = timedelta(minutes=15), 28, 37
-"""The night lasts seven hours, and ends at six in summer time."""
+STEP = timedelta(minutes=15)
+STEPS = 28
+KEYS = 37
+"""The simulated night lasts seven hours, and includes the change to daylight saving time."""
 KILLED_RELAY = """
 import os, sys, anyio
 from sqlalchemy import event
@@ -51,17 +53,18 @@ anyio.run(main)
 """
 
 
-class Night:
-    """Knows when each message is due, when it was sent, and whether it was cancelled."""
+class Workload:
+    """Tracks when each message is due, when it was sent, and whether it was cancelled."""
 
     def __init__(self, clock: DatabaseClock, count: int) -> None:
-        self.clock, self.random = clock, random.Random(count)
+        self.clock = clock
+        self.random = random.Random(count)
         seconds = self.random.sample(range(int((STEP * STEPS).total_seconds())), count)
-        self.due = {str(number): EVENING + timedelta(seconds=one + 0.5) for number, one in enumerate(seconds)}
+        self.due = {str(number): EVENING + timedelta(seconds=offset + 0.5) for number, offset in enumerate(seconds)}
         self.sent: list[tuple[str, float]] = []
         self.cancelled: set[str] = set()
 
-    def note(self, message: Message) -> None:
+    def record(self, message: Message) -> None:
         self.sent.append((message.id, self.clock.now))
 
     async def add(self, engine: AsyncEngine) -> None:
@@ -95,31 +98,31 @@ class Night:
 @every_driver
 async def test_over_a_night_each_message_is_sent_once_at_its_time_unless_it_was_cancelled(clock: DatabaseClock) -> None:
     """O3 O8 O9"""
-    night = Night(clock, 10_000)
+    workload = Workload(clock, 10_000)
     await clock.set(EVENING)
     async with clock.open() as engine, clock.open() as first, clock.open() as second:
-        await night.add(engine)
+        await workload.add(engine)
         lease = DAY.total_seconds()  # or each jump of the clock would end it
         async with (
-            relaying(SqlOutboxStore(first), Recorder(night.note), lease=lease),
-            relaying(SqlOutboxStore(second), Recorder(night.note), lease=lease),
+            relaying(SqlOutboxStore(first), Recorder(workload.record), lease=lease),
+            relaying(SqlOutboxStore(second), Recorder(workload.record), lease=lease),
         ):
             for step in range(1, STEPS + 1):
-                await night.step(engine, EVENING + step * STEP)
+                await workload.step(engine, EVENING + step * STEP)
         assert await sent(engine) == []
 
     assert (EVENING + STEPS * STEP).astimezone(BERLIN).isoformat() == "2031-03-30T06:00:00+02:00"
-    assert night.cancelled
-    assert sorted(id for id, _ in night.sent) == sorted(night.due.keys() - night.cancelled)
-    assert all(0 <= at - night.due[id].timestamp() < STEP.total_seconds() for id, at in night.sent)
+    assert workload.cancelled
+    assert sorted(id for id, _ in workload.sent) == sorted(workload.due.keys() - workload.cancelled)
+    assert all(0 <= at - workload.due[id].timestamp() < STEP.total_seconds() for id, at in workload.sent)
     for key in range(KEYS):
-        times = [night.due[id] for id, _ in night.sent if int(id) % KEYS == key]
+        times = [workload.due[id] for id, _ in workload.sent if int(id) % KEYS == key]
         assert times == sorted(times)
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("statement", ["INSERT", "DELETE"])
-async def test_a_relay_that_is_killed_while_it_moves_loses_and_doubles_nothing(
+async def test_a_relay_that_is_killed_while_releasing_due_messages_causes_no_loss_or_duplicate(
     engine: AsyncEngine, database: str, statement: str
 ) -> None:
     """O4"""
@@ -136,20 +139,20 @@ async def test_a_relay_that_is_killed_while_it_moves_loses_and_doubles_nothing(
 
     async with relaying(SqlOutboxStore(engine), recorder):
         await eventually(all_are_sent)
-    assert [one.id for one in recorder.stored] == ids
+    assert [message.id for message in recorder.stored] == ids
 
 
-class Work:
+class ReadCounter:
     """Counts the rows, or on SQLite the instructions, that a database needs for an engine's transactions."""
 
     READ = {  # noqa: RUF012  # a constant
         "postgresql": "SELECT sum(pg_stat_get_xact_tuples_returned(oid)) FROM pg_class WHERE relname ~ 'outbox_later'",
-        "mysql": "SELECT sum(variable_value) FROM information_schema.session_status "
+        "mysql": "SHOW SESSION STATUS "
         "WHERE variable_name IN ('HANDLER_READ_KEY', 'HANDLER_READ_NEXT', 'HANDLER_READ_RND_NEXT')",
     }
 
     def __init__(self, engine: AsyncEngine) -> None:
-        self.done = self._instructions = 0
+        self.total = self._instructions = 0
         event.listen(engine.sync_engine, "before_cursor_execute", partial(self._count, -1))
         event.listen(engine.sync_engine, "after_cursor_execute", partial(self._count, 1))
 
@@ -158,11 +161,11 @@ class Work:
             return
         if connection.dialect.name == "sqlite":
             connection.connection.run_async(lambda driver: driver.set_progress_handler(self._tick, 100))
-            self.done += sign * self._instructions
+            self.total += sign * self._instructions
             return
         cursor = connection.connection.cursor()
         cursor.execute(self.READ[connection.dialect.name])
-        self.done += sign * int(cursor.fetchone()[0])
+        self.total += sign * sum(int(row[-1]) for row in cursor.fetchall())
         cursor.close()
 
     def _tick(self) -> None:
@@ -178,19 +181,21 @@ async def fill(engine: AsyncEngine, numbers: range, at: datetime) -> None:
 
 @pytest.mark.soak
 @pytest.mark.parametrize("others_are_due", [False, True], ids=["tomorrow", "all at once"])
-async def test_moving_is_no_more_work_with_100_000_rows_than_with_10_000(
+async def test_releasing_due_messages_costs_no_more_with_100_000_rows_than_with_10_000(
     engine: AsyncEngine, others_are_due: bool
 ) -> None:
     """O6"""
-    store, work, needed = SqlOutboxStore(engine), Work(engine), []
+    store = SqlOutboxStore(engine)
+    reads = ReadCounter(engine)
+    costs = []
     for others in (range(10_000), range(10_000, 100_000)):
         await fill(engine, others, PAST + HOUR if others_are_due else datetime.now(UTC) + DAY)
         await fill(engine, range(-others.stop, -others.stop + 4 * BATCH), PAST)
-        before = work.done
+        before = reads.total
         for _ in range(4):
             rows = await store.claim("relay", limit=10 * BATCH, lease=DAY)
             assert len(rows) == BATCH
             await store.settle("relay", confirmed=rows, rejected=())
-        needed.append(work.done - before)
+        costs.append(reads.total - before)
 
-    assert 0 < needed[1] <= 1.5 * needed[0]
+    assert 0 < costs[1] <= 1.5 * costs[0]
