@@ -24,7 +24,7 @@ Limits:
 
 - The clock does not wait for sockets, subprocesses or other threads, such as those of `reliamq.sync` and of credential
   providers.
-- A synchronous handler cannot time out, and must not block until the test releases it.
+- A synchronous handler that blocks stops the clock, unless it waits for a `ThreadEvent`.
 - `datetime.now()`, and so `Message.time`, stays real.
 - Polling still costs processor time. Skip hours or days with `Stage.advance`.
 """
@@ -51,7 +51,7 @@ from reliamq_embedded.backend import EmbeddedBackend
 from reliamq_embedded.worker import Worker
 from tests.support.timeouts import TIMEOUT_SECONDS
 
-__all__ = ["use_virtual_time"]
+__all__ = ["ThreadEvent", "use_virtual_time"]
 
 TICK_SECONDS = 1e-6
 """Added in each iteration of the event loop, so that rounding cannot keep a deadline in the future forever."""
@@ -89,11 +89,22 @@ def use_virtual_time(start: float | None = None) -> Iterator[None]:
         yield
 
 
+class ThreadEvent(threading.Event):
+    """An event on which a synchronous handler can hang while virtual time passes."""
+
+    def wait(self, timeout: float | None = TIMEOUT_SECONDS) -> bool:
+        if (clock := _clock) is None:
+            return super().wait(timeout)
+
+        with clock.threads.blocked_while(lambda: not self.is_set()):
+            return super().wait(timeout)
+
+
 class _Clock:
     def __init__(self, start: float | None, threads: _WorkerThreads) -> None:
         self.now = _real_monotonic() if start is None else 1_000_000.0
         self.unix_offset = (_real_time() if start is None else start) - self.now
-        self._threads = threads
+        self.threads = threads
         self._owner = threading.get_ident()
 
     def sleep(self, seconds: float) -> None:
@@ -109,7 +120,7 @@ class _Clock:
 
         self.now += TICK_SECONDS
         started = _real_monotonic()
-        while timeout and self._threads.are_busy():
+        while timeout and self.threads.are_busy():
             if events := _real_select(selector, THREAD_POLL_SECONDS):
                 return events
             if _real_monotonic() - started > TIMEOUT_SECONDS:
@@ -127,11 +138,12 @@ class _WorkerThreads:
     def __init__(self, patch: pytest.MonkeyPatch) -> None:
         self._patch = patch
         self._jobs: list[Callable[[], bool]] = []  # each returns whether it has finished
-        self._awaited_calls = 0
-        self._mutex = threading.Lock()
-        self._lock_requests = weakref.WeakSet[LockRequest]()
+        self._awaited_calls: set[object] = set()
+        self._running_calls: set[object] = set()  # includes the calls that their tasks have abandoned
+        self._waits: set[Callable[[], bool]] = set()  # each returns whether its thread is still blocked
 
-        self._count_calls(anyio.to_thread, "run_sync")
+        self._track_anyio_threads()
+        self._track_lock_waits()
         self._count_calls(aiosqlite.Connection, "_connect")
         self._count_calls(aiosqlite.Connection, "_execute")
 
@@ -139,17 +151,50 @@ class _WorkerThreads:
         self._after(aiosqlite.Connection, "stop", self._track_exit)
         self._after(Worker, "submit", self._track_job)
         self._after(Worker, "stop", self._track_job)
-        self._after(LockRequest, "__init__", self._track_lock_request)
 
     def are_busy(self) -> bool:
         self._jobs = [is_finished for is_finished in self._jobs if not is_finished()]
-        return bool(self._jobs) or self._awaited_calls > self._blocked_writers()
+        calls = self._awaited_calls | self._running_calls
+        return bool(self._jobs) or len(calls) > sum(is_blocked() for is_blocked in self._waits.copy())
 
-    def _blocked_writers(self) -> int:
-        """Count the threads that wait for another SQLite transaction, whose task may be waiting for the clock."""
-        with self._mutex:
-            granted = [request.wait(0) for request in self._lock_requests if request.release.alive]
-        return granted.count(False) if any(granted) else 0
+    @contextmanager
+    def blocked_while(self, condition: Callable[[], bool]) -> Iterator[None]:
+        """Count the calling thread as idle during the block, as long as the condition holds."""
+        with _member_of(self._waits, condition):
+            yield
+
+    def _track_anyio_threads(self) -> None:
+        run_sync = anyio.to_thread.run_sync
+
+        async def tracked(function, *arguments, **options):
+            call = object()
+
+            def run():
+                with _member_of(self._running_calls, call):
+                    return function(*arguments)
+
+            with _member_of(self._awaited_calls, call):
+                return await run_sync(run, **options)
+
+        self._patch.setattr(anyio.to_thread, "run_sync", tracked)
+
+    def _track_lock_waits(self) -> None:
+        """Let time pass while a thread waits for another SQLite transaction, whose task may wait for the clock."""
+        wait = LockRequest.wait
+        requests = weakref.WeakSet[LockRequest]()
+        mutex = threading.Lock()
+
+        def is_blocked(request: LockRequest) -> bool:
+            with mutex:
+                return any(other.release.alive and wait(other, 0) for other in requests) and not wait(request, 0)
+
+        def tracked(request: LockRequest, seconds: float) -> bool:
+            with mutex:
+                requests.add(request)
+            with self.blocked_while(lambda: is_blocked(request)):
+                return wait(request, seconds)
+
+        self._patch.setattr(LockRequest, "wait", tracked)
 
     def _track_exit(self, _result: object, connection: aiosqlite.Connection) -> None:
         thread = connection._thread
@@ -158,10 +203,6 @@ class _WorkerThreads:
     def _track_job(self, _result: object, _worker: Worker, job=None) -> None:
         if job is not None:
             self._jobs.append(job.future.done)
-
-    def _track_lock_request(self, _result: object, request: LockRequest, _path: str) -> None:
-        with self._mutex:
-            self._lock_requests.add(request)
 
     def _after(self, owner: object, name: str, callback: Callable[..., None]) -> None:
         """Pass the result and the arguments of each call of a method to a callback."""
@@ -178,13 +219,19 @@ class _WorkerThreads:
         original = getattr(owner, name)
 
         async def counted(*arguments, **options):
-            self._awaited_calls += 1
-            try:
+            with _member_of(self._awaited_calls, object()):
                 return await original(*arguments, **options)
-            finally:
-                self._awaited_calls -= 1
 
         self._patch.setattr(owner, name, counted)
+
+
+@contextmanager
+def _member_of(members: set, member: object) -> Iterator[None]:
+    members.add(member)
+    try:
+        yield
+    finally:
+        members.remove(member)
 
 
 def _replace_clocks(patch: pytest.MonkeyPatch) -> None:
