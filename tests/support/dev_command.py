@@ -11,13 +11,13 @@ from pathlib import Path
 
 import psutil
 
+from tests.support.timeouts import TIMEOUT_SECONDS
 from tests.support.waiting import wait_until
 
-__all__ = ["READY", "WAITING", "Dev", "is_running", "replace_in", "running_dev", "wait_until"]
+__all__ = ["READY", "WAITING", "Dev", "replace_in", "running_dev"]
 
 READY = "reliamq: running "
 WAITING = "reliamq: the application is not running"
-TIMEOUT_SECONDS = 100
 
 
 def replace_in(file: Path, old: str, new: str) -> None:
@@ -28,13 +28,6 @@ def replace_in(file: Path, old: str, new: str) -> None:
     draft = file.with_name("draft.tmp")
     draft.write_text(text.replace(old, new))
     draft.replace(file)
-
-
-def is_running(process: psutil.Process) -> bool:
-    try:
-        return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
-    except psutil.NoSuchProcess:
-        return False
 
 
 class Dev:

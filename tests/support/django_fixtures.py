@@ -1,8 +1,9 @@
-"""The example project on each Django and each database.  Django is never set up in pytest's own process."""
+"""The example project on each Django version and database. Django is never set up in pytest's own process."""
 
 from __future__ import annotations
 
 import sys
+from collections.abc import Collection
 from pathlib import Path
 
 import pytest
@@ -12,23 +13,30 @@ from tests.integrations.django_project.environments import newest_python
 from tests.integrations.django_project.project import Project
 from tests.support.databases import database_url
 
-DRIVERS = {"sqlite": "sqlite", "postgresql": "psycopg", "mariadb": "aiomysql"}
+DRIVERS = {"sqlite": "sqlite", "postgresql": "psycopg", "mysql": "aiomysql"}
 
 
-def matrix(*quick: str) -> pytest.MarkDecorator:
-    """Run a test with the installed and the newest Django, on each database.  quick: those that are not slow."""
+def matrix(*default: str, full: Collection[str] = ()) -> pytest.MarkDecorator:
+    """Run a test with the installed and the newest Django, on each database.
 
-    def one(django: str, database: str) -> ParameterSet:
-        marks = [] if f"{django}-{database}" in quick else [pytest.mark.soak]
-        return pytest.param(f"{django}-{database}", marks=marks)
+    Args:
+        default: The combinations for `make test`, such as "installed-sqlite".
+        full: The combinations for `make test-full`. All others run in `make soak`.
+    """
 
-    every = [one(django, database) for django in ("installed", "newest") for database in DRIVERS]
-    return pytest.mark.parametrize("project", every, indirect=True)
+    def parameter(name: str) -> ParameterSet:
+        marks = [pytest.mark.xdist_group("mysql")] if name.endswith("mysql") else []
+        if name not in default:
+            marks.append(pytest.mark.full if name in full else pytest.mark.soak)
+        return pytest.param(name, marks=marks)
+
+    parameters = [parameter(f"{django}-{database}") for django in ("installed", "newest") for database in DRIVERS]
+    return pytest.mark.parametrize("project", parameters, indirect=True)
 
 
 @pytest.fixture
 def project(request: pytest.FixtureRequest, tmp_path: Path) -> Project:
-    """With an empty database; by default with the installed Django, on SQLite."""
+    """A project with an empty database. The default is the installed Django, on SQLite."""
     django, database = getattr(request, "param", "installed-sqlite").split("-")
     python = newest_python() if django == "newest" else Path(sys.executable)
     return Project(tmp_path / "project", python, database_url(request, DRIVERS[database], tmp_path))

@@ -1,6 +1,4 @@
-"""Processes that are forked from one which has imported the command line and the backends: a start costs a second
-otherwise.
-"""
+"""Starts processes from a fork server that has imported reliamq, which saves about a second per process."""
 
 from __future__ import annotations
 
@@ -18,83 +16,86 @@ import anyio
 import anyio.abc
 import anyio.to_thread
 
-__all__ = ["HaltingProcess", "exit_code_of", "halting_process"]
+from tests.support.timeouts import TIMEOUT_SECONDS
 
-PRELOADED = [
-    *("reliamq.cli.publish", "reliamq.cli.outbox", "reliamq.cli.prove"),
-    *("reliamq_embedded.backend", "reliamq_kafka.backend"),
-    *("pytest", "aiosqlite", "psycopg", "asyncpg", "pymysql"),
-]
-ASKING = Lock()
-"""A process tells its exit code once, and who starts another one asks all: a second thread would be told 255."""
+__all__ = ["HaltingProcess", "exit_code_of", "halting_process", "start_forked"]
+
+PRELOADED = ["tests.support.fork_server"]
+EXIT_CODE_LOCK = Lock()
+"""An exit code can be read only once, and starting a process polls all others. A second thread would read 255."""
 
 
 def exit_code_of(target: Callable[..., None], *arguments: object, timeout: float) -> int:
-    """Run a module's function in a process of its own.  Raises TimeoutError after so many seconds; it is killed."""
-    return _exit_code(_started(target, *arguments), timeout)
+    """Run a module-level function in a new process. After the timeout, kill the process and raise `TimeoutError`."""
+    return _wait_for_exit(start_forked(target, *arguments), timeout)
 
 
-def _started(target: Callable[..., None], *arguments: object) -> ForkServerProcess:
-    processes = multiprocessing.get_context("forkserver")
-    processes.set_forkserver_preload(PRELOADED)
-    process = processes.Process(target=target, args=arguments)
-    with ASKING:
+def start_forked(target: Callable[..., None], *arguments: object) -> ForkServerProcess:
+    """Start a module-level function in a new process."""
+    context = multiprocessing.get_context("forkserver")
+    context.set_forkserver_preload(PRELOADED)
+
+    process = context.Process(target=target, args=arguments)
+    with EXIT_CODE_LOCK:
         process.start()
     return process
 
 
-def _exit_code(process: ForkServerProcess, timeout: float) -> int:
+def _wait_for_exit(process: ForkServerProcess, timeout: float) -> int:
     wait([process.sentinel], timeout)
-    with ASKING:
+    with EXIT_CODE_LOCK:
         if process.exitcode is None:
             process.kill()
             process.join()
-            raise TimeoutError(f"{process.name} has not ended within {timeout} s")
+            raise TimeoutError(f"{process.name} has not exited within {timeout} s")
         return process.exitcode
 
 
 class HaltingProcess:
-    """One that writes where it is and reads a line before it goes on, so that it can be killed or stopped there."""
+    """A process that prints the name of a breakpoint and waits for input, so that a test can kill or stop it there."""
 
     def __init__(self, process: ForkServerProcess, stream: anyio.abc.SocketStream) -> None:
-        self._process, self._stream = process, stream
+        self._process = process
+        self._stream = stream
         self.pid = process.pid or 0
 
-    async def said(self) -> str:
-        """The next word that it writes."""
-        with anyio.fail_after(60):
+    async def read_word(self) -> str:
+        """Return the first word of the next output."""
+        with anyio.fail_after(TIMEOUT_SECONDS):
             return (await self._stream.receive()).decode().split()[0]
 
-    async def go_on(self, times: int = 1) -> None:
-        """Let it pass the place where it waits, and so many more."""
+    async def proceed(self, times: int = 1) -> None:
+        """Let the process pass this many breakpoints."""
         await self._stream.send(b"\n" * times)
 
     def send_signal(self, number: int) -> None:
-        """As by kill."""
         os.kill(self.pid, number)
 
     async def wait(self) -> int:
-        """Its exit code when it has ended; the negative of the signal that killed it."""
-        return await anyio.to_thread.run_sync(_exit_code, self._process, 60)
+        """Wait for the exit code, which is the negative signal number if the process was killed."""
+        return await anyio.to_thread.run_sync(_wait_for_exit, self._process, TIMEOUT_SECONDS)
 
 
 @asynccontextmanager
 async def halting_process(main: Callable[..., None], *arguments: object) -> AsyncIterator[HaltingProcess]:
-    """Run a module's function with this end as its input and output; killed at the end."""
-    ours, theirs = socket.socketpair()
-    with theirs:
-        process = await anyio.to_thread.run_sync(_started, _run_halting, theirs, main, arguments)
+    """Run a module-level function whose stdin and stdout are connected to the test. Kill it after the block."""
+    parent_end, child_end = socket.socketpair()
+    with child_end:
+        process = await anyio.to_thread.run_sync(start_forked, _run_halting, child_end, main, arguments)
+
     try:
-        async with await anyio.abc.SocketStream.from_socket(ours) as stream:
+        async with await anyio.abc.SocketStream.from_socket(parent_end) as stream:
             yield HaltingProcess(process, stream)
     finally:
         process.kill()
         wait([process.sentinel])
 
 
-def _run_halting(end: socket.socket, main: Callable[..., None], arguments: tuple[object, ...]) -> None:
-    for number in (0, 1):
-        os.dup2(end.fileno(), number)
-    sys.stdin, sys.stdout = open(0), open(1, "w")  # noqa: SIM115  # for the life of the process
+def _run_halting(connection: socket.socket, main: Callable[..., None], arguments: tuple[object, ...]) -> None:
+    for descriptor in (0, 1):
+        os.dup2(connection.fileno(), descriptor)
+    sys.stdin = open(0)  # noqa: SIM115  # for the life of the process
+    sys.stdout = open(1, "w")  # noqa: SIM115
+
     main(*arguments)
     sys.stdout.flush()

@@ -1,8 +1,7 @@
-"""The command line in processes that are forked from one which has imported it."""
+"""Runs the `reliamq` command in forked processes."""
 
 from __future__ import annotations
 
-import multiprocessing
 import os
 import subprocess
 import sys
@@ -10,13 +9,11 @@ from collections.abc import Mapping, Sequence
 from multiprocessing.connection import wait
 from pathlib import Path
 
-from reliamq.cli.commands import COMMANDS
 from reliamq.cli.main import main
-from tests.support.forked import ASKING, PRELOADED, exit_code_of
+from tests.support.forked import EXIT_CODE_LOCK, exit_code_of, start_forked
+from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 
 __all__ = ["RunningCommand", "run_forked"]
-
-PRELOADED += [place.partition(":")[0] for place, _ in COMMANDS.values()]  # the command line imports them when called
 
 
 def run_forked(
@@ -24,13 +21,19 @@ def run_forked(
     *,
     folder: Path,
     files: Path,
-    timeout: float = 60,
+    timeout: float = PROGRAM_TIMEOUT_SECONDS,
     input: str | None = None,
     environment: Mapping[str, str] = os.environ,
 ) -> subprocess.CompletedProcess[str]:
-    """``reliamq`` with these arguments in a folder.
+    """Run `reliamq` until it exits.
 
-    files: where its three streams are kept.  environment: for what is read after the imports.
+    Args:
+        arguments: The command line, without the program.
+        folder: The working directory.
+        files: The folder for the files that hold stdin, stdout and stderr.
+        timeout: The seconds after which the process is killed.
+        input: The content of stdin.
+        environment: The environment variables. They do not affect code that runs at import time.
     """
     streams = tuple(files / name for name in ("stdin", "stdout", "stderr"))
     for stream, text in zip(streams, (input or "", "", ""), strict=True):
@@ -40,34 +43,27 @@ def run_forked(
 
 
 class RunningCommand:
-    """``reliamq`` with these arguments in a folder, until it ends; its methods are those of :class:`subprocess.Popen`.
-
-    log: the file for everything that it prints.
-    """
+    """A running `reliamq` command that writes its output to `log`. It has the methods of `subprocess.Popen`."""
 
     def __init__(self, arguments: Sequence[str], *, folder: Path, log: Path) -> None:
-        processes = multiprocessing.get_context("forkserver")
-        processes.set_forkserver_preload(PRELOADED)
         streams = (Path(os.devnull), log, log)
-        self._process = processes.Process(target=_run, args=(arguments, folder, streams, dict(os.environ)))
-        with ASKING:
-            self._process.start()
+        self._process = start_forked(_run, arguments, folder, streams, dict(os.environ))
         self.pid = self._process.pid or 0
 
     def send_signal(self, number: int) -> None:
-        if self._process.is_alive():  # else the pid may be somebody else's
+        if self.poll() is None:  # the id of an exited process can be reused
             os.kill(self.pid, number)
 
     def kill(self) -> None:
         self._process.kill()
 
     def poll(self) -> int | None:
-        with ASKING:
+        with EXIT_CODE_LOCK:
             return self._process.exitcode
 
-    def wait(self, timeout: float = 60) -> int:
+    def wait(self, timeout: float = PROGRAM_TIMEOUT_SECONDS) -> int:
         wait([self._process.sentinel], timeout)
-        with ASKING:
+        with EXIT_CODE_LOCK:
             if self._process.exitcode is None:
                 raise subprocess.TimeoutExpired("reliamq", timeout)
             return self._process.exitcode

@@ -1,17 +1,20 @@
-"""An application in a folder of its own, and the command line run there."""
+"""An application in a temporary folder, and a fixture that runs commands there."""
 
 from __future__ import annotations
 
 import os
+import runpy
 import subprocess
 import textwrap
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
+import anyio
 import pytest
 
 from tests.integrations.cli import RELIAMQ
 from tests.support.forked_cli import run_forked
+from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 
 APPLICATION = """
 import os
@@ -45,25 +48,45 @@ Run = Callable[..., "subprocess.CompletedProcess[str]"]
 def folder(tmp_path: Path) -> Path:
     (tmp_path / "orders.py").write_text(textwrap.dedent(APPLICATION))
     (tmp_path / "reliamq.toml").write_text(
-        'broker = "embedded:///broker.db"\ndatabase = "sqlite:///database.db"\n[worker]\nlease = 1.0\nprefetch = 60\n'
+        'broker = "embedded:///broker.db"\ndatabase = "sqlite:///database.db"\n[worker]\nprefetch = 60\n'
     )
     return tmp_path
 
 
 @pytest.fixture
 def run(folder: Path, tmp_path_factory: pytest.TempPathFactory) -> Run:
-    """Runs ``reliamq`` in the folder; with an environment of its own, from the start."""
+    """Run `reliamq` in the folder. `env` adds variables, and `fork=False` starts a new interpreter."""
 
     def run(
-        *arguments: str, timeout: float = 60, input: str | None = None, env: Mapping[str, str] | None = None
+        *arguments: str, input: str | None = None, env: Mapping[str, str] | None = None, fork: bool = True
     ) -> subprocess.CompletedProcess[str]:
-        if env is None:
+        environment = {**os.environ, **(env or {})}
+        if fork:
             files = tmp_path_factory.mktemp("streams")
-            return run_forked(arguments, folder=folder, files=files, timeout=timeout, input=input)
+            return run_forked(arguments, folder=folder, files=files, input=input, environment=environment)
+
         command = [*RELIAMQ, *arguments]
-        environment = {**os.environ, **env}
         return subprocess.run(
-            command, cwd=folder, capture_output=True, text=True, timeout=timeout, input=input, env=environment
+            command,
+            cwd=folder,
+            capture_output=True,
+            text=True,
+            timeout=PROGRAM_TIMEOUT_SECONDS,
+            input=input,
+            env=environment,
         )
 
     return run
+
+
+@pytest.fixture
+def initialized(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Create the application's tables and topics."""
+
+    async def open_once() -> None:
+        async with runpy.run_path("orders.py")["app"]:
+            pass
+
+    with monkeypatch.context() as patch:
+        patch.chdir(folder)
+        anyio.run(open_once)

@@ -1,4 +1,4 @@
-"""``reliamq asyncapi``: the document, and what it says about changes."""
+"""`reliamq asyncapi`: the document, and the detection of breaking changes."""
 
 from __future__ import annotations
 
@@ -82,16 +82,16 @@ def shop(*, reverse: bool = False) -> Reliamq:
     return app
 
 
-def test_the_document_says_who_receives_what_and_has_the_fields_as_they_are_published() -> None:
+def test_the_document_lists_the_operations_and_the_published_field_names() -> None:
     app = shop()
     document = document_of(app, title="shop")
     operations = [
         (
-            one["action"],
-            resolve(document, one["channel"])["address"],
-            [resolve(document, m)["name"] for m in one["messages"]],
+            operation["action"],
+            resolve(document, operation["channel"])["address"],
+            [resolve(document, m)["name"] for m in operation["messages"]],
         )
-        for one in document["operations"].values()
+        for operation in document["operations"].values()
     ]
     payload = resolve(document, document["channels"]["orders"]["messages"]["Aliased"]["payload"])
     published = app.topics["orders"].message(Aliased(orderId=1, card=Card(kind="card", number="1")))
@@ -105,19 +105,19 @@ def test_the_document_says_who_receives_what_and_has_the_fields_as_they_are_publ
 
 
 def test_the_order_of_declarations_changes_nothing() -> None:
-    one, other = (document_of(shop(reverse=reverse), title="shop") for reverse in (False, True))
+    document, other = (document_of(shop(reverse=reverse), title="shop") for reverse in (False, True))
 
-    assert json.dumps(one) == json.dumps(other)
-    assert breaking_changes(json.loads(json.dumps(one)), other) == []
+    assert json.dumps(document) == json.dumps(other)
+    assert breaking_changes(json.loads(json.dumps(document)), other) == []
 
 
 @pytest.mark.soak
 def test_the_parser_of_the_specification_finds_no_error(tmp_path: Path) -> None:
-    """It does find one in a document that is wrong."""
+    """An invalid document shows that the parser can report errors."""
     script = """
         const { Parser } = require("@asyncapi/parser");
         new Parser().validate(require("fs").readFileSync(0, "utf8"))
-            .then(found => found.filter(one => one.severity === 0).map(one => one.message))
+            .then(found => found.filter(issue => issue.severity === 0).map(issue => issue.message))
             .then(errors => console.log(JSON.stringify(errors)));
     """
     variables = os.environ | {"NODE_PATH": str(node_modules("@asyncapi/parser", "3.4.0"))}
@@ -134,7 +134,8 @@ def test_the_parser_of_the_specification_finds_no_error(tmp_path: Path) -> None:
 
 
 def version(*, handles: bool = False, extra: Any = "ignore", **fields: Any) -> dict[str, Any]:
-    app, model = Reliamq(Settings()), create_model("Order", __config__=ConfigDict(extra=extra), **fields)
+    app = Reliamq(Settings())
+    model = create_model("Order", __config__=ConfigDict(extra=extra), **fields)
     orders = app.topic("orders", model)
 
     async def take(order: Any) -> None: ...
@@ -145,12 +146,12 @@ def version(*, handles: bool = False, extra: Any = "ignore", **fields: Any) -> d
     return document_of(app, title="shop")
 
 
-def says(old: dict[str, Any], new: dict[str, Any]) -> list[str]:
+def changes(old: dict[str, Any], new: dict[str, Any]) -> list[str]:
     return [line.removeprefix("topic 'orders': type 'Order': ") for line in breaking_changes(old, new)]
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "why"),
+    ("old", "new", "expected"),
     [
         (int, str, "'a' may be string, where integer is expected"),
         (int, float, "'a' may be number, where integer is expected"),
@@ -174,20 +175,20 @@ def says(old: dict[str, Any], new: dict[str, Any]) -> list[str]:
     ],
 )
 def test_a_field_that_allows_more_breaks_old_consumers_and_one_that_allows_less_does_not(
-    old: Any, new: Any, why: str
+    old: Any, new: Any, expected: str
 ) -> None:
-    assert says(version(a=old), version(a=new)) == [f"for old consumers, field {why}"]
+    assert changes(version(a=old), version(a=new)) == [f"for old consumers, field {expected}"]
     if not {old, new} & {str, list[str], tuple[int, int], dict[str, str], Page[str] | None} or old in (Colour, UUID):
-        assert says(version(a=new), version(a=old)) == []
+        assert changes(version(a=new), version(a=old)) == []
 
 
-def test_a_new_field_breaks_consumers_that_forbid_it_and_waiting_messages_if_it_is_required() -> None:
-    assert says(version(a=int), version(a=int, b=int)) == []
-    assert says(version(a=int, handles=True), version(a=int, b=(int, 0), handles=True)) == []
-    assert says(version(a=int, extra="forbid"), version(a=int, b=int)) == [
+def test_a_new_field_breaks_consumers_that_forbid_it_and_pending_messages_if_it_is_required() -> None:
+    assert changes(version(a=int), version(a=int, b=int)) == []
+    assert changes(version(a=int, handles=True), version(a=int, b=(int, 0), handles=True)) == []
+    assert changes(version(a=int, extra="forbid"), version(a=int, b=int)) == [
         "for old consumers, field 'b' is present, but additional fields are forbidden"
     ]
-    assert says(version(a=int, handles=True), version(a=int, b=int, handles=True)) == [
+    assert changes(version(a=int, handles=True), version(a=int, b=int, handles=True)) == [
         "in pending messages, field 'b' is required, and is missing; add an upcast"
     ]
 
@@ -202,34 +203,37 @@ def test_a_new_default_and_a_computed_field_break_nothing() -> None:
 
     new = version(a=(int, 0), b=Summed, handles=True)
 
-    assert says(version(a=int, b=create_model("Summed"), handles=True), new) == []
+    assert changes(version(a=int, b=create_model("Summed"), handles=True), new) == []
     assert "Infinity" not in json.dumps(new)
 
 
 def test_models_that_all_refer_to_one_another_are_compared_once_each() -> None:
-    def tangled(number: type) -> dict[str, Any]:
-        fields: Any = {f"to{one}": (f"M{one} | None", None) for one in range(12)}
-        models = {f"M{one}": create_model(f"M{one}", **fields, n=number if one == 11 else int) for one in range(12)}
+    def cyclic(number: type) -> dict[str, Any]:
+        fields: Any = {f"to{index}": (f"M{index} | None", None) for index in range(12)}
+        models = {
+            f"M{index}": create_model(f"M{index}", **fields, n=number if index == 11 else int) for index in range(12)
+        }
         for model in models.values():
             model.model_rebuild(_types_namespace=models)
         return version(a=models["M0"])
 
-    assert says(tangled(int), tangled(int)) == []
-    assert says(tangled(int), tangled(str))[0].endswith("to11.n' may be string, where integer is expected")
+    assert changes(cyclic(int), cyclic(int)) == []
+    assert changes(cyclic(int), cyclic(str))[0].endswith("to11.n' may be string, where integer is expected")
 
 
-def test_a_topic_that_is_gone_is_named() -> None:
-    assert says(version(a=int), document_of(Reliamq(Settings()), title="shop")) == ["topic 'orders': it was removed"]
+def test_a_removed_topic_is_reported() -> None:
+    assert changes(version(a=int), document_of(Reliamq(Settings()), title="shop")) == ["topic 'orders': it was removed"]
 
 
-def test_the_commands_of_the_manual_name_what_its_change_breaks(tmp_path: Path) -> None:
+def test_the_commands_of_the_manual_report_its_breaking_changes(tmp_path: Path) -> None:
     """The file is UTF-16, as PowerShell writes it."""
     for name in ("before.py", "after.py"):
         (tmp_path / name).write_text(titled("guides/schema-evolution.md", name))
     write, compare = commands("guides/schema-evolution.md", "reliamq")
     (tmp_path / write[-1]).write_text(reliamq(tmp_path, *write[:-2]).stdout, "utf-16")
 
-    changed, same = reliamq(tmp_path, *compare), reliamq(tmp_path, *write[:2], *compare[2:])
+    changed = reliamq(tmp_path, *compare)
+    same = reliamq(tmp_path, *write[:2], *compare[2:])
 
     assert (changed.returncode, same.returncode, same.stdout) == (1, 0, "")
     assert [line.split(",")[0] for line in changed.stdout.splitlines()] == [
@@ -240,17 +244,17 @@ def test_the_commands_of_the_manual_name_what_its_change_breaks(tmp_path: Path) 
 
 
 @pytest.mark.parametrize(
-    ("content", "why"),
+    ("content", "expected"),
     [
         (None, "cannot be read: No such file"),
         ("asyncapi: 3.0.0", "pass the JSON"),
         ("[]", "is not a document"),
     ],
 )
-def test_an_old_document_that_cannot_be_used_is_named(folder: Path, content: str | None, why: str) -> None:
+def test_an_unusable_old_document_is_reported(folder: Path, content: str | None, expected: str) -> None:
     if content is not None:
         (folder / "old.json").write_text(content)
 
     done = reliamq(folder, "asyncapi", "orders:app", "--diff", "old.json")
 
-    assert (done.returncode, "old.json" in done.stderr, why in done.stderr) == (2, True, True)
+    assert (done.returncode, "old.json" in done.stderr, expected in done.stderr) == (2, True, True)

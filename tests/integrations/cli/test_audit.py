@@ -1,4 +1,4 @@
-"""What ``reliamq audit`` shows to somebody at a terminal of 80 columns."""
+"""The output of `reliamq audit` on a terminal with 80 columns."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The command line as people use it: what goes well, and what is said when it does not."""
+"""The output, error messages and exit codes of the commands."""
 
 from __future__ import annotations
 
@@ -9,6 +9,8 @@ from pathlib import Path
 import pytest
 
 from tests.integrations.cli.conftest import Run
+from tests.integrations.cli.test_run import log_of, running_worker
+from tests.support.waiting import wait_until
 
 
 def test_publish_confirms_every_good_line_and_names_the_bad_ones(run: Run, folder: Path) -> None:
@@ -47,13 +49,13 @@ def test_a_file_without_a_line_is_bad_input(run: Run) -> None:
     assert "--file -: contains no lines" in done.stderr
 
 
-def test_what_the_broker_does_not_take_is_exit_code_1_also_beside_bad_lines(run: Run, folder: Path) -> None:
+def test_a_broker_rejection_exits_with_1_even_if_other_lines_are_invalid(run: Run, folder: Path) -> None:
     (folder / "orders.ndjson").write_text('{"number": 1}\n{broken\n')
-    (folder / "lonely.py").write_text(
-        "from orders import Order\nfrom reliamq import Reliamq\napp = Reliamq()\napp.topic('lonely', Order)\n"
+    (folder / "unrouted.py").write_text(
+        "from orders import Order\nfrom reliamq import Reliamq\napp = Reliamq()\napp.topic('unrouted', Order)\n"
     )
 
-    done = run("publish", "lonely", "--app", "lonely:app", "--file", "orders.ndjson")
+    done = run("publish", "unrouted", "--app", "unrouted:app", "--file", "orders.ndjson")
 
     assert (done.returncode, done.stdout) == (1, "0 confirmed, 2 not\n")
     assert "line 1: message" in done.stderr
@@ -70,21 +72,19 @@ BAD_MODULES = {
 
 
 @pytest.mark.parametrize("fault", BAD_MODULES)
-def test_a_module_that_cannot_be_imported_is_one_line_with_the_users_own_place(
-    run: Run, folder: Path, fault: str
-) -> None:
-    source, said = BAD_MODULES[fault]
+def test_an_import_error_is_one_line_with_its_location_in_user_code(run: Run, folder: Path, problem: str) -> None:
+    source, expected = BAD_MODULES[problem]
     (folder / "bad.py").write_text(source)
 
     done = run("run", "bad:app")
 
     assert done.returncode == 2, done.stdout + done.stderr
     (line,) = done.stderr.splitlines()
-    assert line.startswith(f"reliamq: module 'bad' cannot be imported: {said}")
+    assert line.startswith(f"reliamq: module 'bad' cannot be imported: {expected}")
     assert "bad.py:" in line
 
 
-def test_the_whole_traceback_is_shown_when_the_environment_asks_for_it(run: Run, folder: Path) -> None:
+def test_an_environment_variable_enables_the_traceback(run: Run, folder: Path) -> None:
     (folder / "bad.py").write_text("1 / 0\n")
 
     done = run("run", "bad:app", env={"RELIAMQ_TRACEBACK": "1"})
@@ -111,9 +111,7 @@ def test_an_application_may_be_an_attribute_of_an_attribute(run: Run, folder: Pa
         ["prove", "--broker", "memory://"],
     ],
 )
-def test_a_broker_in_memory_is_refused_where_another_process_would_have_to_see_it(
-    run: Run, arguments: list[str]
-) -> None:
+def test_commands_that_need_a_shared_broker_refuse_an_in_memory_broker(run: Run, arguments: list[str]) -> None:
     done = run(*arguments, env={"RELIAMQ_BROKER": "memory://"})
 
     assert done.returncode == 2, done.stdout + done.stderr
@@ -121,7 +119,7 @@ def test_a_broker_in_memory_is_refused_where_another_process_would_have_to_see_i
 
 
 @pytest.mark.parametrize(
-    ("arguments", "said"),
+    ("arguments", "expected"),
     [
         (["dead-letters", "replay", "nope", "no", "--app", "orders:app"], "no dead letter with id nope, no"),
         (["dead-letters", "drop", "nope", "--app", "orders:app"], "no dead letter with id nope"),
@@ -135,18 +133,17 @@ def test_a_broker_in_memory_is_refused_where_another_process_would_have_to_see_i
         (["outbox", "parked", "--limit", "-1", "--app", "orders:app"], "--limit"),
     ],
 )
-def test_an_id_or_a_name_that_is_not_there_is_named(run: Run, folder: Path, arguments: list[str], said: str) -> None:
-    (folder / "one.ndjson").write_text('{"number": 1}\n')
-    run("publish", "orders", "--app", "orders:app", "--file", "one.ndjson")  # opens it, so tables are there
+@pytest.mark.usefixtures("initialized")
+def test_an_unknown_id_or_name_is_reported(run: Run, arguments: list[str], expected: str) -> None:
 
     done = run(*arguments)
 
     assert done.returncode == 2, done.stdout + done.stderr
-    assert said in " ".join(done.stderr.split())
+    assert expected in " ".join(done.stderr.split())
 
 
 @pytest.mark.parametrize(
-    ("arguments", "said"),
+    ("arguments", "expected"),
     [
         (["run", "nowhere:app"], "there is no module 'nowhere'"),
         (["run", "orders"], "is not MODULE:APP"),
@@ -171,11 +168,11 @@ def test_an_id_or_a_name_that_is_not_there_is_named(run: Run, folder: Path, argu
         (["prove", "--report", "nofolder/page.html"], "No such file or directory: 'nofolder/page.html'"),
     ],
 )
-def test_a_wrong_argument_is_one_clear_line_and_exit_code_2(run: Run, arguments: list[str], said: str) -> None:
+def test_a_wrong_argument_is_one_clear_line_and_exit_code_2(run: Run, arguments: list[str], expected: str) -> None:
     done = run(*arguments)
 
     assert done.returncode == 2, done.stdout + done.stderr
-    assert said in " ".join(done.stderr.split())
+    assert expected in " ".join(done.stderr.split())
     assert "Traceback" not in done.stderr
 
 
@@ -189,7 +186,7 @@ def test_an_input_with_a_broken_line_names_it_before_anything_starts(run: Run, f
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "expected"),
     [
         ("broker = \n", "not valid TOML"),
         ('brokr = "embedded:///x.db"\n', "setting 'brokr' in reliamq.toml is unknown; did you mean broker?"),
@@ -197,25 +194,26 @@ def test_an_input_with_a_broken_line_names_it_before_anything_starts(run: Run, f
         ("[worker]\nlease = -1\n", "setting 'worker.lease' in reliamq.toml must be at least 100 ms"),
     ],
 )
-def test_bad_settings_name_the_file_or_the_field(run: Run, folder: Path, text: str, said: str) -> None:
+def test_bad_settings_name_the_file_or_the_field(run: Run, folder: Path, text: str, expected: str) -> None:
     (folder / "reliamq.toml").write_text(text)
 
     done = run("audit", "orders:app")
 
     assert done.returncode == 2, done.stdout + done.stderr
-    assert said in done.stderr
+    assert expected in done.stderr
     assert "Traceback" not in done.stderr
 
 
 def test_dead_letters_are_listed_shown_replayed_and_dropped(run: Run, folder: Path) -> None:
     (folder / "orders.ndjson").write_text('{"number": 1, "account": "broken"}\n{"number": 2, "account": "broken"}\n')
     assert run("publish", "orders", "--app", "orders:app", "--file", "orders.ndjson").returncode == 0
-    _work_until(folder, lambda: len(_dead(run)) == 2)
+    with running_worker(folder):
+        wait_until(lambda: log_of(folder).count("next: dead letter") == 2 and len(_dead_letters(run)) == 2)
 
-    first, second = _dead(run)
+    first, second = _dead_letters(run)
     listed = run("dead-letters", "list", "--app", "orders:app").stdout.splitlines()
     terminal = {"FORCE_COLOR": "1", "COLUMNS": "80"}
-    on_a_terminal = run("dead-letters", "list", "--app", "orders:app", env=terminal).stdout
+    on_a_terminal = run("dead-letters", "list", "--app", "orders:app", env=terminal, fork=False).stdout
     shown = json.loads(run("dead-letters", "show", first["message"], "--app", "orders:app").stdout)
     replayed = run("dead-letters", "replay", first["message"], "--app", "orders:app")
     dropped = run("dead-letters", "drop", second["message"], "--app", "orders:app")
@@ -226,49 +224,46 @@ def test_dead_letters_are_listed_shown_replayed_and_dropped(run: Run, folder: Pa
     assert shown["reason"] == "ValueError: cannot"
     assert shown["attempts"] == 3
     assert (replayed.stdout, dropped.stdout) == ("1 replayed\n", "1 dropped\n")
-    assert _dead(run) == []
+    assert _dead_letters(run) == []
 
 
-def test_audit_exits_with_1_only_for_what_loses_messages(run: Run, folder: Path) -> None:
-    (folder / "one.ndjson").write_text('{"number": 1}\n')
-    run("publish", "orders", "--app", "orders:app", "--file", "one.ndjson")  # opens it, so everything is declared
+@pytest.mark.usefixtures("initialized")
+def test_audit_exits_with_1_only_for_findings_that_lose_messages(run: Run) -> None:
 
-    fine = run("audit", "orders:app", "--json")
+    declared = run("audit", "orders:app", "--json")
     undeclared = run("audit", "--broker", "embedded:///broker.db", "--json")
 
-    assert fine.returncode in (0, 1), fine.stderr
-    assert isinstance(json.loads(fine.stdout), list)
+    assert declared.returncode in (0, 1), declared.stderr
+    assert isinstance(json.loads(declared.stdout), list)
     assert undeclared.returncode == 0, undeclared.stdout + undeclared.stderr
 
 
-def test_an_audit_of_files_that_are_not_there_finds_that_and_creates_nothing(run: Run, folder: Path) -> None:
+def test_an_audit_reports_missing_files_and_does_not_create_them(run: Run, folder: Path) -> None:
     before = set(folder.iterdir())
 
     done = run("audit", "--broker", "embedded:///nonexist.db", "--database", "sqlite:///new.db", "--json")
 
     assert done.returncode == 1
-    assert [one["setting"] for one in json.loads(done.stdout)] == ["file", "file"]
+    assert [finding["setting"] for finding in json.loads(done.stdout)] == ["file", "file"]
     assert set(folder.iterdir()) == before
 
 
-def test_an_audit_of_a_broker_in_memory_says_that_it_loses_messages_unless_that_is_asked_for(
-    run: Run, folder: Path
-) -> None:
+def test_an_in_memory_broker_fails_the_audit_unless_durability_is_development(run: Run, folder: Path) -> None:
     (folder / "reliamq.toml").write_text("")
-    losing = run("audit", "--broker", "memory://", "--json")
+    by_default = run("audit", "--broker", "memory://", "--json")
     (folder / "reliamq.toml").write_text('durability = "development"\n')
-    asked_for = run("audit", "--broker", "memory://", "--json")
+    in_development = run("audit", "--broker", "memory://", "--json")
 
-    assert losing.returncode == 1
-    assert [one["severity"] for one in json.loads(losing.stdout)] == ["loses-messages"]
-    assert asked_for.returncode == 0
-    assert [one["severity"] for one in json.loads(asked_for.stdout)] == ["note"]
+    assert by_default.returncode == 1
+    assert [finding["severity"] for finding in json.loads(by_default.stdout)] == ["loses-messages"]
+    assert in_development.returncode == 0
+    assert [finding["severity"] for finding in json.loads(in_development.stdout)] == ["note"]
 
 
 def test_backends_lists_the_embedded_broker(run: Run) -> None:
     done = run("backends", "--json")
 
-    (embedded,) = [one for one in json.loads(done.stdout) if one["name"] == "embedded"]
+    (embedded,) = [backend for backend in json.loads(done.stdout) if backend["name"] == "embedded"]
     assert set(embedded["schemes"]) == {"embedded", "memory"}
     assert embedded["schemes"]["embedded"]["durability"] == "fsynced"
     assert embedded["schemes"]["memory"]["survives_restart"] is False
@@ -281,38 +276,30 @@ def test_the_version_is_that_of_the_installed_package(run: Run) -> None:
     assert (done.returncode, done.stdout) == (0, f"reliamq {version('reliamq')}\n")
 
 
+@pytest.mark.usefixtures("initialized")
 def test_outbox_status_of_an_empty_outbox(run: Run) -> None:
-    assert run("audit", "orders:app").returncode in (0, 1)
-    run("publish", "orders", "--app", "orders:app", "--file", "orders.py")  # opens the application, so tables are there
 
     done = run("outbox", "status", "--app", "orders:app", "--json")
 
-    nothing = {"waiting": 0, "parked": 0, "oldest_seconds": None, "kept": 0, "kept_since": None}
-    nothing |= {"retrying": 0, "attempts": 0, "later": 0}
-    assert json.loads(done.stdout) == nothing
+    expected = {"waiting": 0, "parked": 0, "oldest_seconds": None, "kept": 0, "kept_since": None}
+    expected |= {"retrying": 0, "attempts": 0, "later": 0}
+    assert json.loads(done.stdout) == expected
 
 
-def test_a_database_without_an_outbox_says_how_it_comes_about(run: Run) -> None:
+def test_a_database_without_an_outbox_is_reported(run: Run) -> None:
     done = run("outbox", "status", "--app", "orders:app")
 
     assert done.returncode == 2
     assert done.stderr.startswith("reliamq: the database has no outbox yet, or is not the application's")
 
 
-def _dead(run: Run) -> list[dict[str, str]]:
+def _dead_letters(run: Run) -> list[dict[str, str]]:
     done = run("dead-letters", "list", "--app", "orders:app", "--json")
     assert done.returncode == 0, done.stderr
-    return json.loads(done.stdout)  # type: ignore[no-any-return]
+    return json.loads(done.stdout)
 
 
-def _work_until(folder: Path, condition) -> None:  # type: ignore[no-untyped-def]
-    from tests.integrations.cli.test_run import running_worker, wait_until
-
-    with running_worker(folder):
-        wait_until(condition)
-
-
-def test_an_application_without_a_broker_is_no_sound_one(run: Run, folder: Path) -> None:
+def test_an_application_without_a_broker_fails_the_audit(run: Run, folder: Path) -> None:
     (folder / "reliamq.toml").write_text('database = "sqlite:///database.db"\n')
 
     done = run("audit", "orders:app")
@@ -326,4 +313,4 @@ def test_a_database_is_audited_without_a_broker(run: Run, folder: Path) -> None:
 
     done = run("audit", "--database", "sqlite:///new.db", "--json")
 
-    assert [one["setting"] for one in json.loads(done.stdout)] == ["file"]
+    assert [finding["setting"] for finding in json.loads(done.stdout)] == ["file"]

@@ -1,4 +1,4 @@
-"""Dead letters of one application on a broker that others use too (C5)."""
+"""The dead letters of one application, on a broker that it shares with other applications (C5)."""
 
 from __future__ import annotations
 
@@ -16,54 +16,56 @@ from reliamq import Message, Reliamq, Settings
 from reliamq.spi import DeadLetterRecord
 from tests.integrations.cli import RELIAMQ
 from tests.integrations.cli.conftest import Run
+from tests.support.timeouts import TIMEOUT_SECONDS
 
-PLACES = [("orders", "g"), ("orders", "of another"), ("mails", "g"), ("orders", "g")]
+SUBSCRIPTIONS = [("orders", "g"), ("orders", "other group"), ("mails", "g"), ("orders", "g")]
 """The application has a topic 'orders' with a group 'g'."""
 
 
 @pytest.fixture
-def dead(folder: Path) -> list[str]:
+def dead_ids(folder: Path) -> list[str]:
     """The ids of four dead letters; the first and the last are the application's."""
-    return anyio.run(_give_up, Reliamq(Settings(broker=f"embedded:///{folder}/broker.db")))
+    return anyio.run(_add_dead_letters, Reliamq(Settings(broker=f"embedded:///{folder}/broker.db")))
 
 
-async def _give_up(app: Reliamq) -> list[str]:
+async def _add_dead_letters(app: Reliamq) -> list[str]:
     async with app, app.backend.dead_letters() as dead_letters:
-        for number, (topic, group) in enumerate(PLACES):
+        for number, (topic, group) in enumerate(SUBSCRIPTIONS):
             message = Message(topic, b"{}", str(number), "Order", "a shop", datetime.now(UTC))
             record = DeadLetterRecord(message, group, "handle", "ValueError: no", "", 3, datetime.now(UTC), "1")
             await dead_letters.add([record], deadline=anyio.current_time() + 30)
-    return [str(number) for number in range(len(PLACES))]
+    return [str(number) for number in range(len(SUBSCRIPTIONS))]
 
 
-def left(run: Run, *arguments: str) -> list[str]:
+def remaining(run: Run, *arguments: str) -> list[str]:
     done = run("dead-letters", "list", "--app", "orders:app", "--json", *arguments)
     assert done.returncode == 0, done.stderr
-    return [one["message"] for one in json.loads(done.stdout)]
+    return [record["message"] for record in json.loads(done.stdout)]
 
 
-def test_only_the_applications_own_are_listed_and_dropped_unless_others_are_named(run: Run, dead: list[str]) -> None:
-    assert left(run) == ["0", "3"]
-    assert left(run, "--limit", "2") == ["0", "3"]
+def test_dead_letters_of_other_applications_are_skipped_unless_selected(run: Run, dead_ids: list[str]) -> None:
+    assert remaining(run) == ["0", "3"]
+    assert remaining(run, "--limit", "2") == ["0", "3"]
 
     dropped = run("dead-letters", "drop", "--all", "--app", "orders:app")
 
     assert dropped.stdout == "2 dropped\n"
     assert "skipped 1 not owned by this application; select with --topic mails --group g" in dropped.stderr
-    assert left(run) == []
-    assert left(run, "--topic", "orders", "--group", "of another") == ["1"]
-    assert left(run, "--topic", "mails") == ["2"]
+    assert remaining(run) == []
+    assert remaining(run, "--topic", "orders", "--group", "other group") == ["1"]
+    assert remaining(run, "--topic", "mails") == ["2"]
 
 
-def test_an_id_names_the_applications_own_alone(run: Run, dead: list[str]) -> None:
+def test_an_id_selects_only_dead_letters_of_the_application(run: Run, dead_ids: list[str]) -> None:
     refused = run("dead-letters", "drop", "0", "1", "--app", "orders:app")
-    named = run("dead-letters", "drop", "1", "--app", "orders:app", "--group", "of another")
+    named = run("dead-letters", "drop", "1", "--app", "orders:app", "--group", "other group")
 
     assert (refused.returncode, named.stdout) == (2, "1 dropped\n")
     assert "no dead letter with id 1; nothing was done" in refused.stderr
-    assert left(run) == ["0", "3"]
+    assert remaining(run) == ["0", "3"]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("arguments", "answer", "code", "still_there"),
     [
@@ -73,28 +75,28 @@ def test_an_id_names_the_applications_own_alone(run: Run, dead: list[str]) -> No
         (["replay", "--all"], b"n\n", 1, ["0", "3"]),
     ],
 )
-def test_who_sits_at_a_terminal_is_asked_first(
-    run: Run, folder: Path, dead: list[str], arguments: list[str], answer: bytes, code: int, still_there: list[str]
+def test_a_terminal_user_must_confirm(
+    run: Run, folder: Path, dead_ids: list[str], arguments: list[str], answer: bytes, code: int, expected_ids: list[str]
 ) -> None:
-    ours, theirs = pty.openpty()
-    os.write(ours, answer)
+    controller, terminal = pty.openpty()
+    os.write(controller, answer)
     command = [*RELIAMQ, "dead-letters", *arguments, "--app", "orders:app"]
-    done = subprocess.run(command, cwd=folder, stdin=theirs, capture_output=True, text=True, timeout=60)
-    os.close(ours)
-    os.close(theirs)
+    done = subprocess.run(command, cwd=folder, stdin=terminal, capture_output=True, text=True, timeout=TIMEOUT_SECONDS)
+    os.close(controller)
+    os.close(terminal)
 
     assert done.returncode == code, done.stderr
     asked = f"{2 if '--all' in arguments else 1} " in done.stdout
     assert asked == (bool(answer) or "--yes" in arguments)
-    assert left(run) == still_there
+    assert remaining(run) == expected_ids
 
 
-def test_the_body_of_a_sensitive_topic_is_shown_only_on_request(run: Run, dead: list[str], folder: Path) -> None:
+def test_the_body_of_a_sensitive_topic_is_shown_only_on_request(run: Run, dead_ids: list[str], folder: Path) -> None:
     source = folder / "orders.py"
     source.write_text(source.read_text().replace("max_message_bytes=1000", "sensitive=True"))
 
-    hidden = run("dead-letters", "show", dead[0], "--app", "orders:app")
-    revealed = run("dead-letters", "show", dead[0], "--app", "orders:app", "--reveal")
+    hidden = run("dead-letters", "show", dead_ids[0], "--app", "orders:app")
+    revealed = run("dead-letters", "show", dead_ids[0], "--app", "orders:app", "--reveal")
 
     assert json.loads(hidden.stdout)["body"] is None
     assert "--reveal" in hidden.stderr

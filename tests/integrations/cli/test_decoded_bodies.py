@@ -15,6 +15,7 @@ import pytest
 from reliamq import Reliamq, outbox
 from tests.integrations.cli.conftest import Run
 from tests.support.local_app import working
+from tests.support.waiting import eventually
 
 APPLICATION = """
 from pydantic import BaseModel
@@ -41,9 +42,7 @@ async def fail_and_add(app: Reliamq) -> None:
         async with app.transaction() as session:
             outbox.add(session, notes, notes.models[0](text="mumps"), id="parked")
 
-        with anyio.fail_after(60):
-            while not await dead_letters.list():
-                await anyio.sleep(0.02)
+        await eventually(dead_letters.list)
 
 
 def test_show_decodes_only_with_reveal_and_explains_an_unavailable_store(

@@ -20,7 +20,9 @@ import pytest
 
 from tests.integrations.cli import RELIAMQ
 from tests.integrations.cli.conftest import Run
-from tests.support.dev_command import READY, WAITING, Dev, is_running, replace_in, running_dev
+from tests.support.dev_command import READY, WAITING, Dev, replace_in, running_dev
+from tests.support.run import is_running
+from tests.support.timeouts import TIMEOUT_SECONDS
 from tests.support.waiting import wait_until
 
 SHOP = """\
@@ -93,7 +95,7 @@ def folder(tmp_path: Path) -> Path:
 
 
 def sql(file: Path, statement: str) -> list[tuple[object, ...]]:
-    with closing(sqlite3.connect(file, timeout=60)) as connection:
+    with closing(sqlite3.connect(file, timeout=TIMEOUT_SECONDS)) as connection:
         return connection.execute(statement).fetchall()
 
 
@@ -111,12 +113,13 @@ def publish(run: Run, *orders: dict[str, object], topic: str = "orders") -> None
 
 
 def get(url: str) -> httpx.Response:
-    return httpx.get(url, trust_env=False, timeout=60)
+    return httpx.get(url, trust_env=False, timeout=TIMEOUT_SECONDS)
 
 
 # --- reloading -------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.full
 def test_an_edit_takes_effect_even_if_the_cached_bytecode_looks_current(folder: Path, run: Run) -> None:
     shop = folder / "shop.py"
     py_compile.compile(str(shop), invalidation_mode=py_compile.PycInvalidationMode.TIMESTAMP)
@@ -141,6 +144,7 @@ def test_an_edit_takes_effect_even_if_the_cached_bytecode_looks_current(folder: 
     assert "dashboard" not in dev.output
 
 
+@pytest.mark.full
 def test_a_syntax_error_is_shown_and_fixing_it_resumes(folder: Path, run: Run) -> None:
     shop = folder / "shop.py"
     publish(run, {"number": 1})
@@ -166,7 +170,8 @@ def test_a_syntax_error_is_shown_and_fixing_it_resumes(folder: Path, run: Run) -
     assert dev.output.count("this password") == 1
 
 
-def test_reloads_lose_no_message_double_no_effect_and_cost_no_attempt(folder: Path, run: Run) -> None:
+@pytest.mark.full
+def test_reloads_neither_lose_nor_duplicate_a_message_and_cost_no_attempt(folder: Path, run: Run) -> None:
     replace_in(folder / "reliamq.toml", "stop_deadline = 300", "stop_deadline = 0.2")
     publish(run, *({"number": number, "action": "block" if number == 10 else ""} for number in range(30)))
 
@@ -247,7 +252,7 @@ def test_a_handler_that_blocks_the_event_loop_does_not_prevent_a_reload(folder: 
 # --- the log and the dashboard ---------------------------------------------------------------------------------------
 
 
-def test_each_outcome_has_one_line_and_the_dashboard_requires_the_password(folder: Path, run: Run) -> None:
+def test_dev_logs_each_outcome_protects_the_dashboard_and_reloads(folder: Path, run: Run) -> None:
     publish(run, {"number": 1, "action": "invoice"}, {"number": 2, "action": "fail"})
     publish(run, {"number": 3, "action": "4111-secret"}, topic="cards")
 
@@ -256,12 +261,15 @@ def test_each_outcome_has_one_line_and_the_dashboard_requires_the_password(folde
 
         password = re.findall(r"this password: (\S+)", dev.output)[0]
         assert password not in str([dev.child().cmdline(), dev.child().environ()])
-        with httpx.Client(base_url=dev.url, trust_env=False, timeout=60) as client:
+        with httpx.Client(base_url=dev.url, trust_env=False, timeout=TIMEOUT_SECONDS) as client:
             assert client.base_url.host == "127.0.0.1"
             assert client.get("/").status_code == 200
             assert client.get("/", headers={"host": "shop.example"}).status_code == 401
             assert client.post("/pause", data={"group": "billing"}).status_code == 401
             assert client.post("/pause", data={"group": "billing"}, auth=("ada", password)).status_code == 303
+
+        replace_in(folder / "shop.py", 'VERSION = "v1"', 'VERSION = "v2"')
+        dev.wait_for(READY, 2)
         assert dev.stop() == 0
 
     def lines(outcome: str) -> list[str]:
@@ -387,6 +395,7 @@ def test_the_dashboard_and_reloading_work_while_the_broker_is_down(folder: Path)
 # --- refusals --------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.full
 def test_a_broker_in_memory_is_refused(folder: Path) -> None:
     with dev_in(folder, "--no-ui", RELIAMQ_BROKER="memory://") as dev:
         assert dev.wait() == 2
@@ -414,6 +423,7 @@ def test_an_explicit_port_must_be_free_and_needs_the_dashboard(run: Run) -> None
     assert "pass only one of them" in without_ui.stderr
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("module", ["watchfiles", "uvicorn"])
 def test_a_missing_extra_gives_the_install_command(folder: Path, module: str) -> None:
     program = f"import sys; sys.modules['{module}'] = None; {RELIAMQ[-1]}"
@@ -428,6 +438,7 @@ def test_a_missing_extra_gives_the_install_command(folder: Path, module: str) ->
 # --- stopping --------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("presses", [pytest.param(1, marks=pytest.mark.soak), 2])
 def test_the_first_ctrl_c_lets_a_handler_finish_and_the_second_cancels_it(folder: Path, run: Run, presses: int) -> None:
     publish(run, {"number": 1, "action": "block"})
@@ -450,6 +461,7 @@ def test_the_first_ctrl_c_lets_a_handler_finish_and_the_second_cancels_it(folder
     assert "Traceback" not in dev.output
 
 
+@pytest.mark.full
 def test_killing_the_command_leaves_no_process_behind(folder: Path) -> None:
     with dev_in(folder, "--no-ui") as dev:
         dev.wait_for(READY)

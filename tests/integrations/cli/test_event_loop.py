@@ -1,7 +1,7 @@
-"""Which event loop workers and relays run on.
+"""The event loop of workers and relays.
 
-uvloop is not in the extra ``dev``, because all other tests of the commands would then run on it alone.  So a module of
-that name stands in for it here, and ``make interpreter WITH=uvloop`` runs the commands on the real one.
+uvloop is not in the extra `dev`, because no other command test would then use asyncio's loop. These tests use a stub,
+and `make interpreter WITH=uvloop` runs the commands on the real uvloop.
 """
 
 from __future__ import annotations
@@ -10,7 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.integrations.cli.test_run import log_of, running_worker, wait_until
+from tests.integrations.cli.test_run import log_of, running_worker
+from tests.support.tiers import full
+from tests.support.waiting import wait_until
 
 UVLOOP = """
 import asyncio
@@ -21,10 +23,10 @@ class new_event_loop(asyncio.SelectorEventLoop):
         Path("ran on uvloop").touch()
         super().run_forever()
 """
-RUNS = {"run": "consuming from", "relay": "relaying from"}
+STARTUP_MESSAGES = {"run": "consuming from", "relay": "relaying from"}
 
 
-@pytest.mark.parametrize("command", RUNS)
+@pytest.mark.parametrize("command", [*full("run"), "relay"])
 @pytest.mark.parametrize(("setting", "is_used"), [("", True), ("uvloop = false\n", False)], ids=["default", "off"])
 def test_an_installed_uvloop_is_used_unless_it_is_turned_off(
     folder: Path, command: str, setting: str, is_used: bool
@@ -32,6 +34,6 @@ def test_an_installed_uvloop_is_used_unless_it_is_turned_off(
     (folder / "uvloop.py").write_text(UVLOOP)
     (folder / "reliamq.toml").write_text(setting + (folder / "reliamq.toml").read_text())
     with running_worker(folder, command=command):
-        wait_until(lambda: RUNS[command] in log_of(folder))
+        wait_until(lambda: STARTUP_MESSAGES[command] in log_of(folder))
     assert (folder / "ran on uvloop").exists() is is_used
     assert ("the event loop is uvloop" in log_of(folder)) is is_used

@@ -11,6 +11,7 @@ from functools import partial
 from pathlib import Path
 
 import anyio
+import pytest
 
 from reliamq import Reliamq, Settings, outbox
 from tests import ROOT
@@ -28,6 +29,7 @@ def masked(output: str) -> str:
     return VARIABLE.sub("…", output)
 
 
+@pytest.mark.full("tutorial")
 def test_the_readme_of_the_example_shows_the_chain_of_an_order_across_two_services(tmp_path: Path) -> None:
     folder = shutil.copytree(EXAMPLE, tmp_path / "tracking", ignore=shutil.ignore_patterns("*.db*"))
     steps = STEP.findall((folder / "README.md").read_text("utf-8"))
@@ -65,8 +67,10 @@ def add_orders(folder: Path, account: str, *headers: dict[str, str]) -> None:
     async def add() -> None:
         await app.create_tables()
         async with app, app.transaction() as session:
-            for number, own in enumerate(headers):
-                outbox.add(session, orders, Order(number=987654321, account=account), id=f"m{number}", headers=own)
+            for number, message_headers in enumerate(headers):
+                outbox.add(
+                    session, orders, Order(number=987654321, account=account), id=f"m{number}", headers=message_headers
+                )
 
     anyio.run(add)
 

@@ -1,4 +1,4 @@
-"""``reliamq outbox parked``, ``show``, ``requeue`` and ``purge``: looking after what the broker will not have (O5)."""
+"""`reliamq outbox parked`, `show`, `requeue` and `purge` manage the rows that the broker rejected (O5)."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ atexit.register(lambda: pathlib.Path("peak").write_text(str(tracemalloc.get_trac
 
 @pytest.fixture
 def parked(folder: Path) -> list[str]:
-    """The ids of three rows that are parked, beside one that waits."""
+    """The ids of three parked rows. A fourth row is pending."""
     return anyio.run(_park, f"sqlite:///{folder}/database.db")
 
 
@@ -56,31 +56,31 @@ async def _park(url: str) -> list[str]:
         await outbox.create_tables_async(engine)
         async with AsyncSession(engine) as session, session.begin():
             ids = [outbox.add(session, orders, Order(number=number), headers={"colour": "red"}) for number in range(4)]
-        await _set_aside(engine, ids[:3])
+        await _mark_parked(engine, ids[:3])
     return ids[:3]
 
 
-async def _set_aside(engine: AsyncEngine, ids: list[str]) -> None:
+async def _mark_parked(engine: AsyncEngine, ids: list[str]) -> None:
     async with engine.begin() as connection:
-        it = update(OutboxMessage).where(OutboxMessage.message_id.in_(ids))
-        await connection.execute(it.values(parked_at=now_seconds(), attempts=10, error="invalid: too odd"))
+        statement = update(OutboxMessage).where(OutboxMessage.message_id.in_(ids))
+        await connection.execute(statement.values(parked_at=now_seconds(), attempts=10, error="invalid: too odd"))
 
 
 async def _park_another(url: str, id: str) -> None:
-    """One of another topic with the same id."""
+    """Park a row with this id on another topic."""
     async with open_engine(url) as engine:
         async with AsyncSession(engine) as session, session.begin():
             outbox.add(session, mails, Order(number=0), id=id)
-        await _set_aside(engine, [id])
+        await _mark_parked(engine, [id])
 
 
 def counts(run: Run) -> tuple[int, int]:
-    """How many wait, how many are parked."""
+    """Return the numbers of pending and parked rows."""
     found = json.loads(run("outbox", "status", *APP, "--json").stdout)
     return found["waiting"], found["parked"]
 
 
-def test_a_parked_row_is_shown_whole(run: Run, parked: list[str]) -> None:
+def test_show_prints_all_fields_of_a_parked_row(run: Run, parked: list[str]) -> None:
     shown = json.loads(run("outbox", "show", parked[1], *APP).stdout)
 
     assert (shown["message"], shown["topic"], shown["key"], shown["attempts"]) == (parked[1], "orders", "ada", 10)
@@ -89,7 +89,7 @@ def test_a_parked_row_is_shown_whole(run: Run, parked: list[str]) -> None:
     assert shown["headers"] == {"colour": "red"}
 
 
-def test_parked_rows_are_sent_again_or_removed_as_named(run: Run, parked: list[str]) -> None:
+def test_parked_rows_are_requeued_or_purged_by_id(run: Run, parked: list[str]) -> None:
     assert counts(run) == (1, 3)
     assert run("outbox", "requeue", parked[0], *APP).stdout == "1 requeued\n"
     assert counts(run) == (2, 2)
@@ -99,26 +99,26 @@ def test_parked_rows_are_sent_again_or_removed_as_named(run: Run, parked: list[s
     assert counts(run) == (2, 0)
 
 
-def test_nothing_is_removed_unasked_or_where_an_id_is_wrong(run: Run, parked: list[str]) -> None:
-    asked = run("outbox", "purge", "--all", *APP)
-    assert asked.returncode == 1
-    assert "Remove 3 messages that were never sent?" in asked.stdout + asked.stderr
+def test_nothing_is_purged_without_confirmation_or_with_an_unknown_id(run: Run, parked: list[str]) -> None:
+    unconfirmed = run("outbox", "purge", "--all", *APP)
+    assert unconfirmed.returncode == 1
+    assert "Remove 3 messages that were never sent?" in unconfirmed.stdout + unconfirmed.stderr
     wrong = run("outbox", "purge", parked[0], "nope", *APP, "--yes")
     assert wrong.returncode == 2
     assert counts(run) == (1, 3)
 
 
-def test_an_id_that_topics_share_names_the_rows_of_all(run: Run, parked: list[str], folder: Path) -> None:
+def test_an_id_selects_its_rows_in_all_topics(run: Run, parked: list[str], folder: Path) -> None:
     anyio.run(_park_another, f"sqlite:///{folder}/database.db", parked[0])
 
-    asked = run("outbox", "purge", parked[0], *APP)
-    assert "Remove 2 messages that were never sent?" in asked.stdout + asked.stderr
+    unconfirmed = run("outbox", "purge", parked[0], *APP)
+    assert "Remove 2 messages that were never sent?" in unconfirmed.stdout + unconfirmed.stderr
     assert run("outbox", "purge", parked[0], *APP, "--yes").stdout == "2 removed\n"
     assert counts(run) == (1, 2)
 
 
 @pytest.mark.parametrize("command", [["purge", "--yes"], ["requeue"]])
-def test_all_means_the_applications_topics_because_others_may_use_the_database(
+def test_all_selects_only_the_topics_of_the_application(
     run: Run, parked: list[str], folder: Path, command: list[str]
 ) -> None:
     anyio.run(_park_another, f"sqlite:///{folder}/database.db", parked[0])
@@ -145,6 +145,7 @@ def test_the_body_of_a_sensitive_or_unknown_topic_is_shown_only_on_request(
     assert json.loads(json.loads(revealed.stdout)["body"])["number"] == 1
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "command",
     [["show", "small"], ["requeue", "--all"], pytest.param(["purge", "--all", "--yes"], marks=pytest.mark.soak)],
@@ -159,13 +160,15 @@ def test_commands_do_not_load_the_bodies_of_other_parked_rows(
     with (folder / "orders.py").open("a") as source:
         source.write(REPORT_PEAK)
 
-    done = run("outbox", *command, *APP, env={})
+    done = run("outbox", *command, *APP, fork=False)  # a forked process runs no atexit functions
 
     assert done.returncode == 0, done.stderr
     assert int((folder / "peak").read_text()) < 10_000_000
 
 
-def test_purge_spares_rows_that_are_parked_while_it_asks(run: Run, parked: list[str], folder: Path) -> None:
+def test_purge_keeps_rows_that_are_parked_during_the_confirmation_prompt(
+    run: Run, parked: list[str], folder: Path
+) -> None:
     with (folder / "orders.py").open("a") as source:
         source.write(PARK_WHILE_ASKING)
 

@@ -1,8 +1,9 @@
-"""``reliamq outbox replay``: what is shown, asked and done, and what is said when it cannot be (O7)."""
+"""`reliamq outbox replay`: its output, confirmation prompt and errors (O7)."""
 
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -19,7 +20,7 @@ from reliamq.outbox import SentMessage, SqlOutboxStore
 from reliamq.topics import Topic
 from tests.integrations.cli.conftest import Run
 
-pytestmark = pytest.mark.usefixtures("keeping")
+pytestmark = pytest.mark.usefixtures("retention")
 DAY = timedelta(days=1)
 
 
@@ -34,15 +35,15 @@ Sent = Callable[..., None]
 
 
 @pytest.fixture
-def keeping(folder: Path) -> None:
-    """The settings say that sent rows are kept for a day."""
+def retention(folder: Path) -> None:
+    """Retain sent rows for a day."""
     settings = folder / "reliamq.toml"
     settings.write_text(settings.read_text() + '[outbox]\nkeep = "1d"\n')
 
 
 @pytest.fixture
 def sent(folder: Path) -> Sent:
-    """Lets messages of a topic have been sent so many hours ago."""
+    """A function that adds retained rows to a topic, given their ages in hours."""
 
     def sent(topic: Topic[Order], *hours: float) -> None:
         anyio.run(_send, f"sqlite:///{folder}/database.db", topic, hours)
@@ -59,17 +60,17 @@ async def _send(url: str, topic: Topic[Order], hours: Sequence[float]) -> None:
                 message_id = outbox.add(session, topic, Order(number=number))
             await store.settle("test", confirmed=await store.claim("test", limit=1, lease=DAY), rejected=[])
             async with engine.begin() as connection:
-                it = update(SentMessage).where(SentMessage.message_id == message_id)
-                await connection.execute(it.values(sent_at=now_seconds() - ago * 3600))
+                statement = update(SentMessage).where(SentMessage.message_id == message_id)
+                await connection.execute(statement.values(sent_at=now_seconds() - ago * 3600))
 
 
 def status(run: Run) -> dict[str, object]:
     done = run("outbox", "status", "--app", "orders:app", "--json")
     assert done.returncode == 0, done.stderr
-    return json.loads(done.stdout)  # type: ignore[no-any-return]
+    return json.loads(done.stdout)
 
 
-def test_a_dry_run_shows_what_would_be_sent_and_changes_nothing(run: Run, sent: Sent) -> None:
+def test_a_dry_run_counts_the_rows_and_changes_nothing(run: Run, sent: Sent) -> None:
     sent(orders, 3, 1, 0.5)
     sent(letters, 1)
 
@@ -86,22 +87,22 @@ def test_a_dry_run_shows_what_would_be_sent_and_changes_nothing(run: Run, sent: 
     assert status(run)["kept"] == 4
 
 
-def test_it_asks_before_it_does_anything(run: Run, sent: Sent) -> None:
+def test_a_replay_needs_confirmation(run: Run, sent: Sent) -> None:
     sent(orders, 1)
 
     refused = run("outbox", "replay", "--since", "2h", "--app", "orders:app", input="n\n")
-    nobody = run("outbox", "replay", "--since", "2h", "--app", "orders:app", input="")
+    unanswered = run("outbox", "replay", "--since", "2h", "--app", "orders:app", input="")
     untouched = status(run)
     agreed = run("outbox", "replay", "--since", "2h", "--app", "orders:app", input="y\n")
 
-    assert (refused.returncode, nobody.returncode, agreed.returncode) == (1, 1, 0)
+    assert (refused.returncode, unanswered.returncode, agreed.returncode) == (1, 1, 0)
     assert "Send 1 rows again? [y/N]" in agreed.stdout
     assert agreed.stdout.endswith("1 replayed\n")
     assert (untouched["waiting"], untouched["kept"]) == (0, 1)
     assert (status(run)["waiting"], status(run)["kept"]) == (1, 0)
 
 
-def test_a_moment_an_end_and_a_topic_narrow_it(run: Run, sent: Sent) -> None:
+def test_since_until_and_topic_select_the_rows(run: Run, sent: Sent) -> None:
     sent(orders, 5, 3, 1)
     sent(letters, 3)
     since = (datetime.now(UTC) - timedelta(hours=4)).isoformat()
@@ -114,31 +115,32 @@ def test_a_moment_an_end_and_a_topic_narrow_it(run: Run, sent: Sent) -> None:
     assert (status(run)["waiting"], status(run)["kept"]) == (1, 3)
 
 
-def test_the_status_says_how_many_are_kept_and_since_when(run: Run, sent: Sent) -> None:
+def test_the_status_has_the_count_and_the_age_of_retained_rows(run: Run, sent: Sent) -> None:
     sent(orders, 3, 1)
 
-    said = run("outbox", "status", "--app", "orders:app").stdout
+    output = run("outbox", "status", "--app", "orders:app").stdout
 
-    assert said.startswith("0 pending; 0 parked; 2 sent and retained, since 20")
+    assert output.startswith("0 pending; 0 parked; 2 sent and retained, since 20")
     since = datetime.fromisoformat(str(status(run)["kept_since"]))
     assert round((datetime.now(UTC) - since).total_seconds() / 3600, 1) == 3.0
 
 
-def test_a_window_that_begins_before_rows_are_kept_says_from_when_they_are(run: Run, sent: Sent) -> None:
+def test_a_range_that_starts_before_the_retention_period_gives_a_warning(run: Run, sent: Sent) -> None:
     sent(orders, 20, 1)
 
     done = run("outbox", "replay", "--since", "3d", "--dry-run", "--app", "orders:app")
 
     assert done.stdout.endswith("2 would be replayed\n"), done.stderr
-    gone, oldest = done.stderr.splitlines()
-    day_ago, twenty = (datetime.now(UTC) - timedelta(hours=hours) for hours in (24, 20))
-    assert gone.startswith(f"reliamq: rows sent before {day_ago:%Y-%m-%dT%H:}")
-    assert gone.endswith("have expired (outbox.keep)")
-    assert oldest.startswith(f"reliamq: the oldest retained row was sent at {twenty:%Y-%m-%dT%H:}")
+    expired, oldest = done.stderr.splitlines()
+    assert expired.startswith("reliamq: rows sent before ")
+    assert expired.endswith("have expired (outbox.keep)")
+    assert oldest.startswith("reliamq: the oldest retained row was sent at ")
+    times = map(datetime.fromisoformat, re.findall(r"\d{4}-\S+Z", done.stderr))
+    assert [round((datetime.now(UTC) - time) / timedelta(hours=1)) for time in times] == [24, 20]
 
 
-def test_nothing_in_the_window_is_said_without_asking(run: Run, sent: Sent) -> None:
-    sent(orders)  # which makes the tables
+def test_an_empty_range_needs_no_confirmation(run: Run, sent: Sent) -> None:
+    sent(orders)  # creates the tables
     empty = run("outbox", "replay", "--since", "2h", "--app", "orders:app")
     sent(orders, 5)
     outside = run("outbox", "replay", "--since", "2h", "--topic", "orders", "--app", "orders:app")
@@ -148,7 +150,7 @@ def test_nothing_in_the_window_is_said_without_asking(run: Run, sent: Sent) -> N
 
 
 @pytest.mark.parametrize(
-    ("arguments", "said"),
+    ("arguments", "expected"),
     [
         (
             ["--since", "yesterday"],
@@ -162,17 +164,17 @@ def test_nothing_in_the_window_is_said_without_asking(run: Run, sent: Sent) -> N
         ([], "--since"),
     ],
 )
-def test_a_wrong_argument_is_named(run: Run, sent: Sent, arguments: list[str], said: str) -> None:
+def test_an_invalid_argument_is_reported(run: Run, sent: Sent, arguments: list[str], expected: str) -> None:
     sent(orders, 1)
 
     done = run("outbox", "replay", *arguments, "--app", "orders:app")
 
     assert done.returncode == 2, done.stdout + done.stderr
-    assert said in " ".join(done.stderr.split())
+    assert expected in " ".join(done.stderr.split())
     assert "Traceback" not in done.stderr
 
 
-def test_where_rows_are_not_kept_it_says_how_to_keep_them(run: Run, sent: Sent, folder: Path) -> None:
+def test_without_retention_the_error_names_the_setting(run: Run, sent: Sent, folder: Path) -> None:
     sent(orders, 1)
     settings = folder / "reliamq.toml"
     settings.write_text(settings.read_text().partition("[outbox]")[0])
@@ -183,16 +185,16 @@ def test_where_rows_are_not_kept_it_says_how_to_keep_them(run: Run, sent: Sent, 
     assert "sent rows are not kept, so there is nothing to replay; set outbox.keep" in done.stderr
 
 
-def test_an_older_database_is_told_what_it_lacks_until_the_application_was_started(run: Run, folder: Path) -> None:
-    async def older() -> None:
+def test_a_missing_table_is_reported_until_the_application_has_started(run: Run, folder: Path) -> None:
+    async def create_old_tables() -> None:
         async with open_engine(f"sqlite:///{folder}/database.db") as engine:
             await outbox.create_tables_async(engine)
 
-    anyio.run(older)
+    anyio.run(create_old_tables)
     (folder / "one.ndjson").write_text('{"number": 1}\n')
 
     before = run("outbox", "replay", "--since", "2h", "--app", "orders:app")
-    run("publish", "orders", "--app", "orders:app", "--file", "one.ndjson")  # opens it
+    run("publish", "orders", "--app", "orders:app", "--file", "one.ndjson")  # creates the missing table
     after = run("outbox", "replay", "--since", "2h", "--app", "orders:app")
 
     assert (before.returncode, after.returncode) == (2, 0)

@@ -1,4 +1,4 @@
-"""``reliamq publish`` with files as people have them, and with runs that end early."""
+"""`reliamq publish` with various file formats, and with interruptions."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ from reliamq import Reliamq, Settings
 from reliamq.cli.runner import run_async
 from tests.integrations.cli import RELIAMQ
 from tests.integrations.cli.conftest import Run
-from tests.integrations.cli.test_run import wait_until
+from tests.support.timeouts import TIMEOUT_SECONDS
+from tests.support.waiting import wait_until
 
 ORDERS = [{"number": number, "account": f"Zoë {number}"} for number in range(3)]
 LINES = "".join(f"{json.dumps(order, ensure_ascii=False)}\n" for order in ORDERS)
@@ -25,7 +26,7 @@ PUBLISH = ("publish", "orders", "--app", "orders:app", "--file")
 
 
 def stored(folder: Path) -> list[int]:
-    """The numbers of all orders that the broker has, in its order."""
+    """Return the numbers of the orders on the broker, in their stored order."""
 
     async def read() -> list[int]:
         backend = Reliamq(Settings(broker=f"embedded:///{folder}/broker.db")).backend
@@ -50,8 +51,8 @@ def stored(folder: Path) -> list[int]:
     ],
     ids=["gzip", "UTF-16", "UTF-16 without its mark", "array", "array over lines", "object over lines", "CSV", "CR"],
 )
-def test_a_file_in_another_form_is_refused_once_with_the_command_that_mends_it(
-    run: Run, folder: Path, content: bytes, form: str, command: str
+def test_another_file_format_is_refused_with_a_conversion_command(
+    run: Run, folder: Path, content: bytes, file_format: str, command: str
 ) -> None:
     (folder / "file").write_bytes(content)
 
@@ -60,18 +61,18 @@ def test_a_file_in_another_form_is_refused_once_with_the_command_that_mends_it(
     (line,) = done.stderr.splitlines()
     assert (done.returncode, done.stdout) == (2, "")
     assert line.startswith(
-        f"reliamq: --file file: contains {form}, not one JSON object per line; try {command} | reliamq"
+        f"reliamq: --file file: contains {file_format}, not one JSON object per line; try {command} | reliamq"
     )
 
 
-def test_line_ends_of_windows_and_a_byte_order_mark_are_read(run: Run, folder: Path) -> None:
+def test_windows_line_endings_and_a_byte_order_mark_are_accepted(run: Run, folder: Path) -> None:
     (folder / "file").write_bytes(LINES.replace("\n", "\r\n").encode("utf-8-sig"))
 
     assert run(*PUBLISH, "file").stdout == "3 confirmed, 0 not\n"
     assert stored(folder) == [0, 1, 2]
 
 
-def test_of_many_wrong_lines_the_first_are_shown_and_all_are_counted(run: Run, folder: Path) -> None:
+def test_only_the_first_invalid_lines_are_shown_but_all_are_counted(run: Run, folder: Path) -> None:
     (folder / "file").write_text('{"number": "\\u001b[2J"}\n' * 500)
 
     done = run(*PUBLISH, "file")
@@ -81,7 +82,7 @@ def test_of_many_wrong_lines_the_first_are_shown_and_all_are_counted(run: Run, f
     assert len(done.stderr.splitlines()) < 25
 
 
-def test_what_json_or_utf_8_does_not_have_is_refused_by_its_line(run: Run, folder: Path) -> None:
+def test_invalid_json_numbers_and_invalid_utf_8_are_reported_by_line(run: Run, folder: Path) -> None:
     with (folder / "orders.py").open("a") as file:
         file.write("\nclass Price(BaseModel):\n    euros: float\napp.topic('prices', Price, groups=['g'])\n")
     (folder / "file").write_bytes(b'{"euros": NaN}\n{"euros": 1e400}\n{"euros": 1, "shop": "Zo\xeb"}\n{"euros": 2}\n')
@@ -93,7 +94,7 @@ def test_what_json_or_utf_8_does_not_have_is_refused_by_its_line(run: Run, folde
     assert "line 3: 'utf-8' codec can't decode byte 0xeb" in done.stderr
 
 
-def test_a_line_far_over_the_limit_is_not_read_whole_and_stops_no_other(run: Run, folder: Path) -> None:
+def test_an_oversized_line_is_skipped_without_being_read_completely(run: Run, folder: Path) -> None:
     (folder / "file").write_text('{"number": 1}\n{"account": "' + "x" * 100_000 + '"}\n{"number": 3}\n')
 
     done = run(*PUBLISH, "file")
@@ -120,7 +121,7 @@ def test_ids_may_come_from_a_field(run: Run, folder: Path) -> None:
     )
 
 
-def test_a_message_without_the_field_of_its_id_is_refused_because_others_would_share_it(run: Run, folder: Path) -> None:
+def test_a_message_without_its_id_field_is_refused(run: Run, folder: Path) -> None:
     with (folder / "orders.py").open("a") as file:
         file.write("\nclass Mail(BaseModel):\n    to: str | None = None\napp.topic('mails', Mail, groups=['g'])\n")
     (folder / "file").write_text('{"to": "ada"}\n{}\n{}\n')
@@ -131,6 +132,7 @@ def test_a_message_without_the_field_of_its_id_is_refused_because_others_would_s
     assert "line 2: field 'to': the id is missing" in done.stderr
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("number", "inherited"),
     [
@@ -138,12 +140,12 @@ def test_a_message_without_the_field_of_its_id_is_refused_because_others_would_s
         pytest.param(signal.SIGTERM, signal.SIG_IGN, id="a script's background job"),
     ],
 )
-def test_a_run_that_was_interrupted_says_how_far_it_came_and_can_go_on_without_doubling(
+def test_an_interrupted_run_reports_its_progress_and_resumes_without_duplicates(
     run: Run, folder: Path, number: signal.Signals, inherited: signal.Handlers
 ) -> None:
-    noting = "\norders.key = lambda order: (order.number == 2 and Path('third').touch()) or order.account\n"
+    signal_progress = "\norders.key = lambda order: (order.number == 2 and Path('third').touch()) or order.account\n"
     with (folder / "orders.py").open("a") as file:
-        file.write(noting)
+        file.write(signal_progress)
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
     before = signal.signal(signal.SIGINT, inherited)
     process = subprocess.Popen([*RELIAMQ, *PUBLISH, "-"], cwd=folder, text=True, **pipes)
@@ -154,19 +156,19 @@ def test_a_run_that_was_interrupted_says_how_far_it_came_and_can_go_on_without_d
         process.stdin.flush()
         wait_until((folder / "third").exists)
         process.send_signal(number)
-        process.wait(60)  # while more may come on its standard input
-        _, said = process.communicate()
+        process.wait(TIMEOUT_SECONDS)  # its stdin is still open
+        _, stderr = process.communicate()
 
     assert process.returncode == 130
-    assert "interrupted at line 3" in said
+    assert "interrupted at line 3" in stderr
     more = LINES + '{"number": 3}\n'
-    again = run(*PUBLISH, "-", "--run-id", said.split("--run-id ")[1].split()[0], input=more)
+    again = run(*PUBLISH, "-", "--run-id", stderr.split("--run-id ")[1].split()[0], input=more)
     assert again.stdout == "4 confirmed, 0 not\n"
     assert sorted(stored(folder)) == [0, 1, 2, 3]
 
 
 def test_a_command_whose_task_was_cancelled_counts_as_interrupted() -> None:
-    """Python sometimes ends a program so after Ctrl-C."""
+    """Python sometimes ends a program in this way after Ctrl-C."""
 
     async def cancelled() -> None:
         asyncio.current_task().cancel()

@@ -70,7 +70,7 @@ def test_every_id_is_listed_and_stays_text(shop: Service, tmp_path: Path, monkey
     assert '  missing: b\\x1b[31m"\\n\n' in reconcile().out
 
 
-def test_a_terminal_is_asked_before_a_repair(shop: Service, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_terminal_user_must_confirm_a_repair(shop: Service, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(terminal, "sys", SimpleNamespace(stdin=SimpleNamespace(isatty=lambda: True)))
 
     declined = reconcile("--repair", "--json", input="n\n")

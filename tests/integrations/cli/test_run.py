@@ -1,4 +1,4 @@
-"""Supervised workers: a message that kills its process, a killed worker, a clean stop."""
+"""Supervised workers: poison messages, restarts and graceful shutdown."""
 
 from __future__ import annotations
 
@@ -9,8 +9,7 @@ import socket
 import subprocess
 import sys
 import textwrap
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -18,9 +17,12 @@ import pytest
 
 from tests.integrations.cli import RELIAMQ
 from tests.integrations.cli.conftest import Run
+from tests.support.docs import reliamq
 from tests.support.forked_cli import RunningCommand
 from tests.support.servers.closed_port import CLOSED_ADDRESS
-from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
+from tests.support.tiers import full
+from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS, TIMEOUT_SECONDS
+from tests.support.waiting import wait_until
 
 RESTARTING = "could not reach the broker, the database or the schema registry; restarting"
 
@@ -36,18 +38,17 @@ def running_worker(folder: Path, *options: str, workers: int = 1, command: str =
     finally:
         process.send_signal(signal.SIGTERM)
         try:
-            process.wait(20)
+            process.wait(TIMEOUT_SECONDS)
         except subprocess.TimeoutExpired:
             process.kill()
             process.wait()
             raise
 
 
-def wait_until(condition: Callable[[], bool], seconds: float = 60) -> None:
-    deadline = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < deadline, "it did not happen in time"
-        time.sleep(0.1)
+def shorten_lease(folder: Path, seconds: float) -> None:
+    """Let the broker redeliver the messages of a killed worker sooner."""
+    with (folder / "reliamq.toml").open("a") as settings:
+        settings.write(f"lease = {seconds}\n")
 
 
 def handled(folder: Path) -> list[int]:
@@ -56,20 +57,19 @@ def handled(folder: Path) -> list[int]:
 
 
 @pytest.mark.soak
-def test_a_message_that_kills_its_process_ends_as_a_dead_letter_and_its_neighbours_are_handled(
-    run: Run, folder: Path
-) -> None:
+def test_a_poison_message_is_dead_lettered_and_the_other_messages_are_handled(run: Run, folder: Path) -> None:
     """C4"""
+    shorten_lease(folder, 1)
     lines = [json.dumps({"number": number, "account": f"account {number}"}) for number in range(50)]
     lines.insert(20, json.dumps({"number": 1000, "account": "killer"}))
     (folder / "orders.ndjson").write_text("\n".join(lines))
     assert run("publish", "orders", "--app", "orders:app", "--file", "orders.ndjson").returncode == 0
 
     def dead() -> list[dict[str, str]]:
-        return json.loads(run("dead-letters", "list", "--app", "orders:app", "--json").stdout)  # type: ignore[no-any-return]
+        return json.loads(run("dead-letters", "list", "--app", "orders:app", "--json").stdout)
 
     with running_worker(folder):
-        wait_until(lambda: log_of(folder).count("restarting") >= 3, seconds=90)  # its attempts
+        wait_until(lambda: log_of(folder).count("restarting") >= 3)  # once for each attempt
         wait_until(lambda: set(handled(folder)) == set(range(50)))
         wait_until(lambda: bool(dead()))
 
@@ -79,8 +79,10 @@ def test_a_message_that_kills_its_process_ends_as_a_dead_letter_and_its_neighbou
     assert "the process died" in shown["reason"]
 
 
-def test_a_killed_worker_is_started_again_and_its_messages_are_handled(run: Run, folder: Path) -> None:
+@pytest.mark.full
+def test_a_killed_worker_is_restarted_and_its_messages_are_handled(run: Run, folder: Path) -> None:
     """C2"""
+    shorten_lease(folder, 10)
     lines = [json.dumps({"number": number, "account": str(number % 7)}) for number in range(2000)]
     (folder / "orders.ndjson").write_text("\n".join(lines))
     with running_worker(folder, workers=2):
@@ -92,8 +94,9 @@ def test_a_killed_worker_is_started_again_and_its_messages_are_handled(run: Run,
         wait_until(lambda: "was killed by signal 9" in log_of(folder))
 
 
+@pytest.mark.full
 def test_sigterm_ends_all_workers_with_exit_code_0(folder: Path) -> None:
-    """C8, and what the application does at its end is done, although it has idle threads."""
+    """C8. The application's atexit functions run, although it has idle threads."""
     with (folder / "orders.py").open("a") as file:
         file.write(
             "import atexit, concurrent.futures\npool = concurrent.futures.ThreadPoolExecutor()\npool.submit(int)\n"
@@ -102,13 +105,14 @@ def test_sigterm_ends_all_workers_with_exit_code_0(folder: Path) -> None:
     with running_worker(folder, workers=2) as process:
         wait_until(lambda: log_of(folder).count("consuming from") == 2)
         process.send_signal(signal.SIGTERM)
-        assert process.wait(20) == 0
+        assert process.wait(TIMEOUT_SECONDS) == 0
     assert (log_of(folder).count("stopping"), log_of(folder).count("stopped after")) == (2, 2)
     assert len(list(folder.glob("*.ended"))) >= 2
 
 
+@pytest.mark.full
 def test_a_signal_to_the_whole_service_lets_handlers_finish(tmp_path: Path) -> None:
-    """C8: systemd sends one to the workers too, who hear of it from their supervisor as well."""
+    """C8: systemd signals the workers too, so they get a second signal from their supervisor."""
     (tmp_path / "orders.py").write_text(
         textwrap.dedent("""
             import pathlib, anyio
@@ -124,37 +128,39 @@ def test_a_signal_to_the_whole_service_lets_handlers_finish(tmp_path: Path) -> N
             @app.handler(orders, group="g", effects="repeatable")
             async def handle(order: Order) -> None:
                 pathlib.Path("started").touch()
-                await anyio.sleep(2)
+                while "stopping" not in pathlib.Path("worker.log").read_text():
+                    await anyio.sleep(0.05)
+                await anyio.sleep(1)  # the second signal must not cancel the handler
                 pathlib.Path("finished").touch()
         """)
     )
     (tmp_path / "reliamq.toml").write_text('broker = "embedded:///broker.db"\n')
     (tmp_path / "orders.ndjson").write_text('{"number": 1}')
-    command = [*RELIAMQ, "publish", "orders", "--app", "orders:app", "--file", "orders.ndjson"]
-    subprocess.run(command, cwd=tmp_path, check=True, capture_output=True, timeout=60)
+    assert reliamq(tmp_path, "publish", "orders:app", "orders", "--file", "orders.ndjson").returncode == 0
     with running_worker(tmp_path) as process:
         wait_until((tmp_path / "started").exists)
         worker = int(log_of(tmp_path).partition(" started")[0].rpartition(" ")[2])
-        for one in (worker, process.pid):
-            os.kill(one, signal.SIGTERM)
-        assert process.wait(20) == 0
+        for pid in (worker, process.pid):
+            os.kill(pid, signal.SIGTERM)
+        assert process.wait(TIMEOUT_SECONDS) == 0
 
     assert (tmp_path / "finished").exists()
 
 
-WAYS = {
+HANDLERS = {
     "plain": "def handle(order: Order) -> None:\n    work()",
     "to_thread": "async def handle(order: Order) -> None:\n    await asyncio.to_thread(work)",
 }
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
-    ("fails", "way"), [(False, "plain"), (False, "to_thread"), pytest.param(True, "plain", marks=pytest.mark.soak)]
+    ("fails", "kind"), [(False, "plain"), (False, "to_thread"), pytest.param(True, "plain", marks=pytest.mark.soak)]
 )
-def test_a_thread_that_overruns_the_stop_deadline_does_not_hold_up_the_end(
-    tmp_path: Path, fails: bool, way: str
+def test_a_thread_that_overruns_the_stop_deadline_does_not_delay_the_exit(
+    tmp_path: Path, fails: bool, kind: str
 ) -> None:
-    """C8, however the worker ends."""
+    """C8, also if the shutdown fails."""
     (tmp_path / "orders.py").write_text(
         textwrap.dedent(f"""
             import asyncio, contextlib, pathlib, time
@@ -175,20 +181,19 @@ def test_a_thread_that_overruns_the_stop_deadline_does_not_hold_up_the_end(
 
             def work() -> None:
                 pathlib.Path("started").touch()
-                time.sleep(30)
+                time.sleep(3600)
 
             @app.handler(orders, group="g", effects="repeatable")
         """)
-        + WAYS[way]
+        + HANDLERS[kind]
     )
     (tmp_path / "reliamq.toml").write_text('broker = "embedded:///broker.db"\n[worker]\nstop_deadline = 0.5\n')
     (tmp_path / "orders.ndjson").write_text('{"number": 1}')
-    command = [*RELIAMQ, "publish", "orders", "--app", "orders:app", "--file", "orders.ndjson"]
-    subprocess.run(command, cwd=tmp_path, check=True, capture_output=True, timeout=60)
+    assert reliamq(tmp_path, "publish", "orders:app", "orders", "--file", "orders.ndjson").returncode == 0
     with running_worker(tmp_path) as process:
         wait_until((tmp_path / "started").exists)
         process.send_signal(signal.SIGTERM)
-        assert process.wait(10) == 0
+        assert process.wait(TIMEOUT_SECONDS) == 0
 
     assert "still running in a thread" in log_of(tmp_path)
 
@@ -199,7 +204,7 @@ def log_of(folder: Path) -> str:
 
 
 @pytest.mark.soak
-def test_a_broker_that_is_away_at_the_start_is_tried_again_until_it_is_there(run: Run, folder: Path) -> None:
+def test_a_worker_restarts_until_its_broker_is_available(run: Run, folder: Path) -> None:
     (folder / "reliamq.toml").write_text('broker = "embedded:///later/broker.db"\ndatabase = "sqlite:///database.db"\n')
     (folder / "one.ndjson").write_text('{"number": 7}\n')
     with running_worker(folder):
@@ -210,27 +215,28 @@ def test_a_broker_that_is_away_at_the_start_is_tried_again_until_it_is_there(run
     assert "could not be closed cleanly" not in log_of(folder)
 
 
-def test_a_database_that_is_away_at_the_start_is_tried_again(folder: Path) -> None:
+@pytest.mark.full
+def test_a_worker_restarts_while_its_database_is_unavailable(folder: Path) -> None:
     (folder / "reliamq.toml").write_text(
-        f'broker = "embedded:///broker.db"\ndatabase = "postgresql://{CLOSED_ADDRESS}/nobody"\n'
+        f'broker = "embedded:///broker.db"\ndatabase = "postgresql://{CLOSED_ADDRESS}/shop"\n'
     )
     with running_worker(folder):
         wait_until(lambda: log_of(folder).count(RESTARTING) >= 2)
 
 
 @pytest.mark.soak
-def test_the_log_has_what_the_application_says_and_of_clients_only_warnings(folder: Path) -> None:
-    says = """
+def test_the_log_has_info_from_the_application_but_only_warnings_from_libraries(folder: Path) -> None:
+    middleware = """
         import logging
 
         @app.middleware
-        async def say(delivery, call_next):
+        async def log(delivery, call_next):
             logging.getLogger("orders.mine").info("handling")
             logging.getLogger("some.client").info("heartbeat")
             await call_next()
     """
     with (folder / "orders.py").open("a") as file:
-        file.write(textwrap.dedent(says))
+        file.write(textwrap.dedent(middleware))
     with running_worker(folder):
         wait_until(lambda: "consuming from embedded:///broker.db: 'orders' for 'g'" in log_of(folder))
         publish = [*RELIAMQ, "publish", "orders", "--app", "orders:app", "--file", "-"]
@@ -254,22 +260,24 @@ async def lifespan(app):
 app = Reliamq(lifespan=lifespan)"""
 
 
-@pytest.mark.parametrize("command", ["run", "relay"])
-def test_one_signal_ends_what_waits_for_its_broker(folder: Path, command: str) -> None:
-    """And what the application has opened until then is closed."""
+@pytest.mark.parametrize("command", [*full("run"), "relay"])
+def test_one_signal_stops_a_command_that_waits_for_its_broker(folder: Path, command: str) -> None:
+    """The application's lifespan is closed too."""
     application = folder / "orders.py"
     application.write_text(application.read_text().replace("app = Reliamq()", CLOSING))
-    (folder / "reliamq.toml").write_text(f'broker = "kafka://{CLOSED_ADDRESS}"\ndatabase = "sqlite:///database.db"\n')
+    (folder / "reliamq.toml").write_text(
+        f'start_deadline = 3600\nbroker = "kafka://{CLOSED_ADDRESS}"\ndatabase = "sqlite:///database.db"\n'
+    )
     with running_worker(folder, command=command) as process:
         wait_until(lambda: "waiting for the broker" in log_of(folder))
         process.send_signal(signal.SIGTERM)
-        assert process.wait(20) == 0
+        assert process.wait(TIMEOUT_SECONDS) == 0
 
     assert (folder / "closed").exists()
 
 
-@pytest.mark.parametrize("command", ["run", "relay"])
-def test_one_signal_ends_a_start_that_waits_for_something_of_the_applications_own(folder: Path, command: str) -> None:
+@pytest.mark.parametrize("command", [*full("run"), "relay"])
+def test_one_signal_stops_a_startup_that_hangs_in_the_lifespan(folder: Path, command: str) -> None:
     application = folder / "orders.py"
     waiting = 'pathlib.Path("opening").touch()\n        await anyio.sleep_forever()\n        yield'
     lifespan = CLOSING.replace("yield", waiting)
@@ -277,44 +285,47 @@ def test_one_signal_ends_a_start_that_waits_for_something_of_the_applications_ow
     with running_worker(folder, command=command) as process:
         wait_until((folder / "opening").exists)
         process.send_signal(signal.SIGTERM)
-        assert process.wait(10) == 0
+        assert process.wait(TIMEOUT_SECONDS) == 0
 
     assert (folder / "closed").exists()
 
 
-@pytest.mark.parametrize("command", ["run", "relay"])
-def test_one_signal_ends_a_start_on_a_broker_that_never_answers(folder: Path, command: str) -> None:
+@pytest.mark.full
+@pytest.mark.parametrize("command", [*full("run"), "relay"])
+def test_one_signal_stops_a_startup_on_an_unresponsive_broker(folder: Path, command: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         (folder / "reliamq.toml").write_text(
-            f'broker = "rabbitmq://127.0.0.1:{silent.getsockname()[1]}"\ndatabase = "sqlite:///database.db"\n'
+            f'broker = "rabbitmq://127.0.0.1:{silent.getsockname()[1]}?request_timeout_seconds=300"\n'
+            'start_deadline = 3600\ndatabase = "sqlite:///database.db"\n'
         )
         with running_worker(folder, command=command) as process:
             connection, _ = silent.accept()
             with connection:
                 process.send_signal(signal.SIGTERM)
-                assert process.wait(8) == 0
+                assert process.wait(TIMEOUT_SECONDS) == 0
 
 
-def test_a_relay_whose_database_is_away_at_the_start_tries_again_until_a_signal(folder: Path) -> None:
+def test_a_relay_retries_an_unavailable_database_until_a_signal(folder: Path) -> None:
     (folder / "reliamq.toml").write_text(
-        f'broker = "embedded:///broker.db"\ndatabase = "postgresql://{CLOSED_ADDRESS}/nobody"\n'
+        f'broker = "embedded:///broker.db"\ndatabase = "postgresql://{CLOSED_ADDRESS}/shop"\n'
     )
     with running_worker(folder, command="relay") as process:
         wait_until(lambda: log_of(folder).count("; retrying in") >= 2)
         process.send_signal(signal.SIGTERM)
-        assert process.wait(20) == 0
+        assert process.wait(TIMEOUT_SECONDS) == 0
 
 
-def test_a_broker_that_falls_short_from_the_first_start_ends_all_with_exit_code_2(folder: Path) -> None:
+@pytest.mark.full
+def test_insufficient_durability_at_the_first_start_stops_all_workers_with_exit_code_2(folder: Path) -> None:
     (folder / "reliamq.toml").write_text('broker = "embedded:///broker.db"\ndurability = "replicated"\n')
     with running_worker(folder, workers=2) as process:
-        assert process.wait(90) == 2
+        assert process.wait(TIMEOUT_SECONDS) == 2
     assert "required replicated" in log_of(folder)
     assert "restarting" not in log_of(folder)
 
 
-@pytest.mark.parametrize("command", ["run", "relay", "publish"])
-def test_a_database_url_that_cannot_be_right_ends_a_command_at_once(run: Run, folder: Path, command: str) -> None:
+@pytest.mark.parametrize("command", [*full("run"), "relay", "publish"])
+def test_an_invalid_database_url_is_not_retried(run: Run, folder: Path, command: str) -> None:
     (folder / "reliamq.toml").write_text('broker = "embedded:///broker.db"\ndatabase = "sqlite://database.db"\n')
     (folder / "one.ndjson").write_text('{"number": 1}\n')
     arguments = ["orders", "--app", "orders:app", "--file", "one.ndjson"] if command == "publish" else ["orders:app"]
@@ -325,28 +336,29 @@ def test_a_database_url_that_cannot_be_right_ends_a_command_at_once(run: Run, fo
     assert [line for line in done.stderr.splitlines() if line.startswith("reliamq: ") and "sqlite" in line.lower()]
 
 
-def test_how_much_is_logged_can_be_set_for_workers_too(folder: Path) -> None:
+@pytest.mark.full
+def test_the_log_level_applies_to_workers(folder: Path) -> None:
     lifespan = """
 import contextlib, logging
 
 @contextlib.asynccontextmanager
 async def lifespan(app):
     for level in ("debug", "info", "warning"):
-        getattr(logging.getLogger("orders"), level)("said as %s", level)
+        getattr(logging.getLogger("orders"), level)("logged as %s", level)
     yield
 
 app = Reliamq(lifespan=lifespan)"""
     application = folder / "orders.py"
     application.write_text(application.read_text().replace("app = Reliamq()", lifespan))
-    for level, said in (("debug", 3), ("warning", 1)):
+    for level, count in (("debug", 3), ("warning", 1)):
         (folder / "worker.log").write_text("")
         with running_worker(folder, "--log-level", level):
-            wait_until(lambda: "said as warning" in log_of(folder))
-        assert log_of(folder).count("said as") == said
+            wait_until(lambda: "logged as warning" in log_of(folder))
+        assert log_of(folder).count("logged as") == count
 
 
 @pytest.mark.soak
-def test_a_relay_says_that_it_runs_and_how_much_it_sent(run: Run, folder: Path) -> None:
+def test_a_relay_logs_its_start_and_its_message_count(run: Run, folder: Path) -> None:
     place = (
         "from orders import *\nfrom reliamq import outbox\nfrom reliamq.database import open_sync_engine\n"
         "from sqlalchemy.orm import Session\nimport anyio\nanyio.run(app.create_tables)\n"
@@ -357,14 +369,15 @@ def test_a_relay_says_that_it_runs_and_how_much_it_sent(run: Run, folder: Path) 
     with running_worker(folder, command="relay") as process:
         wait_until(lambda: '"waiting": 0' in run("outbox", "status", "--app", "orders:app", "--json").stdout)
         process.send_signal(signal.SIGTERM)
-        assert process.wait(20) == 0
+        assert process.wait(TIMEOUT_SECONDS) == 0
 
     assert "relaying from sqlite:///database.db to embedded:///broker.db" in log_of(folder)
     assert "1 sent and confirmed, 0 rejected" in log_of(folder)
 
 
-def test_a_signal_that_comes_while_a_worker_is_being_started_reaches_it(tmp_path: Path) -> None:
-    """C8: else one signal would end all but that one, and the supervisor would wait for it."""
+@pytest.mark.full
+def test_a_signal_reaches_a_worker_that_is_being_started(tmp_path: Path) -> None:
+    """C8: otherwise this worker would keep running, and the supervisor would wait for it."""
     supervise = (
         "import os, signal, subprocess, sys; from reliamq.cli.supervisor import Supervisor\n"
         "start = subprocess.Popen.__init__\n"
@@ -378,7 +391,8 @@ def test_a_signal_that_comes_while_a_worker_is_being_started_reaches_it(tmp_path
     assert done.returncode == 0
 
 
-def test_a_worker_that_cannot_be_started_for_lack_of_memory_ends_no_other(tmp_path: Path) -> None:
+@pytest.mark.full
+def test_a_failure_to_spawn_a_worker_is_retried(tmp_path: Path) -> None:
     supervise = (
         "import os, signal, subprocess, sys; from reliamq.cli.supervisor import Supervisor\n"
         "start, failed = subprocess.Popen.__init__, []\n"
@@ -398,13 +412,14 @@ def test_a_worker_that_cannot_be_started_for_lack_of_memory_ends_no_other(tmp_pa
     assert "a worker cannot be started: no memory; retrying in" in done.stderr
 
 
-def test_a_refusal_after_workers_have_run_well_does_not_stop_those_that_run(tmp_path: Path) -> None:
-    """Somebody changes the configuration while one worker is started again."""
+@pytest.mark.full
+def test_a_configuration_error_after_a_stable_run_does_not_stop_the_supervisor(tmp_path: Path) -> None:
+    """The configuration is edited while a worker restarts."""
     worker = "import pathlib, sys, time; old = pathlib.Path('old'); again = old.exists(); old.touch()"
-    worker += "; time.sleep(0.5); sys.exit(2 if again else 1)"
+    worker += "; sys.exit(2 if again else 1)"
     supervise = (
         "import sys, logging; logging.basicConfig(level='INFO'); from reliamq.cli import supervisor\n"
-        f"supervisor.STABLE_SECONDS = 0.3\nsupervisor.Supervisor([sys.executable, '-c', {worker!r}], 1).run()\n"
+        f"supervisor.STABLE_SECONDS = 0\nsupervisor.Supervisor([sys.executable, '-c', {worker!r}], 1).run()\n"
     )
     with (tmp_path / "log").open("wb") as log:
         process = subprocess.Popen([sys.executable, "-c", supervise], cwd=tmp_path, stderr=log)
@@ -412,4 +427,4 @@ def test_a_refusal_after_workers_have_run_well_does_not_stop_those_that_run(tmp_
         wait_until(lambda: "exited with code 2; restarting" in (tmp_path / "log").read_text())
     finally:
         process.terminate()
-        process.wait(20)
+        process.wait(TIMEOUT_SECONDS)

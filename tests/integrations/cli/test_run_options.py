@@ -16,7 +16,9 @@ from reliamq import outbox
 from reliamq.database import open_sync_engine
 from reliamq.topics import Topic
 from tests.integrations.cli.conftest import Run
-from tests.integrations.cli.test_run import handled, running_worker, wait_until
+from tests.integrations.cli.test_run import handled, log_of, running_worker
+from tests.support.timeouts import TIMEOUT_SECONDS
+from tests.support.waiting import wait_until
 
 MORE_HANDLERS = """
 refunds = app.topic("refunds", Order)
@@ -37,11 +39,6 @@ def more_handlers(folder: Path) -> None:
         file.write(MORE_HANDLERS)
 
 
-def log_of(folder: Path) -> str:
-    log = folder / "worker.log"
-    return log.read_text() if log.exists() else ""
-
-
 def started(folder: Path, role: str) -> list[int]:
     return [int(pid) for pid in re.findall(rf"{role} (\d+) started", log_of(folder))]
 
@@ -51,6 +48,7 @@ def add_to_outbox(folder: Path, number: int) -> None:
         outbox.add(session, Topic("orders", Order, key=lambda order: "ada"), Order(number=number))
 
 
+@pytest.mark.full
 def test_only_the_handlers_that_match_a_group_and_a_topic_run(folder: Path) -> None:
     with running_worker(folder, "--group", "g", "--group", "mail", "--topic", "orders"):
         wait_until(lambda: "consuming from" in log_of(folder))
@@ -99,7 +97,7 @@ def test_the_relay_is_monitored_and_stops_gracefully(folder: Path) -> None:
         (address,) = re.findall(r"http://\S+", log_of(folder))
         add_to_outbox(folder, 1)
 
-        with httpx.Client(base_url=address, trust_env=False, timeout=60) as client:
+        with httpx.Client(base_url=address, trust_env=False, timeout=TIMEOUT_SECONDS) as client:
             wait_until(lambda: handled(folder) == [1] and client.get("/readyz").is_success)
             wait_until(lambda: "reliamq_outbox_last_progress_seconds " in client.get("/metrics").text)
 
@@ -115,7 +113,7 @@ def test_one_relay_serves_several_workers_and_is_restarted_alone(folder: Path) -
         (relay,) = started(folder, "relay")
 
         os.kill(relay, signal.SIGKILL)
-        wait_until(lambda: "relay: " in httpx.get(f"{address}/readyz", trust_env=False, timeout=60).text)
+        wait_until(lambda: "relay: " in httpx.get(f"{address}/readyz", trust_env=False, timeout=TIMEOUT_SECONDS).text)
         add_to_outbox(folder, 1)
         wait_until(lambda: handled(folder) == [1])
 

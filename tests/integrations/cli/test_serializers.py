@@ -64,6 +64,7 @@ def test_a_relay_needs_no_registry(project: Path) -> None:
     assert "registry" not in log.read_text().replace(str(project), "")
 
 
+@pytest.mark.full
 def test_a_supervised_relay_runs_while_the_workers_cannot_reach_the_registry(project: Path) -> None:
     with (project / "reliamq.toml").open("a") as settings:
         settings.write(f'start_deadline = 0\n[registry]\nurl = "http://{CLOSED_ADDRESS}"\n')

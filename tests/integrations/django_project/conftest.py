@@ -1,3 +1,3 @@
 from tests.support.django_fixtures import project as project
 
-collect_ignore = ["trials"]  # ``manage.py test`` runs those
+collect_ignore = ["testapp"]  # `manage.py test` runs these tests

@@ -8,12 +8,13 @@ from pathlib import Path
 import pytest
 
 from tests.core.database.conftest import PORTS, query
-from tests.integrations.django_project.project import Project, eventually
-from tests.integrations.django_project.test_kills import assert_once, place_orders
+from tests.integrations.django_project.project import Project
+from tests.integrations.django_project.test_kills import assert_exactly_once, place_orders
 from tests.support.servers.cluster import free_ports
 from tests.support.servers.postgresql import run_postgresql
+from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.xdist_group("own databases")
+pytestmark = [pytest.mark.full("postgresql"), pytest.mark.xdist_group("own databases")]
 
 ROTATING_BACKEND = """
 from pathlib import Path
@@ -53,7 +54,7 @@ def make_primary(port, is_primary):
 
 def write(*_):
     with connection.cursor() as cursor:
-        cursor.execute("INSERT INTO trials_note (text) VALUES ('')")
+        cursor.execute("INSERT INTO testapp_note (text) VALUES ('')")
         cursor.execute("SELECT inet_server_port(), current_setting('tcp_keepalives_idle')")
         used.append(cursor.fetchone())
 
@@ -92,10 +93,10 @@ anyio.run(main)
 
 def test_a_worker_leaves_a_demoted_primary_although_its_connections_are_pooled(tmp_path: Path) -> None:
     first, second = free_ports(2, PORTS)
-    with run_postgresql(port=first) as one, run_postgresql(port=second) as other:
-        project = Project(tmp_path / "project", Path(sys.executable), one.url("postgres"))
+    with run_postgresql(port=first) as first_server, run_postgresql(port=second) as second_server:
+        project = Project(tmp_path / "project", Path(sys.executable), first_server.url("postgres"))
         project.manage("migrate", "--run-syncdb")
-        project.configure(f"DATABASES['default']['PORT'] = {other.port}")
+        project.configure(f"DATABASES['default']['PORT'] = {second_server.port}")
         project.manage("migrate", "--run-syncdb")
         pool = {"min_size": 1, "max_size": 1}
         entry = {"HOST": "127.0.0.1,127.0.0.1", "PORT": f"{first},{second}", "OPTIONS": {"pool": pool}}
@@ -116,18 +117,18 @@ def test_every_connection_gets_its_credentials_from_the_backend(tmp_path: Path) 
         (project.folder / "rotating" / "base.py").write_text(ROTATING_BACKEND)
         entry = {"ENGINE": "rotating", "USER": "shop", "OPTIONS": {"token_file": str(token)}}
         project.configure(f"DATABASES['default'] |= {entry}", "RELIAMQ['relay'] = {'listen': True}")
-        place_orders(project, 1, deaths={})
+        place_orders(project, 1, crashes={})
         listeners = "SELECT pid FROM pg_stat_activity WHERE query LIKE 'LISTEN%'"
 
         with project.running("reliamq", "relay"), project.running("reliamq", "run"):
-            assert_once(project, 1)
-            eventually(lambda: query(url, listeners))
+            assert_exactly_once(project, 1)
+            wait_until(lambda: query(url, listeners))
             before = query(url, listeners)
 
             query(url, "ALTER ROLE shop PASSWORD 'second'")
             token.write_text("second")
             query(url, "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'shop'")
-            place_orders(project, 1, deaths={})
+            place_orders(project, 1, crashes={})
 
-            eventually(lambda: len(query(url, "SELECT 1 FROM trials_note")) == 2)
-            eventually(lambda: set(query(url, listeners)) - set(before))
+            wait_until(lambda: len(query(url, "SELECT 1 FROM testapp_note")) == 2)
+            wait_until(lambda: set(query(url, listeners)) - set(before))

@@ -13,6 +13,7 @@ from tests.support.dev_command import READY, WAITING, replace_in, running_dev
 from tests.support.waiting import wait_until
 
 
+@pytest.mark.full
 def test_manage_py_reloads_and_survives_a_syntax_error(project: Project) -> None:
     handlers = project.folder / "shop" / "handlers.py"
     setup = "print('set up in', os.getpid(), flush=True)"

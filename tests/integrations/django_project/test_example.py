@@ -6,7 +6,6 @@ import os
 import re
 import shlex
 import shutil
-import socket
 import subprocess
 import sys
 import zipfile
@@ -19,24 +18,20 @@ import pytest
 
 from tests import ROOT
 from tests.integrations.django_project.environments import newest_python
-from tests.integrations.django_project.project import EXAMPLE, LEFT_BY_A_RUN, eventually, running
+from tests.integrations.django_project.project import EXAMPLE, GENERATED_FILES, running
 from tests.support.installing import system_program
-from tests.support.servers.cluster import free_ports
+from tests.support.servers.cluster import free_ports, is_listening
 from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
+from tests.support.waiting import wait_until
 
 STEP = re.compile(r"^\$ (.*)\n((?:[^$`].*\n)*)", re.M)
-LASTING = ("runserver", "reliamq relay", "reliamq run")
-
-
-def listens(port: int) -> bool:
-    with socket.socket() as client:
-        return client.connect_ex(("127.0.0.1", port)) == 0
+LONG_RUNNING = ("runserver", "reliamq relay", "reliamq run")
 
 
 @pytest.mark.parametrize("django", ["newest", pytest.param("installed", marks=pytest.mark.soak)])
-@pytest.mark.server
+@pytest.mark.full("tutorial")
 def test_the_readme_of_the_example_runs_as_it_is_written(django: str, tmp_path: Path) -> None:
-    folder = shutil.copytree(EXAMPLE, tmp_path / "shop", ignore=LEFT_BY_A_RUN)
+    folder = shutil.copytree(EXAMPLE, tmp_path / "shop", ignore=GENERATED_FILES)
     (port,) = free_ports(1, range(11_000, 12_000))
     programs = {
         "python": str(newest_python() if django == "newest" else sys.executable),
@@ -55,28 +50,28 @@ def test_the_readme_of_the_example_runs_as_it_is_written(django: str, tmp_path: 
         for line, expected in STEP.findall((folder / "README.md").read_text().replace("8000", str(port))):
             name, *arguments = shlex.split(line)
             command = [programs[name], *arguments]
-            if any(words in line for words in LASTING):
+            if any(words in line for words in LONG_RUNNING):
                 processes.enter_context(running(command, folder, environment))
-                eventually(partial(listens, port))
+                wait_until(partial(is_listening, port))
             elif "-d" in arguments:
                 assert prints(command, expected)
             else:
-                eventually(partial(prints, command, expected))
+                wait_until(partial(prints, command, expected))
 
 
-def bare(code: str) -> str:
-    """Without what changes when lines are broken in other places."""
+def normalized(code: str) -> str:
+    """Remove the characters that depend on line wrapping."""
     return re.sub(r"[\s,]", "", code)
 
 
-def test_each_line_of_code_in_the_manual_is_in_the_example_or_in_the_trials() -> None:
-    files = [*EXAMPLE.rglob("*.py"), *(Path(__file__).parent / "trials").rglob("*.py")]
-    code = "".join(bare(file.read_text()) for file in files)
+def test_each_line_of_code_in_the_manual_is_in_the_example_or_in_the_test_app() -> None:
+    files = [*EXAMPLE.rglob("*.py"), *(Path(__file__).parent / "testapp").rglob("*.py")]
+    code = "".join(normalized(file.read_text()) for file in files)
     blocks = re.findall(r"```python\n(.*?)```", (ROOT / "docs" / "guides/django.md").read_text(), re.DOTALL)
     lines = [line.partition("#")[0] for block in blocks for line in block.splitlines() if "..." not in line]
 
     assert len(lines) > 15
-    assert [line for line in lines if bare(line) not in code] == []
+    assert [line for line in lines if normalized(line) not in code] == []
 
 
 @pytest.mark.soak

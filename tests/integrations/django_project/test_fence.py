@@ -1,4 +1,4 @@
-"""Both guards know the statements that would end a handler's transaction, whatever comments they have."""
+"""Both inbox guards detect statements that would end a handler's transaction, also if they contain comments."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from reliamq.idempotency.fence import ends_transaction
 @pytest.mark.parametrize(
     "statement", ["commit;", "/* a\n tag */ COMMIT", "-- a tag\nEND", "COMMIT/**/", "ROLLBACK -- to be safe", "; BEGIN"]
 )
-def test_a_statement_that_ends_the_transaction_is_known(statement: str) -> None:
+def test_a_statement_that_ends_the_transaction_is_detected(statement: str) -> None:
     assert ends_transaction(statement, "postgresql")
 
 
@@ -22,5 +22,5 @@ def test_other_statements_may_run(statement: str) -> None:
 
 
 @pytest.mark.parametrize("statement", ["# a tag\nDROP TABLE one", "/*!50000 TRUNCATE one */"])
-def test_only_mysql_commits_before_a_change_of_a_table(statement: str) -> None:
+def test_only_mysql_commits_implicitly_before_ddl(statement: str) -> None:
     assert (ends_transaction(statement, "mariadb"), ends_transaction(statement, "sqlite")) == (True, False)

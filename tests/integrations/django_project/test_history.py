@@ -6,7 +6,8 @@ import json
 
 import pytest
 
-from tests.integrations.django_project.project import Project, eventually
+from tests.integrations.django_project.project import Project
+from tests.support.waiting import wait_until
 
 FOLLOWING_HANDLER = """
 
@@ -37,7 +38,7 @@ def test_manage_py_migrates_the_indexes_and_shows_a_chain(project: Project) -> N
 
     assert project.manage("reliamq", "outbox", "create-indexes").endswith("1 created\n")
     with project.running("reliamq", "run", "--relay"):
-        eventually(lambda: len(project.rows("SELECT 1 FROM reliamq_outbox_sent")) == 2)
+        wait_until(lambda: len(project.rows("SELECT 1 FROM reliamq_outbox_sent")) == 2)
 
     (first,) = json.loads(project.manage("reliamq", "history", "bob", "--json").splitlines()[0])["messages"]
     (second,) = first["caused"]

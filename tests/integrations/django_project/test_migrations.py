@@ -1,4 +1,4 @@
-"""``manage.py migrate`` makes what ``create_tables`` makes, and adopts what that has made."""
+"""`manage.py migrate` creates the same tables as `create_tables`, and adopts existing ones."""
 
 from __future__ import annotations
 
@@ -27,24 +27,30 @@ def create_tables(url: str, names: TableSettings, *, keep: bool) -> None:
         saga_tables(names).metadata.create_all(engine)
 
 
-def take_tables(url: str, names: TableSettings) -> dict[str, Any]:
-    """Drop the tables of reliamq, and return all that the database said about them."""
+def dump_and_drop_tables(url: str, names: TableSettings) -> dict[str, Any]:
+    """Drop reliamq's tables, and return their definitions and rows."""
     tables = metadata_for(names)
     with open_sync_engine(url) as engine, engine.begin() as connection:
         found = {
-            one.name: [*about(connection, one), connection.execute(select(one)).all()] for one in tables.sorted_tables
+            table.name: [*describe(connection, table), connection.execute(select(table)).all()]
+            for table in tables.sorted_tables
         }
         tables.drop_all(connection)
     return found
 
 
-def about(connection: Connection, table: Any) -> list[object]:
+def describe(connection: Connection, table: Any) -> list[object]:
     if connection.dialect.name == "sqlite":
         query = "SELECT name, sql FROM sqlite_master WHERE tbl_name = ? ORDER BY name"
         return list(connection.exec_driver_sql(query, (table.name,)))
-    there = inspect(connection)
-    asks = there.get_columns, there.get_pk_constraint, there.get_indexes, there.get_unique_constraints
-    return [repr(ask(table.name, table.schema)) for ask in (*asks, there.get_table_options)]
+    inspector = inspect(connection)
+    getters = (
+        inspector.get_columns,
+        inspector.get_pk_constraint,
+        inspector.get_indexes,
+        inspector.get_unique_constraints,
+    )
+    return [repr(getter(table.name, table.schema)) for getter in (*getters, inspector.get_table_options)]
 
 
 def names_for(project: Project) -> TableSettings:
@@ -53,27 +59,27 @@ def names_for(project: Project) -> TableSettings:
     return TableSettings(**names)
 
 
-@matrix("installed-sqlite")
-def test_the_migration_makes_the_tables_and_rows_that_create_tables_makes(project: Project) -> None:
+@matrix(full=["installed-sqlite", "installed-mysql"])
+def test_the_migration_creates_the_same_tables_and_rows_as_create_tables(project: Project) -> None:
     names = names_for(project)
 
     project.manage("migrate", "reliamq")
-    migrated = take_tables(project.url, names)
+    migrated = dump_and_drop_tables(project.url, names)
     create_tables(project.url, names, keep=True)
 
-    assert migrated == take_tables(project.url, names)
+    assert migrated == dump_and_drop_tables(project.url, names)
 
 
 @matrix()
 def test_an_installation_from_before_django_is_adopted_and_completed(project: Project) -> None:
     names = names_for(project)
     create_tables(project.url, names, keep=True)
-    whole = take_tables(project.url, names)
+    complete = dump_and_drop_tables(project.url, names)
     create_tables(project.url, names, keep=False)
 
     project.manage("migrate")
 
-    assert take_tables(project.url, names) == whole
+    assert dump_and_drop_tables(project.url, names) == complete
 
 
 @matrix()
@@ -87,7 +93,7 @@ def test_an_installation_from_before_message_history_gets_its_tables(project: Pr
     assert project.rows("SELECT name FROM reliamq_history_progress") == []
 
 
-def test_the_tables_are_those_for_which_there_are_migrations() -> None:
+def test_every_schema_change_has_a_migration() -> None:
     """If this fails, add a migration that changes existing tables and leaves new ones alone; then note the digest."""
     tables = metadata_for(TableSettings()).sorted_tables
     statements = [*map(CreateTable, tables), *(CreateIndex(index) for table in tables for index in table.indexes)]
@@ -97,15 +103,15 @@ def test_the_tables_are_those_for_which_there_are_migrations() -> None:
 
 
 @pytest.mark.soak
-def test_a_worker_makes_no_tables_but_ends_with_2_and_says_what_to_do(project: Project) -> None:
-    said = project.manage("reliamq", "run", code=2)
+def test_a_worker_without_tables_exits_with_2_and_recommends_migrate(project: Project) -> None:
+    output = project.manage("reliamq", "run", code=2)
 
-    assert "run 'manage.py migrate" in said
-    assert "Traceback" not in said
+    assert "run 'manage.py migrate" in output
+    assert "Traceback" not in output
     assert project.rows("SELECT name FROM sqlite_master") == []
 
 
 @pytest.mark.soak
-def test_the_statements_of_the_migration_can_be_read_first(project: Project) -> None:
+def test_sqlmigrate_prints_the_statements_without_running_them(project: Project) -> None:
     assert "CREATE TABLE reliamq_outbox (" in project.manage("sqlmigrate", "reliamq", "0001")
     assert project.rows("SELECT name FROM sqlite_master") == []

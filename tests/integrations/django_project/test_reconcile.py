@@ -7,7 +7,8 @@ from contextlib import closing
 
 import pytest
 
-from tests.integrations.django_project.project import Project, eventually
+from tests.integrations.django_project.project import Project
+from tests.support.waiting import wait_until
 
 ADD = """
 from django.db import transaction
@@ -30,13 +31,13 @@ def test_a_lost_message_is_found_and_repaired(project: Project) -> None:
         return len(project.rows(f"SELECT message_id FROM reliamq_{rows}"))
 
     with project.running("reliamq", "relay") as relay:
-        eventually(lambda: not count("outbox"))
+        wait_until(lambda: not count("outbox"))
         assert relay.stop() == 0
     with closing(sqlite3.connect(project.folder / "broker.db")) as broker, broker:
         broker.execute("DELETE FROM message WHERE id = 'order-1'")
 
     with project.running("reliamq", "run"):
-        eventually(lambda: count("processed WHERE group_name = 'accounting'") == 1)
+        wait_until(lambda: count("processed WHERE group_name = 'accounting'") == 1)
         assert "1 handled + 1 missing\n  missing: order-1\n" in project.manage("reliamq", "reconcile", code=1)
         project.manage("reliamq", "reconcile", "--repair")
-        eventually(lambda: count("processed WHERE group_name = 'accounting'") == 2)
+        wait_until(lambda: count("processed WHERE group_name = 'accounting'") == 2)

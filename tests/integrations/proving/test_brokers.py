@@ -1,10 +1,9 @@
-"""Brokers are killed by a command of the user's: one at a time, and whatever happens started again."""
+"""The user's command kills one broker at a time, and the broker is always restarted."""
 
 from __future__ import annotations
 
 import shlex
 import sys
-import time
 from pathlib import Path
 
 import pytest
@@ -12,9 +11,10 @@ import pytest
 from reliamq.proving.brokers import BrokerKiller
 from reliamq.spi import ConfigurationError
 from tests.support.forked_cli import run_forked
+from tests.support.waiting import wait_until
 
 CLUSTER = """\
-import pathlib, sys, time
+import sys
 verb, *name = sys.argv[1:]
 with open({log!r}, "a") as log:
     log.write(" ".join([verb, *name]) + chr(10))
@@ -23,22 +23,22 @@ if verb == "list":
 if verb in {failing!r}:
     sys.exit("it would not " + verb)
 if verb == "start":
-    time.sleep({start_seconds})
     with open({log!r}, "a") as log:
-        log.write("whole" + chr(10))
+        log.write("recovered" + chr(10))
 """
 
 
 class Cluster:
-    """A command that writes down what it is told.  failing: verbs that it cannot do."""
+    """A command that logs its arguments, and fails for the verbs in `failing`."""
 
-    def __init__(self, folder: Path, *failing: str, start_seconds: float = 0.0) -> None:
-        self._log, script = folder / "log", folder / "cluster.py"
-        script.write_text(CLUSTER.format(log=str(self._log), failing=failing, start_seconds=start_seconds))
-        self.command = f"{sys.executable} '{script}'"
+    def __init__(self, folder: Path, *failing: str) -> None:
+        self._log = folder / "log"
+        script = folder / "cluster.py"
+        script.write_text(CLUSTER.format(log=str(self._log), failing=failing))
+        self.command = f"{sys.executable} -S '{script}'"
 
     @property
-    def told(self) -> list[str]:
+    def calls(self) -> list[str]:
         return self._log.read_text().splitlines() if self._log.exists() else []
 
     def killer(self, seed: int = 1) -> BrokerKiller:
@@ -46,13 +46,10 @@ class Cluster:
 
 
 def wait_for_kills(killer: BrokerKiller, count: int) -> None:
-    deadline = time.monotonic() + 30
-    while len(killer.kills) < count:
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
+    wait_until(lambda: len(killer.kills) >= count)
 
 
-def test_no_broker_is_killed_before_the_last_one_is_whole(tmp_path: Path) -> None:
+def test_no_broker_is_killed_before_the_previous_one_has_recovered(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path)
     killer = cluster.killer()
     killer.start()
@@ -60,12 +57,12 @@ def test_no_broker_is_killed_before_the_last_one_is_whole(tmp_path: Path) -> Non
     killer.wait()
 
     assert not killer.is_active
-    expected = [line for _, name in killer.kills for line in (f"kill {name}", f"start {name}", "whole")]
-    assert cluster.told == ["list", *expected]
+    expected = [line for _, name in killer.kills for line in (f"kill {name}", f"start {name}", "recovered")]
+    assert cluster.calls == ["list", *expected]
     assert {name for _, name in killer.kills} == {"one", "two"}
 
 
-def test_who_is_killed_is_chosen_by_the_seed(tmp_path: Path) -> None:
+def test_the_seed_determines_which_brokers_are_killed(tmp_path: Path) -> None:
     chosen = []
     for _ in range(2):
         killer = Cluster(tmp_path).killer(seed=7)
@@ -78,22 +75,19 @@ def test_who_is_killed_is_chosen_by_the_seed(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("verb", "kills"), [("kill", 0), ("start", 1)])
-def test_a_command_that_fails_is_told_and_the_broker_is_started(tmp_path: Path, verb: str, kills: int) -> None:
+def test_a_failed_command_is_reported_and_the_broker_is_restarted(tmp_path: Path, verb: str, kills: int) -> None:
     cluster = Cluster(tmp_path, verb)
     killer = cluster.killer()
     killer.start()
-    killer.wait()
-    while killer.is_active:
-        time.sleep(0.01)
+    wait_until(lambda: not killer.is_active)
 
-    if len(cluster.told) > 1:  # it may have been told to end before it began
-        assert len(killer.kills) == kills
-        assert cluster.told[2].startswith("start ")
-        with pytest.raises(ConfigurationError, match=f"{verb} (one|two)' exited with code 1: it would not {verb}"):
-            killer.check()
+    assert len(killer.kills) == kills
+    assert cluster.calls[2].startswith("start ")
+    with pytest.raises(ConfigurationError, match=f"{verb} (one|two)' exited with code 1: it would not {verb}"):
+        killer.check()
 
 
-WRONG = {
+INVALID_ARGUMENTS = {
     "--kill-broker /nowhere": "'/nowhere list' cannot be run: No such file or directory",
     "--kill-broker false": "'false list' exited with code 1",
     "--kill-broker true": "'true list' listed no brokers",
@@ -104,11 +98,11 @@ WRONG = {
 }
 
 
-@pytest.mark.parametrize("arguments", WRONG)
-def test_what_cannot_kill_brokers_is_refused_before_anything_runs(arguments: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("arguments", INVALID_ARGUMENTS)
+def test_an_unusable_kill_command_is_refused_before_the_run(arguments: str, tmp_path: Path) -> None:
     words = ["prove", "--messages", "20", *shlex.split(arguments)]
     done = run_forked(words, folder=tmp_path, files=tmp_path)
 
     assert done.returncode == 2
-    assert WRONG[arguments] in done.stderr
+    assert INVALID_ARGUMENTS[arguments] in done.stderr
     assert done.stderr.count("\n") == 1

@@ -1,4 +1,4 @@
-"""The checker finds every planted fault, and nothing where there is none."""
+"""The checker finds every injected violation, and has no false positives."""
 
 from __future__ import annotations
 
@@ -13,21 +13,21 @@ KEYS = ("ada", "bob", "eve")
 
 @st.composite
 def runs(draw: st.DrawFn) -> tuple[list[Entry], list[Entry]]:
-    """A run without a fault: every key's effects in its order, keys mixed."""
+    """Generate a correct run: the effects of each key are in order, and the keys are interleaved."""
     counts = {key: draw(st.integers(1, 6)) for key in KEYS}
     committed = [Entry(f"{key}-{n}", key, n, n) for key, count in counts.items() for n in range(1, count + 1)]
-    turns = draw(st.permutations([one.key for one in committed]))
-    waiting = {key: [one for one in committed if one.key == key] for key in KEYS}
-    effects = [waiting[key].pop(0) for key in turns]
+    key_sequence = draw(st.permutations([entry.key for entry in committed]))
+    pending = {key: [entry for entry in committed if entry.key == key] for key in KEYS}
+    effects = [pending[key].pop(0) for key in key_sequence]
     return committed, effects
 
 
 def balances(effects: list[Entry]) -> dict[str, int]:
-    return {key: sum(one.amount for one in effects if one.key == key) for key in KEYS}
+    return {key: sum(entry.amount for entry in effects if entry.key == key) for key in KEYS}
 
 
 @given(runs())
-def test_a_run_without_a_fault_holds(run: tuple[list[Entry], list[Entry]]) -> None:
+def test_a_correct_run_passes(run: tuple[list[Entry], list[Entry]]) -> None:
     committed, effects = run
 
     assert check(Facts(committed, effects, balances=balances(effects))).holds
@@ -36,12 +36,12 @@ def test_a_run_without_a_fault_holds(run: tuple[list[Entry], list[Entry]]) -> No
 @given(runs(), st.randoms())
 def test_a_missing_effect_is_lost(run: tuple[list[Entry], list[Entry]], choose: random.Random) -> None:
     committed, effects = run
-    gone = choose.choice(effects)
-    left = [one for one in effects if one is not gone]
-    verdict = check(Facts(committed, left, confirmed=[gone.message_id], balances=balances(left)))
+    missing = choose.choice(effects)
+    remaining = [entry for entry in effects if entry is not missing]
+    verdict = check(Facts(committed, remaining, confirmed=[missing.message_id], balances=balances(remaining)))
 
     assert (verdict.lost, verdict.false_confirms) == (1, 1)
-    assert verdict.examples["lost"] == [gone.message_id]
+    assert verdict.examples["lost"] == [missing.message_id]
     assert verdict.unbalanced == 1
 
 
@@ -81,7 +81,7 @@ def test_a_dead_letter_is_not_lost_and_redeliveries_are_counted() -> None:
     assert (verdict.redelivered, verdict.dead_letters) == (1, 1)
 
 
-def test_what_was_in_flight_at_an_interruption_is_not_lost_and_not_missing_from_a_balance() -> None:
+def test_messages_in_flight_at_an_interruption_are_neither_lost_nor_unbalanced() -> None:
     committed = [Entry(str(n), "ada", n, n) for n in (1, 2, 3)]
     facts = Facts(committed, [Entry("1", "ada", 1, 1)], confirmed=["1", "2"], balances={"ada": 1}, interrupted=True)
     verdict = check(facts)
@@ -90,7 +90,7 @@ def test_what_was_in_flight_at_an_interruption_is_not_lost_and_not_missing_from_
     assert (verdict.lost, verdict.in_flight) == (0, 2)
 
 
-def test_what_a_later_one_of_its_key_overtook_is_lost_also_in_a_run_that_was_interrupted() -> None:
+def test_an_overtaken_message_is_lost_even_in_an_interrupted_run() -> None:
     committed = [Entry(str(n), "ada", n) for n in (1, 2, 3)] + [Entry("b", "bob", 1)]
     facts = Facts(committed, [Entry("2", "ada", 2), Entry("2", "ada", 2)], interrupted=True)
     verdict = check(facts)

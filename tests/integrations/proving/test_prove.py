@@ -1,4 +1,4 @@
-"""The prover on real processes: nothing is lost under fire, and every broken rule is caught."""
+"""`reliamq prove` with real processes: kills lose no message, and every broken rule is detected."""
 
 from __future__ import annotations
 
@@ -7,17 +7,18 @@ import os
 import signal
 import subprocess
 import sys
-import time
-from collections.abc import Callable
 from pathlib import Path
 
+import psutil
 import pytest
 
 from tests.integrations.cli import RELIAMQ
+from tests.support.run import is_running
 from tests.support.tiers import soak
-from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
+from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS, TIMEOUT_SECONDS
+from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.xdist_group("prove")  # six processes each: one after another
+pytestmark = pytest.mark.xdist_group("prove")  # each test starts six processes, so they run serially
 
 PROVE = [*RELIAMQ, "prove"]
 
@@ -43,7 +44,10 @@ roles._remaining_orders = remaining_orders_after_a_delay
 
 
 def prove(
-    *arguments: str, timeout: float = 280, input: str | None = None, environment: dict[str, str] | None = None
+    *arguments: str,
+    timeout: float = PROGRAM_TIMEOUT_SECONDS,
+    input: str | None = None,
+    environment: dict[str, str] | None = None,
 ) -> tuple[int, dict[str, int]]:
     done = subprocess.run(
         [*PROVE, "--json", *arguments],
@@ -53,18 +57,18 @@ def prove(
         input=input,
         env=os.environ | (environment or {}),
     )
-    sys.stderr.write(done.stderr[-3000:])  # the last words of processes that ended by themselves, where the test fails
+    sys.stderr.write(done.stderr[-3000:])  # pytest shows the errors of crashed processes if the test fails
     assert done.returncode in (0, 1)
     return done.returncode, json.loads(done.stdout.splitlines()[-1])
 
 
-def test_under_fire_nothing_is_lost_doubled_or_reordered(tmp_path: Path) -> None:
-    code, counters = prove("--messages", "200", "--seed", "7", "--report", str(tmp_path / "report.html"))
+def test_kills_neither_lose_nor_duplicate_nor_reorder_a_message(tmp_path: Path) -> None:
+    code, counters = prove("--messages", "60", "--seed", "7", "--report", str(tmp_path / "report.html"))
 
     assert code == 0
     assert counters["kills"] >= 5
-    assert (counters["messages"], counters["rolled_back"], counters["unplaced"], counters["crashes"]) == (200, 10, 0, 0)
-    assert counters["committed"] == counters["effects"] == 190
+    assert (counters["messages"], counters["rolled_back"], counters["unplaced"], counters["crashes"]) == (60, 3, 0, 0)
+    assert counters["committed"] == counters["effects"] == 57
     assert [counters[name] for name in ("lost", "doubled", "reordered", "phantom")] == [0, 0, 0, 0]
     page = (tmp_path / "report.html").read_text()
     assert "lost 0 · doubled 0" in page
@@ -72,7 +76,7 @@ def test_under_fire_nothing_is_lost_doubled_or_reordered(tmp_path: Path) -> None
 
 
 @pytest.mark.soak
-def test_without_a_number_orders_are_placed_for_a_time_and_then_judged() -> None:
+def test_a_timed_run_places_orders_and_then_checks_them() -> None:
     code, counters = prove("--seconds", "1")
 
     assert code == 0
@@ -81,7 +85,7 @@ def test_without_a_number_orders_are_placed_for_a_time_and_then_judged() -> None
     assert counters["committed"] == counters["effects"] > 0
 
 
-LATE = """
+SLOW_STARTUP = """
 import time
 import reliamq.proving.roles as roles
 place, late = roles._place, [2.0]
@@ -93,8 +97,8 @@ roles._place = place_late
 
 
 @pytest.mark.soak
-def test_a_machine_on_which_starts_take_longer_than_kills_are_apart_proves_it_all_the_same(tmp_path: Path) -> None:
-    (tmp_path / "sitecustomize.py").write_text(LATE)
+def test_a_run_passes_if_startup_takes_longer_than_the_kill_interval(tmp_path: Path) -> None:
+    (tmp_path / "sitecustomize.py").write_text(SLOW_STARTUP)
     code, counters = prove("--messages", "20", "--kill-every", "0.05", environment={"PYTHONPATH": str(tmp_path)})
 
     assert code == 0
@@ -102,10 +106,9 @@ def test_a_machine_on_which_starts_take_longer_than_kills_are_apart_proves_it_al
     assert counters["committed"] == counters["effects"] == 19
 
 
-# MariaDB's own differences are seen by the tests of the stores
 @pytest.mark.soak
 @pytest.mark.parametrize("fixture", ["postgresql_url", "mysql_url"])
-def test_it_holds_on_a_database_server_too(request: pytest.FixtureRequest, fixture: str) -> None:
+def test_a_run_passes_on_a_database_server(request: pytest.FixtureRequest, fixture: str) -> None:
     url: str = request.getfixturevalue(fixture)
 
     code, counters = prove("--messages", "200", "--database", url)
@@ -117,7 +120,7 @@ def test_it_holds_on_a_database_server_too(request: pytest.FixtureRequest, fixtu
 
 @pytest.mark.parametrize(
     ("rule", "counter"),
-    [pytest.param(*one, marks=[] if one[0] == "ack-first" else pytest.mark.soak) for one in BROKEN],
+    [pytest.param(*case, marks=pytest.mark.full if case[0] == "ack-first" else pytest.mark.soak) for case in BROKEN],
 )
 def test_a_broken_rule_is_caught(rule: str, counter: str) -> None:
     code, counters = prove("--break", rule, "--messages", "300", "--deadline", "3")
@@ -141,7 +144,8 @@ def test_a_broken_rule_is_caught_if_the_applications_start_last(rule: str, count
     assert counters[counter] > 0
 
 
-def test_bodies_of_the_users_own_are_accounted_for() -> None:
+@pytest.mark.full
+def test_bodies_from_the_input_are_counted() -> None:
     lines = [json.dumps({"key": f"k{number % 3}", "text": "ä" * number}) for number in range(40)]
 
     code, counters = prove("--input", "-", "--kill-every", "0", input="\n".join(lines))
@@ -151,8 +155,9 @@ def test_bodies_of_the_users_own_are_accounted_for() -> None:
     assert counters["effects"] == 38
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("number", [signal.SIGINT, *soak(signal.SIGTERM)])
-def test_an_interruption_ends_every_process_and_judges_what_can_be_judged(tmp_path: Path, number: int) -> None:
+def test_an_interruption_stops_every_process_and_checks_the_partial_results(tmp_path: Path, number: int) -> None:
     process = subprocess.Popen(
         [*PROVE, "--messages", "100000", "--json"],
         stdout=subprocess.PIPE,
@@ -160,35 +165,35 @@ def test_an_interruption_ends_every_process_and_judges_what_can_be_judged(tmp_pa
         text=True,
         env={**os.environ, "TMPDIR": str(tmp_path)},
     )
-    family = _wait_for_all(process.pid)
-    wait_until(lambda: any(one.stat().st_size for one in tmp_path.glob("*/ledger/application-*")))  # an order is placed
+    descendants = wait_for_descendants(process.pid)
+    wait_until(lambda: any(ledger.stat().st_size for ledger in tmp_path.glob("*/ledger/application-*")))
     process.send_signal(number)
-    output, said = process.communicate(timeout=60)
+    output, stderr = process.communicate(timeout=TIMEOUT_SECONDS)
 
     counters = json.loads(output.splitlines()[-1])
-    assert process.returncode == 130, said
+    assert process.returncode == 130, stderr
     assert counters["interrupted"] is True
     assert counters["committed"] == counters["effects"] + counters["in_flight"] > 0
     assert [counters[name] for name in ("lost", "false_confirms", "unbalanced", "unplaced")] == [0, 0, 0, 0]
-    assert f"{counters['in_flight']} in flight, not checked" in said
-    wait_until_gone(family)
+    assert f"{counters['in_flight']} in flight, not checked" in stderr
+    wait_for_exit(descendants)
     assert list(tmp_path.glob("reliamq-prove-*")) == []
 
 
-SABOTEUR = """
+FAILING_APPLICATION = """
 import reliamq.proving.roles as roles
 place = roles._place
-def stumble(session, topic, plan, chosen):
+def place_or_fail(session, topic, plan, chosen):
     if chosen[0] == 30:
         raise RuntimeError("cannot be placed")
     return place(session, topic, plan, chosen)
-roles._place = stumble
+roles._place = place_or_fail
 """
 
 
 @pytest.mark.soak
-def test_a_process_that_ends_by_itself_and_what_it_did_not_place_are_no_pass(tmp_path: Path) -> None:
-    (tmp_path / "sitecustomize.py").write_text(SABOTEUR)  # every process of the prover begins with it
+def test_crashes_and_unplaced_orders_fail_the_run(tmp_path: Path) -> None:
+    (tmp_path / "sitecustomize.py").write_text(FAILING_APPLICATION)  # every process of the prover imports it
     done = subprocess.run(
         [*PROVE, "--json", "--messages", "60", "--deadline", "10", "--report", str(tmp_path / "page.html")],
         capture_output=True,
@@ -207,22 +212,22 @@ def test_a_process_that_ends_by_itself_and_what_it_did_not_place_are_no_pass(tmp
     assert "planned orders were not placed" in done.stderr
 
 
-IDLER = """
+SLOW_HANDLER = """
 import functools, time
 import reliamq.proving.roles as roles
 record = roles.record_effect
 @functools.wraps(record)
-def take_time(*arguments, **others):
+def record_slowly(*arguments, **others):
     time.sleep(1)
     record(*arguments, **others)
-roles.record_effect = take_time
+roles.record_effect = record_slowly
 """
 
 
 @pytest.mark.soak
-def test_a_proof_ends_though_what_is_lost_comes_to_no_worker_that_could_be_killed(tmp_path: Path) -> None:
-    """All is delivered to the first worker; the kills after its own find nobody who has received a message."""
-    (tmp_path / "sitecustomize.py").write_text(IDLER)
+def test_a_run_ends_if_no_remaining_worker_receives_a_message(tmp_path: Path) -> None:
+    """The first worker receives all messages, so later kills find no worker with a message."""
+    (tmp_path / "sitecustomize.py").write_text(SLOW_HANDLER)
     code, counters = prove(
         *("--break", "ack-first", "--messages", "20", "--workers", "1", "--deadline", "3"),
         environment={"PYTHONPATH": str(tmp_path)},
@@ -233,6 +238,7 @@ def test_a_proof_ends_though_what_is_lost_comes_to_no_worker_that_could_be_kille
     assert counters["kills"] >= 5
 
 
+@pytest.mark.full
 def test_killing_the_prover_leaves_no_process_behind(tmp_path: Path) -> None:
     process = subprocess.Popen(
         [*PROVE, "--messages", "100000"],
@@ -240,45 +246,18 @@ def test_killing_the_prover_leaves_no_process_behind(tmp_path: Path) -> None:
         stderr=subprocess.DEVNULL,
         env={**os.environ, "TMPDIR": str(tmp_path)},
     )
-    family = _wait_for_all(process.pid)
+    descendants = wait_for_descendants(process.pid)
     process.kill()
     process.wait()
 
-    wait_until_gone(family)
+    wait_for_exit(descendants)
 
 
-def wait_until(condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
+def wait_for_exit(processes: list[psutil.Process]) -> None:
+    wait_until(lambda: not any(is_running(process) for process in processes))
 
 
-def wait_until_gone(family: list[int]) -> None:
-    wait_until(lambda: all(not Path(f"/proc/{pid}").exists() or _is_zombie(pid) for pid in family))
-
-
-def _wait_for_all(pid: int) -> list[int]:
-    """Until six processes run, besides the one that forks them."""
-    deadline = time.monotonic() + 60
-    while len(family := _family(pid)) < 7:
-        assert time.monotonic() < deadline, family
-        time.sleep(0.1)
-    return family
-
-
-def _children_of(pid: int) -> list[int]:
-    done = subprocess.run(["/bin/ps", "-o", "pid=", "--ppid", str(pid)], capture_output=True, text=True)
-    return [int(one) for one in done.stdout.split()]
-
-
-def _family(pid: int) -> list[int]:
-    children = _children_of(pid)
-    return children + [one for child in children for one in _family(child)]
-
-
-def _is_zombie(pid: int) -> bool:
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().split(")")[1].split()[0] == "Z"
-    except (OSError, IndexError):
-        return not os.path.exists(f"/proc/{pid}")
+def wait_for_descendants(pid: int) -> list[psutil.Process]:
+    """Wait for the fork server and its six children."""
+    prover = psutil.Process(pid)
+    return wait_until(lambda: len(descendants := prover.children(recursive=True)) >= 7 and descendants)

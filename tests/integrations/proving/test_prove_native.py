@@ -23,6 +23,7 @@ sys.modules["asyncpg"] = None
 """
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("connection", ["asyncpg.Connection", *soak("psycopg.AsyncConnection", "psycopg.Connection")])
 def test_nothing_is_lost_doubled_or_reordered(connection: str, postgresql_url: str, tmp_path: Path) -> None:
     (tmp_path / "sitecustomize.py").write_text(WITHOUT_SESSIONS)

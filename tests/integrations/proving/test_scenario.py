@@ -1,9 +1,8 @@
-"""The prover's own business: what it counts is in the order of commits; what it leaves behind is in nobody's way."""
+"""The prover's tables: effects are numbered in commit order, and cleanup leaves other data alone."""
 
 from __future__ import annotations
 
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 from pathlib import Path
@@ -32,10 +31,11 @@ from reliamq.proving.scenario import (
 )
 from reliamq.spi import ConfigurationError, Delivery, Message
 from tests.support.databases import KINDS, database_url
+from tests.support.waiting import wait_until
 
 
-def test_places_of_effects_are_in_the_order_of_their_commits(postgresql_url: str) -> None:
-    """While one effect is being made, that of the key's next message is made and committed, if it can be."""
+def test_effects_are_numbered_in_commit_order(postgresql_url: str) -> None:
+    """The next message of the same key tries to commit while the first effect is being written."""
     with open_sync_engine(postgresql_url) as engine:
         tables.create_all(engine)
         with engine.begin() as connection:
@@ -85,33 +85,35 @@ def test_a_restarted_application_does_not_repeat_an_order_whose_commit_is_still_
         with Session(engine) as predecessor, predecessor.begin():
             place(predecessor, "m0", PlannedOrder(0, "account-0", None))
             remaining = threads.submit(lambda: [planned.order for planned in _remaining_orders(engine, 0, plan)])
-            while not remaining.done() and not is_blocked():
-                time.sleep(0.01)
+            wait_until(lambda: remaining.done() or is_blocked())
 
         assert remaining.result() == [1]
 
 
 @pytest.mark.anyio
 @pytest.mark.parametrize("driver", KINDS)
-async def test_what_an_interrupted_proof_left_in_the_outbox_is_removed_and_nothing_else(
+async def test_cleanup_removes_only_the_outbox_rows_of_an_interrupted_run(
     request: pytest.FixtureRequest, tmp_path: Path, driver: str
 ) -> None:
-    order, topic = Order(order=1, account="ada", amount=1, number=1), order_topic("prove-1")
+    order = Order(order=1, account="ada", amount=1, number=1)
+    topic = order_topic("prove-1")
     async with open_engine(database_url(request, driver, tmp_path)) as engine:
         await outbox.create_tables_async(engine)
-        await remove_unsent(engine)  # the first proof there
+        await remove_unsent(engine)  # as in the first run on this database
         async with AsyncSession(engine) as session, session.begin():
-            left, others = (outbox.add(session, topic, order) for _ in range(2))
-            await session.execute(insert(orders).values(order=1, message_id=left, account="ada", number=1, amount=1))
+            leftover, unrelated = (outbox.add(session, topic, order) for _ in range(2))
+            await session.execute(
+                insert(orders).values(order=1, message_id=leftover, account="ada", number=1, amount=1)
+            )
 
         await remove_unsent(engine)
 
         async with AsyncSession(engine) as session:
-            assert list(await session.scalars(select(OutboxMessage.message_id))) == [others]
+            assert list(await session.scalars(select(OutboxMessage.message_id))) == [unrelated]
 
 
 @pytest.mark.anyio
-async def test_a_table_of_somebody_else_is_not_replaced(tmp_path: Path) -> None:
+async def test_a_table_of_another_application_is_not_replaced(tmp_path: Path) -> None:
     async with open_engine(f"sqlite:///{tmp_path}/theirs.db") as engine:
         async with engine.begin() as connection:
             await connection.execute(text("CREATE TABLE prove_accounts (name TEXT, owner TEXT)"))

@@ -18,7 +18,7 @@ from pydantic import BaseModel
 from reliamq import Reliamq, Saga, SagaContext, Settings, outbox
 from reliamq.ui import Page
 from tests.integrations.saga_operations.shop import Charge, OrderPlaced, Paid, PaymentOverdue
-from tests.integrations.ui.conftest import LOGINS, PASSWORD, QUIET, log_in, relaying, tab_of
+from tests.integrations.ui.conftest import CHROMIUM_OPTIONS, LOGINS, PASSWORD, log_in, relaying, tab_of
 from tests.support.broker_app import running_worker
 from tests.support.installing import system_program
 from tests.support.servers.cluster import free_ports
@@ -97,7 +97,7 @@ async def main(pictures: Path) -> None:
 
             async with async_playwright() as driver:
                 browser = await driver.chromium.launch(
-                    executable_path=system_program("chromium", "chromium"), args=QUIET
+                    executable_path=system_program("chromium", "chromium"), args=CHROMIUM_OPTIONS
                 )
                 async with tab_of(browser, viewport={"width": 1280, "height": 690}) as tab:
                     await log_in(tab, url, ("ada", PASSWORD))

@@ -12,6 +12,7 @@ from sqlalchemy import insert
 
 from reliamq import Reliamq, Saga, SagaContext, Settings, Tenant, outbox
 from reliamq.sagas.tables import saga_tables
+from tests.support.waiting import eventually
 
 
 class OrderPlaced(BaseModel):
@@ -74,12 +75,11 @@ async def check_out(app: Reliamq, *, unpaid: Sequence[str], paid: Sequence[str],
         async with app.transaction(tenant=tenant) as session:
             outbox.add(session, app.topics[topic], model, id=message_id)
 
-        with anyio.fail_after(60):
-            while True:
-                instance = await checkout.load(model.order, tenant=tenant)
-                if instance is not None and instance.is_completed == isinstance(model, Paid):
-                    return
-                await anyio.sleep(0.02)
+        async def is_handled() -> bool:
+            instance = await checkout.load(model.order, tenant=tenant)
+            return instance is not None and instance.is_completed == isinstance(model, Paid)
+
+        await eventually(is_handled)
 
     stop = anyio.Event()
     async with app, anyio.create_task_group() as tasks:

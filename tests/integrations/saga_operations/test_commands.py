@@ -23,7 +23,7 @@ def write_app(folder: Path, settings: Settings, arguments: str = "") -> None:
     (folder / "shop.py").write_text(f"{imports}app = create_app({arguments})\n")
 
 
-def test_the_commands_print_what_the_manual_shows(tmp_path: Path, settings: Settings) -> None:
+def test_the_output_matches_the_manual(tmp_path: Path, settings: Settings) -> None:
     write_app(tmp_path, settings)
     anyio.run(partial(check_out, create_app(settings), unpaid=["4711", "4712"], paid=["4713"]))
 

@@ -1,4 +1,4 @@
-"""Eight handlers that look right and are not, each beside its corrected form.  The harmful line says so."""
+"""Eight handlers that are not idempotent, each with a corrected version. A comment marks the harmful line."""
 
 import asyncio
 import uuid
@@ -22,7 +22,7 @@ class Order(BaseModel):
 
 @dataclass
 class World:
-    """The other processes: a bank that honours keys, and a store of keys with owners."""
+    """The external systems: a bank that accepts idempotency keys, and a store of keys with owners."""
 
     app: Reliamq
     receipts: Topic[Order]
@@ -48,7 +48,7 @@ class World:
         del self.keys[key]
 
 
-# 1: no rollback takes back a call
+# 1: a rollback does not undo an external call
 
 
 async def calls_out_of_a_transaction(order: Order, session: AsyncSession, world: World) -> None:
@@ -61,7 +61,7 @@ async def calls_with_a_key(order: Order, session: AsyncSession, world: World, de
     await world.charge(order.number, delivery.message.id)
 
 
-# 2: nor a message that is published past the outbox
+# 2: a rollback does not undo a publish that bypasses the outbox
 
 
 async def publishes_directly(order: Order, session: AsyncSession, world: World) -> None:
@@ -74,31 +74,31 @@ async def adds_to_the_outbox(order: Order, session: AsyncSession, world: World) 
     await session.execute(entries.insert().values(number=order.number))
 
 
-# 3: a transaction of its own does not have the processed id
+# 3: a separate transaction does not include the inbox row
 
 
-async def commits_by_itself(order: Order, session: AsyncSession, world: World) -> None:
+async def commits_separately(order: Order, session: AsyncSession, world: World) -> None:
     await book(order, world)
 
 
 async def book(order: Order, world: World) -> None:
-    async with world.app.transaction() as own:
-        await own.execute(entries.insert().values(number=order.number))  # harmful
+    async with world.app.transaction() as separate:
+        await separate.execute(entries.insert().values(number=order.number))  # harmful
 
 
 async def writes_in_its_session(order: Order, session: AsyncSession) -> None:
     await session.execute(entries.insert().values(number=order.number))
 
 
-# 4: it looks, acts, and notes, all but the look in one line
+# 4: check, then act and record in one line
 
 
-async def notes_afterwards(order: Order, world: World) -> None:
+async def records_afterwards(order: Order, world: World) -> None:
     if not await world.has(order.number):
         await world.take(await world.charge(order.number))  # harmful
 
 
-async def notes_afterwards_with_a_key(order: Order, world: World) -> None:
+async def records_afterwards_with_a_key(order: Order, world: World) -> None:
     if not await world.has(order.number):
         await world.take(await world.charge(order.number, key=order.number))
 
@@ -106,18 +106,18 @@ async def notes_afterwards_with_a_key(order: Order, world: World) -> None:
 # 5: "seen" is not "done"
 
 
-async def notes_first(order: Order, world: World) -> None:
+async def records_first(order: Order, world: World) -> None:
     if await world.take(order.number):  # harmful
         await world.charge(order.number, key=order.number)
 
 
-async def notes_last(order: Order, world: World) -> None:
+async def records_last(order: Order, world: World) -> None:
     if not await world.has(order.number):
         await world.charge(order.number, key=order.number)
         await world.take(order.number)
 
 
-# 6: the key is another one in each attempt
+# 6: each attempt has a different idempotency key
 
 
 async def makes_a_new_key(order: Order, world: World, token: FencingToken) -> None:
@@ -130,7 +130,7 @@ async def takes_the_id_as_its_key(order: Order, world: World, delivery: Delivery
     await world.charge(order.number, key)
 
 
-# 7: a dead process runs no finally
+# 7: a killed process runs no `finally` block
 
 
 async def trusts_finally(order: Order, world: World) -> None:
@@ -144,7 +144,7 @@ async def trusts_finally(order: Order, world: World) -> None:
             await world.free("busy")
 
 
-async def knows_its_own_lock(order: Order, world: World, delivery: Delivery) -> None:
+async def uses_a_reentrant_lock(order: Order, world: World, delivery: Delivery) -> None:
     if await world.take("busy", owner=delivery.message.id):
         try:
             await world.charge(order.number, key=order.number)
@@ -167,7 +167,7 @@ def writes_in_one_transaction(order: Order, session: Session) -> None:
     list(map(session.execute, parts))
 
 
-async def skips_what_comes_again(order: Order, world: World, delivery: Delivery) -> None:
+async def skips_redeliveries(order: Order, world: World, delivery: Delivery) -> None:
     if not delivery.redelivered:
         await world.charge(order.number, key=order.number)
 

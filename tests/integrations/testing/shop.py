@@ -1,4 +1,4 @@
-"""A small application for the tests of the stage."""
+"""A small application for the tests of the test harness."""
 
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -24,7 +24,7 @@ class Booked(BaseModel):
 
 @dataclass
 class Mailer:
-    """failures: how often the mail of each order still fails."""
+    """A fake. `failures` has the number of remaining failures for each order."""
 
     failures: dict[int, int] = field(default_factory=dict)
     sent: list[int] = field(default_factory=list)
@@ -37,18 +37,18 @@ class Mailer:
 
 
 def real_mailer() -> Mailer:
-    raise AssertionError("a test must not make the real mailer")
+    raise AssertionError("a test must not create the real mailer")
 
 
 class Shop:
-    """keeps_order: whether later orders of an account wait for a retry of its mail."""
+    """Books orders and sends mails. `blocking_retries` makes later orders of an account wait for a mail's retry."""
 
-    def __init__(self, *, keeps_order: bool = True, **settings: object) -> None:
+    def __init__(self, *, blocking_retries: bool = True, **settings: object) -> None:
         self.app = app = Reliamq(Settings(**settings))
         self.orders = app.topic("orders", Order, key=lambda order: order.account, durability="replicated")
         self.bookings = bookings = app.topic("bookings", Booked)
         app.provide(Mailer, real_mailer)
-        up_to = timedelta.max if keeps_order else timedelta(0)
+        up_to = timedelta.max if blocking_retries else timedelta(0)
         retry = Backoff(attempts=3, first=timedelta(minutes=1), factor=2, jitter=0, keep_order_up_to=up_to)
 
         @app.handler(self.orders, group="books", effects="transaction")

@@ -47,7 +47,7 @@ class Shop:
         self.refunds = self.app.topic("refunds", Refund)
         self.saga = Saga("checkout", State)
         self.steps = [(self.orders, Placed()), (self.payments, Paid()), DAY]
-        self.endings: list[str] = []
+        self.outcomes: list[str] = []
 
         @self.saga.start(self.orders, id=lambda message: message.order)
         def place(message: Placed, saga: SagaContext) -> State:
@@ -75,18 +75,18 @@ class Shop:
             self.saga.after_completion(self.payments, id=lambda message: message.order)(refund)
         self.app.include_saga(self.saga)
 
-    async def note_ending(self, stage: Stage, tenant: str | None = None) -> None:
+    async def record_outcome(self, stage: Stage, tenant: str | None = None) -> None:
         instance = await self.saga.load(1, tenant=tenant)
         assert instance is not None
-        self.endings.append(instance.state.status)
+        self.outcomes.append(instance.state.status)
 
     async def is_shipped_or_refunded(self, stage: Stage) -> None:
-        await self.note_ending(stage)
-        assert len(stage.published(self.refunds)) == (self.endings[-1] == "cancelled"), "the customer has paid"
+        await self.record_outcome(stage)
+        assert len(stage.published(self.refunds)) == (self.outcomes[-1] == "cancelled"), "the customer has paid"
 
 
 class Recorder:
-    """An application whose handler notes each delivery of the current run."""
+    """An application whose handler records each delivery of the current run."""
 
     def __init__(self) -> None:
         self.app = Reliamq()
@@ -96,7 +96,7 @@ class Recorder:
         self.runs: list[list[int]] = []
 
         @self.app.handler(self.orders, group="notes", effects="repeatable")
-        async def note(message: Placed, seen: list) -> None:
+        async def record(message: Placed, seen: list) -> None:
             seen.append(message.order)
 
     def steps(self, *orders: int) -> list[Any]:
@@ -138,7 +138,7 @@ async def test_an_early_message_waits_for_the_start_and_is_retried_before_the_ti
     assert await arrival_orders(shop.app, shop.steps, shop.is_shipped_or_refunded) == 12
 
     # Only "placed, a day, paid" is late. In "paid, a day, placed", the payment does not expire.
-    assert shop.endings == ["shipped", "cancelled", "shipped", "shipped", "shipped", "shipped"] * 2
+    assert shop.outcomes == ["shipped", "cancelled", "shipped", "shipped", "shipped", "shipped"] * 2
 
 
 async def test_an_ignored_late_payment_is_found_and_its_order_is_named() -> None:
@@ -157,7 +157,7 @@ async def test_an_ignored_late_payment_is_found_and_its_order_is_named() -> None
     assert str(failure.value.__cause__).startswith("the customer has paid")
 
 
-async def test_a_failure_that_needs_a_duplicate_says_so() -> None:
+async def test_a_failure_report_mentions_the_duplicates() -> None:
     recorder = Recorder()
 
     def is_seen_once(stage: Stage) -> None:
@@ -194,10 +194,10 @@ async def test_a_dead_letter_of_an_added_application_fails_the_run_unless_it_is_
 async def test_pending_timeouts_fire_before_the_invariant_unless_the_final_wait_is_shorter() -> None:
     shop = Shop()
 
-    await arrival_orders(shop.app, shop.steps[:1], shop.note_ending, deliver_twice=False)
-    await arrival_orders(shop.app, shop.steps[:1], shop.note_ending, final_wait=DAY * 0.75, deliver_twice=True)
+    await arrival_orders(shop.app, shop.steps[:1], shop.record_outcome, deliver_twice=False)
+    await arrival_orders(shop.app, shop.steps[:1], shop.record_outcome, final_wait=DAY * 0.75, deliver_twice=True)
 
-    assert shop.endings == ["cancelled", "open"]
+    assert shop.outcomes == ["cancelled", "open"]
 
 
 async def test_timeouts_that_never_end_point_to_the_final_wait(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -212,9 +212,9 @@ async def test_the_messages_belong_to_the_tenant(tmp_path: Path) -> None:
     settings = Settings(database=f"sqlite:///{tmp_path}/main.db")
     shop = Shop(settings=settings, tenants=lambda: [Tenant("acme", database=f"sqlite:///{tmp_path}/acme.db")])
 
-    await arrival_orders(shop.app, shop.steps[:2], lambda stage: shop.note_ending(stage, "acme"), tenant="acme")
+    await arrival_orders(shop.app, shop.steps[:2], lambda stage: shop.record_outcome(stage, "acme"), tenant="acme")
 
-    assert shop.endings == ["shipped"] * 4
+    assert shop.outcomes == ["shipped"] * 4
 
 
 async def test_a_fake_that_the_runs_share_is_not_blamed_on_an_order() -> None:

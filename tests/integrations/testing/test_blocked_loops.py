@@ -13,6 +13,7 @@ from reliamq import Reliamq, Unconfirmed
 from reliamq.fastapi import Publisher, attach
 from reliamq.testing import run
 from tests.support.local_app import Order, settings
+from tests.support.timeouts import TIMEOUT_SECONDS
 
 # In a process of its own, because no timeout ends a test whose event loop has a frozen clock
 FROZEN = """
@@ -38,7 +39,7 @@ async def bill(order: Order) -> None:
     if len(days) == 1:
         raise OSError
 
-async def story(stage):
+async def scenario(stage):
     async with app.transaction() as session:
         outbox.add(session, orders, Order(number=1))
     await stage.publish(orders, Order(number=2))
@@ -47,12 +48,12 @@ async def story(stage):
 async def around(**options):
     with freeze_time("2020-02-03", **options):
         async with run(app) as stage:
-            await story(stage)
+            await scenario(stage)
 
 async def inside(**options):
     async with run(app) as stage:
         with freeze_time("2020-02-03", **options):
-            await story(stage)
+            await scenario(stage)
 
 for test in (around, inside):
     try:
@@ -66,8 +67,11 @@ for test in (around, inside):
 """
 
 
+@pytest.mark.full
 def test_a_frozen_event_loop_is_refused_and_the_advice_works(tmp_path: Path) -> None:
-    done = subprocess.run([sys.executable, "-c", FROZEN], capture_output=True, text=True, cwd=tmp_path, timeout=60)
+    done = subprocess.run(
+        [sys.executable, "-c", FROZEN], capture_output=True, text=True, cwd=tmp_path, timeout=TIMEOUT_SECONDS
+    )
 
     assert done.returncode == 0, done.stderr
     lines = done.stdout.splitlines()

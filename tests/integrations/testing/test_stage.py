@@ -1,4 +1,4 @@
-"""The stage does the same in memory and on each real broker."""
+"""The test harness behaves the same in memory and on each real broker."""
 
 from __future__ import annotations
 
@@ -20,19 +20,19 @@ from reliamq.testing import Stage, run
 from tests import ROOT
 from tests.core.topics.test_codecs import Scramble
 from tests.integrations.testing.shop import Booked, Mailer, Order, Shop, metadata
-from tests.support.brokers import ON
+from tests.support.brokers import ON, broker_params
 from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 
 pytestmark = pytest.mark.anyio
-EVERYWHERE = ["memory", *(pytest.param(name, marks=pytest.mark.xdist_group(name)) for name in ON)]
+BROKERS = ["memory", *broker_params("redis")]
 
 
-@pytest.fixture(params=EVERYWHERE)
+@pytest.fixture(params=BROKERS)
 def url(request: pytest.FixtureRequest) -> str | None:
     if request.param == "memory":
         return None
     broker = ON[request.param](request.getfixturevalue(request.param))
-    return broker.url_with(partitions=2)
+    return broker.with_long_timeouts().url_with(partitions=2)
 
 
 @pytest.fixture
@@ -52,8 +52,9 @@ async def stage(shop: Shop, mailer: Mailer) -> AsyncIterator[Stage]:
         yield stage
 
 
-async def test_outbox_retries_delays_and_dead_letters_go_by_the_stages_clock_on_every_broker(url: str | None) -> None:
-    shop, mailer = Shop(), Mailer({1: 1, 4: 9})
+async def test_the_outbox_retries_delays_and_dead_letters_follow_the_virtual_clock(url: str | None) -> None:
+    shop = Shop()
+    mailer = Mailer({1: 1, 4: 9})
     async with run(shop.app, metadata=metadata, broker=url) as stage:
         stage.replace(Mailer, mailer)
         async with shop.app.transaction() as session:
@@ -64,8 +65,8 @@ async def test_outbox_retries_delays_and_dead_letters_go_by_the_stages_clock_on_
 
         await stage.settled()
         assert (mailer.sent, await shop.booked(), stage.outbox) == ([3], [1, 2, 3, 4], [])
-        assert sorted(one.number for one in stage.published(shop.bookings)) == [1, 2, 3, 4]
-        assert [one.delay for one in stage.retried] == [timedelta(minutes=1)] * 2
+        assert sorted(booking.number for booking in stage.published(shop.bookings)) == [1, 2, 3, 4]
+        assert [retry.delay for retry in stage.retried] == [timedelta(minutes=1)] * 2
 
         await stage.advance(seconds=0)
         await stage.advance(seconds=59)
@@ -74,7 +75,7 @@ async def test_outbox_retries_delays_and_dead_letters_go_by_the_stages_clock_on_
         assert (mailer.sent, stage.dead_letters) == ([3, 1, 2], [])
 
         await stage.advance(minutes=58)
-        assert [(one.group, one.attempts, one.reason) for one in stage.dead_letters] == [
+        assert [(record.group, record.attempts, record.reason) for record in stage.dead_letters] == [
             ("mail", 3, "ConnectionError: no mail for 4")
         ]
         assert mailer.sent == [3, 1, 2]
@@ -82,11 +83,12 @@ async def test_outbox_retries_delays_and_dead_letters_go_by_the_stages_clock_on_
         assert (mailer.sent, await shop.booked(), len(stage.retried)) == ([3, 1, 2, 5], [1, 2, 3, 4, 5], 3)
 
 
-async def test_a_retry_that_gives_way_lets_its_key_go_on() -> None:
-    shop, mailer = Shop(keeps_order=False), Mailer({1: 2})
+async def test_a_non_blocking_retry_does_not_delay_later_messages_of_its_key() -> None:
+    shop = Shop(blocking_retries=False)
+    mailer = Mailer({1: 2})
     async with run(shop.app, metadata=metadata) as stage:
         stage.replace(Mailer, mailer)
-        began = stage.now
+        started = stage.now
         for number in (1, 2):
             await stage.publish(shop.orders, Order(number=number))
         await stage.settled()
@@ -95,13 +97,14 @@ async def test_a_retry_that_gives_way_lets_its_key_go_on() -> None:
         assert mailer.sent == [2, 3]
         await stage.advance()
         assert mailer.sent == [2, 3, 1]
-        assert round((stage.now - began).total_seconds()) == 180
+        assert round((stage.now - started).total_seconds()) == 180
 
 
-async def test_messages_for_later_and_schedules_come_at_their_time_on_the_stages_clock(
+async def test_delayed_messages_and_schedules_follow_the_virtual_clock(
     url: str | None,
 ) -> None:
-    app, seen = Reliamq(Settings()), []
+    app = Reliamq(Settings())
+    seen = []
     orders = app.topic("orders", Order)
 
     @app.handler(orders, group="books", effects="repeatable")
@@ -128,7 +131,9 @@ async def test_messages_for_later_and_schedules_come_at_their_time_on_the_stages
     assert seen == [(1, "00:00"), ("night", "02:00"), (2, "03:00"), (4, "06:00")]
 
 
-async def test_delivering_twice_repeats_only_what_has_no_guard(stage: Stage, shop: Shop, mailer: Mailer) -> None:
+async def test_delivering_twice_repeats_only_handlers_without_an_inbox(
+    stage: Stage, shop: Shop, mailer: Mailer
+) -> None:
     stage.deliver_twice = True
     await stage.publish(shop.orders, Order(number=1))
     await stage.settled()
@@ -137,7 +142,8 @@ async def test_delivering_twice_repeats_only_what_has_no_guard(stage: Stage, sho
 
 
 async def test_a_batch_does_not_wait_for_more_messages_than_the_test_has() -> None:
-    app, seen = Reliamq(Settings()), []
+    app = Reliamq(Settings())
+    seen = []
     orders = app.topic("orders", Order)
 
     @app.handler(orders, group="books", effects="repeatable", batch=Batch(within=timedelta(minutes=1)))
@@ -152,10 +158,11 @@ async def test_a_batch_does_not_wait_for_more_messages_than_the_test_has() -> No
     assert sorted(seen) == [1, 2]
 
 
-async def test_a_handler_of_one_message_commits_each_alone_and_nothing_blames_a_middleware(
+async def test_a_batched_single_message_handler_commits_separately_without_a_middleware_warning(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    app, sessions = Reliamq(Settings()), []
+    app = Reliamq(Settings())
+    sessions = []
     orders = app.topic("orders", Order)
 
     @app.handler(orders, group="books", effects="transaction", batch=Batch())
@@ -188,8 +195,8 @@ async def test_a_dead_letter_can_be_replayed(stage: Stage, shop: Shop, mailer: M
     mailer.failures[1] = 3
     await stage.publish(shop.orders, Order(number=1))
     await stage.advance()
-    async with shop.app.dead_letters() as desk:
-        assert await desk.replay(await desk.list(group="mail")) == 1
+    async with shop.app.dead_letters() as queue:
+        assert await queue.replay(await queue.list(group="mail")) == 1
     await stage.settled()
 
     assert (mailer.sent, stage.dead_letters, stage.published(shop.orders)) == ([1], [], [Order(number=1)])
@@ -216,7 +223,7 @@ async def test_a_rolled_back_message_is_neither_in_the_outbox_nor_published(stag
     assert stage.outbox == stage.published(shop.orders) == []
 
 
-async def test_an_outbox_message_of_an_unknown_topic_is_an_error_that_says_what_to_do(stage: Stage, shop: Shop) -> None:
+async def test_an_outbox_message_of_an_unknown_topic_raises_a_helpful_error(stage: Stage, shop: Shop) -> None:
     async with shop.app.transaction() as session:
         outbox.add(session, Topic("elsewhere", Order), Order(number=1))
 
@@ -258,7 +265,7 @@ async def test_a_topic_with_a_transform_is_handled_and_published_decodes_it(shop
         assert stage.published(shop.orders) == [Order(number=1)]
 
 
-async def test_a_handler_that_hangs_is_named_after_the_patience() -> None:
+async def test_a_hung_handler_is_reported_after_the_timeout() -> None:
     app = Reliamq(Settings())
     orders = app.topic("orders", Order)
 
@@ -273,7 +280,7 @@ async def test_a_handler_that_hangs_is_named_after_the_patience() -> None:
             await stage.settled()
 
 
-async def test_settling_inside_a_transaction_says_that_it_is_in_the_way(stage: Stage, shop: Shop) -> None:
+async def test_settling_inside_a_transaction_reports_the_open_transaction(stage: Stage, shop: Shop) -> None:
     stage.patience = timedelta(milliseconds=200)
     async with shop.app.transaction() as session:
         outbox.add(session, shop.orders, Order(number=1))
@@ -285,15 +292,15 @@ async def test_settling_inside_a_transaction_says_that_it_is_in_the_way(stage: S
 async def test_the_error_that_ends_the_worker_is_raised_by_settled(shop: Shop) -> None:
     async with run(shop.app, metadata=metadata) as stage:
         await stage.publish(shop.orders, Order(number=1))
-        with pytest.raises(AssertionError, match="must not make the real mailer"):
+        with pytest.raises(AssertionError, match="must not create the real mailer"):
             await stage.settled()
 
 
-async def test_the_applications_own_broker_database_and_values_are_untouched_and_back_afterwards(
+async def test_the_real_broker_and_database_are_untouched_and_the_settings_are_restored(
     tmp_path: Path,
 ) -> None:
     shop = Shop(broker=f"embedded:///{tmp_path}/b.db", database=f"sqlite:///{tmp_path}/d.db", source="shop")
-    own = shop.app.settings
+    original = shop.app.settings
     for _ in range(2):
         async with run(shop.app, metadata=metadata) as stage:
             stage.replace(Mailer, Mailer())
@@ -302,17 +309,19 @@ async def test_the_applications_own_broker_database_and_values_are_untouched_and
             assert (await shop.booked(), shop.orders.source) == ([1], "shop")
 
     assert list(tmp_path.iterdir()) == []
-    assert (shop.app.settings, shop.app.backend.url) == (own, own.broker)
+    assert (shop.app.settings, shop.app.backend.url) == (original, original.broker)
 
 
-@pytest.mark.parametrize("server", ["postgresql_url", "mysql_url"])
+@pytest.mark.parametrize(
+    "server", ["postgresql_url", pytest.param("mysql_url", marks=pytest.mark.xdist_group("mysql"))]
+)
 def test_a_database_server_gets_a_database_for_the_test_which_is_dropped(
     server: str, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("RELIAMQ_TEST_DATABASE", server_url := request.getfixturevalue(server))
     shop = Shop()
 
-    async def play() -> str:
+    async def run_scenario() -> str:
         async with run(shop.app, metadata=metadata) as stage:
             stage.replace(Mailer, Mailer())
             await stage.publish(shop.orders, Order(number=1))
@@ -320,24 +329,24 @@ def test_a_database_server_gets_a_database_for_the_test_which_is_dropped(
             assert (await shop.booked(), stage.published(shop.bookings)) == ([1], [Booked(number=1)])
             return str(shop.app.settings.database)
 
-    used = anyio.run(play)
+    used = anyio.run(run_scenario)
     with open_sync_engine(server_url) as engine:
         assert sa.inspect(engine).get_table_names() == []
     with open_sync_engine(used) as engine, pytest.raises((sa.exc.OperationalError, ConfigurationError)):
         engine.connect()
 
 
-async def test_a_foreign_topic_is_like_any_other_but_takes_no_delay() -> None:
+async def test_an_external_topic_works_but_refuses_a_delay() -> None:
     app = Reliamq(Settings())
-    theirs = app.topic("theirs", Order, external=CloudEvents())
+    external = app.topic("external", Order, external=CloudEvents())
     async with run(app, start=datetime(2030, 1, 1, tzinfo=UTC)) as stage:
-        await stage.publish(theirs, Order(number=1))
+        await stage.publish(external, Order(number=1))
         with pytest.raises(NotSupported, match="would ignore the delay"):
-            await theirs.publish(Order(number=2), delay=timedelta(seconds=1))
-        assert (stage.published(theirs), stage.now.year) == ([Order(number=1)], 2030)
+            await external.publish(Order(number=2), delay=timedelta(seconds=1))
+        assert (stage.published(external), stage.now.year) == ([Order(number=1)], 2030)
 
 
-async def test_wrong_arguments_are_named(stage: Stage, shop: Shop) -> None:
+async def test_invalid_arguments_are_reported(stage: Stage, shop: Shop) -> None:
     with pytest.raises(ConfigurationError, match=r"replace: kind .*\['Mailer'\]"):
         stage.replace(int, 3)
     with pytest.raises(ConfigurationError, match="one of the application's topics"):
@@ -374,7 +383,7 @@ async def test_settings_are_read_at_the_start_and_not_at_the_import(monkeypatch:
         assert (app.backend.url, orders.message(Order(number=1)).source) == ("memory://late", "late")
 
 
-async def test_a_provided_value_is_replaced_only_on_purpose(shop: Shop, mailer: Mailer) -> None:
+async def test_replacing_a_provided_value_needs_the_replace_flag(shop: Shop, mailer: Mailer) -> None:
     with pytest.raises(ConfigurationError, match="provided twice; pass replace=True"):
         shop.app.provide(Mailer, mailer)
     shop.app.provide(Mailer, mailer, replace=True)
@@ -402,6 +411,7 @@ test_second = test_first
 """
 
 
+@pytest.mark.full
 def test_the_fixture_works_under_pytest_asyncio(tmp_path: Path) -> None:
     (tmp_path / "test_it.py").write_text(WITH_FIXTURE)
     options = ["-p", "no:anyio", "-p", "no:cacheprovider", "-o", "asyncio_mode=auto", "-W", "error", "-c", "/dev/null"]

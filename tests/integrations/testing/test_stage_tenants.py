@@ -53,7 +53,7 @@ def shop(tmp_path: Path) -> TenantShop:
     return TenantShop(tmp_path)
 
 
-@pytest.fixture(params=["sqlite", "postgresql_url", "mysql_url"])
+@pytest.fixture(params=["sqlite", "postgresql_url", pytest.param("mysql_url", marks=pytest.mark.xdist_group("mysql"))])
 def server(request: pytest.FixtureRequest) -> str | None:
     return None if request.param == "sqlite" else request.getfixturevalue(request.param)
 
@@ -203,13 +203,13 @@ async def test_the_crash_matrix_works_with_tenants() -> None:
     async def book(order: Order, session: AsyncSession) -> None:
         await session.execute(booked.insert().values(number=order.number))
 
-    async def story(stage: Stage) -> None:
+    async def scenario(stage: Stage) -> None:
         await stage.publish(orders, Order(number=1), tenant="acme")
         await stage.settled()
         async with app.transaction(tenant="acme") as session:
             assert list(await session.scalars(booked.select())) == [1]
 
-    assert await crash_matrix(app, story, metadata=metadata)
+    assert await crash_matrix(app, scenario, metadata=metadata)
 
 
 async def test_a_batch_handler_gets_the_messages_of_one_tenant_at_a_time(shop: TenantShop) -> None:

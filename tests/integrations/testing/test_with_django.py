@@ -1,4 +1,4 @@
-"""With Django the stage has no database of its own, so it must make sure that Django's is one for tests."""
+"""With Django, the test harness uses Django's database, so it must check that this is a test database."""
 
 from __future__ import annotations
 
@@ -45,6 +45,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("name", "expected"),
     [

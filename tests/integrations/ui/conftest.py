@@ -1,8 +1,8 @@
-"""An application with failures, its page in this process, and a browser."""
+"""An application with failures, an in-process dashboard, and a browser."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import aclosing, asynccontextmanager
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -21,11 +21,14 @@ from reliamq.spi import Confirmation, DeadLetterRecord
 from reliamq.ui import Page
 from tests.support import databases
 from tests.support.installing import system_program
+from tests.support.timeouts import TIMEOUT_SECONDS
+from tests.support.waiting import eventually
 
-PASSWORD, READER = "an operator's password", "a reader's password"
-LOGINS = UiSettings(password=PASSWORD, reader_password=READER, token="t" * 12, reader_token="r" * 12)
+PASSWORD = "an operator's password"  # noqa: S105
+READER_PASSWORD = "a reader's password"  # noqa: S105
+LOGINS = UiSettings(password=PASSWORD, reader_password=READER_PASSWORD, token="t" * 12, reader_token="r" * 12)
 STALL_SECONDS = 200
-QUIET = ["--disable-quic", "--disable-background-networking", "--disable-component-update", "--disable-sync"]
+CHROMIUM_OPTIONS = ["--disable-quic", "--disable-background-networking", "--disable-component-update", "--disable-sync"]
 
 
 class Order(BaseModel):
@@ -35,34 +38,42 @@ class Order(BaseModel):
 
 
 class Shop:
-    """handled: the numbers that its handler has got."""
+    """An application whose handler appends each order number to `handled`."""
 
     def __init__(self, folder: Path, topic: str = "orders", broker: str | None = None, **options: object) -> None:
         urls = {"broker": broker or f"embedded:///{folder}/broker.db", "database": f"sqlite:///{folder}/shop.db"}
-        self.app, self.handled = Reliamq(Settings(**urls)), []
+        self.app = Reliamq(Settings(**urls))
+        self.handled = []
         self.orders = self.app.topic(topic, Order, key=lambda order: order.account, **options)
 
         @self.app.handler(self.orders, group="billing", effects="repeatable")
         async def bill(order: Order) -> None:
             self.handled.append(order.number)
 
-    def letter(self, number: int, reason: str = "KeyError: 'vat'", **fields: object) -> DeadLetterRecord:
-        """A dead letter.  Those with higher numbers have died later."""
+    def dead_letter(self, number: int, reason: str = "KeyError: 'vat'", **fields: object) -> DeadLetterRecord:
+        """Return a dead letter. A higher number gives a later failure time."""
         message = self.orders.message(Order(number=number, account=f"account-{number % 100}"), id=f"order-{number}")
         died_at = datetime(2026, 1, 1, tzinfo=UTC) + timedelta(seconds=number)
         trace = f'Traceback (most recent call last):\n  File "shop.py", line 9, in bill\n{reason}\n'
         return replace(DeadLetterRecord(message, "billing", "shop.bill", reason, trace, 3, died_at, "1"), **fields)
 
-    async def bury(self, records: Sequence[DeadLetterRecord]) -> None:
+    async def add_dead_letters(self, records: Sequence[DeadLetterRecord]) -> None:
         await self.app.declare()
         async with self.app.backend.dead_letters() as store:
-            for start in range(0, len(records), 1000):
-                outcomes = await store.add(records[start : start + 1000], deadline=anyio.current_time() + 60)
-                assert all(isinstance(one, Confirmation) for one in outcomes)
+            for offset in range(0, len(records), 1000):
+                outcomes = await store.add(records[offset : offset + 1000], deadline=anyio.current_time() + 60)
+                assert all(isinstance(outcome, Confirmation) for outcome in outcomes)
 
-    async def dead(self) -> list[str]:
-        async with self.app.dead_letters() as desk, aclosing(desk.scan(topic=self.orders.name)) as pages:
-            return sorted([one.message.id async for page in pages for one in page])
+    async def dead_letter_ids(self) -> list[str]:
+        async with self.app.dead_letters() as queue, aclosing(queue.scan(topic=self.orders.name)) as pages:
+            return sorted([record.message.id async for page in pages for record in page])
+
+
+@pytest.fixture(autouse=True)
+def _complete_first_results(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make the first request wait for its data. On a busy machine, it would otherwise return a partial page."""
+    monkeypatch.setattr("reliamq.ui.overview.FIRST_RESULT_WAIT_SECONDS", TIMEOUT_SECONDS)
+    monkeypatch.setattr("reliamq.ui.activity.cache.WAIT_SECONDS", TIMEOUT_SECONDS)
 
 
 @pytest.fixture
@@ -88,61 +99,70 @@ async def relaying(app: Reliamq) -> AsyncIterator[None]:
 
 
 def client_of(asgi: object, *, address: str = "127.0.0.1", **options: object) -> httpx.AsyncClient:
-    """A client that asks for JSON.  address: where it seems to be."""
+    """Return a client that accepts JSON. The dashboard sees `address` as its IP address."""
     options = {"base_url": "http://127.0.0.1:8400", "headers": {"accept": "application/json"}, **options}
     return httpx.AsyncClient(transport=httpx.ASGITransport(asgi, client=(address, 1)), **options)
 
 
 @asynccontextmanager
-async def operating(app: Reliamq, settings: UiSettings = LOGINS) -> AsyncIterator[httpx.AsyncClient]:
+async def operator_client(app: Reliamq, settings: UiSettings = LOGINS) -> AsyncIterator[httpx.AsyncClient]:
     async with aclosing(Page(app, settings)) as page, client_of(page, auth=("ada", PASSWORD)) as client:
         yield client
 
 
 @pytest.fixture
-async def ada(shop: Shop) -> AsyncIterator[httpx.AsyncClient]:
-    async with operating(shop.app) as client:
+async def dashboard(shop: Shop) -> AsyncIterator[httpx.AsyncClient]:
+    async with operator_client(shop.app) as client:
         yield client
 
 
-async def read(client: httpx.AsyncClient, path: str, **parameters: object) -> dict:
-    """A list of failures, as soon as it is complete."""
-    with anyio.fail_after(100):
-        while not (answer := (await client.get(path, params=parameters)).json())["reading"]["is_complete"]:
-            assert not answer["reading"]["trouble"]
-            await anyio.sleep(0.05)
-    return answer
+async def poll_page(
+    client: httpx.AsyncClient, path: str, condition: Callable[[dict], object], **parameters: object
+) -> dict:
+    """Request a page until its JSON meets a condition, and return that JSON."""
+
+    async def fetch() -> dict | None:
+        page = (await client.get(path, params=parameters)).raise_for_status().json()
+        return page if condition(page) else None
+
+    return await eventually(fetch)
 
 
-async def start(client: httpx.AsyncClient, **order: object) -> dict:
-    """Count, and start the job."""
+async def read_failures(client: httpx.AsyncClient, path: str, **parameters: object) -> dict:
+    """Return a list of failures after its scan is complete."""
+
+    def is_complete(page: dict) -> bool:
+        assert page["reading"]["is_complete"] or not page["reading"]["trouble"]
+        return page["reading"]["is_complete"]
+
+    return await poll_page(client, path, is_complete, **parameters)
+
+
+async def start_job(client: httpx.AsyncClient, **order: object) -> dict:
+    """Count the affected messages, and start the job."""
     counted = (await client.post("/jobs", json=order)).raise_for_status().json()
     order |= {"until": counted["until"], "count": counted["count"]}
     return (await client.post("/jobs", json=order)).raise_for_status().json()
 
 
-async def ended(client: httpx.AsyncClient, job: dict, *, or_done: float = inf) -> dict:
-    """A job, as soon as it has ended or has done so many. Fails if the job makes no progress for `STALL_SECONDS`."""
-    interval = 0.02
-    progress_at = anyio.current_time()
+async def wait_for_job(client: httpx.AsyncClient, job: dict, *, or_done: float = inf) -> dict:
+    """Return a job when it has ended or processed `or_done` messages. Fail if it stalls for `STALL_SECONDS`."""
+
+    async def progress() -> dict | None:
+        current = (await client.get("/job", params={"id": job["id"]})).json()
+        return current if any(current[field] != job[field] for field in ("state", "done", "total")) else None
 
     while job["state"] not in ("done", "cancelled", "failed") and job["done"] < or_done:
-        assert anyio.current_time() - progress_at < STALL_SECONDS, f"the job has stalled: {job}"
-        await anyio.sleep(interval)
-        interval = min(interval * 1.1, 0.25)  # each request takes time from the process that runs the job
-
-        previous = job
-        job = (await client.get("/job", params={"id": job["id"]})).json()
-        if any(job[field] != previous[field] for field in ("state", "done", "total")):
-            progress_at = anyio.current_time()
-
+        job = await eventually(progress, STALL_SECONDS, describe=job.copy)
     return job
 
 
 @pytest.fixture
 async def browser() -> AsyncIterator[async_api.Browser]:
     async with async_api.async_playwright() as driver:
-        browser = await driver.chromium.launch(executable_path=system_program("chromium", "chromium"), args=QUIET)
+        browser = await driver.chromium.launch(
+            executable_path=system_program("chromium", "chromium"), args=CHROMIUM_OPTIONS
+        )
         yield browser
         await browser.close()
 
@@ -158,14 +178,15 @@ async def log_in(tab: async_api.Page, url: str, login: tuple[str, str]) -> None:
 
 @asynccontextmanager
 async def tab_of(browser: async_api.Browser, **options: object) -> AsyncIterator:
-    """A tab in which no script fails, nothing is refused by the policy, and nothing is asked of another host."""
+    """Yield a tab. Fail after a script error, a Content Security Policy violation, or a request to another host."""
     context = await browser.new_context(**options)
-    faults = []
+    problems = []
+    context.set_default_timeout(TIMEOUT_SECONDS * 1000)
     tab = await context.new_page()
-    tab.on("pageerror", faults.append)
-    tab.on("dialog", faults.append)
-    tab.on("console", lambda line: "Content Security Policy" in line.text and faults.append(line.text))
-    tab.on("request", lambda request: request.url.startswith("http://127.0.0.1:") or faults.append(request.url))
+    tab.on("pageerror", problems.append)
+    tab.on("dialog", problems.append)
+    tab.on("console", lambda line: "Content Security Policy" in line.text and problems.append(line.text))
+    tab.on("request", lambda request: request.url.startswith("http://127.0.0.1:") or problems.append(request.url))
     yield tab
     await context.close()
-    assert faults == []
+    assert problems == []

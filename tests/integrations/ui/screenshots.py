@@ -1,8 +1,8 @@
 """Takes pictures of every page, light and dark, wide and narrow.
 
-Run ``python -m tests.integrations.ui.screenshots FOLDER``. It takes about three minutes.
+Run `python -m tests.integrations.ui.screenshots FOLDER`. It takes about three minutes.
 
-The manual has some of them, in ``docs/pictures``. The orders and their failures are made up.
+The manual has some of them, in `docs/pictures`. The orders and their failures are made up.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from reliamq import Backoff, DeadLetter, Reliamq, Settings, outbox
 from reliamq.monitoring import gauges
 from reliamq.ui import Page, overview
 from reliamq.ui.activity import throughput
-from tests.integrations.ui.conftest import LOGINS, PASSWORD, QUIET, log_in, relaying, tab_of
+from tests.integrations.ui.conftest import CHROMIUM_OPTIONS, LOGINS, PASSWORD, log_in, relaying, tab_of
 from tests.support.broker_app import running_worker
 from tests.support.installing import system_program
 from tests.support.servers.cluster import free_ports
@@ -155,7 +155,7 @@ async def main(pictures: Path) -> None:
             await fill(app)
             async with async_playwright() as driver:
                 browser = await driver.chromium.launch(
-                    executable_path=system_program("chromium", "chromium"), args=QUIET
+                    executable_path=system_program("chromium", "chromium"), args=CHROMIUM_OPTIONS
                 )
                 for size, scheme in product(SIZES, ("light", "dark")):
                     await photograph(browser, f"http://127.0.0.1:{port}/", pictures, scheme, size)

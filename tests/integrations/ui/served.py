@@ -1,4 +1,4 @@
-"""``reliamq ui`` as a process, on an application in a folder."""
+"""Runs `reliamq ui` as a process, for an application in a folder."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ class Served:
 
 @contextmanager
 def served(folder: Path, *arguments: str) -> Iterator[Served]:
-    """Until the end of the block.  Unless the test has killed it, it must stop cleanly."""
+    """Serve the dashboard during the block. Unless the test kills it, it must stop cleanly."""
     (log := folder / "ui.log").write_text("")
     process = RunningCommand(["ui", "shop:app", "--port", "0", *arguments], folder=folder, log=log)
     try:

@@ -1,4 +1,4 @@
-"""Who may read the page, and who may change something."""
+"""Authentication and authorization in the dashboard."""
 
 from __future__ import annotations
 
@@ -11,7 +11,15 @@ from reliamq import ConfigurationError, Settings
 from reliamq.settings import UiSettings
 from reliamq.ui import Page
 from reliamq.ui.routes import ROUTES
-from tests.integrations.ui.conftest import LOGINS, PASSWORD, READER, Shop, client_of, operating, read
+from tests.integrations.ui.conftest import (
+    LOGINS,
+    PASSWORD,
+    READER_PASSWORD,
+    Shop,
+    client_of,
+    operator_client,
+    read_failures,
+)
 from tests.integrations.ui.served import write_shop
 from tests.support.docs import reliamq
 
@@ -27,8 +35,8 @@ REFUSED = {
     "a token as a password": (LOGINS, {"auth": ("ada", "t" * 12)}, 401),
     "an empty password that is not set": (UiSettings(token="t" * 12), {"auth": ("ada", "")}, 401),
     "an empty token that is not set": (UiSettings(password=PASSWORD), {"headers": {"authorization": "Bearer "}}, 401),
-    "rubbish": (LOGINS, {"headers": {"authorization": "Basic ===?"}}, 401),
-    "a reader": (LOGINS, {"auth": ("bo", READER)}, 403),
+    "malformed credentials": (LOGINS, {"headers": {"authorization": "Basic ===?"}}, 401),
+    "a reader": (LOGINS, {"auth": ("bo", READER_PASSWORD)}, 403),
     "a reader's token": (LOGINS, {"headers": {"authorization": f"Bearer {'r' * 12}"}}, 403),
     "a reader by the proxy": (PROXY, {"address": "10.1.2.3", "headers": {"x-user": "bo"}}, 403),
     "a header that is not the proxy's": (PROXY, {"address": "192.0.2.1", "headers": {"x-user": "ada"}}, 401),
@@ -37,7 +45,7 @@ REFUSED = {
         {"address": "10.1.2.3", "headers": [("x-user", "ada"), ("x-user", "bo")]},
         401,
     ),
-    "a read-only page": (LOGINS.model_copy(update={"read_only": True}), ADA, 403),
+    "a read-only dashboard": (LOGINS.model_copy(update={"read_only": True}), ADA, 403),
     "another site": (LOGINS, {**ADA, "headers": {"sec-fetch-site": "cross-site"}}, 403),
     "another port or subdomain": (LOGINS, {**ADA, "headers": {"sec-fetch-site": "same-site"}}, 403),
     "another site by its origin": (LOGINS, {**ADA, "headers": {"origin": "http://other.example"}}, 403),
@@ -45,16 +53,16 @@ REFUSED = {
 }
 
 
-async def test_every_changing_request_is_refused_without_an_operator_or_from_another_site(shop: Shop) -> None:
+async def test_every_write_request_is_refused_without_an_operator_or_from_another_site(shop: Shop) -> None:
     assert set(CHANGES) == {route.path for route in ROUTES if route.method != "GET"}
-    await shop.bury([shop.letter(1)])
-    answers = {}
+    await shop.add_dead_letters([shop.dead_letter(1)])
+    responses = {}
     for case, (settings, options, _) in REFUSED.items():
         async with aclosing(Page(shop.app, settings)) as page, client_of(page, **options) as client:
-            answers[case] = {(await client.post(path, json=sent)).status_code for path, sent in CHANGES.items()}
+            responses[case] = {(await client.post(path, json=sent)).status_code for path, sent in CHANGES.items()}
 
-    assert answers == {case: {status} for case, (_, _, status) in REFUSED.items()}
-    assert (await shop.dead(), await shop.app.paused()) == (["order-1"], {})
+    assert responses == {case: {status} for case, (_, _, status) in REFUSED.items()}
+    assert (await shop.dead_letter_ids(), await shop.app.paused()) == (["order-1"], {})
 
 
 @pytest.mark.parametrize(
@@ -65,7 +73,7 @@ async def test_every_changing_request_is_refused_without_an_operator_or_from_ano
         (PROXY, {"address": "10.1.2.3", "headers": {"x-user": "ada"}}, "ada"),
     ],
 )
-async def test_an_operator_may_change_things_by_each_kind_of_login(
+async def test_an_operator_can_write_with_each_kind_of_login(
     shop: Shop, settings: UiSettings, options: dict, name: str
 ) -> None:
     async with aclosing(Page(shop.app, settings)) as page, client_of(page, **options) as client:
@@ -82,35 +90,41 @@ async def test_an_operator_may_change_things_by_each_kind_of_login(
         (UiSettings(), {"base_url": "http://rebound.example:8400"}, 403),
         (UiSettings(), {"headers": {"x-forwarded-for": "192.0.2.1"}}, 403),
         (LOGINS, {}, 401),
-        (LOGINS, {"address": "192.0.2.1", "auth": ("bo", READER)}, 200),
+        (LOGINS, {"address": "192.0.2.1", "auth": ("bo", READER_PASSWORD)}, 200),
     ],
 )
-async def test_without_a_login_only_this_machine_reads_and_only_if_no_login_is_set(
+async def test_anonymous_reads_are_allowed_only_locally_and_without_a_configured_login(
     shop: Shop, settings: UiSettings, options: dict, status: int
 ) -> None:
-    await shop.bury([shop.letter(1)])
+    await shop.add_dead_letters([shop.dead_letter(1)])
     async with aclosing(Page(shop.app, settings)) as page, client_of(page, **options) as client:
-        answers = [await client.get(path) for path in ("/", "/failures", "/message?id=order-1", "/openapi.json")]
+        responses = [await client.get(path) for path in ("/", "/failures", "/message?id=order-1", "/openapi.json")]
 
-    assert {answer.status_code for answer in answers} == {status}
-    assert all("default-src 'none'" in answer.headers["content-security-policy"] for answer in answers)
+    assert {response.status_code for response in responses} == {status}
+    assert all("default-src 'none'" in response.headers["content-security-policy"] for response in responses)
 
 
-async def test_a_sensitive_body_is_neither_shown_nor_searched_until_an_operator_asks_which_is_logged(
+async def test_a_sensitive_body_is_hidden_until_an_operator_reveals_it_which_is_logged(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     shop = Shop(tmp_path, sensitive=True)
-    await shop.bury([shop.letter(7007, message=shop.orders.message(shop.orders.models[0](number=4711), id="card"))])
-    async with operating(shop.app) as ada:
-        hidden = [await ada.get("/message?id=card", headers={"accept": kind}) for kind in ("text/html", "text/json")]
-        assert not any("4711" in one.text.replace(str(tmp_path), "") or "eyJ" in one.text for one in hidden[:1])
+    await shop.add_dead_letters(
+        [shop.dead_letter(7007, message=shop.orders.message(shop.orders.models[0](number=4711), id="card"))]
+    )
+    async with operator_client(shop.app) as dashboard:
+        hidden = [
+            await dashboard.get("/message?id=card", headers={"accept": kind}) for kind in ("text/html", "text/json")
+        ]
+        assert not any(
+            "4711" in response.text.replace(str(tmp_path), "") or "eyJ" in response.text for response in hidden[:1]
+        )
         assert hidden[1].json()["sightings"][0]["message"]["body_base64"] is None
-        assert (await read(ada, "/messages", q="4711"))["count"] == 0
-        assert (await ada.get("/message?id=card&reveal=1", auth=("bo", READER))).status_code == 403
+        assert (await read_failures(dashboard, "/messages", q="4711"))["count"] == 0
+        assert (await dashboard.get("/message?id=card&reveal=1", auth=("bo", READER_PASSWORD))).status_code == 403
         assert "viewed" not in caplog.text
         assert (
             '"number":4711'
-            in (await ada.get("/message?id=card&reveal=1")).json()["sightings"][0]["message"]["body_text"]
+            in (await dashboard.get("/message?id=card&reveal=1")).json()["sightings"][0]["message"]["body_text"]
         )
 
     assert '"ada" has viewed the body of message "card"' in caplog.text

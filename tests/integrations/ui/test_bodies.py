@@ -12,13 +12,13 @@ from tests.integrations.ui.conftest import Shop
 pytestmark = pytest.mark.anyio
 
 
-async def test_numbers_are_displayed_with_all_their_digits(shop: Shop, ada: httpx.AsyncClient) -> None:
-    letter = shop.letter(1)
+async def test_numbers_are_displayed_with_all_their_digits(shop: Shop, dashboard: httpx.AsyncClient) -> None:
+    letter = shop.dead_letter(1)
     body = b'{"amount": 92233720368547758.07, "price": 19.90}'
-    await shop.bury([replace(letter, message=replace(letter.message, body=body))])
+    await shop.add_dead_letters([replace(letter, message=replace(letter.message, body=body))])
 
     for accept in ("text/html", "application/json"):
-        response = await ada.get("/message?id=order-1", headers={"accept": accept})
+        response = await dashboard.get("/message?id=order-1", headers={"accept": accept})
 
         assert "92233720368547758.07" in response.text
         assert "19.90" in response.text

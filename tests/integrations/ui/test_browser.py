@@ -1,4 +1,4 @@
-"""An operator's night, in a real Chromium."""
+"""Operator workflows in a real Chromium."""
 
 from __future__ import annotations
 
@@ -20,21 +20,21 @@ from tests import ROOT
 from tests.core.dead_letters.conftest import own_cluster
 from tests.integrations.ui.conftest import Order, Shop, log_in, tab_of
 from tests.integrations.ui.served import served, write_shop
-from tests.support.brokers import ON
+from tests.support.brokers import ON, broker_params
 from tests.support.docs import python, running
+from tests.support.servers.closed_port import CLOSED_ADDRESS
 from tests.support.servers.kafka import KafkaCluster
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.anyio, pytest.mark.server]
+pytestmark = [pytest.mark.anyio, pytest.mark.full("browser")]
 expect.set_options(timeout=60_000)
-LONG_FORMS = {name: [pytest.mark.soak] for name in ON if name != "redis"}
-EVERYWHERE = ["embedded", *(pytest.param(n, marks=[pytest.mark.xdist_group(n), *LONG_FORMS.get(n, [])]) for n in ON)]
-NASTY = "<img src=x onerror=alert(1)>\"'</textarea></pre>\n{{7*7}}&amp;\u202eevil\u200f"
+BROKERS = ["embedded", *broker_params("redis", others=pytest.mark.soak)]
+MARKUP = "<img src=x onerror=alert(1)>\"'</textarea></pre>\n{{7*7}}&amp;\u202eevil\u200f"
 SHOWN = "<img src=x onerror=alert(1)>\"'</textarea></pre>\\n{{7*7}}&amp;\\u202eevil\\u200f"
-NASTY_TOPIC = "<svg\u2215onload=alert(1)>\"'&lt;א"  # a topic's name can have no space, slash or control character
+MARKUP_TOPIC = "<svg\u2215onload=alert(1)>\"'&lt;א"  # a topic's name can have no space, slash or control character
 
 
-@pytest.fixture(params=EVERYWHERE)
+@pytest.fixture(params=BROKERS)
 def url(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
     """A broker on which the count of dead letters is exact.
 
@@ -48,12 +48,11 @@ def url(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
                 yield f"{own_cluster(KafkaCluster, tmp_path / 'kafka', stack)}?partitions=2"
             case "rabbitmq":
                 cluster = request.getfixturevalue("rabbitmq")
-                host = stack.enter_context(cluster.virtual_host())
-                yield f"{cluster.url}/{host}?lanes=2&management_url={cluster.management_url}"
+                yield f"{cluster.url}?partitions=2&management_url={cluster.management_url}"
             case name:
                 broker = ON[name](request.getfixturevalue(name))
                 # With a short timeout, a stalled worker would lose its partitions and handle messages twice
-                yield f"{broker.url}?partitions=2&member_timeout_seconds=30"
+                yield broker.with_long_timeouts().url_with(partitions=2)
 
 
 def billed(folder: Path) -> list[int]:
@@ -72,9 +71,7 @@ async def wait_for_scan(tab: Page) -> None:
 
 
 @pytest.mark.timeout(900)
-async def test_an_operator_finds_why_500_died_and_replays_them_and_another_drops_three(
-    url: str, browser: Browser, tmp_path: Path
-) -> None:
+async def test_operators_diagnose_replay_and_drop_dead_letters(url: str, browser: Browser, tmp_path: Path) -> None:
     shop = Shop(tmp_path, topic := f"test-{uuid.uuid4()}", url)
     write_shop(tmp_path, topic, url)
     async with shop.app, anyio.create_task_group() as tasks:
@@ -116,10 +113,10 @@ async def test_an_operator_finds_why_500_died_and_replays_them_and_another_drops
             await press(tab, "Drop selected…")
             await press(tab, "Drop 3")
             await expect(tab.get_by_role("status")).to_have_text("done 3 of 3")
-            await tab.get_by_role("link", name="Overview").first.click()  # the end of a job makes it ask at once
-            await expect(tab.locator("[data-label=Lag]")).to_have_text(re.compile("^(≈ )?0$"))  # some estimate
+            await tab.get_by_role("link", name="Overview").first.click()  # the end of a job triggers a new poll
+            await expect(tab.locator("[data-label=Lag]")).to_have_text(re.compile("^(≈ )?0$"))  # it may be estimated
 
-    assert await shop.dead() == [kept]
+    assert await shop.dead_letter_ids() == [kept]
     assert sorted(billed(tmp_path)) == [*range(500), 504]
     of_one_account = [number for number in billed(tmp_path) if number % 50 == 7]
     assert of_one_account == sorted(of_one_account)
@@ -127,18 +124,16 @@ async def test_an_operator_finds_why_500_died_and_replays_them_and_another_drops
         ("ada", "replay"),
         ("bo", "drop"),
     ]
-    async with shop.app.dead_letters() as desk:
-        await desk.drop(await desk.show(kept))
+    async with shop.app.dead_letters() as queue:
+        await queue.drop(await queue.show(kept))
 
 
-async def test_whatever_a_message_holds_shows_as_text_on_every_page_and_in_the_log(
-    browser: Browser, tmp_path: Path
-) -> None:
-    shop = Shop(tmp_path, NASTY_TOPIC)
-    write_shop(tmp_path, NASTY_TOPIC.replace('"', '\\"'), str(shop.app.settings.broker))
-    message = shop.orders.message(Order(number=1, account=NASTY, note=NASTY), headers={NASTY: NASTY})
-    message = replace(message, id=NASTY, type=NASTY, source=NASTY)
-    await shop.bury([shop.letter(1, NASTY, message=message, handler=NASTY)])
+async def test_message_fields_are_escaped_on_every_page_and_in_the_log(browser: Browser, tmp_path: Path) -> None:
+    shop = Shop(tmp_path, MARKUP_TOPIC)
+    write_shop(tmp_path, MARKUP_TOPIC.replace('"', '\\"'), str(shop.app.settings.broker))
+    message = shop.orders.message(Order(number=1, account=MARKUP, note=MARKUP), headers={MARKUP: MARKUP})
+    message = replace(message, id=MARKUP, type=MARKUP, source=MARKUP)
+    await shop.add_dead_letters([shop.dead_letter(1, MARKUP, message=message, handler=MARKUP)])
 
     async def shows(text: str, times: int) -> None:
         await wait_for_scan(tab)
@@ -151,7 +146,7 @@ async def test_whatever_a_message_holds_shows_as_text_on_every_page_and_in_the_l
         async with tab_of(browser) as tab:
             await log_in(tab, page.url, ("<b>ada\u202e", page.login[1]))
             await expect(tab.locator(".user")).to_have_text("<b>ada\\u202e")
-            await shows(NASTY_TOPIC, 1)
+            await shows(MARKUP_TOPIC, 1)
             await tab.locator("[data-label='Dead letters'] a").click()
             await shows(SHOWN, 1)
             await tab.locator("tbody a").click()
@@ -166,7 +161,7 @@ async def test_whatever_a_message_holds_shows_as_text_on_every_page_and_in_the_l
             await press(tab, "Drop 1")
             await expect(tab.get_by_role("status")).to_have_text("done 1 of 1")
 
-    assert await shop.dead() == []
+    assert await shop.dead_letter_ids() == []
     assert '"\\u003cb\\u003eada\\u202e" has started job' in page.log.read_text()
 
 
@@ -174,9 +169,11 @@ async def test_ids_keys_errors_and_correlation_ids_show_as_text_in_the_history(
     browser: Browser, shop: Shop, tmp_path: Path
 ) -> None:
     write_shop(tmp_path, "orders", str(shop.app.settings.broker))
-    markup = NASTY.partition("\n")[0]  # an id must be printable
-    order = Order(number=1, account=NASTY)
-    await shop.bury([shop.letter(1, NASTY, message=shop.orders.message(order, id=f"1{markup}", correlation_id=markup))])
+    markup = MARKUP.partition("\n")[0]  # an id must be printable
+    order = Order(number=1, account=MARKUP)
+    await shop.add_dead_letters(
+        [shop.dead_letter(1, MARKUP, message=shop.orders.message(order, id=f"1{markup}", correlation_id=markup))]
+    )
     async with shop.app, shop.app.transaction() as session:
         outbox.add(session, shop.orders, order, id=f"2{markup}", correlation_id=markup, delay=timedelta(days=1))
 
@@ -210,17 +207,14 @@ async def test_one_search_for_an_orders_key_shows_its_chain_across_both_services
     python(tmp_path, "place.py")
 
     async def search_until(query: str, *texts: str) -> None:
-        deadline = anyio.current_time() + 120
-        while True:
+        async def is_found() -> bool:
             await tab.get_by_role("searchbox").fill(query)
             async with tab.expect_navigation():
                 await tab.keyboard.press("Enter")
-
             shown = " ".join((await tab.locator("main").inner_text()).split())
-            if all(text in shown for text in texts):
-                return
-            assert anyio.current_time() < deadline, shown
-            await anyio.sleep(1)
+            return all(text in shown for text in texts)
+
+        await eventually(is_found, describe=lambda: texts)
 
     with (
         running(tmp_path, "run", "shop:app", "--relay"),
@@ -264,19 +258,22 @@ async def test_a_session_starts_at_the_requested_page_and_ends_with_a_logout(
             assert await tab.context.cookies() == []
 
 
-async def test_the_page_is_read_and_used_on_a_phone_without_a_script_and_with_the_keyboard(
+async def test_the_dashboard_works_on_a_phone_without_javascript_and_with_the_keyboard(
     browser: Browser, shop: Shop, tmp_path: Path
 ) -> None:
     write_shop(tmp_path, "orders", str(shop.app.settings.broker))
-    await shop.bury([shop.letter(number) for number in range(60)])
+    await shop.add_dead_letters([shop.dead_letter(number) for number in range(60)])
     phone = {"viewport": {"width": 360, "height": 700}, "color_scheme": "dark"}
+
+    async def has_loaded() -> bool:
+        if "has not responded yet" not in await tab.locator("main").inner_text():
+            return True
+        await tab.reload()  # without JavaScript, the overview does not refresh itself
+        return False
 
     async def go_to(name: str) -> None:
         await wait_for_scan(tab)
-        with anyio.fail_after(60):  # without a script, the overview does not refresh itself
-            while "has not responded yet" in await tab.locator("main").inner_text():
-                await anyio.sleep(0.2)
-                await tab.reload()
+        await eventually(has_loaded)
 
         for _ in range(30):
             await tab.keyboard.press("Tab")
@@ -294,19 +291,20 @@ async def test_the_page_is_read_and_used_on_a_phone_without_a_script_and_with_th
                 await go_to(name)
             await expect(tab.get_by_role("status")).to_have_text("done 1 of 1")
 
-    assert len(await shop.dead()) == 59
+    assert len(await shop.dead_letter_ids()) == 59
 
 
-async def test_a_form_on_another_site_changes_nothing_although_the_browser_is_signed_in(
+async def test_a_cross_site_form_changes_nothing_although_the_browser_is_logged_in(
     browser: Browser, shop: Shop, tmp_path: Path
 ) -> None:
     write_shop(tmp_path, "orders", str(shop.app.settings.broker))
     with served(tmp_path) as page:
         async with tab_of(browser) as tab:
             await log_in(tab, page.url, page.login)
+            other_site = f"http://{CLOSED_ADDRESS}/"
             form = f'<form method=post action="{page.url}pause?group=billing"><button>Win</button></form>'
-            await tab.route("http://127.0.0.1:9999/", lambda route: route.fulfill(body=form, content_type="text/html"))
-            await tab.goto("http://127.0.0.1:9999/")
+            await tab.route(other_site, lambda route: route.fulfill(body=form, content_type="text/html"))
+            await tab.goto(other_site)
             await press(tab, "Win")
             await expect(tab.get_by_role("alert")).to_contain_text("came from another site")
 

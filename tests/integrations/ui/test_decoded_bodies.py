@@ -18,7 +18,7 @@ from reliamq.operations import bodies
 from reliamq.serializers import Avro
 from reliamq.testing import run
 from tests.core.encryption.test_combination import KEYS, SCHEMA, Scan, objects_of
-from tests.integrations.ui.conftest import Shop, operating
+from tests.integrations.ui.conftest import Shop, operator_client
 
 pytestmark = pytest.mark.anyio
 
@@ -42,18 +42,18 @@ async def test_a_body_is_downloaded_decrypted_and_deserialized_within_limits(mon
     async def archive(scan: Scan) -> None:
         raise DeadLetter("no")
 
-    async with run(app) as stage, operating(app) as ada:
+    async with run(app) as stage, operator_client(app) as dashboard:
         for message_id, count in [("small", 1), ("stored", 300), ("huge", 3000)]:
             await stage.publish(scans, Scan(number=4711, image=b"<script>\xff" * count), id=message_id)
         await stage.settled()
         async with app.transaction() as session:
             outbox.add(session, scans, Scan(number=1, image=b"x" * 20_000), id="pending")
 
-        hidden = await shown(ada, "stored", reveal=False)
-        small, stored, huge, pending = [await shown(ada, name) for name in ("small", "stored", "huge", "pending")]
+        hidden = await shown(dashboard, "stored", reveal=False)
+        small, stored, huge, pending = [await shown(dashboard, name) for name in ("small", "stored", "huge", "pending")]
         for path in objects_of(app):
             path.unlink()
-        expired = await shown(ada, "stored")
+        expired = await shown(dashboard, "stored")
 
     assert (hidden["body_text"], hidden["body_base64"], hidden["body_note"]) == (None, None, None)
     assert (json.loads(small["body_text"]), small["body_note"]) == ({"number": 4711, "image": "<script>\\xff"}, None)
@@ -68,17 +68,17 @@ async def test_a_body_is_downloaded_decrypted_and_deserialized_within_limits(mon
 async def test_an_invalid_modified_or_undecryptable_body_gets_a_note(tmp_path: Path) -> None:
     shop = Shop(tmp_path, encryption=KEYS)
     order = shop.orders.models[0]
-    letter = shop.letter(1)
+    letter = shop.dead_letter(1)
     invalid = shop.orders._wrap(replace(letter.message, id="invalid", body=b"{}", content_type="application/json"))
     modified = replace(shop.orders.message(order(number=2), id="modified"), body=b"\x01")
     await shop.app.create_tables()
-    await shop.bury([letter, replace(letter, message=invalid), replace(letter, message=modified)])
+    await shop.add_dead_letters([letter, replace(letter, message=invalid), replace(letter, message=modified)])
 
-    async with operating(shop.app) as ada:
+    async with operator_client(shop.app) as dashboard:
         assert (
             "The body is invalid: body is not a valid Order: field 'number'"
-            in (await shown(ada, "invalid"))["body_note"]
+            in (await shown(dashboard, "invalid"))["body_note"]
         )
-        assert "cannot be decrypted with key 'a'" in (await shown(ada, "modified"))["body_note"]
-    async with operating(Shop(tmp_path, encryption=Keyring.from_env("ABSENT_KEYS")).app) as ada:
-        assert "ABSENT_KEYS: it is not set" in (await shown(ada, "order-1"))["html"]
+        assert "cannot be decrypted with key 'a'" in (await shown(dashboard, "modified"))["body_note"]
+    async with operator_client(Shop(tmp_path, encryption=Keyring.from_env("ABSENT_KEYS")).app) as dashboard:
+        assert "ABSENT_KEYS: it is not set" in (await shown(dashboard, "order-1"))["html"]

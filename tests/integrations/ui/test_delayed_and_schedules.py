@@ -13,8 +13,8 @@ from sqlalchemy import insert
 from reliamq import Reliamq, Settings, Tenant, outbox
 from reliamq.outbox.table import OutboxSchedule
 from reliamq.ui import delayed, schedules
-from tests.integrations.ui.conftest import Order, operating
-from tests.integrations.ui.test_page import HTML
+from tests.integrations.ui.conftest import Order, operator_client
+from tests.integrations.ui.test_dashboard import HTML
 from tests.support.servers.closed_port import CLOSED_ADDRESS
 
 pytestmark = pytest.mark.anyio
@@ -47,9 +47,9 @@ async def test_delayed_messages_come_in_pages_by_due_time_without_their_bodies(
             at = MIDNIGHT + timedelta(days=days, microseconds=123_457)
             outbox.add(session, orders, Order(number=number, account="<b>", note="secret"), id=f"m{number}", at=at)
 
-    async with operating(app) as ada:
-        pages = await all_pages(ada)
-        html = (await ada.get("/delayed", headers=HTML)).text
+    async with operator_client(app) as dashboard:
+        pages = await all_pages(dashboard)
+        html = (await dashboard.get("/delayed", headers=HTML)).text
 
     assert [[message_id for _, message_id in page] for page in pages] == [["m4", "m1"], ["m2", "m0"], ["m3"]]
     assert all(shown in html for shown in ("2100-01-01 00:00:00 UTC", "&lt;b&gt;", 'rel="next"'))
@@ -69,19 +69,19 @@ async def test_the_pages_of_tenants_with_equal_due_times_neither_skip_nor_repeat
                     outbox.add(session, orders, Order(number=number), id=f"m{number}", at=MIDNIGHT)
 
     tenants.append(Tenant("east", database=f"postgresql://{CLOSED_ADDRESS}/east"))
-    async with operating(app) as ada:
-        listed = [message for page in await all_pages(ada) for message in page]
-        of_south = await all_pages(ada, tenant="south")
-        (trouble,) = (await ada.get("/delayed")).json()["troubles"]
+    async with operator_client(app) as dashboard:
+        listed = [message for page in await all_pages(dashboard) for message in page]
+        of_south = await all_pages(dashboard, tenant="south")
+        (error,) = (await dashboard.get("/delayed")).json()["troubles"]
 
     assert of_south == [[("south", "m0"), ("south", "m1")]]
     assert sorted(listed) == [*(("north", f"m{number}") for number in range(6)), *of_south[0]]
-    assert "tenant 'east' cannot be read" in trouble
+    assert "tenant 'east' cannot be read" in error
 
 
 @pytest.mark.parametrize("start", ["x", "nan:1:", "1:1", f"1:{10**19}:"])
-async def test_an_invalid_cursor_is_refused(ada: httpx.AsyncClient, start: str) -> None:
-    assert (await ada.get("/delayed", params={"start": start})).status_code == 400
+async def test_an_invalid_cursor_is_refused(dashboard: httpx.AsyncClient, start: str) -> None:
+    assert (await dashboard.get("/delayed", params={"start": start})).status_code == 400
 
 
 async def test_schedules_show_their_progress_for_each_tenant(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -97,10 +97,10 @@ async def test_schedules_show_their_progress_for_each_tenant(tmp_path: Path, mon
     async with app, app.transaction(tenant="north") as session:
         await session.execute(insert(OutboxSchedule).values(progress))
 
-    async with operating(app) as ada:
-        (north,), (south,) = [(await ada.get(f"/schedules?page={page}")).json()["schedules"] for page in (1, 99)]
-        pages = [(await ada.get(f"/schedules?tenant={name}", headers=HTML)).text for name in ("north", "south")]
-        group = await ada.get("/group?topic=schedule.report&group=schedule.report", headers=HTML)
+    async with operator_client(app) as dashboard:
+        (north,), (south,) = [(await dashboard.get(f"/schedules?page={page}")).json()["schedules"] for page in (1, 99)]
+        pages = [(await dashboard.get(f"/schedules?tenant={name}", headers=HTML)).text for name in ("north", "south")]
+        group = await dashboard.get("/group?topic=schedule.report&group=schedule.report", headers=HTML)
 
     times = [datetime.fromisoformat(north[name]).timestamp() for name in ("last_due_at", "overdue_since")]
     assert times == [last_run, last_run + 86_400]

@@ -12,7 +12,7 @@ from starlette.routing import Mount
 
 from reliamq.settings import UiSettings
 from reliamq.ui import Page, sessions
-from tests.integrations.ui.conftest import LOGINS, PASSWORD, READER, Shop, client_of
+from tests.integrations.ui.conftest import LOGINS, PASSWORD, READER_PASSWORD, Shop, client_of
 
 pytestmark = pytest.mark.anyio
 ADA = {"name": "ada", "password": PASSWORD}
@@ -25,7 +25,7 @@ def cheap_keys(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @asynccontextmanager
-async def visiting(shop: Shop, settings: UiSettings = LOGINS, **options: object) -> AsyncIterator[httpx.AsyncClient]:
+async def html_client(shop: Shop, settings: UiSettings = LOGINS, **options: object) -> AsyncIterator[httpx.AsyncClient]:
     """A client that asks for HTML, as a browser does, on a new dashboard."""
     async with (
         aclosing(Page(shop.app, settings)) as page,
@@ -64,7 +64,7 @@ async def test_a_browser_logs_in_returns_to_its_page_and_logs_out_below_a_mount_
 async def test_the_cookie_is_hidden_from_scripts_and_other_sites_and_expires(
     shop: Shop, base_url: str, headers: dict[str, str], is_secure: bool
 ) -> None:
-    async with visiting(shop, base_url=base_url) as client:
+    async with html_client(shop, base_url=base_url) as client:
         response = await client.post("/login", data=ADA, headers=headers)
 
     attributes = set(response.headers["set-cookie"].split("; ")[1:])
@@ -72,17 +72,17 @@ async def test_the_cookie_is_hidden_from_scripts_and_other_sites_and_expires(
 
 
 async def test_another_process_accepts_the_session_until_the_password_changes(shop: Shop) -> None:
-    async with visiting(shop) as first:
+    async with html_client(shop) as first:
         await first.post("/login", data=ADA)
 
-    async with visiting(shop, cookies=first.cookies) as second:
+    async with html_client(shop, cookies=first.cookies) as second:
         assert (await second.get("/jobs")).status_code == 200
-    async with visiting(shop, UiSettings(password=f"new {PASSWORD}"), cookies=first.cookies) as third:
+    async with html_client(shop, UiSettings(password=f"new {PASSWORD}"), cookies=first.cookies) as third:
         assert (await third.get("/jobs")).status_code == 303
 
 
-async def test_an_expired_or_altered_cookie_is_no_login(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
-    async with visiting(shop) as client:
+async def test_an_expired_or_altered_cookie_is_refused(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with html_client(shop) as client:
 
         async def cookie_for(password: str) -> tuple[str, str]:
             await client.post("/login", data={**ADA, "password": password})
@@ -91,7 +91,7 @@ async def test_an_expired_or_altered_cookie_is_no_login(shop: Shop, monkeypatch:
             return cookie
 
         name, valid = await cookie_for(PASSWORD)
-        _, of_reader = await cookie_for(READER)
+        _, of_reader = await cookie_for(READER_PASSWORD)
         monkeypatch.setattr(sessions, "SESSION_SECONDS", -1)
         expired = (await client.post("/login", data=ADA)).headers["set-cookie"].split(";")[0].removeprefix(f"{name}=")
 
@@ -102,13 +102,13 @@ async def test_an_expired_or_altered_cookie_is_no_login(shop: Shop, monkeypatch:
 
 
 async def test_a_session_has_the_role_of_the_last_password_and_respects_read_only(shop: Shop) -> None:
-    async with visiting(shop) as client:
+    async with html_client(shop) as client:
         await client.post("/login", data=ADA)
-        await client.post("/login", data={"name": "bo", "password": READER})
+        await client.post("/login", data={"name": "bo", "password": READER_PASSWORD})
         assert (await client.get("/jobs")).status_code == 200
         assert (await client.post("/pause", data=BILLING)).status_code == 403
 
-    async with visiting(shop, LOGINS.model_copy(update={"read_only": True})) as client:
+    async with html_client(shop, LOGINS.model_copy(update={"read_only": True})) as client:
         await client.post("/login", data=ADA)
         assert (await client.post("/pause", data=BILLING)).status_code == 403
 
@@ -119,7 +119,7 @@ async def test_wrong_credentials_start_no_session_and_are_not_echoed(
     shop: Shop, caplog: pytest.LogCaptureFixture
 ) -> None:
     attempts = [{"name": '"><b>', "password": "guessed password"}, {**ADA, "name": " "}, {**ADA, "password": "t" * 12}]
-    async with visiting(shop) as client:
+    async with html_client(shop) as client:
         responses = [await client.post("/login", data=attempt) for attempt in attempts]
         malformed = await client.post("/login", content=b'{"name": "\\ud800", "password": "\\ud800"}')
         logout = await client.post("/logout")
@@ -133,7 +133,7 @@ async def test_wrong_credentials_start_no_session_and_are_not_echoed(
 
 async def test_another_site_can_neither_log_in_nor_log_out_nor_use_the_session(shop: Shop) -> None:
     cross_site = {"sec-fetch-site": "cross-site"}
-    async with visiting(shop) as client:
+    async with html_client(shop) as client:
         responses = [await client.post("/login", data=ADA, headers=cross_site)]
         await client.post("/login", data=ADA)
         responses += [await client.post(path, data=BILLING, headers=cross_site) for path in ("/logout", "/pause")]
@@ -145,7 +145,7 @@ async def test_another_site_can_neither_log_in_nor_log_out_nor_use_the_session(s
 async def test_a_login_leads_only_to_a_page_of_the_dashboard(shop: Shop) -> None:
     expected = dict.fromkeys(["//other.example", "https://other.example", "/\\other.example", "../x", "logout"], "./")
     expected["search?q=a b\r\nx: y"] = "./search?q=a+b%0D%0Ax%3A+y"
-    async with visiting(shop) as client:
+    async with html_client(shop) as client:
         for target, location in expected.items():
             assert (await client.post("/login", data={**ADA, "next": target})).headers["location"] == location
             assert (await client.get("/login", params={"next": target})).headers["location"] == location
@@ -163,7 +163,7 @@ async def test_a_login_leads_only_to_a_page_of_the_dashboard(shop: Shop) -> None
 async def test_clients_that_cannot_use_the_form_get_a_challenge(
     shop: Shop, settings: UiSettings, headers: dict[str, str], challenge: str
 ) -> None:
-    async with visiting(shop, settings) as client:
+    async with html_client(shop, settings) as client:
         responses = [await client.get(path, headers=headers) for path in ("/", "/login")]
 
     for response in responses:

@@ -6,7 +6,6 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-import anyio
 import httpx
 import pytest
 
@@ -21,8 +20,8 @@ from reliamq.history.results import (
 )
 from reliamq.settings import OutboxSettings
 from reliamq.ui.timeline import TONES, timeline_of
-from tests.integrations.ui.conftest import Order, Shop, operating
-from tests.integrations.ui.test_page import HTML, park
+from tests.integrations.ui.conftest import Order, Shop, operator_client, poll_page
+from tests.integrations.ui.test_dashboard import HTML, park
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("_unhurried_history")]
 NOON = datetime(2026, 1, 1, 12, tzinfo=UTC)
@@ -35,15 +34,15 @@ async def test_one_search_finds_a_message_by_id_key_or_correlation_id_and_shows_
         outbox.add(session, shop.orders, order, id="m1", correlation_id="checkout-9")
         outbox.add(session, shop.orders, Order(number=2), id="m2")
 
-    async with operating(shop.app) as ada:
+    async with operator_client(shop.app) as dashboard:
         for query in ("m1", "account-7", "checkout-9", " account-7 "):
-            (found,) = (await ada.get("/search", params={"q": query})).json()["messages"]
+            (found,) = (await dashboard.get("/search", params={"q": query})).json()["messages"]
             assert (found["id"], found["key"], found["state"]) == ("m1", "account-7", "unsent")
 
         paths = ("/search?q=account-7", "/message?id=m1")
-        responses = [await ada.get(path, headers=headers) for path in paths for headers in (HTML, {})]
-        by_body = await ada.get("/search?q=card 4111", headers=HTML)
-        key_as_id = (await ada.get("/message?id=account-7")).json()
+        responses = [await dashboard.get(path, headers=headers) for path in paths for headers in (HTML, {})]
+        by_body = await dashboard.get("/search?q=card 4111", headers=HTML)
+        key_as_id = (await dashboard.get("/message?id=account-7")).json()
 
     assert all("m1" in response.text and "card 4111" not in response.text for response in responses)
     assert "No message was found" in by_body.text
@@ -51,13 +50,13 @@ async def test_one_search_finds_a_message_by_id_key_or_correlation_id_and_shows_
 
 
 @pytest.mark.parametrize("query", ["", "x" * 1001])
-async def test_an_empty_or_huge_query_is_refused(ada: httpx.AsyncClient, query: str) -> None:
-    assert (await ada.get("/search", params={"q": query})).status_code == 400
+async def test_an_empty_or_huge_query_is_refused(dashboard: httpx.AsyncClient, query: str) -> None:
+    assert (await dashboard.get("/search", params={"q": query})).status_code == 400
 
 
 @pytest.mark.parametrize("query", [" ", "\0", "%", "a\nb", "x" * 1000], ids=range(5))
-async def test_an_odd_query_is_no_server_error(ada: httpx.AsyncClient, query: str) -> None:
-    assert (await ada.get("/search", params={"q": query}, headers=HTML)).status_code in (200, 400)
+async def test_an_unusual_query_causes_no_server_error(dashboard: httpx.AsyncClient, query: str) -> None:
+    assert (await dashboard.get("/search", params={"q": query}, headers=HTML)).status_code in (200, 400)
 
 
 async def test_the_page_of_a_tenants_message_has_its_dead_letter_and_nothing_of_other_tenants(tmp_path: Path) -> None:
@@ -67,13 +66,15 @@ async def test_the_page_of_a_tenants_message_has_its_dead_letter_and_nothing_of_
     orders = app.topic("orders", Order, groups=["billing"])
     async with app:
         await park(app, orders, 1, tenant="south")
-    await shop.bury([shop.letter(1, message=orders.message(Order(number=1), id="row-1", tenant="north"))])
+    await shop.add_dead_letters(
+        [shop.dead_letter(1, message=orders.message(Order(number=1), id="row-1", tenant="north"))]
+    )
 
-    async with operating(app) as ada:
-        found = (await ada.get("/search?q=row-1")).json()["messages"]
-        north, south = [(await ada.get(f"/message?id=row-1&tenant={name}")).json() for name in ("north", "south")]
-        by_broker_id = (await ada.get("/message?id=north/row-1")).json()
-        unknown = [await ada.get(f"{path}&tenant=east") for path in ("/search?q=1", "/message?id=1")]
+    async with operator_client(app) as dashboard:
+        found = (await dashboard.get("/search?q=row-1")).json()["messages"]
+        north, south = [(await dashboard.get(f"/message?id=row-1&tenant={name}")).json() for name in ("north", "south")]
+        by_broker_id = (await dashboard.get("/message?id=north/row-1")).json()
+        unknown = [await dashboard.get(f"{path}&tenant=east") for path in ("/search?q=1", "/message?id=1")]
 
     assert sorted(message["tenant"] for message in found) == ["north", "south"]
     for page, tenant, state in ((north, "north", "dead"), (by_broker_id, "north", "dead"), (south, "south", "parked")):
@@ -126,11 +127,9 @@ async def test_the_overview_calls_delivery_verified_only_after_a_recent_and_comp
 
     shop.app.settings = shop.app.settings.model_copy(update={"outbox": OutboxSettings(keep=timedelta(days=1))})
     monkeypatch.setattr(shop.app, "reconciliation_status", read_status)
-    async with operating(shop.app) as ada:
-        with anyio.fail_after(60):
-            while (status := (await ada.get("/")).json()["reconciliation"]) is None:
-                await anyio.sleep(0.05)
-        page = (await ada.get("/", headers=HTML)).text
+    async with operator_client(shop.app) as dashboard:
+        status = (await poll_page(dashboard, "/", lambda page: page["reconciliation"]))["reconciliation"]
+        page = (await dashboard.get("/", headers=HTML)).text
 
     assert (status["missing"], status["verified_until"]) == (missing, NOON.isoformat())
     assert f">{verdict}</span>" in page

@@ -7,7 +7,6 @@ import time
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-import anyio
 import httpx
 import pytest
 from sqlalchemy import func, insert, select, text, update
@@ -21,10 +20,11 @@ from reliamq.settings import HistorySettings, OutboxSettings, ServiceSettings
 from reliamq.ui.activity import cache
 from reliamq.ui.charts import build_chart
 from reliamq.ui.overview import GroupSample
-from tests.integrations.ui.conftest import Order, Shop, operating, relaying
-from tests.integrations.ui.test_page import HTML
+from tests.integrations.ui.conftest import Order, Shop, operator_client, poll_page, relaying
+from tests.integrations.ui.test_dashboard import HTML
 from tests.support.broker_app import running_worker
 from tests.support.servers.closed_port import CLOSED_ADDRESS
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("_unhurried_history")]
 KEEP = OutboxSettings(keep=timedelta(days=1))
@@ -47,10 +47,7 @@ def billing_app(
 
 
 async def measured(client: httpx.AsyncClient, path: str, **params: str) -> dict:
-    with anyio.fail_after(100):
-        while not (page := (await client.get(path, params=params)).raise_for_status().json())["is_ready"]:
-            await anyio.sleep(0.05)
-    return page
+    return await poll_page(client, path, lambda page: page["is_ready"], **params)
 
 
 def total(throughput: dict) -> int:
@@ -81,8 +78,8 @@ async def test_throughput_and_latency_come_from_kept_rows_and_the_inbox(tmp_path
         await add_sent(app, 30, start + 6)
         await add_handled(app, [start + 6.5 + seconds for seconds in range(20)] + [start - 3600])
 
-    async with operating(app) as ada:
-        topic = await measured(ada, "/topic", topic="orders")
+    async with operator_client(app) as dashboard:
+        topic = await measured(dashboard, "/topic", topic="orders")
 
     (group,) = topic["groups"]
     busy = {rate["at"]: rate["per_second"] for rate in group["handled"]["rates"] if rate["per_second"]}
@@ -92,7 +89,7 @@ async def test_throughput_and_latency_come_from_kept_rows_and_the_inbox(tmp_path
     assert group["latency"] == {"samples": 20, "median_seconds": 10, "p95_seconds": 18.5, "note": ""}
 
 
-async def test_every_kind_of_handler_is_counted_from_what_a_worker_writes(tmp_path: Path) -> None:
+async def test_every_kind_of_handler_is_counted_from_the_rows_of_a_real_worker(tmp_path: Path) -> None:
     history = HistorySettings(keep=timedelta(days=1))
     app = billing_app(tmp_path, f"sqlite:///{tmp_path}/shop.db", outbox=KEEP, history=history)
     events = history_tables(app.settings.tables).event
@@ -103,29 +100,28 @@ async def test_every_kind_of_handler_is_counted_from_what_a_worker_writes(tmp_pa
     for effects in ("lease", "repeatable"):
         app.handler(app.topics["orders"], group=effects, effects=effects)(ignore)
 
-    async def count_rows() -> list[int]:
+    async def has_all_rows() -> bool:
         queries = [select(func.count()).select_from(table) for table in (SentMessage, processed, events)]
         async with app.transaction() as session:
-            return [await session.scalar(query) for query in (*queries, select(func.count()).where(lease.c.done))]
+            counts = [await session.scalar(query) for query in (*queries, select(func.count()).where(lease.c.done))]
+        return counts == [3] * 4
 
     async with app:
         async with running_worker(app), relaying(app):
             async with app.transaction() as session:
                 for number in range(3):
                     outbox.add(session, app.topics["orders"], Order(number=number))
-            with anyio.fail_after(60):
-                while await count_rows() != [3] * 4:
-                    await anyio.sleep(0.1)
+            await eventually(has_all_rows)
 
         async with app.transaction() as session:  # the current interval is not counted
             await session.execute(update(SentMessage).values(sent_at=SentMessage.sent_at - 10))
             for table in (processed, lease, events):
                 await session.execute(update(table).values(expires_at=table.c.expires_at - 10))
 
-    async with operating(app) as ada:
-        topic = await measured(ada, "/topic", topic="orders")
-        pages = [await ada.get(path, headers=HTML) for path in ("/topics", "/topic?topic=orders")]
-        pages.append(await ada.get("/group", params=BILLING, headers=HTML))
+    async with operator_client(app) as dashboard:
+        topic = await measured(dashboard, "/topic", topic="orders")
+        pages = [await dashboard.get(path, headers=HTML) for path in ("/topics", "/topic?topic=orders")]
+        pages.append(await dashboard.get("/group", params=BILLING, headers=HTML))
 
     assert [(total(group["handled"]), group["latency"]["samples"]) for group in topic["groups"]] == [(3, 3)] * 3
     assert total(topic["sent"]) == 3
@@ -135,9 +131,9 @@ async def test_every_kind_of_handler_is_counted_from_what_a_worker_writes(tmp_pa
 
 async def test_a_figure_without_data_is_unknown_and_names_the_setting(tmp_path: Path) -> None:
     shop = Shop(tmp_path, groups=["shipping"])
-    async with shop.app, operating(shop.app) as ada:
-        topic = await measured(ada, "/topic", topic="orders")
-        page = await ada.get("/group", params=BILLING, headers=HTML)
+    async with shop.app, operator_client(shop.app) as dashboard:
+        topic = await measured(dashboard, "/topic", topic="orders")
+        page = await dashboard.get("/group", params=BILLING, headers=HTML)
 
     figures = {group["now"]["group"]: group["handled"] for group in topic["groups"]} | {"sent": topic["sent"]}
     for name, setting in {"sent": "outbox.keep", "billing": "history.keep", "shipping": "services"}.items():
@@ -149,9 +145,9 @@ async def test_all_pages_work_without_a_database(tmp_path: Path) -> None:
     app = Reliamq(Settings(broker=f"embedded:///{tmp_path}/broker.db"))
     app.topic("orders", Order, groups=["billing"])
     paths = ["/", "/topics", "/topic?topic=orders", "/delayed", "/schedules", "/search?q=1", "/message?id=1"]
-    async with operating(app) as ada:
-        statuses = {path: (await ada.get(path, headers=HTML)).status_code for path in paths}
-        group = await ada.get("/group", params=BILLING, headers=HTML)
+    async with operator_client(app) as dashboard:
+        statuses = {path: (await dashboard.get(path, headers=HTML)).status_code for path in paths}
+        group = await dashboard.get("/group", params=BILLING, headers=HTML)
 
     assert statuses == dict.fromkeys(paths, 200)
     assert "none is configured" in group.text
@@ -166,8 +162,8 @@ async def test_intervals_beyond_the_row_limit_are_unknown_and_not_zero(
     async with app:
         await add_handled(app, [start + 0.5 + seconds for seconds in range(30)])
 
-    async with operating(app) as ada:
-        activity = (await measured(ada, "/group", **BILLING))["activity"]
+    async with operator_client(app) as dashboard:
+        activity = (await measured(dashboard, "/group", **BILLING))["activity"]
 
     rates = [rate["per_second"] for rate in activity["handled"]["rates"]]
     assert (rates[0], next(rate for rate in rates if rate is not None), total(activity["handled"])) == (None, 1, 10)
@@ -180,16 +176,16 @@ async def test_a_later_measurement_adds_late_commits_and_keeps_older_counts(
     monkeypatch.setattr(cache, "MIN_TTL_SECONDS", 0)
     monkeypatch.setattr(cache, "TTL_FACTOR", 0)
     app = billing_app(tmp_path, f"sqlite:///{tmp_path}/shop.db")
-    async with app, operating(app) as ada:
+    async with app, operator_client(app) as dashboard:
         await add_handled(app, [time.time() - 300])
-        assert total((await measured(ada, "/group", **BILLING))["activity"]["handled"]) == 1
+        assert total((await measured(dashboard, "/group", **BILLING))["activity"]["handled"]) == 1
 
         async with app.transaction() as session:
             await session.execute(processed.delete())
         await add_handled(app, [time.time() - 11] * 2)
-        with anyio.fail_after(60):
-            while total((await measured(ada, "/group", **BILLING))["activity"]["handled"]) != 3:
-                await anyio.sleep(0.05)
+        await poll_page(
+            dashboard, "/group", lambda page: page["is_ready"] and total(page["activity"]["handled"]) == 3, **BILLING
+        )
 
 
 async def test_latency_is_not_measured_with_a_table_scan(tmp_path: Path) -> None:
@@ -200,13 +196,13 @@ async def test_latency_is_not_measured_with_a_table_scan(tmp_path: Path) -> None
         async with app.transaction() as session:
             await session.execute(text("DROP INDEX reliamq_outbox_sent_id"))
 
-    async with operating(app) as ada:
-        latency = (await measured(ada, "/group", **BILLING))["activity"]["latency"]
+    async with operator_client(app) as dashboard:
+        latency = (await measured(dashboard, "/group", **BILLING))["activity"]["latency"]
 
     assert (latency["samples"], "index" in latency["note"]) == (0, True)
 
 
-async def test_tenants_are_added_up_and_an_unavailable_one_is_named(tmp_path: Path) -> None:
+async def test_tenants_are_summed_and_an_unavailable_tenant_is_reported(tmp_path: Path) -> None:
     tenants = [Tenant(name, database=f"sqlite:///{tmp_path}/{name}.db") for name in ("north", "south")]
     app = billing_app(tmp_path, None, tenants=tenants, outbox=KEEP)
     start = time.time() - 100
@@ -216,12 +212,12 @@ async def test_tenants_are_added_up_and_an_unavailable_one_is_named(tmp_path: Pa
             await add_handled(app, [start] * 2, tenant)
 
     tenants.append(Tenant("east", database=f"postgresql://{CLOSED_ADDRESS}/east"))
-    async with operating(app) as ada:
-        page = await measured(ada, "/group", **BILLING)
+    async with operator_client(app) as dashboard:
+        page = await measured(dashboard, "/group", **BILLING)
 
     assert total(page["activity"]["handled"]) == 4
     assert page["activity"]["latency"]["median_seconds"] == pytest.approx(2, abs=0.01)
-    assert any("'east' cannot be read, so throughput" in trouble for trouble in page["troubles"])
+    assert any("'east' cannot be read, so throughput" in error for error in page["troubles"])
 
 
 async def test_the_group_of_another_service_is_read_from_its_database(tmp_path: Path) -> None:
@@ -238,8 +234,8 @@ async def test_the_group_of_another_service_is_read_from_its_database(tmp_path: 
         await add_sent(shop, 2, start)
         await add_handled(billing, [start + 5] * 2)
 
-    async with operating(shop) as ada:
-        topic = await measured(ada, "/topic", topic="orders")
+    async with operator_client(shop) as dashboard:
+        topic = await measured(dashboard, "/topic", topic="orders")
 
     (group,) = topic["groups"]
     assert (total(topic["sent"]), total(group["handled"])) == (2, 2)
@@ -247,8 +243,8 @@ async def test_the_group_of_another_service_is_read_from_its_database(tmp_path: 
 
 
 @pytest.mark.parametrize("path", ["/topic?topic=<b>", "/group?topic=orders&group=<b>", "/delayed?tenant=<b>"])
-async def test_an_unknown_name_is_not_found_and_stays_text(ada: httpx.AsyncClient, path: str) -> None:
-    response = await ada.get(path, headers=HTML)
+async def test_an_unknown_name_is_not_found_and_stays_text(dashboard: httpx.AsyncClient, path: str) -> None:
+    response = await dashboard.get(path, headers=HTML)
 
     assert (response.status_code, "&lt;b&gt;" in response.text, "<b>" in response.text) == (404, True, False)
 

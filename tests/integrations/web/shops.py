@@ -1,4 +1,4 @@
-"""The same shop in each framework.  Its endpoints store an order and its message, and then end as the path says."""
+"""The same shop in each framework. Its endpoints store an order and its message, and the path selects the outcome."""
 
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
@@ -65,20 +65,21 @@ class Shop:
     @asynccontextmanager
     async def served(self) -> AsyncIterator[httpx.AsyncClient]:
         """Run the lifespan as a server does, by ASGI."""
-        tell, told = anyio.create_memory_object_stream[Any](1)
-        answer, answered = anyio.create_memory_object_stream[Any](1)
-        with tell, told, answer, answered:
+        to_app, from_server = anyio.create_memory_object_stream[Any](1)
+        to_server, from_app = anyio.create_memory_object_stream[Any](1)
+        with to_app, from_server, to_server, from_app:
             async with anyio.create_task_group() as tasks, self.client() as client:
-                tasks.start_soon(self.api, {"type": "lifespan", "state": {}}, told.receive, answer.send)
-                await tell.send({"type": "lifespan.startup"})
-                assert await answered.receive() == {"type": "lifespan.startup.complete"}
+                tasks.start_soon(self.api, {"type": "lifespan", "state": {}}, from_server.receive, to_server.send)
+                await to_app.send({"type": "lifespan.startup"})
+                assert await from_app.receive() == {"type": "lifespan.startup.complete"}
                 yield client
-                await tell.send({"type": "lifespan.shutdown"})
-                assert await answered.receive() == {"type": "lifespan.shutdown.complete"}
+                await to_app.send({"type": "lifespan.shutdown"})
+                assert await from_app.receive() == {"type": "lifespan.shutdown.complete"}
 
 
 def in_fastapi(shop: Shop, lifespan: Any, options: dict[str, Any]) -> Any:
-    api, refusal = fastapi.FastAPI(lifespan=lifespan), fastapi.HTTPException(409)
+    api = fastapi.FastAPI(lifespan=lifespan)
+    refusal = fastapi.HTTPException(409)
     reliamq.fastapi.attach(api, shop.app, **options)
 
     @api.post("/async/{number}/{end}")
@@ -127,7 +128,8 @@ def in_litestar(shop: Shop, lifespan: Any, options: dict[str, Any]) -> Any:
             api.state.update(state)
             yield
 
-    plugin, lifespans = ReliamqPlugin(shop.app, **options), [into_state] if lifespan else []
+    plugin = ReliamqPlugin(shop.app, **options)
+    lifespans = [into_state] if lifespan else []
     api = litestar.Litestar([in_task, plain, publish], plugins=[plugin], lifespan=lifespans, logging_config=None)
     plugin.share_state(api)
     return api
@@ -146,7 +148,9 @@ def in_starlette(shop: Shop, lifespan: Any, options: dict[str, Any]) -> Any:
         return Response(status_code=shop.store(session, SyncOutbox(session), **request.path_params, refusal=refusal))
 
     endpoints = {"async": in_task, "plain": plain}
-    routes = [Route(f"/{kind}/{{number:int}}/{{end}}", one, methods=["POST"]) for kind, one in endpoints.items()]
+    routes = [
+        Route(f"/{kind}/{{number:int}}/{{end}}", endpoint, methods=["POST"]) for kind, endpoint in endpoints.items()
+    ]
     api = starlette.applications.Starlette(routes=routes, lifespan=lifespan)
     reliamq.starlette.attach(api, shop.app, **options)
     return api

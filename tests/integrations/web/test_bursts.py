@@ -18,7 +18,7 @@ pytestmark = pytest.mark.anyio
 
 
 def current_user(session: reliamq.fastapi.SyncSession) -> int:
-    """Take a connection in one thread.  The endpoint then needs another thread before it can return the connection."""
+    """Take a connection in one thread. The endpoint then needs another thread before it can return the connection."""
     return int(session.execute(text("SELECT 1")).scalar_one())
 
 

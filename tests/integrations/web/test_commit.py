@@ -27,6 +27,7 @@ from reliamq.litestar import ReliamqPlugin
 from reliamq.settings import TableSettings
 from reliamq.testing import run
 from tests.integrations.web.shops import ORDERS, Placed, Shop, make_shop, orders_table
+from tests.support.timeouts import TIMEOUT_SECONDS
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
@@ -34,8 +35,8 @@ KINDS = ["async", "plain"]
 
 
 @pytest.fixture
-def refusing(postgresql_url: str) -> Reliamq:
-    """An application whose database notices only at the commit that an order is there twice."""
+def deferred_app(postgresql_url: str) -> Reliamq:
+    """An application whose unique constraint on orders is deferred until the commit."""
     with open_sync_engine(postgresql_url) as engine:
         orders_table(deferrable=True, initially="DEFERRED").create(engine)
     tables = TableSettings(prefix="shop_")
@@ -56,31 +57,34 @@ async def under_uvicorn(shop: Shop) -> AsyncIterator[httpx.AsyncClient]:
     with socket.create_server(("127.0.0.1", 0)) as listening:
         # uvicorn closes a connection after an exception, so none is used twice
         options = {"base_url": f"http://127.0.0.1:{listening.getsockname()[1]}", "headers": {"connection": "close"}}
-        async with anyio.create_task_group() as tasks, httpx.AsyncClient(trust_env=False, timeout=60, **options) as one:
+        async with (
+            anyio.create_task_group() as tasks,
+            httpx.AsyncClient(trust_env=False, timeout=TIMEOUT_SECONDS, **options) as client,
+        ):
             tasks.start_soon(server.serve, [listening])
             await eventually(lambda: server.started)
-            yield one
+            yield client
             server.should_exit = True
 
 
-async def test_a_commit_that_the_database_refuses_is_a_500(framework: str, refusing: Reliamq) -> None:
-    async with under_uvicorn(make_shop(framework, refusing, relay="apart")) as client:
+async def test_a_commit_that_the_database_refuses_is_a_500(framework: str, deferred_app: Reliamq) -> None:
+    async with under_uvicorn(make_shop(framework, deferred_app, relay="apart")) as client:
         for number, kind in enumerate(KINDS, 1):
-            assert (await client.post(f"/{kind}/{number}/well")).status_code == 200
-            assert await stored(refusing) == (number, number)
-            assert (await client.post(f"/{kind}/{number}/well")).status_code == 500
-            assert await stored(refusing) == (number, number)
+            assert (await client.post(f"/{kind}/{number}/ok")).status_code == 200
+            assert await stored(deferred_app) == (number, number)
+            assert (await client.post(f"/{kind}/{number}/ok")).status_code == 500
+            assert await stored(deferred_app) == (number, number)
 
 
-async def test_a_transaction_that_failed_unnoticed_is_a_500(framework: str, refusing: Reliamq) -> None:
-    async with make_shop(framework, refusing, relay="apart").served() as client:
+async def test_a_transaction_that_failed_unnoticed_is_a_500(framework: str, deferred_app: Reliamq) -> None:
+    async with make_shop(framework, deferred_app, relay="apart").served() as client:
         assert [(await client.post(f"/{kind}/1/swallow")).status_code for kind in KINDS] == [500, 500]
-        assert await stored(refusing) == (0, 0)
+        assert await stored(deferred_app) == (0, 0)
 
 
 @pytest.mark.parametrize("kind", KINDS)
 async def test_an_exception_rolls_back_and_a_returned_error_commits(framework: str, kind: str, app: Reliamq) -> None:
-    """On a stage, and without a lifespan."""
+    """This uses the test harness, without a lifespan."""
     shop = make_shop(framework, app)
     async with run(app, metadata=ORDERS.metadata) as stage, shop.client() as client:
         assert (await client.post(f"/{kind}/1/raise")).status_code == 409
@@ -103,13 +107,13 @@ async def test_each_tenant_has_its_own_transactions(framework: str, tmp_path: Pa
         async def post(path: str, tenant: str) -> httpx.Response:
             return await client.post(path, headers={"tenant": tenant})
 
-        asked = [
-            ("/async/1/well", "acme"),
-            ("/plain/2/well", "late"),
-            ("/async/3/well", "late"),
-            ("/async/4/well", "x"),
+        requests = [
+            ("/async/1/ok", "acme"),
+            ("/plain/2/ok", "late"),
+            ("/async/3/ok", "late"),
+            ("/async/4/ok", "x"),
         ]
-        assert [(await post(*one)).status_code for one in asked] == [200, 200, 200, 500]
+        assert [(await post(*request)).status_code for request in requests] == [200, 200, 200, 500]
         assert [await stored(app, "acme"), await stored(app, "late")] == [(1, 1), (2, 2)]
         assert framework == "starlette" or "late/" in (await post("/publish/5", "late")).text
         with pytest.raises(ConfigurationError, match="tenant must be a name"):
@@ -124,17 +128,17 @@ async def test_a_tenants_transaction_is_in_its_schema(postgresql_url: str) -> No
 
     async with make_shop("fastapi", app, relay="apart", tenant=lambda _: "acme").served() as client:
         for kind in KINDS:
-            await client.post(f"/{kind}/1/well")
+            await client.post(f"/{kind}/1/ok")
         assert await stored(app, "acme") == (2, 2)
 
 
-async def test_a_tenant_is_refused_where_there_are_none(app: Reliamq) -> None:
+async def test_a_tenant_is_refused_if_the_application_has_none(app: Reliamq) -> None:
     async with app:
         with pytest.raises(ConfigurationError, match="the application has no tenants"):
             await stored(app, "acme")
 
 
-async def test_a_block_may_commit_by_itself_and_go_on(app: Reliamq) -> None:
+async def test_a_transaction_block_may_commit_and_continue(app: Reliamq) -> None:
     async with run(app, metadata=ORDERS.metadata):
         async with app.transaction() as session:
             await session.execute(insert(ORDERS).values(number=1))
@@ -143,8 +147,9 @@ async def test_a_block_may_commit_by_itself_and_go_on(app: Reliamq) -> None:
         assert await stored(app) == (2, 0)
 
 
-async def test_what_would_lose_a_message_is_an_error(app: Reliamq) -> None:
-    api, topic = FastAPI(), app.topic("orders", Placed)
+async def test_misuse_that_would_lose_a_message_raises_an_error(app: Reliamq) -> None:
+    api = FastAPI()
+    topic = app.topic("orders", Placed)
 
     @api.post("/both")
     def both(session: SyncSession, outbox: Outbox) -> None: ...
@@ -154,11 +159,11 @@ async def test_what_would_lose_a_message_is_an_error(app: Reliamq) -> None:
         tasks.add_task(outbox.add, topic, Placed(number=1))
 
     @api.post("/any")
-    async def any_one(session: Session) -> None: ...
+    async def with_session(session: Session) -> None: ...
 
-    async def fails(path: str, kind: Any, why: str) -> None:
+    async def fails(path: str, kind: Any, expected: str) -> None:
         async with httpx.AsyncClient(transport=httpx.ASGITransport(api), base_url="http://shop") as client:
-            with pytest.raises(kind, match=why):
+            with pytest.raises(kind, match=expected):
                 await client.post(path)
 
     await fails("/any", ConfigurationError, r"call attach\(api, app\)")
@@ -202,7 +207,7 @@ async def test_a_dependency_of_litestar_that_refuses_the_request_leaves_no_trans
         assert await stored(app) == (0, 0)
 
 
-async def test_an_endpoint_adds_a_message_for_later_and_cancels_it(app: Reliamq) -> None:
+async def test_an_endpoint_adds_and_cancels_a_delayed_message(app: Reliamq) -> None:
     shop = make_shop("fastapi", app)
 
     @shop.api.put("/reminder")

@@ -1,4 +1,4 @@
-"""Handlers honor ``Depends(max_concurrency=…)``."""
+"""Handlers honor `Depends(max_concurrency=…)`."""
 
 import asyncio
 import time

@@ -77,26 +77,26 @@ def in_block() -> Iterator[str]:
     yield "block"
 
 
-async def note(
+async def record(
     prices: Annotated[Prices, Depends()],
     count: Annotated[int, Depends(counted)],
-    anew: Annotated[int, Depends(Prices(0))],
+    uncached: Annotated[int, Depends(Prices(0))],
     name: Annotated[str, Depends(partial(named, name="ada"))],
     block: Annotated[str, Depends(in_block)],
 ) -> None:
-    events.append(f"{prices.count} {count} {anew} {name} {block}")
+    events.append(f"{prices.count} {count} {uncached} {name} {block}")
 
 
 @pytest.mark.parametrize("overrides", [{}, {rate: lambda: 3}])
-async def test_a_handler_gets_what_an_endpoint_gets(
+async def test_a_handler_gets_the_same_dependencies_as_an_endpoint(
     overrides: dict[Any, Any], app: Reliamq, web: Attachment, orders: Topic[Placed]
 ) -> None:
-    """This notices when FastAPI changes what ``Depends`` means."""
-    web.api.get("/", dependencies=[Depends(note)])(lambda: None)
+    """This notices when FastAPI changes what `Depends` means."""
+    web.api.get("/", dependencies=[Depends(record)])(lambda: None)
 
     @app.handler(orders, group="billing", effects="repeatable")
     @web.inject
-    async def bill(placed: Placed, _: Annotated[None, Depends(note)]) -> None: ...
+    async def bill(placed: Placed, _: Annotated[None, Depends(record)]) -> None: ...
 
     web.api.dependency_overrides = overrides
     async with run(app) as stage, Shop(app, orders, web.api).client() as client:
@@ -114,10 +114,12 @@ async def test_a_handler_gets_what_an_endpoint_gets(
 
 class Books:
     def __init__(self, session: Session, outbox: Outbox, state: LifespanState) -> None:
-        self.session, self.outbox, self.currency = session, outbox, state.currency
+        self.session = session
+        self.outbox = outbox
+        self.currency = state.currency
 
 
-def forgiving() -> Iterator[None]:
+def suppressing() -> Iterator[None]:
     with suppress(Exception):
         yield
 
@@ -134,12 +136,14 @@ async def test_a_dependency_gets_the_handlers_transaction_and_cannot_hide_its_fa
     billed = app.topic("billed", Placed)
 
     async def in_task(
-        placed: Placed, own: AsyncSession, books: Annotated[Books, Depends()], _: Annotated[None, Depends(forgiving)]
+        placed: Placed, own: AsyncSession, books: Annotated[Books, Depends()], _: Annotated[None, Depends(suppressing)]
     ) -> None:
         assert (books.session, books.currency) == (own, "EUR")
         await own.run_sync(lambda session: plain(placed, session, books.outbox, None))
 
-    def plain(placed: Placed, session: SyncSession, outbox: SyncOutbox, _: Annotated[None, Depends(forgiving)]) -> None:
+    def plain(
+        placed: Placed, session: SyncSession, outbox: SyncOutbox, _: Annotated[None, Depends(suppressing)]
+    ) -> None:
         session.execute(insert(ORDERS).values(number=placed.number))
         outbox.add(billed, placed)
         if placed.number == 2:
@@ -150,7 +154,7 @@ async def test_a_dependency_gets_the_handlers_transaction_and_cannot_hide_its_fa
         await deliver(stage, orders, 1, 2)
 
         assert (await stored(app), stage.published(billed)) == ([1], [Placed(number=1)])
-        assert ["it is the second" in one.reason for one in stage.dead_letters] == [True]
+        assert ["it is the second" in record.reason for record in stage.dead_letters] == [True]
 
 
 async def failing_late(session: Session) -> AsyncIterator[None]:
@@ -193,7 +197,7 @@ async def with_request(placed: Placed, user: Annotated[None, Depends(user_of)]) 
 async def with_header(placed: Placed, greet: Annotated[None, Depends(greeting)]) -> None: ...
 
 
-async def with_lifespan(placed: Placed, one: Annotated[int, Depends(rate, scope="lifespan")]) -> None: ...
+async def with_lifespan(placed: Placed, value: Annotated[int, Depends(rate, scope="lifespan")]) -> None: ...
 
 
 def with_async(placed: Placed, name: Annotated[str, Depends(named)]) -> None: ...
@@ -210,7 +214,7 @@ async def with_yield(placed: Placed) -> AsyncIterator[None]:
 
 
 @pytest.mark.parametrize(
-    ("handler", "why"),
+    ("handler", "expected"),
     [
         (with_request, "'user' needs user_of, whose parameter 'request' comes from a request"),
         (with_header, "'greet' needs language, whose parameter 'accept' comes from a request"),
@@ -221,10 +225,10 @@ async def with_yield(placed: Placed) -> AsyncIterator[None]:
         (with_yield, "is a generator function"),
     ],
 )
-def test_what_a_handler_cannot_have_is_refused_when_it_is_registered(
-    handler: Any, why: str, app: Reliamq, web: Attachment, orders: Topic[Placed]
+def test_an_unsupported_dependency_is_refused_at_registration(
+    handler: Any, expected: str, app: Reliamq, web: Attachment, orders: Topic[Placed]
 ) -> None:
-    with pytest.raises(HandlerSignatureError, match=f"{handler.__name__}: .*{why}"):
+    with pytest.raises(HandlerSignatureError, match=f"{handler.__name__}: .*{expected}"):
         app.handler(orders, group="billing", effects="repeatable")(web.inject(handler))
 
 

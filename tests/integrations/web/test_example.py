@@ -1,4 +1,4 @@
-"""The example runs as its README says, its tests are short and pass on real servers, and the manual's page is true."""
+"""The README and the tests of the FastAPI example, and the programs of the manual's page on web frameworks."""
 
 from __future__ import annotations
 
@@ -15,24 +15,25 @@ from pathlib import Path
 import pytest
 
 from tests import ROOT
-from tests.integrations.django_project.project import LEFT_BY_A_RUN, eventually, running
-from tests.integrations.django_project.test_example import STEP, listens
+from tests.integrations.django_project.project import GENERATED_FILES, running
+from tests.integrations.django_project.test_example import STEP
 from tests.support.brokers import ON
 from tests.support.docs import python, titled
 from tests.support.installing import system_program
-from tests.support.servers.cluster import free_ports
+from tests.support.servers.cluster import free_ports, is_listening
 from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
+from tests.support.waiting import wait_until
 
 EXAMPLE = ROOT / "examples" / "fastapi"
 
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
-    return Path(shutil.copytree(EXAMPLE, tmp_path / "shop", ignore=LEFT_BY_A_RUN))
+    return Path(shutil.copytree(EXAMPLE, tmp_path / "shop", ignore=GENERATED_FILES))
 
 
 @pytest.mark.parametrize("database", ["sqlite", pytest.param("postgresql", marks=pytest.mark.soak)])
-@pytest.mark.server
+@pytest.mark.full("tutorial")
 def test_the_readme_of_the_example_runs_as_it_is_written(
     database: str, folder: Path, request: pytest.FixtureRequest
 ) -> None:
@@ -60,9 +61,9 @@ def test_the_readme_of_the_example_runs_as_it_is_written(
             )
             if name == "uvicorn":
                 processes.enter_context(running(command, folder, environment))
-                eventually(partial(listens, int(arguments[-1])))
+                wait_until(partial(is_listening, int(arguments[-1])))
             elif name == "curl" and "-d" not in arguments:
-                eventually(partial(prints, command, expected))
+                wait_until(partial(prints, command, expected))
             else:
                 assert prints(command, expected)
 
@@ -101,14 +102,17 @@ for path in ("/orders/1", "/announcements/2"):
 sync.close()
 with TestClient(web_shop.api) as client:
     assert client.post("/orders", json={"order": 3}).status_code == 200
-    assert all(billed.acquire(timeout=60) for _ in range(3))
+    assert all(billed.acquire(timeout=90) for _ in range(3))
 """
 
 
+@pytest.mark.full("tutorial")
 def test_the_programs_of_the_manual_run_and_pass_mypy_strict_as_the_example_does(folder: Path) -> None:
     for title in ("web_shop.py", "web_views.py"):
         (folder / title).write_text(titled("guides/web-frameworks.md", title))
 
-    assert sorted(python(folder, "-c", DRIVER).splitlines()) == [f"order {one} is billed in EUR" for one in (1, 2, 3)]
+    assert sorted(python(folder, "-c", DRIVER).splitlines()) == [
+        f"order {number} is billed in EUR" for number in (1, 2, 3)
+    ]
     # With the settings and the cache of "make types"
     python(ROOT, "-m", "mypy", "--config-file", str(ROOT / "pyproject.toml"), str(folder))

@@ -1,4 +1,4 @@
-"""``reliamq.sync`` in a process that gevent has patched, as in gunicorn's gevent workers."""
+"""`reliamq.sync` in a process that gevent has patched, as in gunicorn's gevent workers."""
 
 from __future__ import annotations
 
@@ -52,6 +52,7 @@ with sync.transaction(app) as session:
 """
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("driver", KINDS)
 def test_concurrent_greenlets_use_transactions_and_publish(
     driver: str, request: pytest.FixtureRequest, tmp_path: Path

@@ -23,8 +23,8 @@ from tests.support.waiting import eventually
 pytestmark = pytest.mark.anyio
 
 
-def noting(framework: str, app: Reliamq, events: list[str], **options: Any) -> Shop:
-    """Return a shop whose lifespan and whose slow handler say what they do."""
+def recording_shop(framework: str, app: Reliamq, events: list[str], **options: Any) -> Shop:
+    """Return a shop whose lifespan and whose slow handler append to `events`."""
     state = litestar.datastructures.State if framework == "litestar" else starlette.datastructures.State
 
     @asynccontextmanager
@@ -46,31 +46,31 @@ def noting(framework: str, app: Reliamq, events: list[str], **options: Any) -> S
     return shop
 
 
-WHOLE = ["begin", "billing in EUR", "billed", "end, open: True"]
+ALL_EVENTS = ["begin", "billing in EUR", "billed", "end, open: True"]
 
 
 async def test_worker_and_relay_run_inside_the_users_lifespan_and_stop_cleanly(framework: str, app: Reliamq) -> None:
     events: list[str] = []
-    async with noting(framework, app, events, worker="here").served() as client:
-        await client.post("/async/1/well")
+    async with recording_shop(framework, app, events, worker="here").served() as client:
+        await client.post("/async/1/ok")
         await eventually(lambda: len(events) > 1)
 
-    assert (events, app.is_open) == (WHOLE, False)
+    assert (events, app.is_open) == (ALL_EVENTS, False)
 
 
-async def test_a_worker_apart_runs_the_lifespan_itself_for_its_state(
+async def test_a_separate_worker_runs_the_lifespan_to_get_its_state(
     framework: str, app: Reliamq, caplog: pytest.LogCaptureFixture
 ) -> None:
     events: list[str] = []
-    shop = noting(framework, app, events, worker="apart")
+    shop = recording_shop(framework, app, events, worker="apart")
     async with working(app):
         await shop.topic.publish(Placed(number=1))
         await eventually(lambda: len(events) > 1)
 
-    assert (events, "already open" in caplog.text) == (WHOLE, False)
+    assert (events, "already open" in caplog.text) == (ALL_EVENTS, False)
 
 
-async def test_a_worker_apart_runs_no_lifespan_that_no_handler_needs(app: Reliamq) -> None:
+async def test_a_separate_worker_skips_a_lifespan_that_no_handler_needs(app: Reliamq) -> None:
     shop = make_shop("fastapi", app, lifespan=lambda api: pytest.fail("the lifespan has run"))
 
     @app.handler(shop.topic, group="billing", effects="repeatable")
@@ -82,61 +82,61 @@ async def test_a_worker_apart_runs_no_lifespan_that_no_handler_needs(app: Reliam
 
 
 @pytest.mark.parametrize(("worker", "warns"), [(None, True), ("apart", False)])
-async def test_handlers_that_nothing_runs_are_warned_about_unless_they_run_apart(
+async def test_handlers_without_a_worker_cause_a_warning_unless_the_worker_is_separate(
     framework: str, worker: str | None, warns: bool, app: Reliamq, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async with noting(framework, app, [], worker=worker, relay="apart").served():
+    async with recording_shop(framework, app, [], worker=worker, relay="apart").served():
         assert not app.health().started
 
     assert ("this process does not run them" in caplog.text) == warns
 
 
-async def test_the_lifespan_starts_nothing_on_a_stage(framework: str, app: Reliamq) -> None:
-    shop = noting(framework, app, [], worker="here")
+async def test_the_lifespan_starts_nothing_in_the_test_harness(framework: str, app: Reliamq) -> None:
+    shop = recording_shop(framework, app, [], worker="here")
     async with run(app) as stage:
         async with shop.served() as client:
-            await client.post("/async/1/well")
+            await client.post("/async/1/ok")
             assert not app.health().started
         assert (app.is_open, len(stage.outbox)) == (True, 1)
 
 
-async def test_a_worker_that_dies_is_logged_is_not_ready_and_starts_again(
+async def test_a_crashed_worker_is_logged_fails_readiness_and_restarts(
     app: Reliamq, caplog: pytest.LogCaptureFixture
 ) -> None:
     events: list[str] = []
-    shop = noting("fastapi", app, events, worker="here")
+    shop = recording_shop("fastapi", app, events, worker="here")
     app.provide(float, lambda: 1 / len(events[1:]))
 
     async with shop.served() as client:
         await eventually(lambda: "the worker crashed" in caplog.text)
         assert ("ZeroDivisionError" in caplog.text, bool(app.health().not_ready)) == (True, True)
-        events.append("mended")
+        events.append("fixed")
         await client.post("/publish/1")
         await eventually(lambda: "billed" in events and not app.health().not_ready)
 
 
-async def test_a_relay_that_dies_is_logged_is_not_ready_and_sends_what_waits_when_it_starts_again(
+async def test_a_crashed_relay_is_logged_fails_readiness_and_sends_its_backlog_after_the_restart(
     app: Reliamq, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     events: list[str] = []
-    async with noting("fastapi", app, events, worker="here").served() as client:
+    async with recording_shop("fastapi", app, events, worker="here").served() as client:
         with monkeypatch.context() as broken:
             broken.setattr(SqlOutboxStore, "claim", lambda *arguments, **options: 1 / 0)
             await eventually(lambda: "the relay crashed" in caplog.text)
             assert "ZeroDivisionError" in caplog.text
-            assert any(why.startswith("the relay") for why in app.health().not_ready)
-            assert (await client.post("/async/1/well")).status_code == 200
+            assert any(reason.startswith("the relay") for reason in app.health().not_ready)
+            assert (await client.post("/async/1/ok")).status_code == 200
         await eventually(lambda: "billed" in events and app.health().ready)
 
-    assert events == WHOLE
+    assert events == ALL_EVENTS
 
 
 async def test_a_lifespan_that_starts_nothing_because_the_application_is_open_warns(
     framework: str, app: Reliamq, caplog: pytest.LogCaptureFixture
 ) -> None:
-    shop = noting(framework, app, [], worker="here")
+    shop = recording_shop(framework, app, [], worker="here")
     async with app, shop.served():
-        assert [one.levelname for one in caplog.records if "already open" in one.getMessage()] == ["WARNING"]
+        assert [record.levelname for record in caplog.records if "already open" in record.getMessage()] == ["WARNING"]
 
 
 async def test_a_worker_without_handlers_is_refused_at_the_start(app: Reliamq) -> None:
@@ -147,7 +147,7 @@ async def test_a_worker_without_handlers_is_refused_at_the_start(app: Reliamq) -
 
 
 @pytest.mark.parametrize("wrong", [{"worker": True}, {"relay": None}, {"tenant": "acme"}, {"tenant": str}])
-def test_a_wrong_option_is_named(framework: str, wrong: dict[str, Any], app: Reliamq) -> None:
+def test_an_invalid_option_is_reported(framework: str, wrong: dict[str, Any], app: Reliamq) -> None:
     with pytest.raises(ConfigurationError, match=f"^{next(iter(wrong))} must be"):
         make_shop(framework, app, **wrong)
 
@@ -160,7 +160,8 @@ def test_arguments_in_the_wrong_order_and_a_second_attachment_are_refused(app: R
         attach(api, app)
 
 
-def test_a_missing_framework_says_what_to_install_and_sync_code_loads_no_sqlalchemy() -> None:
+@pytest.mark.full
+def test_a_missing_framework_names_its_extra_and_sync_code_loads_no_sqlalchemy() -> None:
     program = """
 import sys, reliamq.sync
 print("sqlalchemy" in sys.modules)
@@ -171,6 +172,6 @@ for name in ("fastapi", "litestar", "starlette"):
     except ModuleNotFoundError as error:
         print(str(error).split()[-1])
 """
-    said = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout
+    output = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout
 
-    assert said.split() == ["False", "'reliamq[fastapi]'", "'reliamq[litestar]'", "'reliamq[starlette]'"]
+    assert output.split() == ["False", "'reliamq[fastapi]'", "'reliamq[litestar]'", "'reliamq[starlette]'"]

@@ -1,4 +1,4 @@
-"""Code that is not async publishes and adds to the outbox, from any thread."""
+"""Synchronous code publishes and adds to the outbox, from any thread."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.support.broker_app import Broker
 from tests.support.brokers import broker as broker, topic as topic
 from tests.support.docs import python
 
-ONE = Placed(number=1)
+ORDER = Placed(number=1)
 
 
 @pytest.fixture(autouse=True)
@@ -42,33 +42,34 @@ def test_many_threads_publish_through_an_application_that_opens_once(app: Reliam
         events.append("closed")
 
     app = Reliamq(app.settings, lifespan=lifespan)
-    orders, unread = app.topic("orders", Placed, groups=["billing"]), app.topic("unread", Placed)
+    orders = app.topic("orders", Placed, groups=["billing"])
+    unread = app.topic("unread", Placed)
     with ThreadPoolExecutor(8) as threads:
         ids = set(threads.map(lambda number: sync.publish(app, orders, Placed(number=number)).message_id, range(100)))
     with pytest.raises(Unroutable):
-        sync.publish(app, unread, ONE)
+        sync.publish(app, unread, ORDER)
     sync.close()
 
     assert (len(ids), events, app.is_open) == (100, ["open", "closed"], False)
-    assert sync.publish(app, orders, ONE, id="again").message_id == "again"
+    assert sync.publish(app, orders, ORDER, id="again").message_id == "again"
 
 
 @pytest.mark.anyio
-async def test_a_thread_uses_the_application_where_it_is_open_and_the_loops_own_thread_is_refused(app: Reliamq) -> None:
+async def test_other_threads_can_use_an_open_application_but_the_event_loop_thread_cannot(app: Reliamq) -> None:
     orders = app.topic("orders", Placed)
 
     def send() -> None:
-        sync.publish(app, orders, ONE)
+        sync.publish(app, orders, ORDER)
         with sync.transaction(app) as session:
             outbox.add(session, orders, Placed(number=2))
 
-    for _ in range(2):  # each stage has another database
+    for _ in range(2):  # each run has another database
         async with run(app) as stage:
             await anyio.to_thread.run_sync(send)
             await stage.settled()
-            assert stage.published(orders) == [ONE, Placed(number=2)]
+            assert stage.published(orders) == [ORDER, Placed(number=2)]
     with pytest.raises(ConfigurationError, match="would block the event loop"):
-        sync.publish(app, orders, ONE)
+        sync.publish(app, orders, ORDER)
     with pytest.raises(ConfigurationError, match="would block the event loop"), sync.transaction(app):
         pass
 
@@ -78,21 +79,23 @@ async def test_a_message_is_unconfirmed_if_the_loop_of_the_application_is_blocke
     orders = app.topic("orders", Placed, groups=["billing"])
     async with app:
         with ThreadPoolExecutor() as threads, pytest.raises(Unconfirmed, match=r"message mine .* blocked"):
-            threads.submit(sync.publish, app, orders, ONE, id="mine", deadline=timedelta(milliseconds=10)).result()
+            threads.submit(sync.publish, app, orders, ORDER, id="mine", deadline=timedelta(milliseconds=10)).result()
         await anyio.wait_all_tasks_blocked()
 
 
 def test_without_a_broker_a_message_is_rejected_and_the_outbox_works(tmp_path: Path) -> None:
-    with socket.socket() as deaf:
-        deaf.bind(("127.0.0.1", 0))
-        app = Reliamq(Settings(broker=f"redis://127.0.0.1:{deaf.getsockname()[1]}", database=f"sqlite:///{tmp_path}/d"))
+    with socket.socket() as closed_port:
+        closed_port.bind(("127.0.0.1", 0))
+        app = Reliamq(
+            Settings(broker=f"redis://127.0.0.1:{closed_port.getsockname()[1]}", database=f"sqlite:///{tmp_path}/d")
+        )
         orders = app.topic("orders", Placed)
         with pytest.raises(Rejected, match=r"message mine .* could not be opened"):
-            sync.publish(app, orders, ONE, id="mine", deadline=timedelta(milliseconds=200))
+            sync.publish(app, orders, ORDER, id="mine", deadline=timedelta(milliseconds=200))
         with sync.transaction(app) as session:
-            outbox.add(session, orders, ONE)
+            outbox.add(session, orders, ORDER)
         with pytest.raises(ZeroDivisionError), sync.transaction(app) as session:
-            outbox.add(session, orders, ONE)
+            outbox.add(session, orders, ORDER)
             session.flush()
             raise ZeroDivisionError
         with sync.transaction(app) as session:
@@ -100,33 +103,34 @@ def test_without_a_broker_a_message_is_rejected_and_the_outbox_works(tmp_path: P
         sync.close()
 
 
-def test_wrong_arguments_and_settings_are_named(app: Reliamq) -> None:
-    orders, other = app.topic("orders", Placed), Reliamq(Settings())
+def test_invalid_arguments_and_settings_are_reported(app: Reliamq) -> None:
+    orders = app.topic("orders", Placed)
+    other = Reliamq(Settings())
     with pytest.raises(ConfigurationError, match="app must be a Reliamq"):
-        sync.publish(orders, app, ONE)
+        sync.publish(orders, app, ORDER)
     with pytest.raises(ConfigurationError, match="topic must be a topic of app"):
-        sync.publish(other, orders, ONE)
+        sync.publish(other, orders, ORDER)
     with pytest.raises(ConfigurationError, match="deadline must be a timedelta"):
-        sync.publish(app, orders, ONE, deadline=5)
+        sync.publish(app, orders, ORDER, deadline=5)
     with pytest.raises(ConfigurationError, match="no broker is configured"):
-        sync.publish(other, other.topic("orders", Placed), ONE)
+        sync.publish(other, other.topic("orders", Placed), ORDER)
     with pytest.raises(ConfigurationError, match="needs a database"), sync.transaction(other):
         pass
 
 
 def test_closing_waits_for_the_outcomes_of_other_threads(app: Reliamq) -> None:
-    began = threading.Event()
+    started = threading.Event()
 
     @asynccontextmanager
     async def slowly(app: Reliamq) -> AsyncIterator[None]:
-        began.set()
+        started.set()
         await anyio.to_thread.run_sync(time.sleep, 0.1)
         yield
 
     app = Reliamq(app.settings, lifespan=slowly)
     with ThreadPoolExecutor() as threads:
-        outcome = threads.submit(sync.publish, app, app.topic("orders", Placed, groups=["billing"]), ONE, id="mine")
-        began.wait()
+        outcome = threads.submit(sync.publish, app, app.topic("orders", Placed, groups=["billing"]), ORDER, id="mine")
+        started.wait()
         sync.close()
 
     assert (outcome.result().message_id, app.is_open) == ("mine", False)
@@ -166,17 +170,16 @@ send()
 
 def check_forks(folder: Path, topic: str, url: str) -> None:
     variables = {"RELIAMQ_BROKER": url, "RELIAMQ_DATABASE": "sqlite:///d.db"}
-    said = python(folder, "-c", FORKING, topic, **variables).split()
+    output = python(folder, "-c", FORKING, topic, **variables).split()
 
-    assert (said.count("closed"), len(set(said) - {"closed"})) == (4, 4)
+    assert (output.count("closed"), len(set(output) - {"closed"})) == (4, 4)
 
 
-def test_a_process_that_has_published_may_fork_and_each_process_closes_at_its_end(tmp_path: Path) -> None:
+@pytest.mark.full
+def test_a_process_may_fork_after_publishing_and_each_process_closes_at_exit(tmp_path: Path) -> None:
     check_forks(tmp_path, "orders", "embedded:///broker.db")
 
 
 @pytest.mark.soak
-def test_it_may_fork_with_a_networked_broker_too(broker: Broker, topic: str, tmp_path: Path) -> None:
-    check_forks(
-        tmp_path, topic, broker.url + ("&" if "?" in broker.url else "?") * bool(broker.query) + broker.query[1:]
-    )
+def test_a_process_may_fork_with_a_networked_broker(broker: Broker, topic: str, tmp_path: Path) -> None:
+    check_forks(tmp_path, topic, broker.url_with())

@@ -1,4 +1,4 @@
-"""Help comes at once, because the command line loads only what a command needs."""
+"""Help starts quickly, because the CLI imports only the modules that a command needs."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import pytest
 
 from reliamq.cli.commands import COMMANDS
 from tests.integrations.cli.conftest import Run
+from tests.support.timeouts import TIMEOUT_SECONDS
 
 HEAVY = ("sqlalchemy", "pydantic", "rich", "anyio", "reliamq.app")
 
@@ -21,16 +22,25 @@ def test_version_and_help_load_nothing_heavy(arguments: list[str]) -> None:
         "try:\n    main()\nexcept SystemExit:\n    pass\n"
         f"print([name for name in {HEAVY} if name in sys.modules], file=sys.stderr)"
     )
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=True)
+    done = subprocess.run(
+        [sys.executable, "-c", program], capture_output=True, text=True, timeout=TIMEOUT_SECONDS, check=True
+    )
 
     assert "reliamq" in done.stdout
     assert done.stderr.splitlines()[-1] == "[]"
 
 
-@pytest.mark.parametrize("name", COMMANDS)
-def test_every_command_is_listed_with_what_it_does_and_has_help_of_its_own(run: Run, name: str) -> None:
-    listed, alone = run("--help"), run(name, "--help")
+def test_every_command_is_listed_with_its_summary(run: Run) -> None:
+    listing = run("--help").stdout
 
-    assert f"\n  {name} " in listed.stdout
-    assert COMMANDS[name][1] in " ".join(listed.stdout.split())
-    assert (alone.returncode, alone.stdout.startswith(f"Usage: reliamq {name} ")) == (0, True), alone.stderr
+    for name, (_, summary) in COMMANDS.items():
+        assert f"\n  {name} " in listing
+        assert summary in " ".join(listing.split())
+
+
+@pytest.mark.parametrize("name", COMMANDS)
+def test_every_command_has_its_own_help(run: Run, name: str) -> None:
+    done = run(name, "--help")
+
+    assert done.returncode == 0, done.stderr
+    assert done.stdout.startswith(f"Usage: reliamq {name} ")

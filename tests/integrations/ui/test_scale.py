@@ -1,4 +1,4 @@
-"""The page beside 100,000 dead letters, and beside a backlog of a million.  Times are printed, and not judged."""
+"""The dashboard with 100,000 dead letters, and with a backlog of a million. Times are printed, not asserted."""
 
 from __future__ import annotations
 
@@ -15,9 +15,19 @@ from playwright.async_api import Browser, Page
 
 from tests.core.dead_letters.conftest import own_broker as own_broker
 from tests.core.dead_letters.test_very_many import receive
-from tests.integrations.ui.conftest import STALL_SECONDS, Order, Shop, ended, log_in, read, start, tab_of
+from tests.integrations.ui.conftest import (
+    STALL_SECONDS,
+    Order,
+    Shop,
+    log_in,
+    read_failures,
+    start_job,
+    tab_of,
+    wait_for_job,
+)
 from tests.integrations.ui.served import Served, served, write_shop
 from tests.integrations.ui.test_browser import press
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.soak, pytest.mark.timeout(3600)]
 COUNT = 100_000
@@ -28,8 +38,8 @@ def client_for(page: Served) -> httpx.AsyncClient:
     return httpx.AsyncClient(base_url=page.url, auth=page.login, **options)
 
 
-def tell(what: str, value: float, unit: str) -> None:
-    sys.stdout.write(f"{what}: {value:.2f} {unit}\n")
+def report(label: str, value: float, unit: str) -> None:
+    sys.stdout.write(f"{label}: {value:.2f} {unit}\n")
 
 
 async def count_on(tab: Page) -> int:
@@ -37,69 +47,68 @@ async def count_on(tab: Page) -> int:
 
 
 async def wait_for_all(tab: Page) -> None:
-    """Wait until the page has counted all. Fail with its text if the scan fails or stalls."""
-    count = await count_on(tab)
-    progress_at = time.monotonic()
+    """Wait until the page has counted all dead letters. Fail if the scan fails or stalls."""
 
-    while count != COUNT:
+    async def has_progressed() -> bool:
         assert not await tab.locator("#live [role=alert]").all_inner_texts()
-        assert time.monotonic() - progress_at < STALL_SECONDS, await tab.locator("body").inner_text()
-        await anyio.sleep(0.5)
+        return await count_on(tab) != count
 
-        previous = count
-        count = await count_on(tab)
-        if count != previous:
-            progress_at = time.monotonic()
+    while (count := await count_on(tab)) != COUNT:
+        await eventually(has_progressed, STALL_SECONDS)
 
 
-async def test_a_hundred_thousand_are_grouped_while_read_and_their_replay_survives_closing_cancelling_and_a_kill(
+async def test_a_large_scan_is_incremental_and_its_replay_survives_a_closed_tab_a_cancellation_and_a_kill(
     own_broker: str, browser: Browser, tmp_path: Path
 ) -> None:
     """C5"""
-    shop, everything = Shop(tmp_path, broker=own_broker), {f"order-{number}" for number in range(COUNT)}
+    shop = Shop(tmp_path, broker=own_broker)
+    everything = {f"order-{number}" for number in range(COUNT)}
     write_shop(tmp_path, "orders", own_broker)
     await shop.app.create_tables()
     messages = (shop.orders.message(Order(number=n, account=f"a{n % 5000}"), id=f"order-{n}") for n in range(COUNT))
-    await shop.bury([shop.letter(n, f"Error{n % 4}: no", message=message) for n, message in enumerate(messages)])
+    await shop.add_dead_letters(
+        [shop.dead_letter(n, f"Error{n % 4}: no", message=message) for n, message in enumerate(messages)]
+    )
 
     with served(tmp_path) as page:
         async with tab_of(browser) as tab, client_for(page) as client:
             await log_in(tab, page.url, page.login)
-            memory, began = psutil.Process(page.process.pid).memory_info().rss, time.monotonic()
+            memory = psutil.Process(page.process.pid).memory_info().rss
+            started = time.monotonic()
             await tab.goto(f"{page.url}failures")
             first = await count_on(tab)
-            tell(f"the first {first} in groups", time.monotonic() - began, "s")
+            report(f"the first {first} in groups", time.monotonic() - started, "s")
             await wait_for_all(tab)
-            tell("all", time.monotonic() - began, "s")
-            tell("memory", (psutil.Process(page.process.pid).memory_info().rss - memory) / 1e6, "MB")
+            report("all", time.monotonic() - started, "s")
+            report("memory", (psutil.Process(page.process.pid).memory_info().rss - memory) / 1e6, "MB")
             assert (0 < first < COUNT, await tab.locator("tbody tr").count()) == (True, 4)
             await press(tab, "Replay all 100,000…")
             await press(tab, "Replay 100,000")
             await tab.close()
             (job,) = (await client.get("/jobs")).json()["jobs"]
-            job = await ended(client, job, or_done=10_000)
+            job = await wait_for_job(client, job, or_done=10_000)
             assert (job["state"], job["total"]) == ("running", COUNT)
 
-            job = await ended(client, (await client.post("/cancel", json={"id": job["id"]})).json())
-            left = (await read(client, "/failures"))["count"]
-            assert (job["state"], left > 0) == ("cancelled", True)
+            job = await wait_for_job(client, (await client.post("/cancel", json={"id": job["id"]})).json())
+            remaining = (await read_failures(client, "/failures"))["count"]
+            assert (job["state"], remaining > 0) == ("cancelled", True)
             # RabbitMQ reads all dead letters to remove one, and a cancelled replay allows only a minute for that
-            assert left < COUNT or "replayed messages are still dead letters: TimeoutError" in page.log.read_text()
-            job = await ended(client, await start(client, action="replay", scope="all"), or_done=20_000)
+            assert remaining < COUNT or "replayed messages are still dead letters: TimeoutError" in page.log.read_text()
+            job = await wait_for_job(client, await start_job(client, action="replay", scope="all"), or_done=20_000)
             page.process.kill()
             assert (job["state"], page.process.wait() != 0) == ("running", True)
 
-    dead = await shop.dead()
+    dead = await shop.dead_letter_ids()
     await receive(shop.app, everything - set(dead))
     with served(tmp_path) as page:
         async with client_for(page) as client:
-            began = time.monotonic()
-            job = await ended(client, await start(client, action="replay", scope="all"))
-            tell(f"counting, finding and replaying the last {len(dead)}", time.monotonic() - began, "s")
-    assert (job["state"], job["done"], await shop.dead()) == ("done", len(dead), [])
+            started = time.monotonic()
+            job = await wait_for_job(client, await start_job(client, action="replay", scope="all"))
+            report(f"counting, finding and replaying the last {len(dead)}", time.monotonic() - started, "s")
+    assert (job["state"], job["done"], await shop.dead_letter_ids()) == ("done", len(dead), [])
 
 
-async def test_the_pages_load_beside_a_backlog_of_a_million(shop: Shop, tmp_path: Path) -> None:
+async def test_the_pages_load_with_a_backlog_of_a_million(shop: Shop, tmp_path: Path) -> None:
     write_shop(tmp_path, "orders", str(shop.app.settings.broker))
     async with shop.app.backend.publisher() as publisher:
         for part in range(200):
@@ -107,18 +116,18 @@ async def test_the_pages_load_beside_a_backlog_of_a_million(shop: Shop, tmp_path
                 shop.orders.message(Order(number=n, account=f"a{n}")) for n in range(part * 5000, part * 5000 + 5000)
             ]
             await publisher.send(batch, deadline=time.monotonic() + 60)
-    await shop.bury([shop.letter(number) for number in range(500)])
+    await shop.add_dead_letters([shop.dead_letter(number) for number in range(500)])
 
     with served(tmp_path) as page:
         async with client_for(page) as client:
             for path in ("/", "/failures", "/messages", "/message?id=order-1"):
                 times = []
                 for _ in range(30):
-                    began = time.monotonic()
+                    started = time.monotonic()
                     (await client.get(path, headers={"accept": "text/html"})).raise_for_status()
-                    times.append(1000 * (time.monotonic() - began))
+                    times.append(1000 * (time.monotonic() - started))
                     await anyio.sleep(0.4)
-                tell(f"{path} at most {max(times):.0f} ms, median", statistics.median(times), "ms")
+                report(f"{path} at most {max(times):.0f} ms, median", statistics.median(times), "ms")
             (row,) = (await client.get("/")).json()["groups"]
 
     assert row["status"]["unfinished"] == 1_000_000

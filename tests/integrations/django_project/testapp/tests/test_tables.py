@@ -1,4 +1,4 @@
-"""The tables are Django's to make, on the configured database alone, and do not disturb its commands."""
+"""Django creates the tables only in the configured database, and they do not affect its other commands."""
 
 from io import StringIO
 
@@ -10,8 +10,8 @@ from django.core.management import call_command
 from django.db import connections, transaction
 from sqlalchemy import select
 from sqlalchemy.schema import DropTable
-from trials.handlers import Query, queries
-from trials.tests.case import TABLES, Case, sql
+from testapp.handlers import Query, queries
+from testapp.tests.case import TABLES, Case, sql
 
 from reliamq import ConfigurationError
 from reliamq.django import app, outbox
@@ -39,7 +39,7 @@ class TableTests(Case):
         for alias in set(connections) - {app.alias}:
             assert [name for name in connections[alias].introspection.table_names() if "outbox" in name] == []
 
-    def test_dumpdata_asks_for_no_table(self) -> None:
+    def test_dumpdata_queries_no_table(self) -> None:
         call_command("dumpdata", "reliamq", "--all", stdout=(output := StringIO()))
 
         assert output.getvalue().strip() == "[]"
@@ -48,20 +48,22 @@ class TableTests(Case):
         sql(DropTable(TABLES["lock"]))
         self.addCleanup(migrate_again)
 
-        with self.settings(MIGRATION_MODULES={one.label: None for one in apps.get_app_configs()}):  # as MIGRATE: False
+        with self.settings(
+            MIGRATION_MODULES={config.label: None for config in apps.get_app_configs()}
+        ):  # as MIGRATE: False
             call_command("migrate", database=app.alias, run_syncdb=True, verbosity=0)
 
         anyio.run(start)
 
-    def test_a_missing_table_is_named_and_made_by_a_migration_that_keeps_the_others(self) -> None:
+    def test_a_missing_table_is_reported_and_a_migration_creates_it_without_data_loss(self) -> None:
         with transaction.atomic(using=app.alias):
-            waiting = outbox.add(queries, Query())
+            pending_id = outbox.add(queries, Query())
         sql(DropTable(TABLES["lock"]))
 
         with pytest.raises(ConfigurationError, match=rf"lacks \S*{TABLES['lock'].name}; run 'manage.py migrate"):
             anyio.run(start)
-        assert "reliamq.W005" in [one.id for one in checks.run_checks(databases=[app.alias])]
+        assert "reliamq.W005" in [message.id for message in checks.run_checks(databases=[app.alias])]
         migrate_again()
 
         anyio.run(start)
-        assert [row.message_id for row in sql(select(TABLES["outbox"]))] == [waiting]
+        assert [row.message_id for row in sql(select(TABLES["outbox"]))] == [pending_id]

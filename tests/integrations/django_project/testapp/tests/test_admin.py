@@ -14,8 +14,8 @@ from django.contrib.auth.models import Permission, User
 from django.db import transaction
 from django.test import Client
 from sqlalchemy import select, update
-from trials.handlers import Query, queries
-from trials.tests.case import TABLES, Case, dead_letters, notes, sql, work_until
+from testapp.handlers import Query, queries
+from testapp.tests.case import TABLES, Case, dead_letters, notes, sql, work_until
 
 from reliamq import BrokerUnavailable, Topic
 from reliamq.consuming import DeadLetterDesk
@@ -25,7 +25,8 @@ from reliamq.spi import DeadLetterRecord
 from shop.models import Account
 from shop.topics import OrderPlaced, orders
 
-PARKED, DEAD = "/admin/reliamq/parkedrow/", "/admin/reliamq/deadletter/"
+PARKED = "/admin/reliamq/parkedrow/"
+DEAD = "/admin/reliamq/deadletter/"
 MARKUP = '"><script>alert(1)</script>'
 PLACED = OrderPlaced(order=1, account=MARKUP, amount=7)
 
@@ -44,9 +45,9 @@ class Reversed:
 
 def park(*ids: str) -> None:
     with transaction.atomic(using=app.alias):
-        for one in ids:
-            outbox.add(orders, PLACED, id=one)
-            outbox.add(queries, Query(), id=one)
+        for message_id in ids:
+            outbox.add(orders, PLACED, id=message_id)
+            outbox.add(queries, Query(), id=message_id)
     sql(update(TABLES["outbox"]).values(parked_at=1.0, attempts=10, error=MARKUP))
 
 
@@ -54,13 +55,13 @@ def rows() -> set[tuple[str, str, bool]]:
     return {(row.topic, row.message_id, row.parked_at is not None) for row in sql(select(TABLES["outbox"]))}
 
 
-def bury(*ids: str, group: str = "accounting") -> None:
+def add_dead_letters(*ids: str, group: str = "accounting") -> None:
     record = DeadLetterRecord(orders.message(PLACED), group, "charge", MARKUP, MARKUP, 8, datetime.now(UTC), "1")
 
     async def add() -> None:
         await app.declare()
         async with app.backend.dead_letters() as store:
-            records = [replace(record, message=orders.message(PLACED, id=one)) for one in ids]
+            records = [replace(record, message=orders.message(PLACED, id=message_id)) for message_id in ids]
             await store.add(records, deadline=anyio.current_time() + 60)
 
     anyio.run(add)
@@ -75,13 +76,13 @@ def log() -> list[tuple[str, str, str]]:
 
 
 class AdminTests(Case):
-    def sign_in(self, *permissions: str) -> None:
+    def log_in(self, *permissions: str) -> None:
         user = User.objects.create(username="operator", is_staff=True)
         user.user_permissions.set(Permission.objects.filter(codename__in=permissions))
         self.client.force_login(user)
 
     def keys(self, page: str) -> list[str]:
-        return [html.unescape(one) for one in re.findall(r'name="chosen" value="(.*?)"', self.text(page))]
+        return [html.unescape(key) for key in re.findall(r'name="chosen" value="(.*?)"', self.text(page))]
 
     def text(self, page: str, **form: object) -> str:
         response = self.client.post(page, form, follow=True) if form else self.client.get(page)
@@ -90,7 +91,7 @@ class AdminTests(Case):
 
     def test_a_parked_row_is_requeued_and_one_with_its_id_in_another_topic_is_not(self) -> None:
         park("m1")
-        self.sign_in("view_parkedrow", "requeue_parkedrow")
+        self.log_in("view_parkedrow", "requeue_parkedrow")
 
         assert "1 requeued." in self.text(PARKED, action="requeue", chosen=self.keys(PARKED)[0])
 
@@ -99,7 +100,7 @@ class AdminTests(Case):
         assert "m1 orders" in self.text("/admin/")
 
     def test_a_body_is_decoded_through_its_topic_without_the_network(self) -> None:
-        self.sign_in("view_deadletter")
+        self.log_in("view_deadletter")
         topics = {"orders": Topic("orders", OrderPlaced, serializer=Reversed())}
         stored = topics["orders"].message(PLACED)
         entries = [
@@ -121,10 +122,10 @@ class AdminTests(Case):
         assert "it is in the object store" in text
         assert "The body is invalid" in text
 
-    def test_dropping_asks_first(self) -> None:
+    def test_dropping_needs_confirmation(self) -> None:
         park("m1")
-        bury("m1")
-        self.sign_in("view_parkedrow", "drop_parkedrow", "view_deadletter", "drop_deadletter")
+        add_dead_letters("m1")
+        self.log_in("view_parkedrow", "drop_parkedrow", "view_deadletter", "drop_deadletter")
 
         for page in (PARKED, DEAD):
             keys = self.keys(page)
@@ -136,15 +137,15 @@ class AdminTests(Case):
         assert (rows(), dead_letters(), len(log())) == (set(), [], 3)
         assert events() == [("dropped", "m1")]
 
-    def test_a_dead_letter_is_replayed_to_its_group_alone(self) -> None:
-        bury("m1", "m2")
-        self.sign_in("view_deadletter", "replay_deadletter")
+    def test_a_dead_letter_is_replayed_only_to_its_group(self) -> None:
+        add_dead_letters("m1", "m2")
+        self.log_in("view_deadletter", "replay_deadletter")
 
         assert "1 replayed." in self.text(DEAD, action="replay", chosen=self.keys(DEAD)[0])
         work_until(Account.objects.exists)
 
         assert (Account.objects.get().charged, notes()) == (7, [])
-        assert ([one.message.id for one in dead_letters()], log()) == (["m2"], [("operator", "m1", "Replayed.")])
+        assert ([record.message.id for record in dead_letters()], log()) == (["m2"], [("operator", "m1", "Replayed.")])
         assert events() == [("replayed", "m1")]
         groups = sql(select(TABLES["history_group"]).filter_by(topic="orders", group_name="accounting"))
         assert {row.evidence for row in groups if row.message_type} == {"inbox"}
@@ -153,24 +154,24 @@ class AdminTests(Case):
         documents = Topic("documents", OrderPlaced, groups=["archive"], serializer=JsonSchema())
         self.enterContext(mock.patch.dict(app.topics, documents=documents))
         opened = self.enterContext(mock.patch.object(documents, "_opened", wraps=documents._opened))
-        bury("m1")
-        self.sign_in("view_deadletter", "replay_deadletter")
+        add_dead_letters("m1")
+        self.log_in("view_deadletter", "replay_deadletter")
 
         assert "1 replayed." in self.text(DEAD, action="replay", chosen=self.keys(DEAD)[0])
         opened.assert_not_called()
 
-    def test_a_page_has_the_oldest_of_this_application_and_says_that_there_are_more(self) -> None:
-        bury(*(f"other {number}" for number in range(101)), group="another-application")
-        bury(*(f"own {number}" for number in range(101)))
-        self.sign_in("view_deadletter", "drop_deadletter")
+    def test_a_truncated_page_lists_the_oldest_dead_letters_of_this_application(self) -> None:
+        add_dead_letters(*(f"other {number}" for number in range(101)), group="another-application")
+        add_dead_letters(*(f"own {number}" for number in range(101)))
+        self.log_in("view_deadletter", "drop_deadletter")
 
         assert ["own" in key for key in self.keys(DEAD)] == [True] * 100
         assert "Showing the oldest 100." in self.text(DEAD)
 
-    def test_what_users_wrote_is_shown_as_text(self) -> None:
+    def test_user_input_is_escaped(self) -> None:
         park(MARKUP)
-        bury(MARKUP)
-        self.sign_in("view_parkedrow", "drop_parkedrow", "view_deadletter", "drop_deadletter")
+        add_dead_letters(MARKUP)
+        self.log_in("view_parkedrow", "drop_parkedrow", "view_deadletter", "drop_deadletter")
 
         for page in (PARKED, DEAD):
             for text in (self.text(page), self.text(page, action="drop", chosen=self.keys(page))):
@@ -179,36 +180,37 @@ class AdminTests(Case):
 
     def test_the_body_of_a_sensitive_topic_is_hidden(self) -> None:
         park("1")
-        bury("1")
-        self.sign_in("view_parkedrow", "view_deadletter")
+        add_dead_letters("1")
+        self.log_in("view_parkedrow", "view_deadletter")
 
         for page in (PARKED, DEAD):
             assert "amount" in self.text(page)
             with mock.patch.object(orders, "sensitive", True):
                 assert "amount" not in self.text(page)
 
-    def test_looking_needs_a_sign_in_and_a_permission(self) -> None:
+    def test_viewing_needs_a_login_and_a_permission(self) -> None:
         assert [self.client.get(page).status_code for page in (PARKED, DEAD)] == [302, 302]
-        self.sign_in("view_parkedrow")
+        self.log_in("view_parkedrow")
 
         assert [self.client.get(page).status_code for page in (PARKED, DEAD)] == [200, 403]
         assert (PARKED in self.text("/admin/"), DEAD in self.text("/admin/")) == (True, False)
 
     def test_each_action_needs_its_own_permission_and_a_csrf_token(self) -> None:
         park("m1")
-        self.sign_in("view_parkedrow", "requeue_parkedrow", "drop_deadletter")
-        strict, form = Client(enforce_csrf_checks=True), {"chosen": self.keys(PARKED), "confirmed": "yes"}
+        self.log_in("view_parkedrow", "requeue_parkedrow", "drop_deadletter")
+        strict = Client(enforce_csrf_checks=True)
+        form = {"chosen": self.keys(PARKED), "confirmed": "yes"}
         strict.cookies = self.client.cookies
 
-        with self.settings(MIDDLEWARE=[one for one in settings.MIDDLEWARE if "csrf" not in one]):
+        with self.settings(MIDDLEWARE=[name for name in settings.MIDDLEWARE if "csrf" not in name]):
             assert strict.post(PARKED, {**form, "action": "requeue"}).status_code == 403
         assert self.client.post(PARKED, {**form, "action": "drop"}).status_code == 403
 
         assert 'value="drop"' not in self.text(PARKED)
         assert (rows(), log()) == ({("orders", "m1", True), ("queries", "m1", True)}, [])
 
-    def test_a_broker_that_refuses_or_is_silent_gives_a_message(self) -> None:
-        self.sign_in("view_deadletter", "replay_deadletter")
+    def test_an_unreachable_or_unresponsive_broker_is_reported(self) -> None:
+        self.log_in("view_deadletter", "replay_deadletter")
         broker = self.enterContext(socket.socket())
         broker.bind(("127.0.0.1", 0))
         self.use_broker(f"postgresql://user:hidden@127.0.0.1:{broker.getsockname()[1]}/broker")
@@ -222,11 +224,11 @@ class AdminTests(Case):
         assert "no response within 0.2 s" in silent
         assert ":hidden" not in refused + silent
 
-    def test_an_action_that_fails_is_told_and_logged(self) -> None:
-        bury("m1")
-        self.sign_in("view_deadletter", "replay_deadletter")
+    def test_a_failed_action_is_reported_and_logged(self) -> None:
+        add_dead_letters("m1")
+        self.log_in("view_deadletter", "replay_deadletter")
 
-        with mock.patch.object(DeadLetterDesk, "replay", side_effect=BrokerUnavailable("the broker", "it is away")):
+        with mock.patch.object(DeadLetterDesk, "replay", side_effect=BrokerUnavailable("the broker", "it is down")):
             assert "Not all messages were replayed" in self.text(DEAD, action="replay", chosen=self.keys(DEAD))
 
         assert len(dead_letters()) == 1

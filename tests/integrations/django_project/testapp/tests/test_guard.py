@@ -1,4 +1,4 @@
-"""``effects="transaction"``: the effect and the processed id commit together, or neither does (I1, I2)."""
+"""`effects="transaction"`: the effect and the processed id commit together, or neither does (I1, I2)."""
 
 import random
 import sqlite3
@@ -14,9 +14,9 @@ import anyio.to_thread
 import pytest
 from django.db import Error, IntegrityError, OperationalError, connections, transaction
 from sqlalchemy import delete, insert, select, update
-from trials.handlers import Query, queries
-from trials.models import Note
-from trials.tests.case import TABLES, Case, database_with, notes, sql
+from testapp.handlers import Query, queries
+from testapp.models import Note
+from testapp.tests.case import TABLES, Case, database_with, notes, sql
 
 from reliamq.database import open_engine, open_sync_engine
 from reliamq.django import app, outbox
@@ -25,6 +25,8 @@ from reliamq.django.guard import AtomicGuard, open_guard
 from reliamq.idempotency import TransactionGuard
 from reliamq.idempotency.tables import key_of
 from reliamq.spi import ConfigurationError, EffectBusy, HandlerSignatureError, ProcessedId, TransactionRequired
+from tests.support.timeouts import TIMEOUT_SECONDS
+from tests.support.waiting import eventually
 
 ID = ProcessedId("orders", "accounting", "OrderPlaced", "100% ü")
 MINUTE = timedelta(minutes=1)
@@ -38,10 +40,8 @@ async def guard() -> AsyncIterator[AtomicGuard]:
 
 async def open_until(is_done: Callable[[], bool]) -> None:
     """Open the guard as a worker does."""
-    with anyio.fail_after(60):
-        async with open_guard(app.settings, app.alias, MINUTE):
-            while not await anyio.to_thread.run_sync(is_done):
-                await anyio.sleep(0.02)
+    async with open_guard(app.settings, app.alias, MINUTE):
+        await eventually(lambda: anyio.to_thread.run_sync(is_done))
 
 
 def apply(then: Callable[[], object] = lambda: None) -> bool:
@@ -52,8 +52,8 @@ def apply(then: Callable[[], object] = lambda: None) -> bool:
         then()
 
     async def run() -> bool:
-        async with guard() as one:
-            return await one.apply_in_thread(ID, handler)
+        async with guard() as inbox:
+            return await inbox.apply_in_thread(ID, handler)
 
     return anyio.run(run)
 
@@ -72,7 +72,7 @@ def write_twice() -> None:
 
 
 def suspended_in_atomic() -> Generator[None]:
-    """Return a generator that has entered ``atomic()``, and leaves it when it is resumed or collected."""
+    """Return a generator that has entered `atomic()`, and leaves it when it is resumed or collected."""
 
     def rows() -> Generator[None]:
         with transaction.atomic(using=app.alias):
@@ -83,22 +83,22 @@ def suspended_in_atomic() -> Generator[None]:
 
 
 def apply_after_a_leak(then: Callable[[Generator[None]], object]) -> bool:
-    """Handle the message after a handler that failed with an ``atomic()`` open.  then: gets its generator."""
-    left = []
+    """Handle the message after a handler failed with an `atomic()` open. `then` gets the leaked generator."""
+    leaked = []
 
     def handler(_: None) -> None:
         Note.objects.create(text="effect")
-        then(left[0])
+        then(leaked[0])
         Note.objects.create(text="more")
 
     async def run() -> bool:
-        async with guard() as one:
+        async with guard() as inbox:
             with pytest.raises(LookupError):
-                await one.apply_in_thread(ID, lambda _: (left.append(suspended_in_atomic()), fail()))
+                await inbox.apply_in_thread(ID, lambda _: (leaked.append(suspended_in_atomic()), fail()))
             try:
-                return await one.apply_in_thread(ID, handler)
+                return await inbox.apply_in_thread(ID, handler)
             finally:
-                await anyio.to_thread.run_sync(left[0].close)
+                await anyio.to_thread.run_sync(leaked[0].close)
 
     return anyio.run(run)
 
@@ -107,7 +107,7 @@ class GuardTests(Case):
     def assert_nothing_happened(self) -> None:
         assert (notes(), sql(select(TABLES["processed"])), sql(select(TABLES["outbox"]))) == ([], [], [])
 
-    def test_a_message_takes_effect_once(self) -> None:
+    def test_a_duplicate_delivery_has_no_effect(self) -> None:
         assert (apply(), apply(), notes()) == (True, False, ["effect"])
 
     def test_a_processed_id_that_the_update_missed_does_not_count_as_replicated(self) -> None:
@@ -153,7 +153,7 @@ class GuardTests(Case):
         self.assert_nothing_happened()
         assert apply()
 
-    def test_of_two_workers_at_the_same_moment_one_applies_the_message(self) -> None:
+    def test_only_one_of_two_concurrent_workers_applies_the_message(self) -> None:
         outcomes = []
 
         def handler(_: None) -> None:
@@ -161,8 +161,8 @@ class GuardTests(Case):
             threading.Event().wait(0.2)
 
         async def worker() -> None:
-            async with guard() as own:
-                outcomes.append(await own.apply_in_thread(ID, handler))
+            async with guard() as inbox:
+                outcomes.append(await inbox.apply_in_thread(ID, handler))
 
         async def both() -> None:
             async with anyio.create_task_group() as workers:
@@ -194,12 +194,12 @@ class GuardTests(Case):
             apply(swallow)
         self.assert_nothing_happened()
 
-    def test_a_part_in_its_own_atomic_may_fail(self) -> None:
-        def try_it() -> None:
+    def test_a_nested_atomic_may_fail(self) -> None:
+        def fail_in_savepoint() -> None:
             with suppress(IntegrityError), transaction.atomic(using=app.alias):
                 write_twice()
 
-        assert (apply(try_it), notes()) == (True, ["effect"])
+        assert (apply(fail_in_savepoint), notes()) == (True, ["effect"])
 
     def test_a_handler_cannot_end_its_transaction(self) -> None:
         for end in (
@@ -225,25 +225,25 @@ class GuardTests(Case):
 
     def test_an_atomic_that_ends_during_a_later_message_commits_nothing(self) -> None:
         in_a_savepoint = transaction.atomic(using=app.alias)
-        for end in (lambda left: left.close(), list, in_a_savepoint(lambda left: left.close())):
+        for end in (lambda leaked: leaked.close(), list, in_a_savepoint(lambda leaked: leaked.close())):
             with pytest.raises(TransactionRequired):
                 apply_after_a_leak(end)
             self.assert_nothing_happened()
 
     def test_a_handler_with_other_effects_fails_if_it_leaves_an_atomic_open(self) -> None:
-        left = []
-        handler = with_fresh_connections(lambda: (left.append(suspended_in_atomic()), Note.objects.create()))
+        leaked = []
+        handler = with_fresh_connections(lambda: (leaked.append(suspended_in_atomic()), Note.objects.create()))
 
         with pytest.raises(TransactionRequired, match="left"):
             handler()
-        left[0].close()
+        leaked[0].close()
 
         assert notes() == []
 
-    def test_a_constraint_of_the_user_is_not_taken_for_the_processed_id(self) -> None:
-        for breach in (write_twice, lambda: Note.objects.create(about_id=-1)):  # the second is found at the commit
+    def test_a_violation_of_a_user_constraint_is_not_treated_as_a_duplicate(self) -> None:
+        for violation in (write_twice, lambda: Note.objects.create(about_id=-1)):  # the second is found at the commit
             with pytest.raises(IntegrityError):
-                apply(breach)
+                apply(violation)
             self.assert_nothing_happened()
 
     def test_a_callback_that_fails_after_the_commit_is_logged_and_the_message_is_done(self) -> None:
@@ -265,25 +265,25 @@ class GuardTests(Case):
 
         assert (apply(statement), driver.call_count, notes()) == (True, 3, ["effect"])
 
-    def test_a_database_that_is_away_counts_no_attempt(self) -> None:
+    def test_an_unavailable_database_costs_no_attempt(self) -> None:
         async def run() -> None:
-            async with guard() as one:
+            async with guard() as inbox:
                 with database_with(HOST="/nowhere", NAME="/nowhere/db"), pytest.raises(EffectBusy):
-                    await one.apply_in_thread(ID, lambda _: fail())
-                assert await one.apply_in_thread(ID, lambda _: None)
+                    await inbox.apply_in_thread(ID, lambda _: fail())
+                assert await inbox.apply_in_thread(ID, lambda _: None)
 
         anyio.run(run)
 
-    def test_a_lasting_connection_that_broke_counts_no_attempt_and_is_replaced(self) -> None:
+    def test_a_broken_persistent_connection_costs_no_attempt_and_is_replaced(self) -> None:
         def break_afterwards(_: None) -> None:
             transaction.on_commit(connections[app.alias].connection.close, using=app.alias)
 
         async def run() -> None:
-            async with guard() as one:
-                await one.apply_in_thread(replace(ID, message_id="earlier"), break_afterwards)
+            async with guard() as inbox:
+                await inbox.apply_in_thread(replace(ID, message_id="earlier"), break_afterwards)
                 with pytest.raises(EffectBusy):
-                    await one.apply_in_thread(ID, lambda _: fail())
-                assert await one.apply_in_thread(ID, lambda _: None)
+                    await inbox.apply_in_thread(ID, lambda _: fail())
+                assert await inbox.apply_in_thread(ID, lambda _: None)
 
         with database_with(CONN_MAX_AGE=None):
             anyio.run(run)
@@ -298,14 +298,14 @@ class GuardTests(Case):
             Note.objects.create(text="effect")
 
         async def run() -> bool:
-            async with guard() as one:
-                return await one.apply_in_thread(ID, handler)
+            async with guard() as inbox:
+                return await inbox.apply_in_thread(ID, handler)
 
         with database_with(OPTIONS={}):  # SQLite's transactions then begin without its write lock
             assert anyio.run(run)
         other.join()
 
-    def test_when_the_connection_breaks_in_the_commit_the_database_is_asked(self) -> None:
+    def test_a_commit_in_doubt_is_resolved_by_reading_the_inbox(self) -> None:
         def break_after(end: str) -> None:
             connection = connections[app.alias]
 
@@ -322,24 +322,28 @@ class GuardTests(Case):
         assert (apply(lambda: break_after("commit")), notes()) == (True, ["effect"])
 
     def test_the_next_attempt_waits_for_a_thread_that_outlived_its_time_limit(self) -> None:
-        begun, may_end = threading.Event(), threading.Event()
+        started = threading.Event()
+        may_end = threading.Event()
 
         def late(_: None) -> None:
-            begun.set()
-            may_end.wait(60)
+            started.set()
+            may_end.wait(TIMEOUT_SECONDS)
             Note.objects.create(text="late")
 
         async def run() -> bool:
-            async with guard() as one:
+            async with guard() as inbox:
                 async with anyio.create_task_group() as first:
-                    first.start_soon(one.apply_in_thread, ID, late)
-                    await anyio.to_thread.run_sync(begun.wait)
+                    first.start_soon(inbox.apply_in_thread, ID, late)
+                    await anyio.to_thread.run_sync(started.wait)
                     first.cancel_scope.cancel()
-                with pytest.raises(TimeoutError, match="still runs"), mock.patch.object(one._late, "_wait_seconds", 0):
-                    await one.apply_in_thread(ID, late)
+                with (
+                    pytest.raises(TimeoutError, match="still runs"),
+                    mock.patch.object(inbox._late, "_wait_seconds", 0),
+                ):
+                    await inbox.apply_in_thread(ID, late)
                 may_end.set()
-                with mock.patch.object(one._late, "_wait_seconds", 60):
-                    return await one.apply_in_thread(ID, late)
+                with mock.patch.object(inbox._late, "_wait_seconds", 60):
+                    return await inbox.apply_in_thread(ID, late)
 
         assert (anyio.run(run), notes()) == (False, ["late"])
 

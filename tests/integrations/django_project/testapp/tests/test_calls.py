@@ -5,9 +5,9 @@ from unittest import mock
 from django.db import connections, transaction
 from pydantic import BaseModel
 from sqlalchemy import select
-from trials.handlers import AT_ONCE
-from trials.models import Note
-from trials.tests.case import TABLES, Case, notes, sql, work_until
+from testapp.handlers import FAST_RETRY
+from testapp.models import Note
+from testapp.tests.case import TABLES, Case, notes, sql, work_until
 
 from reliamq import IdempotencyKey
 from reliamq.django import app, outbox
@@ -34,7 +34,7 @@ class CallTests(Case):
         """The first message fails once after its write, and is delivered twice."""
         failures = [ValueError()]
 
-        @app.handler(self.charges, group="payments", effects="transaction", call=call, retry=AT_ONCE)
+        @app.handler(self.charges, group="payments", effects="transaction", call=call, retry=FAST_RETRY)
         def store(charge: Charge, reference: str) -> None:
             Note.objects.create(text=f"{charge.number}: {reference}")
             if failures:

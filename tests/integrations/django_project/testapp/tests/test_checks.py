@@ -1,4 +1,4 @@
-"""Wrong settings are named, by the system checks or at the start, and commands get the project's application."""
+"""System checks and startup report invalid settings, and commands get the project's application."""
 
 import json
 import socket
@@ -13,7 +13,7 @@ from django.core import checks
 from django.core.management import CommandError, call_command
 from django.db import connections
 from django.views.debug import ExceptionReporter
-from trials.tests.case import Case, database_with
+from testapp.tests.case import Case, database_with
 
 from reliamq import ConfigurationError
 from reliamq.django import app
@@ -21,10 +21,10 @@ from reliamq.django.configuration import read_configuration
 from reliamq.spi import Finding, Severity
 
 
-def found(*, deploy: bool = False) -> dict[str, str]:
-    """What the checks say, by their ids."""
+def run_checks(*, deploy: bool = False) -> dict[str, str]:
+    """Return the messages of the system checks by id."""
     messages = checks.run_checks(tags=["reliamq"], include_deployment_checks=deploy)
-    return {one.id: " ".join(other.msg for other in messages if other.id == one.id) for one in messages}
+    return {message.id: " ".join(other.msg for other in messages if other.id == message.id) for message in messages}
 
 
 def reliamq(*arguments: str) -> str:
@@ -34,26 +34,26 @@ def reliamq(*arguments: str) -> str:
 
 
 class CheckTests(Case):
-    def test_only_the_checks_for_deployment_ask_the_broker(self) -> None:
-        nobody_listens = self.enterContext(socket.socket())
-        nobody_listens.bind(("127.0.0.1", 0))
-        self.use_broker(f"postgresql://user:hidden@127.0.0.1:{nobody_listens.getsockname()[1]}/broker")
+    def test_only_the_deployment_checks_contact_the_broker(self) -> None:
+        closed_port = self.enterContext(socket.socket())
+        closed_port.bind(("127.0.0.1", 0))
+        self.use_broker(f"postgresql://user:hidden@127.0.0.1:{closed_port.getsockname()[1]}/broker")
 
-        assert found() == {}
-        assert "hidden" not in found(deploy=True)["reliamq.W006"]
+        assert run_checks() == {}
+        assert "hidden" not in run_checks(deploy=True)["reliamq.W006"]
 
     def test_a_broker_that_loses_messages_is_an_error_for_deployment(self) -> None:
-        losing = Finding(Severity.LOSES, "topic orders", "replicas", "1", "3", "One disk.", "Add two.")
-        with mock.patch.object(app, "audit", mock.AsyncMock(return_value=[losing])):
-            assert "replicas is 1" in found(deploy=True)["reliamq.E003"]
+        finding = Finding(Severity.LOSES, "topic orders", "replicas", "1", "3", "One disk.", "Add two.")
+        with mock.patch.object(app, "audit", mock.AsyncMock(return_value=[finding])):
+            assert "replicas is 1" in run_checks(deploy=True)["reliamq.E003"]
 
-    def test_the_audit_judges_how_the_connections_of_django_write_to_sqlite(self) -> None:
+    def test_the_audit_checks_the_sqlite_options_of_djangos_connections(self) -> None:
         if connections[app.alias].vendor != "sqlite":
             return
         anyio.run(app.declare)
-        assert "reliamq.E003" not in found(deploy=True)
+        assert "reliamq.E003" not in run_checks(deploy=True)
         with database_with(OPTIONS={"init_command": "PRAGMA synchronous=NORMAL"}):
-            assert "synchronous is NORMAL" in found(deploy=True)["reliamq.E003"]
+            assert "synchronous is NORMAL" in run_checks(deploy=True)["reliamq.E003"]
             with pytest.raises(SystemExit, match="1"):
                 reliamq("audit")
 
@@ -70,26 +70,26 @@ class CheckTests(Case):
     def test_a_missing_broker_is_a_warning(self) -> None:
         self.use_broker(None)
 
-        assert list(found()) == ["reliamq.W001"]
+        assert list(run_checks()) == ["reliamq.W001"]
 
     def test_sqlite_should_be_a_file_with_immediate_transactions(self) -> None:
         with mock.patch.object(connections[app.alias], "vendor", "sqlite"):
             with database_with(OPTIONS={}):
-                assert list(found()) == ["reliamq.W004"]
+                assert list(run_checks()) == ["reliamq.W004"]
             with database_with(NAME=":memory:"):
-                assert list(found()) == ["reliamq.W003"]
+                assert list(run_checks()) == ["reliamq.W003"]
 
     def test_an_unknown_kind_of_database_is_an_error(self) -> None:
         with mock.patch.object(connections[app.alias], "vendor", "oracle"):
-            assert list(found()) == ["reliamq.E001"]
+            assert list(run_checks()) == ["reliamq.E001"]
 
-    def test_a_command_ends_with_2_if_a_check_fails(self) -> None:
+    def test_a_command_exits_with_2_if_a_check_fails(self) -> None:
         with database_with(AUTOCOMMIT=False), pytest.raises(CommandError, match="E002") as raised:
             call_command("reliamq", "audit", skip_checks=False)
 
         assert raised.value.returncode == 2
 
-    def test_a_wrong_setting_is_named(self) -> None:
+    def test_an_invalid_setting_is_reported(self) -> None:
         for values, words in (
             ({"alias": "other"}, "one of DATABASES"),
             ({"database": "sqlite:///other.db"}, "cannot be set"),
@@ -103,14 +103,14 @@ class CheckTests(Case):
 
 class CommandTests(Case):
     def test_commands_get_the_application_and_their_own_options(self) -> None:
-        assert json.loads(reliamq("outbox", "status", "--json", "--settings", "trial_settings"))["waiting"] == 0
+        assert json.loads(reliamq("outbox", "status", "--json", "--settings", "testapp_settings"))["waiting"] == 0
         assert "MODULE:APP" not in reliamq("run", "--help")
 
-    def test_the_audit_ends_with_1_if_messages_can_be_lost(self) -> None:
+    def test_the_audit_exits_with_1_if_messages_can_be_lost(self) -> None:
         self.use_broker("memory://")
-        losing = Finding(Severity.LOSES, "topic orders", "replicas", "1", "3", "One disk.", "Add two.")
+        finding = Finding(Severity.LOSES, "topic orders", "replicas", "1", "3", "One disk.", "Add two.")
 
-        with mock.patch.object(app, "audit", mock.AsyncMock(return_value=[losing])), pytest.raises(SystemExit) as end:
+        with mock.patch.object(app, "audit", mock.AsyncMock(return_value=[finding])), pytest.raises(SystemExit) as end:
             reliamq("audit")
 
         assert end.value.code == 1

@@ -1,4 +1,4 @@
-"""Django's tasks: ``enqueue`` is a row of the outbox, and the worker runs the task."""
+"""Django's tasks: `enqueue` is a row of the outbox, and the worker runs the task."""
 
 import sys
 from contextlib import suppress
@@ -13,8 +13,8 @@ from django.tasks.exceptions import InvalidTask
 from django.tasks.signals import task_enqueued, task_finished, task_started
 from django.utils import timezone
 from sqlalchemy import select
-from trials.tasks import echo, fail_at_first, give_up, write_note
-from trials.tests.case import TABLES, Case, database_with, dead_letters, notes, sql, work_until
+from testapp.tasks import echo, fail_at_first, fail_permanently, write_note
+from testapp.tests.case import TABLES, Case, database_with, dead_letters, notes, sql, work_until
 
 from reliamq import ConfigurationError, Delivery, InvalidMessage
 from reliamq.django import app, outbox
@@ -47,7 +47,7 @@ class TaskTests(Case):
 
         assert len(sql(select(TABLES["outbox"]))) == 2
 
-    def test_in_a_transaction_of_another_database_alone_a_task_is_refused(self) -> None:
+    def test_a_task_is_refused_if_only_another_database_has_a_transaction(self) -> None:
         other = mock.Mock(alias="other", in_atomic_block=True)
         with mock.patch.object(connections, "all", return_value=[other, connections[app.alias]]):
             with pytest.raises(TransactionRequired, match="'other'"):
@@ -57,14 +57,14 @@ class TaskTests(Case):
 
         assert len(sql(select(TABLES["outbox"]))) == 1
 
-    def test_a_failed_attempt_is_undone_and_signals_tell_of_each(self) -> None:
+    def test_a_failed_attempt_is_rolled_back_and_each_attempt_sends_signals(self) -> None:
         seen = []
 
-        def note(task_result, **_) -> None:
+        def record(task_result, **_) -> None:
             seen.append(task_result.status)
 
         for signal in (task_enqueued, task_started, task_finished):
-            signal.connect(note)
+            signal.connect(record)
         result = fail_at_first.enqueue()
 
         with self.assertLogs("django.tasks", "ERROR"):
@@ -73,16 +73,16 @@ class TaskTests(Case):
         assert notes() == [f"attempt 2 of {result.id}"]
         assert seen == ["READY", "RUNNING", "FAILED", "RUNNING", "SUCCESSFUL"]
 
-    def test_a_task_that_is_given_up_is_a_dead_letter(self) -> None:
-        result = give_up.enqueue()
+    def test_a_permanently_failed_task_is_dead_lettered(self) -> None:
+        result = fail_permanently.enqueue()
 
         with self.assertLogs("django.tasks", "ERROR"):
             work_until(dead_letters)
 
-        assert [(one.message.id, one.reason) for one in dead_letters()] == [(result.id, "DeadLetter: never")]
+        assert [(record.message.id, record.reason) for record in dead_letters()] == [(result.id, "DeadLetter: never")]
 
     def test_a_message_runs_nothing_but_a_task_and_imports_nothing(self) -> None:
-        names = ["trials.tasks.no_task", "trials.tasks.write_note.func", "os.getpid", "this.s", ""]
+        names = ["testapp.tasks.no_task", "testapp.tasks.write_note.func", "os.getpid", "this.s", ""]
         with transaction.atomic(using=app.alias):
             for name in names:
                 outbox.add(app.topics["tasks.default"], TaskCall(task=name, args=[], keywords={}))
@@ -95,8 +95,8 @@ class TaskTests(Case):
 
         assert (notes(), "this" in sys.modules) == ([], False)
 
-    def test_what_cannot_be_done_is_refused_when_it_is_asked_for(self) -> None:
-        for error, ask in (
+    def test_unsupported_options_are_refused_immediately(self) -> None:
+        for error, call in (
             (InvalidTask, lambda: write_note.using(priority=1)),
             (InvalidTask, lambda: write_note.using(run_after=timezone.now() + timedelta(hours=1))),
             (InvalidTask, lambda: task(asynchronous)),
@@ -107,23 +107,23 @@ class TaskTests(Case):
             (ConfigurationError, lambda: OutboxBackend("other", {})),
         ):
             with self.subTest(error), pytest.raises(error):
-                ask()
+                call()
 
         assert sql(select(TABLES["outbox"])) == []
 
     def test_an_argument_with_keys_that_are_not_strings_is_refused(self) -> None:
-        for ask in (lambda: echo.enqueue({17: 2}), lambda: echo.enqueue(value=[{"a": {17: 2}}])):
-            with pytest.raises(TypeError, match=r"trials\.tasks\.echo.*key 17"):
-                ask()
+        for call in (lambda: echo.enqueue({17: 2}), lambda: echo.enqueue(value=[{"a": {17: 2}}])):
+            with pytest.raises(TypeError, match=r"testapp\.tasks\.echo.*key 17"):
+                call()
 
     def test_the_finished_signal_has_the_return_value(self) -> None:
         values = []
 
-        def note(task_result, **_) -> None:
+        def record(task_result, **_) -> None:
             values.append(task_result.return_value)
 
-        task_finished.connect(note)
-        self.addCleanup(task_finished.disconnect, note)
+        task_finished.connect(record)
+        self.addCleanup(task_finished.disconnect, record)
         echo.enqueue({"total": 3})
         echo.enqueue("no JSON")
 

@@ -1,22 +1,22 @@
-"""``outbox.add`` joins the transaction of Django (O1)."""
+"""`outbox.add` joins the transaction of Django (O1)."""
 
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import timedelta
-from time import sleep
 
 import pytest
 from django.db import IntegrityError, connections, transaction
 from sqlalchemy import select, text
-from trials.handlers import Query, queries
-from trials.models import Note
-from trials.tests.case import TABLES, Case, notes, sql
+from testapp.handlers import Query, queries
+from testapp.models import Note
+from testapp.tests.case import TABLES, Case, notes, sql
 
 from reliamq.django import app, outbox
 from reliamq.spi import TransactionRequired
+from tests.support.waiting import wait_until
 
 
-def waiting() -> list[str]:
+def pending_ids() -> list[str]:
     return [row.message_id for row in sql(select(TABLES["outbox"]))]
 
 
@@ -30,34 +30,34 @@ def is_a_transaction_blocked() -> bool:
 
 
 class OutboxTests(Case):
-    def test_a_message_shares_the_fate_of_its_transaction(self) -> None:
+    def test_a_message_commits_or_rolls_back_with_its_transaction(self) -> None:
         with transaction.atomic(using=app.alias):
             kept = outbox.add(queries, Query())
             with suppress(LookupError), transaction.atomic(using=app.alias):
                 outbox.add(queries, Query())
                 raise LookupError
 
-        assert waiting() == [kept]
+        assert pending_ids() == [kept]
 
     def test_a_message_outside_of_a_transaction_is_refused(self) -> None:
         with pytest.raises(TransactionRequired):
             outbox.add(queries, Query())
 
-    def test_an_id_that_waits_already_fails_as_an_error_of_the_orm_does(self) -> None:
+    def test_a_duplicate_pending_id_raises_an_integrity_error(self) -> None:
         with transaction.atomic(using=app.alias):
             Note.objects.create()
             outbox.add(queries, Query(), id="same")
             with pytest.raises(IntegrityError, match="ignore_duplicate=True"):
                 outbox.add(queries, Query(), id="same")
 
-        assert (notes(), waiting()) == ([], [])
+        assert (notes(), pending_ids()) == ([], [])
 
     def test_a_duplicate_can_be_ignored(self) -> None:
         with transaction.atomic(using=app.alias):
             for _ in range(2):
                 outbox.add(queries, Query(), id="same", ignore_duplicate=True)
 
-        assert waiting() == ["same"]
+        assert pending_ids() == ["same"]
 
     def test_cancel_finds_a_message_that_is_being_rescheduled(self) -> None:
         def cancel() -> bool:
@@ -73,8 +73,7 @@ class OutboxTests(Case):
         with ThreadPoolExecutor() as threads, transaction.atomic(using=app.alias):
             assert outbox.cancel(queries, "reminder")
             cancelled = threads.submit(cancel)
-            while not is_a_transaction_blocked():
-                sleep(0.02)
+            wait_until(is_a_transaction_blocked)
             outbox.add(queries, Query(), id="reminder", delay=timedelta(days=2))
 
         assert cancelled.result()

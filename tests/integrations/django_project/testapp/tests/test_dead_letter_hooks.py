@@ -3,9 +3,9 @@
 from unittest import mock
 
 from django.db import connections, transaction
-from trials.handlers import Query, queries
-from trials.models import Note
-from trials.tests.case import Case, notes, work_until
+from testapp.handlers import Query, queries
+from testapp.models import Note
+from testapp.tests.case import Case, notes, work_until
 
 from reliamq import DeadLetter
 from reliamq.django import app, outbox
@@ -14,7 +14,7 @@ from reliamq.django import app, outbox
 class HookTests(Case):
     def test_sync_and_async_hooks_write_rows(self) -> None:
         self.enterContext(mock.patch.object(app._registry, "dead_letter_hooks", []))
-        self.enterContext(mock.patch("trials.handlers.note_connection", side_effect=DeadLetter("unwanted")))
+        self.enterContext(mock.patch("testapp.handlers.record_connection", side_effect=DeadLetter("unwanted")))
         used = []
 
         @app.on_dead_letter

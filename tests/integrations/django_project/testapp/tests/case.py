@@ -1,4 +1,4 @@
-"""What the tests share: a database and a broker that are empty, and a relay and a worker in this process."""
+"""The base class with an empty database and broker, and helpers that run a relay and a worker in this process."""
 
 import itertools
 import logging
@@ -11,15 +11,17 @@ from django.conf import settings
 from django.db import connections
 from django.test import TransactionTestCase
 from sqlalchemy import Executable, delete
-from trials.models import Note
+from testapp.models import Note
 
 from reliamq.app.metadata import metadata_for
 from reliamq.backends import open_backend
 from reliamq.database import open_sync_engine
 from reliamq.django import app
+from tests.support.waiting import eventually
 
 TABLES = {
-    one.name.removeprefix(app.settings.tables.prefix): one for one in metadata_for(app.settings.tables).sorted_tables
+    table.name.removeprefix(app.settings.tables.prefix): table
+    for table in metadata_for(app.settings.tables).sorted_tables
 }
 _numbers = itertools.count()
 logging.getLogger("reliamq").addHandler(logging.NullHandler())
@@ -55,9 +57,9 @@ def notes() -> list[str]:
 
 
 def work_until(is_done: Callable[[], object]) -> None:
-    """Run a relay and a worker until ``is_done``, which may use the ORM."""
+    """Run a relay and a worker until `is_done`, which may use the ORM."""
 
-    def ask() -> object:
+    def check() -> object:
         try:
             return is_done()
         finally:
@@ -68,17 +70,15 @@ def work_until(is_done: Callable[[], object]) -> None:
         async with app, anyio.create_task_group() as tasks:
             tasks.start_soon(app.run_relay, stop)
             tasks.start_soon(app.run_worker, stop)
-            with anyio.fail_after(60):
-                while not await anyio.to_thread.run_sync(ask):
-                    await anyio.sleep(0.05)
+            await eventually(lambda: anyio.to_thread.run_sync(check))
             stop.set()
 
     anyio.run(work)
 
 
 def dead_letters() -> list:
-    async def ask() -> list:
-        async with app.dead_letters() as desk:
-            return list(await desk.list())
+    async def read() -> list:
+        async with app.dead_letters() as queue:
+            return list(await queue.list())
 
-    return anyio.run(ask)
+    return anyio.run(read)

@@ -1,6 +1,6 @@
 from django.tasks import TaskContext, task
-from trials.handlers import AT_ONCE
-from trials.models import Note
+from testapp.handlers import FAST_RETRY
+from testapp.models import Note
 
 from reliamq import DeadLetter, RetryAfter
 
@@ -14,11 +14,11 @@ def write_note(text: str, times: int = 1) -> None:
 def fail_at_first(context: TaskContext) -> None:
     Note.objects.create(text=f"attempt {context.attempt} of {context.task_result.id}")
     if context.attempt == 1:
-        raise RetryAfter(AT_ONCE.first)
+        raise RetryAfter(FAST_RETRY.first)
 
 
 @task
-def give_up() -> None:
+def fail_permanently() -> None:
     raise DeadLetter("never")
 
 
