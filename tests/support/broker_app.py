@@ -125,6 +125,10 @@ class Service:
         )
         return json.loads(listed)  # type: ignore[no-any-return]
 
+    def backlog(self) -> int:
+        (group,) = json.loads(self._reliamq("status", TARGET, "--json"))["groups"]
+        return group["unfinished"]
+
     def _reliamq(self, *arguments: str) -> str:
         done = run_forked(arguments, folder=self.folder, files=self.folder, environment=self.environment)
         assert done.returncode == 0, done.stderr

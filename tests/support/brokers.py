@@ -49,6 +49,13 @@ def broker_params(*names: str, others: pytest.MarkDecorator = pytest.mark.full) 
     ]
 
 
+def only_on(
+    *names: str, others: pytest.MarkDecorator = pytest.mark.full, fixture: str = "broker"
+) -> pytest.MarkDecorator:
+    """Keep a test in its tier on the named brokers, and move it to a later tier on the others."""
+    return pytest.mark.parametrize(fixture, broker_params(*names, others=others), indirect=True)
+
+
 @pytest.fixture(params=broker_params(*ON))
 def broker(request: pytest.FixtureRequest) -> Broker:
     return ON[request.param](request.getfixturevalue(request.param))

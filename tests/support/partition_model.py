@@ -185,7 +185,7 @@ class PartitionModel(ABC, Generic[Content]):
             self._deliveries.append((entry, entry.hand))
 
     def delivered(self) -> dict[Any, Entry[Content]]:
-        """Return the messages that are delivered, by name.  Check that no other delivery can be settled (C12)."""
+        """Return the messages that are delivered, by name. Check that no other delivery can be settled (C12)."""
         found = {}
         for entry, hand in self._deliveries:
             state = self.model[self.name(entry)]

@@ -1,4 +1,4 @@
-"""An application that books orders in batches.  It refuses one order, and its process dies when a variable says so."""
+"""An application that books orders in batches. One order always fails, and `SERVICE_DIES` kills the process."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ retry = Backoff(attempts=8, first=timedelta(milliseconds=10), ceiling=timedelta(
 
 
 @app.handler(orders, group="g", effects="transaction", retry=retry, batch=Batch(500, timedelta(seconds=0.5)))
-async def book(some: list[Order], session: AsyncSession) -> None:
-    os.write(1, b"%d\n" % len(some))
-    await session.execute(text("INSERT INTO booked VALUES (:number)"), [{"number": one.number} for one in some])
-    if any(one.number == POISON for one in some):
+async def book(batch: list[Order], session: AsyncSession) -> None:
+    os.write(1, b"%d\n" % len(batch))
+    await session.execute(text("INSERT INTO booked VALUES (:number)"), [{"number": order.number} for order in batch])
+    if any(order.number == POISON for order in batch):
         raise ValueError("poison")
     when, _, number = os.environ.get("SERVICE_DIES", "never").partition(" ")
-    if number and any(one.number == int(number) for one in some):
+    if number and any(order.number == int(number) for order in batch):
         event.listen(session.sync_session, when, lambda _: os.kill(os.getpid(), 9))

@@ -1,6 +1,6 @@
 """An application with large bodies whose processes kill themselves at the worst moments.
 
-Run as ``python -m tests.backends.all.large_service FOLDER ROLE``. The folder has the settings and the results.
+Run as `python -m tests.backends.all.large_service FOLDER ROLE`. The folder has the settings and the results.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from hashlib import sha256
 from pathlib import Path
 
 import anyio
+import psutil
 from pydantic import BaseModel
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncSession
@@ -21,6 +22,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from reliamq import DeadLetter, Delivery, Reliamq, Settings
 from reliamq.app.extensions import Extension, Listener
 from reliamq.claim_check import ClaimCheck
+from tests.support.waiting import eventually
 
 
 class Scan(BaseModel):
@@ -29,6 +31,8 @@ class Scan(BaseModel):
 
 def create_app(folder: Path, role: str = "") -> Reliamq:
     topic, settings = json.loads((folder / "settings.json").read_text())
+    if role.startswith("dying"):
+        settings |= {"worker": {"lease": "3s"}, "relay": {"lease": "6s"}}
     app = Reliamq(Settings(**settings))
     scans = app.topic(topic, Scan, key=lambda scan: "first", claim_check=ClaimCheck())
 
@@ -38,8 +42,7 @@ def create_app(folder: Path, role: str = "") -> Reliamq:
             die()
         if len(scan.document) > 100 and not (folder / "repaired").exists():
             raise DeadLetter("the archive is closed")
-        while (folder / "hold").exists():
-            await anyio.sleep(0.05)
+        await eventually(lambda: not (folder / "hold").exists())
 
         row = {"id": delivery.message.id, "digest": sha256(scan.document.encode()).hexdigest()}
         await session.execute(text("INSERT INTO archive VALUES (:id, :digest)"), row)
@@ -59,7 +62,10 @@ def die() -> None:
 
 
 def peak_memory(pid: int) -> int:
-    """Return the most bytes that a process has ever had resident."""
+    """Return the peak resident size of a process in bytes. Only Linux reports it, so elsewhere return the current."""
+    if sys.platform != "linux":
+        return psutil.Process(pid).memory_info().rss
+
     (kibibytes,) = re.findall(r"VmHWM:\s*(\d+) kB", Path(f"/proc/{pid}/status").read_text())
     return int(kibibytes) * 1024
 

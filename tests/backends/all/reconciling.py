@@ -17,24 +17,15 @@ from reliamq import Backoff, BrokerUnavailable, Reliamq, RetryAfter, outbox
 from reliamq.settings import Settings
 from reliamq_kafka.settings import read_settings
 from reliamq_kafka.wire.admin import open_admin
+from tests.support.waiting import eventually
 
 GROUPS = ("ledger", "mail")
-TIMEOUT_SECONDS = 120
 INSERT_EFFECT = text("INSERT INTO effects VALUES (:group, :number)")
 
 
 class Order(BaseModel):
     number: int
     key: str
-
-
-async def poll(read, condition):
-    """Return the first result of ``read`` that satisfies the condition, or fail with the last one."""
-    deadline = anyio.current_time() + TIMEOUT_SECONDS
-    while not condition(result := await read()):
-        assert anyio.current_time() < deadline, result
-        await anyio.sleep(0.1)
-    return result
 
 
 class Shop:
@@ -79,7 +70,7 @@ class Shop:
         return app
 
     @asynccontextmanager
-    async def working(self, *groups):
+    async def running_worker(self, *groups):
         stop = anyio.Event()
         async with self.app() as app, anyio.create_task_group() as tasks:
             tasks.start_soon(lambda: app.run_worker(stop, groups=groups))
@@ -87,18 +78,22 @@ class Shop:
             stop.set()
 
     @asynccontextmanager
-    async def relaying(self):
+    async def running_relay(self):
         stop = anyio.Event()
         async with self.app() as app, anyio.create_task_group() as tasks:
             tasks.start_soon(app.run_relay, stop)
             yield app
             async with app.outbox_store() as store:
-                await poll(store.status, lambda status: not status.waiting)
+
+                async def is_empty():
+                    return not (await store.status()).waiting
+
+                await eventually(is_empty)
             stop.set()
 
     async def send(self, numbers, key=None):
         """Commit orders, and wait until the broker has confirmed their messages."""
-        async with self.relaying() as app, app.transaction() as session:
+        async with self.running_relay() as app, app.transaction() as session:
             for number in numbers:
                 order = Order(number=number, key=key or f"account-{number}")
                 outbox.add(session, app.topics[self.topic], order, id=str(number))
@@ -107,23 +102,39 @@ class Shop:
     async def drain(self, *groups):
         """Run a worker until the broker has nothing more for these groups."""
         groups = groups or GROUPS
-        async with self.working(*groups) as app:
+        async with self.running_worker(*groups) as app:
 
-            async def idle_groups():
+            async def is_drained():
                 try:
                     statuses = (await app.status()).groups
                 except BrokerUnavailable:  # it has just restarted
-                    return set()
-                return {status.group for status in statuses if not status.unfinished and not status.oldest_seconds}
+                    return False
+                idle = {status.group for status in statuses if not status.unfinished and not status.oldest_seconds}
+                return idle >= set(groups)
 
-            await poll(idle_groups, lambda idle: idle >= set(groups))
+            await eventually(is_drained)
 
     async def wait_for_effects(self, numbers, *groups):
         wanted = {(group, str(number)) for group in groups or GROUPS for number in numbers}
-        await poll(self.without_effect, wanted.isdisjoint)
+
+        async def has_effects():
+            return wanted.isdisjoint(await self.without_effect())
+
+        await eventually(has_effects)
 
     async def reconcile(self, **options):
         return await self.app().reconcile(**options)
+
+    async def reconcile_until(self, condition=lambda result: not result.unknown, **options):
+        """Repeat the reconciliation until its result satisfies the condition. By default, no message is unknown."""
+        results = []
+
+        async def is_satisfied():
+            results.append(await self.reconcile(**options))
+            return condition(results[-1])
+
+        await eventually(is_satisfied, describe=lambda: results[-1:])
+        return results[-1]
 
     # --- the independent checker, which reads only the table of effects ---
 
@@ -142,7 +153,7 @@ def missing_in(reconciliation):
     return {(totals.group, message_id) for totals in reconciliation.groups for message_id in totals.missing_ids}
 
 
-# --- what an operator can do to a broker from ``tests.support.servers.restorable*`` ---
+# --- destructive operations on a broker from `tests.support.servers.restorable*` ---
 
 
 def _postgresql(server):

@@ -1,6 +1,6 @@
-"""An application whose handlers do what their messages say, and write down what they did.
+"""An application whose handler sleeps or crashes as each message specifies, and records its progress in files.
 
-Run by ``reliamq run tests.backends.all.service:app`` in worker processes; the environment says where.
+`tests.support.broker_app.Service` runs it in worker processes, and configures it through the environment.
 """
 
 from __future__ import annotations
@@ -13,23 +13,23 @@ from pydantic import BaseModel
 from reliamq import Backoff, Reliamq
 
 FOLDER = os.environ.get("SERVICE_FOLDER", ".")
-HURRY = "SERVICE_HURRY" in os.environ
+SKIPS_DELAYS = "SERVICE_HURRY" in os.environ
 
 
 class Job(BaseModel):
-    """seconds: how long it takes.  deadly: it kills its process."""
+    """A job that takes `seconds`, or that crashes its process."""
 
     number: int
     account: str
     seconds: float = 0.0
-    deadly: bool = False
+    crashes: bool = False
 
 
 app = Reliamq()
 jobs = app.topic(os.environ.get("SERVICE_TOPIC", "jobs"), Job, key=lambda job: job.account)
 
 
-def note(kind: str, number: int) -> None:
+def record(kind: str, number: int) -> None:
     """Append a line that survives the process."""
     with open(f"{FOLDER}/{kind}", "a") as file:
         file.write(f"{number}\n")
@@ -37,9 +37,8 @@ def note(kind: str, number: int) -> None:
 
 @app.handler(jobs, group="g", effects="repeatable", concurrency=8, retry=Backoff(attempts=3))
 async def work(job: Job) -> None:
-    """Take the time that it takes."""
-    note("started", job.number)
-    if job.deadly:
+    record("started", job.number)
+    if job.crashes:
         os._exit(1)
-    await asyncio.sleep(0 if HURRY else job.seconds)
-    note("done", job.number)
+    await asyncio.sleep(0 if SKIPS_DELAYS else job.seconds)
+    record("done", job.number)

@@ -12,9 +12,9 @@ import pytest
 from pydantic import BaseModel
 
 from reliamq import CloudEvents, DeadLetter, Delivery, Reliamq, Topic
-from tests.backends.all.test_foreign_topics import NAMES, letters
+from tests.backends.all.test_external_topics import NAMES, letters
 from tests.support.broker_app import Broker, make_app, running_worker
-from tests.support.brokers import ON
+from tests.support.brokers import ON, only_on
 from tests.support.external_topics import Owner, Record
 from tests.support.waiting import eventually
 
@@ -34,7 +34,7 @@ class Ping(BaseModel):
 @pytest.fixture
 def external_broker(request: pytest.FixtureRequest) -> tuple[Broker, object]:
     servers = request.getfixturevalue(request.param)
-    return ON[request.param](servers), servers
+    return ON[request.param](servers).with_long_timeouts(), servers
 
 
 @pytest.fixture
@@ -88,6 +88,7 @@ async def test_the_content_type_selects_structured_mode(app: Reliamq, owner: Own
 
 
 @on_external_topics
+@pytest.mark.full
 async def test_a_structured_event_can_be_replayed_and_forwarded_with_its_headers(app: Reliamq, owner: Owner) -> None:
     pings = app.topic(owner.topic, Ping, key=lambda _: "k", external=CloudEvents())
     received = []
@@ -109,6 +110,7 @@ async def test_a_structured_event_can_be_replayed_and_forwarded_with_its_headers
 
 
 @on_external_topics
+@pytest.mark.full
 async def test_a_binary_event_needs_neither_data_nor_a_numeric_sequence(app: Reliamq, owner: Owner) -> None:
     received = record_deliveries(app, app.topic(owner.topic, Ping, key=lambda _: "k", external=CloudEvents()))
     with_sequence = binary_headers(
@@ -128,6 +130,7 @@ async def test_a_binary_event_needs_neither_data_nor_a_numeric_sequence(app: Rel
 
 
 @on_external_topics
+@pytest.mark.full
 async def test_sequences_sort_as_text(app: Reliamq, owner: Owner) -> None:
     pings = app.topic(owner.topic, Ping, key=lambda _: "k", external=CloudEvents())
 
@@ -139,7 +142,8 @@ async def test_sequences_sort_as_text(app: Reliamq, owner: Owner) -> None:
     assert [int(text) for text in written] == [9, 10, 2**63 - 1]
 
 
-async def test_the_content_type_selects_structured_mode_on_an_own_topic(
+@only_on("redis")
+async def test_the_content_type_selects_structured_mode_on_a_managed_topic(
     broker: Broker, tmp_path: Path, topic: str
 ) -> None:
     app = make_app(broker, tmp_path, partitions=1)

@@ -1,6 +1,4 @@
-"""Safe arrival on real clusters, the same on each: slow handlers, killed workers, members that come and go (C1 to C4,
-C7, C8).
-"""
+"""Consuming on every networked broker: slow handlers, graceful stops, rebalances and crashes (C1 to C4, C7, C8)."""
 
 from __future__ import annotations
 
@@ -18,6 +16,8 @@ from reliamq import Reliamq
 from reliamq.database import open_engine
 from tests.integrations.cli import RELIAMQ
 from tests.support.broker_app import Broker, Order, Service, make_app, publish, running_worker
+from tests.support.brokers import only_on
+from tests.support.timeouts import TIMEOUT_SECONDS
 from tests.support.waiting import eventually, wait_until
 
 pytestmark = pytest.mark.anyio
@@ -25,7 +25,7 @@ pytestmark = pytest.mark.anyio
 # --- one worker ---------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.soak  # each broker has a short form of its own
+@pytest.mark.soak  # each broker's own tests have a shorter variant
 async def test_a_handler_that_takes_much_longer_than_its_lease_runs_once(
     broker: Broker, tmp_path: Path, topic: str
 ) -> None:
@@ -50,12 +50,12 @@ async def handle_slowly(broker: Broker, folder: Path, topic: str, *, seconds: fl
         await eventually(lambda: len(done) == 4, seconds=seconds + 60)
 
     assert starts == {0: 1, 1: 1, 2: 1, 3: 1}
-    assert done[-1] == 0, "the others were not held up"
+    assert done[-1] == 0, "the slow message does not block the others"
 
 
-async def test_clean_stops_under_load_repeat_nothing_and_leave_nothing_behind(
-    broker: Broker, tmp_path: Path, topic: str
-) -> None:
+@pytest.mark.full
+@only_on("redis", others=pytest.mark.soak)
+async def test_graceful_stops_under_load_repeat_and_lose_no_message(broker: Broker, tmp_path: Path, topic: str) -> None:
     """C8"""
     await stop_cleanly(broker, tmp_path, topic, stops=6)
 
@@ -83,17 +83,19 @@ async def stop_cleanly(broker: Broker, folder: Path, topic: str, stops: int) -> 
     assert set(runs.values()) == {1}
 
 
-# --- several members ----------------------------------------------------------------------------------------------
+# --- several consumers --------------------------------------------------------------------------------------------
 
 
-async def test_members_that_come_and_go_lose_nothing_keep_keys_in_order_and_double_no_effect(
-    broker: Broker, tmp_path: Path, topic: str
+@pytest.mark.full
+@only_on("redis", others=pytest.mark.soak, fixture="short_timeout_broker")
+async def test_repeated_rebalances_lose_no_message_duplicate_no_effect_and_keep_keys_in_order(
+    short_timeout_broker: Broker, tmp_path: Path, topic: str
 ) -> None:
     """C1 C2 C3 I2"""
-    await storm(broker, tmp_path, topic, seconds=12, messages=600)
+    await rebalance_repeatedly(short_timeout_broker, tmp_path, topic, seconds=12, messages=600)
 
 
-async def storm(broker: Broker, folder: Path, topic: str, *, seconds: float, messages: int) -> None:
+async def rebalance_repeatedly(broker: Broker, folder: Path, topic: str, *, seconds: float, messages: int) -> None:
     apps = [make_app(broker, folder, partitions=16) for _ in range(3)]
     for app in apps:
         register(app, topic)
@@ -106,16 +108,17 @@ async def storm(broker: Broker, folder: Path, topic: str, *, seconds: float, mes
         async with running_worker(first), anyio.create_task_group() as tasks:
             tasks.start_soon(publish_for, first, topic, messages, seconds)
             for app in apps[1:]:
-                tasks.start_soon(come_and_go, app, ends)
+                tasks.start_soon(join_and_leave, app, ends)
 
             async def rows() -> list[tuple[int, str]]:
                 async with engine.connect() as connection:
                     found = await connection.execute(text("SELECT number, account FROM effects ORDER BY id"))
                     return [(row[0], row[1]) for row in found]
 
-            with anyio.fail_after(40 + 4 * seconds):
-                while len(await rows()) < messages or time.monotonic() < ends:
-                    await anyio.sleep(0.2)
+            async def is_complete() -> bool:
+                return time.monotonic() >= ends and len(await rows()) >= messages
+
+            await eventually(is_complete, TIMEOUT_SECONDS + 4 * seconds)
         effects = await rows()
     assert sorted(number for number, _ in effects) == list(range(messages))
     for account in {account for _, account in effects}:
@@ -139,7 +142,7 @@ async def publish_for(app: Reliamq, topic: str, messages: int, seconds: float) -
         await anyio.sleep(seconds * 40 / messages * 0.8)
 
 
-async def come_and_go(app: Reliamq, ends: float) -> None:
+async def join_and_leave(app: Reliamq, ends: float) -> None:
     """Join or leave every two seconds."""
     async with app:
         while time.monotonic() < ends:
@@ -148,25 +151,31 @@ async def come_and_go(app: Reliamq, ends: float) -> None:
             await anyio.sleep(2)
 
 
-async def test_a_second_member_takes_its_share_and_a_lone_one_gets_it_back(
+@only_on("redis", "postgresql")
+async def test_partitions_move_to_a_second_consumer_and_back_without_duplicates(
     broker: Broker, tmp_path: Path, topic: str
 ) -> None:
     """C2"""
     apps = [make_app(broker, tmp_path, partitions=8) for _ in range(2)]
-    one, two = (count_runs(app, topic) for app in apps)
+    first, second = (count_runs(app, topic) for app in apps)
     async with apps[0], apps[1], running_worker(apps[0]):
         await publish(apps[0], topic, range(100), accounts=50)
-        await eventually(lambda: len(one) == 100)
-        numbers = 100
-        async with running_worker(apps[1]):
-            while not two:
-                await publish(apps[0], topic, range(numbers, numbers + 50), accounts=50)
-                numbers += 50
-                await anyio.sleep(0.3)
-        await publish(apps[0], topic, range(numbers, numbers + 50), accounts=50)
-        await eventually(lambda: len(one + two) == numbers + 50)
+        await eventually(lambda: len(first) == 100)
+        published = 100
 
-    assert set((one + two).values()) == {1}
+        async def reaches_the_second_consumer() -> bool:
+            nonlocal published
+            await publish(apps[0], topic, range(published, published + 10), accounts=50)
+            published += 10
+            return bool(second)
+
+        async with running_worker(apps[1]):
+            await eventually(reaches_the_second_consumer)
+
+        await publish(apps[0], topic, range(published, published + 50), accounts=50)
+        await eventually(lambda: len(first + second) == published + 50)
+
+    assert set((first + second).values()) == {1}
 
 
 def count_runs(app: Reliamq, topic: str) -> Counter[int]:
@@ -183,32 +192,38 @@ def count_runs(app: Reliamq, topic: str) -> Counter[int]:
 # --- worker processes ---------------------------------------------------------------------------------------------
 
 
-def test_the_slow_head_of_a_killed_worker_comes_again_and_its_fast_tail_does_not(
-    broker: Broker, tmp_path: Path, topic: str
+@pytest.mark.full
+@only_on("redis", others=pytest.mark.soak, fixture="short_timeout_broker")
+def test_after_a_kill_only_the_unfinished_message_is_redelivered_and_not_later_ones(
+    short_timeout_broker: Broker, tmp_path: Path, topic: str
 ) -> None:
-    """C1 C2: which of the later messages are finished is written down beside the offset."""
-    service = Service(broker, tmp_path, topic)
+    """C1 C2: the broker stores which messages after the committed offset are finished."""
+    service = Service(short_timeout_broker, tmp_path, topic)
     head = {"number": 0, "account": "slow", "seconds": 1_000}
     service.publish(head, *[{"number": number, "account": f"account {number}"} for number in range(1, 400)])
     with service.worker() as worker:
-        wait_until(lambda: len(service.lines("done")) == 399)
-        time.sleep(3)  # they are settled
+        wait_until(lambda: len(set(service.lines("done"))) == 399)
+        wait_until(lambda: service.backlog() == 1)
         worker.kill()
+        worker.wait()
+    done_before = service.lines("done")
 
     with service.worker(SERVICE_HURRY="yes"):
         wait_until(lambda: 0 in service.lines("done"))
-        time.sleep(1)
+        wait_until(lambda: service.backlog() == 0)
 
-    assert Counter(service.lines("done")) == Counter(range(400))
+    assert service.lines("done") == [*done_before, 0]
 
 
-def test_a_message_that_kills_its_process_ends_as_a_dead_letter_and_its_neighbours_are_handled(
-    broker: Broker, tmp_path: Path, topic: str
+@pytest.mark.full
+@only_on("redis", others=pytest.mark.soak, fixture="short_timeout_broker")
+def test_a_message_that_crashes_its_process_is_dead_lettered_and_the_others_are_handled(
+    short_timeout_broker: Broker, tmp_path: Path, topic: str
 ) -> None:
     """C4"""
-    service = Service(broker, tmp_path, topic)
+    service = Service(short_timeout_broker, tmp_path, topic)
     jobs: list[dict[str, object]] = [{"number": number, "account": f"account {number}"} for number in range(50)]
-    jobs.insert(20, {"number": 1_000, "account": "killer", "deadly": True})
+    jobs.insert(20, {"number": 1_000, "account": "killer", "crashes": True})
     service.publish(*jobs)
     with service.worker(command=(*RELIAMQ[1:], "run")):
         wait_until(lambda: service.lines("started").count(1_000) >= 3, seconds=120)  # its attempts

@@ -29,7 +29,7 @@ async def test_the_ids_reach_handlers_and_dead_letters(broker: Broker, tmp_path:
 
     async with app, running_worker(app):
         await orders.publish(Order(number=1, account="ada"), id="first", correlation_id="Bestellung № 4711")
-        await eventually(lambda: bool(dead))
+        await eventually(lambda: dead)
 
     async with app.dead_letters() as queue:
         (record,) = await queue.list(topic=topic)

@@ -14,7 +14,7 @@ from pydantic import BaseModel
 
 from reliamq import Delivery, Outage, Rate, Reliamq, Settings, Tenant
 from tests.support.broker_app import Broker, Order, make_app, running_worker
-from tests.support.brokers import on_redis
+from tests.support.brokers import on_redis, only_on
 from tests.support.servers.redis import RedisServers
 from tests.support.waiting import eventually
 
@@ -27,7 +27,7 @@ class Refund(BaseModel):
 
 
 class LongJobs:
-    """Workers with ``concurrency=1``. Jobs with a negative number are instant, and the others wait for ``finish``."""
+    """Workers with `concurrency=1`. Jobs with a negative number are instant, and the others wait for `finish`."""
 
     def __init__(self, settings: Settings, topic: str, *, is_keyed: bool = False) -> None:
         self.started = Counter[int]()
@@ -59,11 +59,11 @@ class LongJobs:
                 await self._jobs.publish(Order(number=number, account=str(number % 6)))
 
             await stack.enter_async_context(running_worker(self.apps[0]))
-            await eventually(lambda: bool(self.started))
+            await eventually(lambda: self.started)
 
             for app in self.apps[1:]:
                 await stack.enter_async_context(running_worker(app))
-            await eventually(lambda: len(self.started) == 3, seconds=25)
+            await eventually(lambda: len(self.started) == 3)
 
             self.finish.set()
             await eventually(lambda: len(self.done) >= len(numbers))
@@ -71,10 +71,13 @@ class LongJobs:
 
 @pytest.mark.parametrize("is_keyed", [False, True])
 @pytest.mark.parametrize("instant_jobs", [0, 100])
+@pytest.mark.usefixtures("virtual_time")
 async def test_a_busy_worker_leaves_long_jobs_to_other_workers(
     tmp_path: Path, instant_jobs: int, is_keyed: bool
 ) -> None:
-    jobs = LongJobs(Settings(broker=f"embedded:///{tmp_path}/broker.db"), "jobs", is_keyed=is_keyed)
+    jobs = LongJobs(
+        Settings(broker=f"embedded:///{tmp_path}/broker.db", worker={"lease": "1h"}), "jobs", is_keyed=is_keyed
+    )
     numbers = range(-instant_jobs, 9)
 
     await jobs.run(numbers)
@@ -84,8 +87,9 @@ async def test_a_busy_worker_leaves_long_jobs_to_other_workers(
         assert sorted(jobs.done, key=lambda number: number % 6) == sorted(numbers, key=lambda number: number % 6)
 
 
+@pytest.mark.full
 async def test_a_busy_worker_gives_idle_partitions_to_other_workers(broker: Broker, topic: str, tmp_path: Path) -> None:
-    jobs = LongJobs(make_app(broker, tmp_path, partitions=8).settings, topic)
+    jobs = LongJobs(make_app(broker, tmp_path, partitions=8, lease=300).settings, topic)
 
     await jobs.run(range(30))
 
@@ -122,6 +126,7 @@ async def publish_orders(app: Reliamq, topic: str, count: int) -> None:
 
 
 @pytest.mark.parametrize("obstacle", [pytest.param("rate", marks=pytest.mark.soak), "breaker"])
+@pytest.mark.full
 async def test_waiting_messages_without_a_key_do_not_block_the_other_handlers(
     broker: Broker, topic: str, tmp_path: Path, obstacle: str
 ) -> None:
@@ -134,7 +139,7 @@ async def test_waiting_messages_without_a_key_do_not_block_the_other_handlers(
         await app.topics[topic].publish(Refund(account="ada"))
 
         async with running_worker(app):
-            await eventually(lambda: bool(refunds))
+            await eventually(lambda: refunds)
 
     assert refunds[0] < 400
 
@@ -169,6 +174,7 @@ async def test_messages_that_left_the_read_ahead_buffer_return_without_a_counted
 
 
 @pytest.mark.xdist_group("redis")
+@pytest.mark.full
 async def test_a_tenant_whose_database_is_down_does_not_block_others_with_messages_without_a_key(
     redis: RedisServers, topic: str, tmp_path: Path
 ) -> None:
@@ -189,9 +195,10 @@ async def test_a_tenant_whose_database_is_down_does_not_block_others_with_messag
             await orders.publish(Order(number=number, account=tenant), tenant=tenant)
 
         async with running_worker(app):
-            await eventually(lambda: handled == ["up"], seconds=30)
+            await eventually(lambda: handled == ["up"])
 
 
+@only_on("redis")
 async def test_many_waiting_messages_with_keys_are_reported(
     broker: Broker, topic: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -202,4 +209,4 @@ async def test_many_waiting_messages_with_keys_are_reported(
         await publish_orders(app, topic, 450)
 
         async with running_worker(app):
-            await eventually(lambda: "may block later messages" in caplog.text, seconds=20)
+            await eventually(lambda: "may block later messages" in caplog.text)

@@ -15,8 +15,10 @@ from reliamq import outbox
 from tests import ROOT
 from tests.backends.all.large_service import Scan, create_app, peak_memory
 from tests.support.brokers import ON
+from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
+from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.full]
 
 BODY_BYTES = 20_000_000
 BACKLOG = 50
@@ -38,17 +40,17 @@ async def process(folder, role):
 
 async def archived(app, count):
     """Wait for this many effects, and return the message id and the digest of each."""
-    with anyio.fail_after(300):
-        while True:
-            async with app.transaction() as session:
-                rows = (await session.execute(text("SELECT id, digest FROM archive"))).all()
-            if len(rows) >= count:
-                return sorted(map(tuple, rows))
-            await anyio.sleep(0.1)
+
+    async def read():
+        async with app.transaction() as session:
+            rows = (await session.execute(text("SELECT id, digest FROM archive"))).all()
+        return len(rows) >= count and sorted(map(tuple, rows))
+
+    return await eventually(read, PROGRAM_TIMEOUT_SECONDS)
 
 
 def configure(name, request, folder, topic):
-    settings = {"database": f"sqlite:///{folder}/database.db", "worker": {"lease": "3s"}, "relay": {"lease": "6s"}}
+    settings = {"database": f"sqlite:///{folder}/database.db"}
     if name == "embedded":
         (folder / "bodies").mkdir()
         settings |= {"broker": f"embedded:///{folder}/broker.db", "object_store": {"url": f"{folder}/bodies"}}

@@ -19,6 +19,7 @@ from reliamq.spi import Durability, TopicSpec
 from tests.support.broker_app import Broker, Order, running_worker
 from tests.support.servers.closed_port import CLOSED_ADDRESS
 from tests.support.servers.redis import RedisServers
+from tests.support.timeouts import TIMEOUT_SECONDS
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
@@ -26,7 +27,7 @@ pytestmark = pytest.mark.anyio
 
 @contextmanager
 def open_file_limit(spare: int) -> Iterator[int]:
-    """Lower this process's limit so that about ``spare`` more files can be opened, and yield the limit."""
+    """Lower this process's limit so that about `spare` more files can be opened, and yield the limit."""
     original = resource.getrlimit(resource.RLIMIT_NOFILE)
     limit = psutil.Process().num_fds() + spare
     resource.setrlimit(resource.RLIMIT_NOFILE, (limit, original[1]))
@@ -64,7 +65,7 @@ def app_with_groups(url: str, count: int) -> Reliamq:
 
 async def test_a_process_without_free_descriptors_does_not_blame_the_server(broker: Broker) -> None:
     async def connect() -> None:
-        async with open_backend(broker.url).storage() as storage:
+        async with open_backend(broker.url_with()).storage() as storage:
             await storage.declare([TopicSpec(f"files-{uuid.uuid4()}", durability=Durability.DEVELOPMENT)])
 
     await connect()  # the server is running, and its client is imported
@@ -88,13 +89,18 @@ async def test_a_worker_does_not_start_if_its_subscriptions_cannot_fit(scheme: s
     app = app_with_groups(f"{scheme}://{CLOSED_ADDRESS}", 50)
     assert app.backend
 
-    with pytest.raises(ConfigurationError) as refused, open_file_limit(spare=30) as limit, anyio.fail_after(30):
+    with (
+        pytest.raises(ConfigurationError) as refused,
+        open_file_limit(spare=30) as limit,
+        anyio.fail_after(TIMEOUT_SECONDS),
+    ):
         await app.run_worker(anyio.Event())
 
     assert f"50 subscriptions (one for each topic and group), but its limit is {limit}" in str(refused.value)
 
 
 @pytest.mark.xdist_group("redis")
+@pytest.mark.full
 async def test_a_worker_warns_if_its_subscriptions_may_not_fit(
     redis: RedisServers, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -1,4 +1,4 @@
-"""Reconciliation on each broker: it lists exactly what was lost, a repair restores that, and nothing else alarms it."""
+"""Reconciliation on each broker: it lists exactly the lost messages, repairs them, and raises no false alarm."""
 
 from contextlib import nullcontext
 from dataclasses import dataclass
@@ -7,10 +7,11 @@ from pathlib import Path
 import anyio
 import pytest
 
-from tests.backends.all.reconciling import GROUPS, Shop, delete_messages, missing_in, poll, wipe
+from tests.backends.all.reconciling import GROUPS, Shop, delete_messages, missing_in, wipe
 from tests.core.checkpoints.conftest import BROKERS
+from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("_unhurried_history")]
+pytestmark = [pytest.mark.anyio, pytest.mark.full, pytest.mark.usefixtures("_unhurried_history")]
 
 
 @dataclass
@@ -71,20 +72,24 @@ async def test_exactly_the_lost_messages_are_listed_and_repaired(private_broker,
 
     # No worker runs. RabbitMQ cannot list the restored backlog, so any message may be in it.
     expected = set() if (broker.name, loss) == ("rabbitmq", "restore") else lost
-    assert missing_in(await poll(shop.reconcile, lambda result: not result.unknown)) == expected
+    assert missing_in(await shop.reconcile_until()) == expected
 
     # New messages may reuse the positions of the lost ones
     await shop.send(range(16, 20))
-    unhandled = await poll(shop.reconcile, lambda result: not result.unknown)
+    unhandled = await shop.reconcile_until()
     assert missing_in(unhandled) == (set() if broker.name == "rabbitmq" else lost)
 
     await shop.drain()
-    async with shop.working():
-        await poll(shop.without_effect, lambda messages: messages == lost)
-        drained = await poll(shop.reconcile, lambda result: not result.unknown and result.missing >= len(lost))
+
+    async def only_lost_messages_lack_an_effect():
+        return await shop.without_effect() == lost
+
+    async with shop.running_worker():
+        await eventually(only_lost_messages_lack_an_effect)
+        drained = await shop.reconcile_until(lambda result: not result.unknown and result.missing >= len(lost))
         assert missing_in(drained) == lost
 
-        await poll(lambda: shop.reconcile(repair=True), lambda result: not result.unknown)
+        await shop.reconcile_until(repair=True)
         await shop.wait_for_effects(range(20))
         repaired = await shop.reconcile()
 
@@ -100,15 +105,14 @@ async def test_a_backlog_and_a_paused_group_raise_no_alarm(shop):
     await shop.send(range(4, 8))
 
     async def check(pending):
-        async def reconcile():
-            result = await shop.reconcile()
+        def has_pending(result):
             assert not result.missing
-            return {totals.group: totals.pending for totals in result.groups}
+            return {totals.group: totals.pending for totals in result.groups} == pending
 
-        await poll(reconcile, lambda found: found == pending)
+        await shop.reconcile_until(has_pending)
 
     await check({"ledger": 4, "mail": 4})
-    async with shop.working() as app:
+    async with shop.running_worker() as app:
         await check({"ledger": 4, "mail": 0})
         await app.resume("ledger", by="test")
         await check({"ledger": 0, "mail": 0})
@@ -121,17 +125,16 @@ async def test_a_long_retry_raises_no_alarm(private_broker, shop, is_blocking):
     await shop.send([6])
     waiting = 2 if is_blocking else 1
 
-    async def reconcile():
-        result = await shop.reconcile()
+    def pending_and_unknown(result):
         assert not result.missing
         (ledger,) = [totals for totals in result.groups if totals.group == "ledger"]
         return ledger.pending, ledger.unknown
 
     # RabbitMQ cannot list its delay queues
     expected = (0, 1) if private_broker.name == "rabbitmq" and not is_blocking else (waiting, 0)
-    for workers in (shop.working(), nullcontext()):
+    for workers in (shop.running_worker(), nullcontext()):
         async with workers:
-            await poll(reconcile, lambda found: found == expected and shop.attempted)
+            await shop.reconcile_until(lambda result: pending_and_unknown(result) == expected and shop.attempted)
 
     if expected == (0, 1):  # all topics share the delay queues, so the retry would affect later tests
         await anyio.to_thread.run_sync(private_broker.server.wipe)

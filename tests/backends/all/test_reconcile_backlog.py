@@ -1,7 +1,6 @@
 """Each broker lists the messages that a group may still receive, because reconciliation reports all others as lost."""
 
 import math
-import time
 from dataclasses import replace
 from datetime import timedelta
 
@@ -15,23 +14,23 @@ from reliamq.parts import pending
 from reliamq.parts.shares import LONG
 from reliamq.spi import Ack, Foreign, GroupStatus, Retry
 from reliamq.testing.harness import Stage, for_group
-from tests.support.brokers import ON
+from tests.support.brokers import ON, broker_params
+from tests.support.timeouts import TIMEOUT_SECONDS
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 
 HOUR = timedelta(hours=1)
 
 
-@pytest.fixture(params=["embedded", *(pytest.param(name, marks=pytest.mark.xdist_group(name)) for name in ON)])
+@pytest.fixture(params=["embedded", *broker_params(*ON)])
 def stage(request, tmp_path):
     if request.param == "embedded":
         return Stage(lambda: open_backend(f"embedded:///{tmp_path}/broker.db"))
 
     broker = ON[request.param](request.getfixturevalue(request.param))
 
-    # No consumer is killed here, and with a short timeout a stalled consumer would lose the messages that it holds
-    options = {name: 30 if name.endswith("timeout_seconds") else value for name, value in broker.options.items()}
-    broker = replace(broker, options=options)
+    broker = broker.with_long_timeouts()
     return Stage(lambda: open_backend(broker.url_with(partitions=2)))
 
 
@@ -41,13 +40,16 @@ async def read(stage, group="g", *, backend=None, specs=None):
         return (await reader.read([(stage.topic, group)]))[stage.topic, group]
 
 
-async def read_until(stage, condition, group="g"):
+async def wait_for_backlog(stage, condition, group="g"):
     """Poll, because a broker may apply an acknowledgement later, and a consumer may be too busy to report."""
-    deadline = time.monotonic() + 60
-    while not (isinstance(backlog := await read(stage, group), Backlog) and condition(backlog)):
-        assert time.monotonic() < deadline, backlog
-        await anyio.sleep(0.1)
-    return backlog
+    backlogs = []
+
+    async def is_satisfied():
+        backlogs.append(await read(stage, group))
+        return isinstance(backlogs[-1], Backlog) and condition(backlogs[-1])
+
+    await eventually(is_satisfied, describe=lambda: backlogs[-1:])
+    return backlogs[-1]
 
 
 def may_deliver(backlog, message):
@@ -69,66 +71,68 @@ async def test_the_backlog_has_exactly_the_unfinished_messages(stage):
     await stage.publish(*messages, replayed)
 
     assert not (await read(stage, "undeclared")).is_declared
-    unread = await read_until(stage, lambda backlog: backlog.total >= len(messages))
+    unread = await wait_for_backlog(stage, lambda backlog: backlog.total >= len(messages))
     assert all(may_deliver(unread, message) for message in messages)
     assert unread.pending_ids == (ids(*messages) if is_listed else set())
 
-    async with stage.member() as member:
-        taken = {delivery.message.id: delivery for delivery in await member.take(len(messages))}
-        await member.settle(Retry(taken[blocked.id], HOUR), Ack(taken[finished.id]))
-        held = await read_until(stage, lambda backlog: backlog.pending_ids == ids(blocked, running, *postponed))
+    async with stage.member() as consumer:
+        taken = {delivery.message.id: delivery for delivery in await consumer.take(len(messages))}
+        await consumer.settle(Retry(taken[blocked.id], HOUR), Ack(taken[finished.id]))
+        held = await wait_for_backlog(stage, lambda backlog: backlog.pending_ids == ids(blocked, running, *postponed))
         assert held.retrying_ids == ids(blocked)
         assert held.oldest_seconds == 0
 
-        await member.settle(*(Retry(taken[message.id], HOUR, keep_order=False) for message in postponed))
-        await member.settle(Ack(taken[running.id]))
+        await consumer.settle(*(Retry(taken[message.id], HOUR, keep_order=False) for message in postponed))
+        await consumer.settle(Ack(taken[running.id]))
         retrying = ids(blocked, *postponed) if is_listed else ids(blocked)
-        waiting = await read_until(stage, lambda backlog: backlog.pending_ids == retrying)
+        waiting = await wait_for_backlog(stage, lambda backlog: backlog.pending_ids == retrying)
         assert waiting.retrying_ids == retrying
         assert all(may_deliver(waiting, message) for message in (blocked, *postponed))
 
-    stopped = await read_until(stage, lambda backlog: backlog.total > 0)
+    stopped = await wait_for_backlog(stage, lambda backlog: backlog.total > 0)
     assert all(may_deliver(stopped, message) for message in (blocked, *postponed))
 
     await stage.handle(len(messages) + 1, "other")
-    drained = await read_until(stage, lambda backlog: backlog.oldest_seconds == 0 and not backlog.pending_ids, "other")
+    drained = await wait_for_backlog(
+        stage, lambda backlog: backlog.oldest_seconds == 0 and not backlog.pending_ids, "other"
+    )
     assert drained.is_declared
 
 
 @pytest.mark.parametrize(
     ("limit", "value"), [("MAX_LISTED_MESSAGES", 3), pytest.param("MAX_LISTED_BYTES", 0, marks=pytest.mark.soak)]
 )
+@pytest.mark.parametrize("stage", ["embedded", *broker_params("redis", "postgresql")], indirect=True)
 async def test_any_message_may_be_in_a_backlog_that_is_too_long_to_list(stage, monkeypatch, limit, value):
     monkeypatch.setattr(pending, limit, value)
     monkeypatch.setattr("reliamq_embedded.pending.MAX_LISTED_MESSAGES", 3)
     await stage.declare()
     await stage.publish(*stage.numbered(5))
 
-    backlog = await read_until(stage, lambda backlog: backlog.total > 0)
+    backlog = await wait_for_backlog(stage, lambda backlog: backlog.total > 0)
 
     assert backlog.oldest_seconds == math.inf
 
 
 @pytest.mark.soak
-async def test_a_long_retry_is_in_the_backlog_on_its_whole_way(stage):
+async def test_a_long_retry_stays_in_the_backlog_until_it_is_redelivered(stage):
     message = stage.message(key=b"key")
     returned = anyio.Event()
 
     async def receive_again():
-        while not await member.receive():
-            pass
+        await eventually(consumer.receive, LONG.total_seconds() + TIMEOUT_SECONDS)
         returned.set()
 
-    async with stage.member_for(message) as member, anyio.create_task_group() as tasks:
-        (delivery,) = await member.take(1)
-        await member.settle(Retry(delivery, LONG + timedelta(seconds=1), keep_order=False))
+    async with stage.member_for(message) as consumer, anyio.create_task_group() as tasks:
+        (delivery,) = await consumer.take(1)
+        await consumer.settle(Retry(delivery, LONG + timedelta(seconds=1), keep_order=False))
         tasks.start_soon(receive_again)
 
         while not returned.is_set():
             assert may_deliver(await read(stage), message)
             await anyio.sleep(0.2)
 
-    backlog = await read_until(stage, lambda backlog: backlog.total > 0)  # an old message in a new record
+    backlog = await wait_for_backlog(stage, lambda backlog: backlog.total > 0)  # an old message in a new record
     assert may_deliver(backlog, message)
 
 
@@ -175,7 +179,7 @@ async def test_consumer_lag_proves_that_a_message_is_gone_only_if_it_is_exactly_
     assert "does not report consumer lag" in await read(local, backend=ThirdPartyBackend(local.backend))
 
 
-async def test_a_group_that_may_be_on_another_broker_is_not_taken_for_a_wiped_one(local):
+async def test_a_group_that_may_be_on_another_broker_is_not_reported_as_wiped(local):
     assert "does not know which broker" in await read(local, specs=[])
     assert "is external" in await read(local, specs=[local.spec(foreign=Foreign(read=lambda message: message))])
     assert "memory of another process" in await read(local, backend=open_backend("memory://"))
@@ -183,7 +187,7 @@ async def test_a_group_that_may_be_on_another_broker_is_not_taken_for_a_wiped_on
 
 @pytest.mark.soak
 @pytest.mark.xdist_group("rabbitmq")
-async def test_a_queue_without_a_quorum_is_not_taken_for_an_empty_one(breakable_rabbitmq):
+async def test_a_queue_without_a_quorum_is_not_reported_as_empty(breakable_rabbitmq):
     url = f"{breakable_rabbitmq.url}?partitions=1&management_url={breakable_rabbitmq.management_urls[-1]}"
     stage = Stage(lambda: open_backend(url))
     message = stage.message()

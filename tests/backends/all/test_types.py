@@ -1,4 +1,4 @@
-"""C14 on each broker: types that a group does not want hold up nothing, and a message's change is rolled out."""
+"""C14 on each broker: message types without a handler block nothing, and a schema change can be rolled out."""
 
 from __future__ import annotations
 
@@ -28,16 +28,16 @@ async def flood(app: Reliamq, topic: Topic[Any], count: int, accounts: int) -> N
             tasks.start_soon(app.publish, topic.message(Noise(account=f"account {number % accounts}")))
 
 
-async def five_behind(app: Reliamq, orders: Topic[Any], count: int) -> None:
-    """Have five orders handled that wait behind so many messages of another type."""
+async def handle_orders_after_noise(app: Reliamq, orders: Topic[Any], count: int) -> None:
+    """Handle five orders that are published after `count` messages of another type."""
     seen: list[int] = []
 
     @app.handler(orders, group="g", effects="repeatable")
-    async def take(order: Order) -> None:
+    async def handle(order: Order) -> None:
         seen.append(order.number)
 
     async with app:
-        await flood(app, Topic(orders.name, Noise, key=lambda one: one.account), count, 50)
+        await flood(app, Topic(orders.name, Noise, key=lambda event: event.account), count, 50)
         for number in range(5):
             await orders.publish(Order(number=number, account="account 1"))
         async with running_worker(app):
@@ -46,27 +46,31 @@ async def five_behind(app: Reliamq, orders: Topic[Any], count: int) -> None:
 
 
 @pytest.mark.soak
-async def test_thousands_of_messages_without_a_handler_hold_up_no_others(
+async def test_thousands_of_messages_without_a_handler_do_not_block_others(
     broker: Broker, tmp_path: Path, topic: str
 ) -> None:
     app = make_app(broker, tmp_path, partitions=1)
 
-    await five_behind(app, app.topic(topic, Order, Noise, key=lambda one: one.account), 5000)
+    await handle_orders_after_noise(app, app.topic(topic, Order, Noise, key=lambda event: event.account), 5000)
 
-    assert [one.unfinished for one in (await app.status()).groups or ()] == [0]
-    async with app.dead_letters() as desk:
-        assert await desk.list(topic=topic) == []
+    assert [group.unfinished for group in (await app.status()).groups or ()] == [0]
+    async with app.dead_letters() as queue:
+        assert await queue.list(topic=topic) == []
 
 
 @pytest.mark.soak
-async def test_more_unknown_messages_than_a_window_holds_give_way_and_reach_the_new_version(
+async def test_more_unknown_messages_than_fit_the_window_are_postponed_for_the_new_version(
     broker: Broker, tmp_path: Path, topic: str
 ) -> None:
-    old, new, handled = make_app(broker, tmp_path, shares=1), make_app(broker, tmp_path, partitions=1), set[str]()
-    await five_behind(old, old.topic(topic, Order, key=lambda one: one.account, unknown="give way"), 1500)
+    old = make_app(broker, tmp_path, partitions=1)
+    new = make_app(broker, tmp_path, partitions=1)
+    handled = set[str]()
+    await handle_orders_after_noise(
+        old, old.topic(topic, Order, key=lambda event: event.account, unknown="give way"), 1500
+    )
 
-    @new.handler(new.topic(topic, Order, Noise, key=lambda one: one.account), group="g", effects="repeatable")
-    async def take(noise: Noise, delivery: Delivery) -> None:
+    @new.handler(new.topic(topic, Order, Noise, key=lambda event: event.account), group="g", effects="repeatable")
+    async def handle(noise: Noise, delivery: Delivery) -> None:
         assert delivery.attempt == 1
         handled.add(delivery.message.id)
 
@@ -82,7 +86,7 @@ async def roll_out(url: str, folder: Path, topic: str, monkeypatch: pytest.Monke
     old, new = (runpy.run_path(str(folder / name)) for name in ("before.py", "after.py"))
     printed: list[str] = []
 
-    def has(count: int) -> bool:
+    def has_printed(count: int) -> bool:
         printed.extend(capsys.readouterr().out.splitlines())
         return len(printed) >= count
 
@@ -100,22 +104,22 @@ async def roll_out(url: str, folder: Path, topic: str, monkeypatch: pytest.Monke
         async with running_worker(old["app"]):
             await publish(1, new)  # its last two messages wait for a new worker
             await publish(2, old)
-            await eventually(lambda: has(4))
+            await eventually(lambda: has_printed(4))
             tasks.start_soon(new["app"].run_worker, stop := anyio.Event())
             for order in range(3, 9):
                 await publish(order, old if order % 2 else new)
-            await eventually(lambda: has(4 + 3 * 3 + 3))
+            await eventually(lambda: has_printed(4 + 3 * 3 + 3))
         await publish(9, old)
-        await eventually(lambda: has(27))
+        await eventually(lambda: has_printed(27))
         stop.set()
-        async with new["app"].dead_letters() as desk:
-            assert await desk.list(topic=topic) == []
+        async with new["app"].dead_letters() as queue:
+            assert await queue.list(topic=topic) == []
 
-    wanted = [f"{what} {order}" for order in range(1, 10) for what in ("placed", "paid", "shipped")]
-    assert sorted(printed, key=lambda line: line.split()[1]) == wanted
+    expected = [f"{action} {order}" for order in range(1, 10) for action in ("placed", "paid", "shipped")]
+    assert sorted(printed, key=lambda line: line.split()[1]) == expected
 
 
-async def test_the_change_of_the_manual_is_rolled_out_without_a_dead_letter(
+async def test_the_documented_schema_change_is_rolled_out_without_a_dead_letter(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """C3: a class is renamed, a required field is added, and a type is split."""
@@ -123,7 +127,7 @@ async def test_the_change_of_the_manual_is_rolled_out_without_a_dead_letter(
 
 
 @pytest.mark.soak
-async def test_the_change_of_the_manual_is_rolled_out_on_each_broker(
+async def test_the_documented_schema_change_is_rolled_out_on_each_broker(
     broker: Broker, tmp_path: Path, topic: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     await roll_out(broker.url_with(partitions=2), tmp_path, topic, monkeypatch, capsys)

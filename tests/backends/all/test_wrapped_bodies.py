@@ -1,4 +1,4 @@
-"""Encrypted bodies and references survive what each broker does to a message: a delay, a retry and a replay."""
+"""Encrypted bodies and references survive a delay, a retry and a replay on each broker."""
 
 from datetime import timedelta
 
@@ -9,7 +9,7 @@ from reliamq.claim_check import ClaimCheck
 from reliamq.encryption import Keyring
 from reliamq.serializers import Raw
 from reliamq.settings import ObjectStoreSettings
-from tests.backends.all.test_foreign_topics import letters
+from tests.backends.all.test_external_topics import letters
 from tests.support.broker_app import make_app, running_worker
 from tests.support.waiting import eventually
 

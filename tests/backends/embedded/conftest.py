@@ -1,4 +1,4 @@
-"""Brokers to test with, and short words for messages."""
+"""Fixtures and helpers for the embedded broker."""
 
 from __future__ import annotations
 
@@ -14,13 +14,14 @@ import uuid_utils
 
 from reliamq.spi import Confirmation, Delivery, Durability, GroupSpec, Message, Publisher, Subscription, TopicSpec
 from reliamq_embedded.backend import EmbeddedBackend
+from tests.support.timeouts import TIMEOUT_SECONDS
 
 LEASE = timedelta(seconds=30)
 _names = itertools.count()
 
 
 class Clock:
-    """A clock that stands still until somebody advances it."""
+    """A clock that only the test advances."""
 
     def __init__(self) -> None:
         self.now = 1_000_000.0
@@ -47,7 +48,7 @@ def file_url(tmp_path: Path) -> str:
 
 @pytest.fixture(params=["file", "memory"])
 def url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
-    """A broker of its own for each test, once in a file and once in memory."""
+    """A separate broker for each test, once in a file and once in memory."""
     return f"embedded:///{tmp_path}/broker.db" if request.param == "file" else f"memory://test-{next(_names)}"
 
 
@@ -57,7 +58,7 @@ def backend(url: str, clock: Clock) -> EmbeddedBackend:
 
 
 def topic(name: str = "orders", *groups: str, **settings: Any) -> TopicSpec:
-    """A topic with groups, by default the one that the other words use."""
+    """Return the specification of a topic. The default group is `g`."""
     durability = settings.pop("durability", Durability.DEVELOPMENT)
     return TopicSpec(name, tuple(GroupSpec(group) for group in groups or ("g",)), durability=durability, **settings)
 
@@ -90,7 +91,7 @@ def message(
 
 
 def soon() -> float:
-    return time.monotonic() + 30
+    return time.monotonic() + TIMEOUT_SECONDS
 
 
 async def publish(publisher: Publisher, *messages: Message) -> None:

@@ -1,6 +1,6 @@
-"""What the tests run in processes of their own, to kill them: ``process.py publish|consume URL …``.
+"""A publisher or consumer that tests can kill: `process.py publish|consume|fork URL ...`.
 
-It says what it has done in lines of JSON, each written at once.
+It reports its progress in unbuffered lines of JSON.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ from reliamq_embedded.backend import EmbeddedBackend
 PAUSE = timedelta(seconds=0.5)
 
 
-def say(*facts: object) -> None:
-    os.write(1, json.dumps(facts).encode() + b"\n")
+def report(*values: object) -> None:
+    os.write(1, json.dumps(values).encode() + b"\n")
 
 
 def order(name: str, number: int, keys: int) -> Message:
@@ -41,7 +41,7 @@ def order(name: str, number: int, keys: int) -> Message:
 
 
 async def publish(url: str, name: str, messages: int, batch: int) -> None:
-    """Publish, two batches at a time, and say the id of each message that was confirmed."""
+    """Publish, two batches at a time, and report the id of each message that was confirmed."""
     async with EmbeddedBackend(url).publisher() as publisher, anyio.create_task_group() as tasks:
 
         async def send(first: int, keys: int) -> None:
@@ -49,25 +49,31 @@ async def publish(url: str, name: str, messages: int, batch: int) -> None:
                 part = [order(name, number, keys) for number in range(start, min(start + batch, messages))]
                 outcomes = await publisher.send(part, deadline=time.monotonic() + 60)
                 assert all(isinstance(outcome, Confirmation) for outcome in outcomes), outcomes
-                say(*(outcome.message_id for outcome in outcomes))
+                report(*(outcome.message_id for outcome in outcomes))
 
         tasks.start_soon(send, 0, 3)
         tasks.start_soon(send, batch, 3)
 
 
 async def consume(url: str, lease_seconds: float, settle: bool) -> None:
-    """Say each delivery, then settle it; end when nothing comes after the broker's folder got a file *enough*."""
-    lease, enough = timedelta(seconds=lease_seconds), Path(url.removeprefix("embedded:///")).with_name("enough")
-    async with EmbeddedBackend(url).subscription("orders", "g", lease=lease) as member:
-        say("ready")
-        while (deliveries := await member.receive(50, max_bytes=1 << 20, wait=PAUSE)) or not enough.exists():
+    """Report and settle each delivery. Exit when idle after the file `finished` has appeared beside the broker."""
+    lease = timedelta(seconds=lease_seconds)
+    finished = Path(url.removeprefix("embedded:///")).with_name("finished")
+    async with EmbeddedBackend(url).subscription("orders", "g", lease=lease) as consumer:
+        report("ready")
+        while (deliveries := await consumer.receive(50, max_bytes=1 << 20, wait=PAUSE)) or not finished.exists():
             if not deliveries:
                 continue
             now = time.monotonic_ns()
-            say(*((one.message.id, (one.message.key or b"").decode(), one.message.sequence, now) for one in deliveries))
+            report(
+                *(
+                    (delivery.message.id, (delivery.message.key or b"").decode(), delivery.message.sequence, now)
+                    for delivery in deliveries
+                )
+            )
             if not settle:
                 await anyio.sleep(3600)
-            late = await member.settle([Ack(delivery) for delivery in deliveries])
+            late = await consumer.settle([Ack(delivery) for delivery in deliveries])
             assert not late, late
 
 
@@ -82,7 +88,7 @@ async def fork(url: str) -> None:
 
     async with backend.publisher():
         await send("before")
-        # The threads are the point here.  From Python 3.15 on, -W error makes this warning an exception
+        # Forking with threads is intended. From Python 3.15 on, -W error makes this warning an exception
         warnings.filterwarnings("ignore", "This process .* is multi-threaded", DeprecationWarning)
         child = os.fork()
         if child == 0:

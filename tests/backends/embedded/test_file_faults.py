@@ -1,9 +1,10 @@
-"""What can be wrong with a file or its disk: each a clear error that names it, and nothing lost."""
+"""Faults of the file or the disk raise a clear error, and lose no message."""
 
 from __future__ import annotations
 
 import os
 import sqlite3
+import sys
 import threading
 from collections.abc import Sequence
 from datetime import timedelta
@@ -27,19 +28,21 @@ from reliamq.spi import (
 from reliamq_embedded import connection as embedded_connection
 from reliamq_embedded.backend import EmbeddedBackend
 from reliamq_embedded.errors import failure_of
+from tests.support.timeouts import TIMEOUT_SECONDS
+from tests.support.waiting import eventually
 
 from .conftest import LEASE, Clock, declare, message, publish, receive, soon, texts, topic
 
 pytestmark = pytest.mark.anyio
 
 
-async def open_it(url: str) -> None:
+async def open_publisher(url: str) -> None:
     async with EmbeddedBackend(url).publisher():
         pytest.fail("it was opened")
 
 
 def contents(folder: Path) -> dict[str, bytes]:
-    """Every file there: what is left alone has no new neighbours either."""
+    """Return the content of every file, so that a comparison also detects new files."""
     return {path.name: path.read_bytes() for path in folder.iterdir()}
 
 
@@ -47,116 +50,114 @@ def contents(folder: Path) -> dict[str, bytes]:
 
 
 async def fill(publisher: Publisher) -> tuple[int, str]:
-    """Publish until not even a small message fits; how many were confirmed, and what the broker said then."""
+    """Publish until not even a small message fits. Return the number of confirmations, and the rejection."""
     confirmed, _ = await fill_with(publisher, 10, 5_000)
-    more, said = await fill_with(publisher, 1, 20)
-    return confirmed + more, said
+    more, rejection = await fill_with(publisher, 1, 20)
+    return confirmed + more, rejection
 
 
 async def fill_with(publisher: Publisher, batch: int, size: int) -> tuple[int, str]:
     confirmed = 0
     for _ in range(1_000):
-        outcomes = await publisher.send([message("x" * size, str(n)) for n in range(batch)], deadline=soon())
+        outcomes = await publisher.send([message("x" * size, str(number)) for number in range(batch)], deadline=soon())
         kinds = {type(outcome) for outcome in outcomes}
         if kinds == {Rejection}:
-            assert {one.reason for one in outcomes if isinstance(one, Rejection)} == {RejectionReason.STORAGE_FULL}
+            assert {outcome.reason for outcome in outcomes if isinstance(outcome, Rejection)} == {
+                RejectionReason.STORAGE_FULL
+            }
             return confirmed, str(outcomes[0])
         assert kinds == {Confirmation}
         confirmed += len(outcomes)
-    raise AssertionError("it never got full")
+    raise AssertionError("the broker never became full")
 
 
-async def test_a_full_broker_rejects_and_keeps_what_it_confirmed_and_can_be_emptied(file_url: str) -> None:
+async def test_a_full_broker_rejects_keeps_confirmed_messages_and_can_be_drained(file_url: str) -> None:
     backend = EmbeddedBackend(file_url, {"max_bytes": 1_000_000})
     await declare(backend, topic(retention=timedelta()))
-    async with backend.publisher() as publisher, backend.subscription("orders", "g", lease=LEASE) as member:
-        confirmed, said = await fill(publisher)
+    async with backend.publisher() as publisher, backend.subscription("orders", "g", lease=LEASE) as consumer:
+        confirmed, rejection = await fill(publisher)
         assert confirmed >= 100
-        assert "broker.db" in said
-        assert "max_bytes" in said
-        held = await receive(member, confirmed + 1)
+        assert "broker.db" in rejection
+        assert "max_bytes" in rejection
+        held = await receive(consumer, confirmed + 1)
         assert len(held) == confirmed
-        assert list(await member.settle([Ack(delivery) for delivery in held])) == []
-        await publish_at_last(publisher, message("after"))  # retention frees the pages, a second later
-        assert texts(await receive(member)) == ["after"]
+        assert list(await consumer.settle([Ack(delivery) for delivery in held])) == []
+        await eventually(lambda: is_accepted(publisher, message("after")))  # once retention has freed the pages
+        assert texts(await receive(consumer)) == ["after"]
 
 
-async def publish_at_last(publisher: Publisher, one: Message) -> None:
-    for _ in range(500):
-        (outcome,) = await publisher.send([one], deadline=soon())
-        if isinstance(outcome, Confirmation):
-            return
-        await anyio.sleep(0.05)
-    raise AssertionError(f"still full: {outcome}")
+async def is_accepted(publisher: Publisher, sent: Message) -> bool:
+    (outcome,) = await publisher.send([sent], deadline=soon())
+    return isinstance(outcome, Confirmation)
 
 
-async def test_on_a_full_broker_a_rejected_batch_takes_no_neighbour_with_it(file_url: str) -> None:
-    """An acknowledgement in the same group commit as a publish that does not fit is committed all the same."""
+async def test_a_rejected_batch_does_not_fail_the_rest_of_its_group_commit(file_url: str) -> None:
+    """An acknowledgement in the same group commit as a publish that does not fit is still committed."""
     backend = EmbeddedBackend(file_url, {"max_bytes": 1_000_000})
     await declare(backend)
-    async with backend.publisher() as publisher, backend.subscription("orders", "g", lease=LEASE) as member:
+    async with backend.publisher() as publisher, backend.subscription("orders", "g", lease=LEASE) as consumer:
         await fill(publisher)
-        deliveries = await receive(member, 20)
+        deliveries = await receive(consumer, 20)
         late: list[object] = []
         rejected: list[object] = []
 
         async def settle() -> None:
-            late.extend(await member.settle([Ack(delivery) for delivery in deliveries]))
+            late.extend(await consumer.settle([Ack(delivery) for delivery in deliveries]))
 
         async def send() -> None:
             rejected.extend(await publisher.send([message("x" * 500_000)], deadline=soon()))
 
-        may_go_on = threading.Event()
-        backend._database.write_later(lambda connection: may_go_on.wait(20), wakes=frozenset())
+        may_continue = threading.Event()
+        backend._database.write_later(lambda connection: may_continue.wait(TIMEOUT_SECONDS), wakes=frozenset())
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(send)
             tasks.start_soon(settle)
             tasks.start_soon(send)
             await anyio.wait_all_tasks_blocked()
-            may_go_on.set()
+            may_continue.set()
         assert late == []
         assert [type(outcome) for outcome in rejected] == [Rejection, Rejection]
 
 
-async def test_a_group_goes_on_when_there_is_no_room_to_set_more_messages_aside(
+async def test_a_group_continues_without_space_to_record_blocked_messages(
     file_url: str, clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """All wait behind one that is retried later; noting that of each takes room."""
+    """All messages are blocked by a retry, and recording that for each of them takes space."""
     monkeypatch.setattr(embedded_connection, "_RESERVE_BYTES", 100_000)
     backend = EmbeddedBackend(file_url, {"max_bytes": 1_000_000}, clock=clock)
     await declare(backend)
-    async with backend.publisher() as publisher, backend.subscription("orders", "g", lease=LEASE) as member:
+    async with backend.publisher() as publisher, backend.subscription("orders", "g", lease=LEASE) as consumer:
         await publish(publisher, message("first", "key"))
-        (first,) = await receive(member)
-        await member.settle([Retry(first, timedelta(seconds=5))])
+        (first,) = await receive(consumer)
+        await consumer.settle([Retry(first, timedelta(seconds=5))])
         outcomes: Sequence[Outcome] = ()
         while not any(isinstance(outcome, Rejection) for outcome in outcomes):
             outcomes = await publisher.send([message("", "key") for _ in range(100)], deadline=soon())
-        said: list[str] = []
+        details: list[str] = []
         for _ in range(20):
             try:
-                assert texts(await receive(member)) == []
+                assert texts(await receive(consumer)) == []
             except BrokerUnavailable as error:
-                said.append(error.detail)
-        assert any("full" in one for one in said), said
+                details.append(error.detail)
+        assert any("full" in detail for detail in details), details
         clock.advance(6)
 
-        assert texts(await receive(member, 1)) == ["first"]
+        assert texts(await receive(consumer, 1)) == ["first"]
 
 
-# --- not ours --------------------------------------------------------------------------------------------------------
+# --- unrelated files -------------------------------------------------------------------------------------------------
 
 
-async def test_a_file_that_is_not_a_database_is_refused_and_left_alone(tmp_path: Path) -> None:
+async def test_a_file_that_is_not_a_database_is_refused_and_not_modified(tmp_path: Path) -> None:
     path = tmp_path / "notes.txt"
     path.write_text("my notes, which are precious\n" * 100)
     before = contents(tmp_path)
     with pytest.raises(ConfigurationError, match=r"notes\.txt.*not a (SQLite )?database"):
-        await open_it(f"embedded:///{path}")
+        await open_publisher(f"embedded:///{path}")
     assert contents(tmp_path) == before
 
 
-async def test_another_applications_database_is_refused_and_left_alone(tmp_path: Path) -> None:
+async def test_another_applications_database_is_refused_and_not_modified(tmp_path: Path) -> None:
     path = tmp_path / "shop.db"
     shop = sqlite3.connect(path)
     shop.execute("CREATE TABLE customers (name TEXT)")
@@ -164,11 +165,11 @@ async def test_another_applications_database_is_refused_and_left_alone(tmp_path:
     shop.close()
     before = contents(tmp_path)
     with pytest.raises(ConfigurationError, match=r"shop\.db.*another application"):
-        await open_it(f"embedded:///{path}")
+        await open_publisher(f"embedded:///{path}")
     assert contents(tmp_path) == before
 
 
-async def test_a_file_of_a_newer_schema_is_refused_and_left_alone(tmp_path: Path) -> None:
+async def test_a_file_of_a_newer_schema_is_refused_and_not_modified(tmp_path: Path) -> None:
     backend = EmbeddedBackend(f"embedded:///{tmp_path}/broker.db")
     await declare(backend)
     connection = sqlite3.connect(tmp_path / "broker.db")
@@ -176,16 +177,16 @@ async def test_a_file_of_a_newer_schema_is_refused_and_left_alone(tmp_path: Path
     connection.close()
     before = (tmp_path / "broker.db").read_bytes()
     with pytest.raises(ConfigurationError, match=r"broker\.db.*version 99.*newer"):
-        await open_it(f"embedded:///{tmp_path}/broker.db")
+        await open_publisher(f"embedded:///{tmp_path}/broker.db")
     assert (tmp_path / "broker.db").read_bytes() == before
 
 
-async def test_a_damaged_file_is_told_as_damaged(tmp_path: Path) -> None:
+async def test_a_corrupt_file_is_reported(tmp_path: Path) -> None:
     path = tmp_path / "broker.db"
     backend = EmbeddedBackend(f"embedded:///{path}")
     await declare(backend)
-    whole = path.read_bytes()
-    path.write_bytes(whole[:4096] + b"\xff" * (len(whole) - 4096))
+    content = path.read_bytes()
+    path.write_bytes(content[:4096] + b"\xff" * (len(content) - 4096))
     with pytest.raises(BrokerUnavailable, match=r"broker\.db.*is corrupt"):
         await declare(backend)
 
@@ -195,30 +196,30 @@ async def test_a_damaged_file_is_told_as_damaged(tmp_path: Path) -> None:
 
 async def test_a_folder_that_does_not_exist_is_named(tmp_path: Path) -> None:
     with pytest.raises(BrokerUnavailable, match=r"missing/broker\.db.*folder must exist"):
-        await open_it(f"embedded:///{tmp_path}/missing/broker.db")
+        await open_publisher(f"embedded:///{tmp_path}/missing/broker.db")
     assert os.listdir(tmp_path) == []
 
 
 async def test_a_folder_that_is_a_file_is_named(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("x")
     with pytest.raises(BrokerUnavailable, match=r"file/broker\.db"):
-        await open_it(f"embedded:///{tmp_path}/file/broker.db")
+        await open_publisher(f"embedded:///{tmp_path}/file/broker.db")
 
 
 async def test_a_path_that_is_a_folder_is_named(tmp_path: Path) -> None:
     (tmp_path / "folder").mkdir()
     with pytest.raises(BrokerUnavailable, match=r"folder.*cannot be opened"):
-        await open_it(f"embedded:///{tmp_path}/folder")
+        await open_publisher(f"embedded:///{tmp_path}/folder")
 
 
 async def test_a_read_only_folder_is_named(tmp_path: Path) -> None:
-    """/proc is read-only for root as well, whom file modes do not bind."""
-    folder = Path("/proc/self")
-    if os.getuid() != 0:
-        folder = tmp_path / "read-only"
-        folder.mkdir(mode=0o555)
+    folder = tmp_path / "read-only"
+    folder.mkdir(mode=0o555)
+    if os.access(folder, os.W_OK):  # file modes do not restrict root
+        folder = Path("/proc/self" if sys.platform == "linux" else "/System")
+
     with pytest.raises(BrokerUnavailable, match=r"broker\.db.*writable"):
-        await open_it(f"embedded:///{folder}/broker.db")
+        await open_publisher(f"embedded:///{folder}/broker.db")
 
 
 async def test_a_folder_that_appears_later_is_used_without_a_restart(tmp_path: Path) -> None:
@@ -230,7 +231,7 @@ async def test_a_folder_that_appears_later_is_used_without_a_restart(tmp_path: P
 
 
 async def test_a_file_that_is_deleted_under_a_running_broker_takes_no_more_messages(tmp_path: Path) -> None:
-    """SQLite itself would go on writing into the deleted file and lose everything on closing."""
+    """SQLite itself would keep writing into the deleted file and lose everything on closing."""
     backend = EmbeddedBackend(f"embedded:///{tmp_path}/broker.db")
     await declare(backend)
     async with backend.publisher() as publisher:
@@ -247,8 +248,9 @@ async def test_a_file_that_is_deleted_under_a_running_broker_takes_no_more_messa
 
 
 async def test_a_file_that_is_moved_away_and_put_back_has_all_its_messages(tmp_path: Path) -> None:
-    """P1: the log of a new file in its place was applied to it, and emptied it."""
-    backend, file = EmbeddedBackend(f"embedded:///{tmp_path}/broker.db"), tmp_path / "broker.db"
+    """P1: the write-ahead log of a new file at its path must not be applied to it."""
+    backend = EmbeddedBackend(f"embedded:///{tmp_path}/broker.db")
+    file = tmp_path / "broker.db"
     await declare(backend)
     async with backend.publisher() as publisher:
         await publish(publisher, *[message(str(number)) for number in range(300)])
@@ -258,12 +260,12 @@ async def test_a_file_that_is_moved_away_and_put_back_has_all_its_messages(tmp_p
                 await publisher.send([message("refused")], deadline=soon())
         (tmp_path / "elsewhere").rename(file)
         await publish(publisher, message("300"))
-    async with backend.subscription("orders", "g", lease=LEASE) as member:
-        assert texts(await receive(member, 1000)) == [str(number) for number in range(301)]
+    async with backend.subscription("orders", "g", lease=LEASE) as consumer:
+        assert texts(await receive(consumer, 1000)) == [str(number) for number in range(301)]
 
 
 async def test_an_idle_worker_notices_that_its_file_was_replaced(tmp_path: Path) -> None:
-    """C1: it went on reading the deleted file; and the log of that would be applied to the new one, and empty it."""
+    """C1: it must stop reading the deleted file, whose write-ahead log would empty the new file."""
     (tmp_path / "new").mkdir()
     backend, other = [EmbeddedBackend(f"embedded:///{folder}/broker.db") for folder in (tmp_path, tmp_path / "new")]
     await declare(other)
@@ -272,31 +274,31 @@ async def test_an_idle_worker_notices_that_its_file_was_replaced(tmp_path: Path)
 
     await declare(backend)
     with pytest.raises(BrokerUnavailable, match=r"deleted or replaced.* remove .*broker\.db-wal"):
-        async with backend.publisher() as publisher, backend.subscription("orders", "g", lease=LEASE) as member:
+        async with backend.publisher() as publisher, backend.subscription("orders", "g", lease=LEASE) as consumer:
             await publish(publisher, message("old"))
-            await member.settle([Ack(delivery) for delivery in await receive(member, 1)])
+            await consumer.settle([Ack(delivery) for delivery in await receive(consumer, 1)])
             (tmp_path / "new" / "broker.db").replace(tmp_path / "broker.db")
             while True:
-                await receive(member, 1, wait=20)
+                await receive(consumer, 1, wait=20)
 
     for name in ("broker.db-wal", "broker.db-shm"):
         (tmp_path / name).unlink(missing_ok=True)
-    async with backend.subscription("orders", "g", lease=LEASE) as member:
-        assert texts(await receive(member, 1)) == ["new"]
+    async with backend.subscription("orders", "g", lease=LEASE) as consumer:
+        assert texts(await receive(consumer, 1)) == ["new"]
 
 
 async def test_an_old_sqlite_is_refused_by_version(monkeypatch: pytest.MonkeyPatch, file_url: str) -> None:
     monkeypatch.setattr(sqlite3, "sqlite_version_info", (3, 34, 1))
     monkeypatch.setattr(sqlite3, "sqlite_version", "3.34.1")
     with pytest.raises(ConfigurationError, match=r"SQLite is 3\.34\.1.*3\.35"):
-        await open_it(file_url)
+        await open_publisher(file_url)
 
 
 # --- which failures are certain --------------------------------------------------------------------------------------
 
 
 def sqlite_failure(code: int) -> sqlite3.OperationalError:
-    error = sqlite3.OperationalError("as SQLite says")
+    error = sqlite3.OperationalError("an error of SQLite")
     error.sqlite_errorcode = code
     return error
 
@@ -317,7 +319,7 @@ IOERR_FSYNC = sqlite3.SQLITE_IOERR | (4 << 8)
         (sqlite3.SQLITE_READONLY, False, RejectionReason.UNAVAILABLE),
     ],
 )
-async def test_only_a_failure_inside_the_commit_leaves_a_doubt(
+async def test_only_a_failure_during_the_commit_is_in_doubt(
     code: int, committing: bool, reason: RejectionReason | None
 ) -> None:
     failure = failure_of(sqlite_failure(code), "embedded:////data/broker.db", "/data/broker.db", committing=committing)
@@ -325,7 +327,7 @@ async def test_only_a_failure_inside_the_commit_leaves_a_doubt(
     assert "/data/broker.db" in failure.detail
 
 
-async def test_a_full_disk_below_sqlite_is_told_as_full() -> None:
+async def test_an_operating_system_error_for_a_full_disk_is_storage_full() -> None:
     error = OSError(28, "No space left on device")
     failure = failure_of(error, "embedded:////data/broker.db", "/data/broker.db", committing=False)
     assert failure.reason is RejectionReason.STORAGE_FULL

@@ -8,6 +8,8 @@ from reliamq.backends import open_backend
 from reliamq.testing.conformance import *  # noqa: F403  # the kit's tests
 from reliamq.testing.harness import MakeBackend
 
+pytestmark = pytest.mark.full  # `make check` runs the same code on a file
+
 
 @pytest.fixture
 def make_backend() -> MakeBackend:

@@ -1,4 +1,4 @@
-"""Safe shelter: declaring, retention, dead letters, the audit (S1–S3, C5, C9)."""
+"""Durability of the embedded broker: declaring, retention, dead letters, the audit (S1–S3, C5, C9)."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-import anyio
 import pytest
 
 from reliamq.parts.rules import Audit
@@ -31,6 +30,7 @@ from reliamq.spi import (
 )
 from reliamq_embedded.audit import check_file_system
 from reliamq_embedded.backend import EmbeddedBackend
+from tests.support.waiting import eventually
 
 from .conftest import LEASE, Clock, declare, message, publish, receive, soon, texts, topic
 
@@ -50,7 +50,7 @@ async def audited(backend: EmbeddedBackend, *topics: TopicSpec) -> list[Finding]
 # --- declaring -------------------------------------------------------------------------------------------------------
 
 
-async def test_declaring_twice_and_from_many_tasks_at_once_is_declaring_once(backend: EmbeddedBackend) -> None:
+async def test_declaring_is_idempotent_and_safe_to_run_concurrently(backend: EmbeddedBackend) -> None:
     spec = topic("orders", "billing", "mail")
     assert await asyncio.gather(*(declared(backend, spec) for _ in range(10))) == [[]] * 10
     assert await audited(backend, spec) == []
@@ -70,11 +70,11 @@ async def test_declaring_raises_limits_and_never_lowers_them(backend: EmbeddedBa
         await publish(publisher, message("x" * 999))
 
 
-async def test_asking_for_more_durability_than_there_is_is_a_finding_that_loses(url: str) -> None:
+async def test_requiring_more_durability_than_the_broker_offers_is_a_loss_finding(url: str) -> None:
     backend = EmbeddedBackend(url)
-    asked = topic(durability=Durability.REPLICATED)
-    for findings in (await declared(backend, asked), await audited(backend, asked)):
-        assert [(one.severity, one.setting, one.required) for one in findings] == [
+    required = topic(durability=Durability.REPLICATED)
+    for findings in (await declared(backend, required), await audited(backend, required)):
+        assert [(finding.severity, finding.setting, finding.required) for finding in findings] == [
             (Severity.LOSES, "durability", "replicated")
         ]
     own = topic(durability=backend.capabilities.durability)
@@ -91,125 +91,125 @@ async def test_declaring_nothing_does_nothing(backend: EmbeddedBackend) -> None:
 WORK = topic("work", retention=timedelta())
 
 
-async def is_kept(backend: EmbeddedBackend, known: Message) -> bool:
-    """Whether the file still has it: no contract asks that."""
+async def is_kept(backend: EmbeddedBackend, sent: Message) -> bool:
+    """Return whether the file still has the message, which the SPI does not expose."""
     (count,) = await backend._database.read(
-        lambda connection: connection.execute("SELECT count(*) FROM message WHERE id = ?", (known.id,)).fetchone()
+        lambda connection: connection.execute("SELECT count(*) FROM message WHERE id = ?", (sent.id,)).fetchone()
     )
     return bool(count)
 
 
-async def gone(backend: EmbeddedBackend, known: Message) -> None:
-    """Wait until it is removed."""
-    for _ in range(1_000):
-        if not await is_kept(backend, known):
-            return
-        await anyio.sleep(0.02)
-    raise AssertionError("it was never removed")
+async def wait_until_removed(backend: EmbeddedBackend, sent: Message) -> None:
+    async def is_removed() -> bool:
+        return not await is_kept(backend, sent)
+
+    await eventually(is_removed)
 
 
-async def swept(backend: EmbeddedBackend) -> None:
-    """Return when the broker has swept: when a message is gone that was finished just now, in a topic that keeps none.
+async def wait_for_sweep(backend: EmbeddedBackend) -> None:
+    """Wait for a complete retention sweep, which removes a finished message from a topic without retention.
 
-    A sweep may have been under way, so it takes two.
+    This takes two messages, because a sweep may already be running.
     """
-    async with backend.publisher() as publisher, backend.subscription("work", "g", lease=LEASE) as member:
+    async with backend.publisher() as publisher, backend.subscription("work", "g", lease=LEASE) as consumer:
         for _ in range(2):
             marker = message(topic="work")
             await publish(publisher, marker)
-            await finish_all(member)
-            await gone(backend, marker)
+            await finish_all(consumer)
+            await wait_until_removed(backend, marker)
 
 
-async def finish_all(member: Subscription) -> None:
-    while deliveries := await receive(member):
-        assert list(await member.settle([Ack(delivery) for delivery in deliveries])) == []
+async def finish_all(consumer: Subscription) -> None:
+    while deliveries := await receive(consumer):
+        assert list(await consumer.settle([Ack(delivery) for delivery in deliveries])) == []
 
 
 async def test_a_message_is_removed_when_every_group_has_finished_it_and_its_retention_is_over(
     backend: EmbeddedBackend, clock: Clock
 ) -> None:
     await declare(backend, topic("orders", "billing", "mail", retention=timedelta(hours=1)), WORK)
-    known = message("known", "k")
+    sent = message("known", "k")
     async with (
         backend.publisher() as publisher,
         backend.subscription("orders", "billing", lease=LEASE) as billing,
         backend.subscription("orders", "mail", lease=LEASE) as mail,
     ):
-        await publish(publisher, known)
+        await publish(publisher, sent)
         await finish_all(billing)
         clock.advance(7_200)
-        await swept(backend)
-        assert await is_kept(backend, known), "mail has not finished it"
+        await wait_for_sweep(backend)
+        assert await is_kept(backend, sent), "mail has not finished it"
         await finish_all(mail)
-        await swept(backend)
-        assert await is_kept(backend, known), "its retention begins when all have finished it"
+        await wait_for_sweep(backend)
+        assert await is_kept(backend, sent), "its retention begins when all have finished it"
         clock.advance(3_700)
         await publish(publisher, message("work to do"))
-        await gone(backend, known)
+        await wait_until_removed(backend, sent)
 
 
 @pytest.mark.parametrize("keep_order", [True, False])
-async def test_a_message_that_waits_for_its_retry_is_kept_while_its_neighbours_go(
+async def test_a_message_with_a_pending_retry_is_kept_while_others_are_removed(
     backend: EmbeddedBackend, clock: Clock, keep_order: bool
 ) -> None:
     await declare(backend, topic(retention=timedelta()), WORK)
-    waiting, neighbour = message("waiting", "k"), message("neighbour", "n")
-    async with backend.publisher() as publisher, backend.subscription("orders", "g", lease=LEASE) as member:
-        await publish(publisher, waiting, neighbour)
-        first, second = await receive(member)
-        await member.settle([Retry(first, timedelta(days=30), keep_order=keep_order), Ack(second)])
-        await gone(backend, neighbour)
-        await swept(backend)
+    waiting = message("waiting", "k")
+    neighbor = message("neighbor", "n")
+    async with backend.publisher() as publisher, backend.subscription("orders", "g", lease=LEASE) as consumer:
+        await publish(publisher, waiting, neighbor)
+        first, second = await receive(consumer)
+        await consumer.settle([Retry(first, timedelta(days=30), keep_order=keep_order), Ack(second)])
+        await wait_until_removed(backend, neighbor)
+        await wait_for_sweep(backend)
         assert await is_kept(backend, waiting)
         clock.advance(31 * 86_400)
-        assert texts(await receive(member)) == ["waiting"]
+        assert texts(await receive(consumer)) == ["waiting"]
 
 
-async def test_what_is_kept_when_a_new_group_comes_is_kept_until_that_group_has_finished_it(
+async def test_a_retained_message_is_kept_until_a_new_group_has_finished_it(
     backend: EmbeddedBackend, clock: Clock
 ) -> None:
     await declare(backend, topic("orders", "g", retention=timedelta(hours=1)), WORK)
-    known = message("known")
-    async with backend.publisher() as publisher, backend.subscription("orders", "g", lease=LEASE) as member:
-        await publish(publisher, known)
-        await finish_all(member)
-        await swept(backend)
+    sent = message("known")
+    async with backend.publisher() as publisher, backend.subscription("orders", "g", lease=LEASE) as consumer:
+        await publish(publisher, sent)
+        await finish_all(consumer)
+        await wait_for_sweep(backend)
         await declare(backend, topic("orders", "late", retention=timedelta(hours=1)))
         clock.advance(7_200)
-        await swept(backend)
+        await wait_for_sweep(backend)
         async with backend.subscription("orders", "late", lease=LEASE) as late:
             assert texts(await receive(late)) == ["known"]
 
 
-async def test_a_message_that_nobody_has_looked_at_is_never_removed(backend: EmbeddedBackend, clock: Clock) -> None:
+async def test_an_undelivered_message_is_never_removed(backend: EmbeddedBackend, clock: Clock) -> None:
     await declare(backend, topic(retention=timedelta()), WORK)
-    known = message("known")
+    sent = message("known")
     async with backend.publisher() as publisher:
-        await publish(publisher, known)
+        await publish(publisher, sent)
         clock.advance(365 * 86_400)
-        await swept(backend)
-        assert await is_kept(backend, known)
-        async with backend.subscription("orders", "g", lease=LEASE) as member:
-            assert texts(await receive(member)) == ["known"]
+        await wait_for_sweep(backend)
+        assert await is_kept(backend, sent)
+        async with backend.subscription("orders", "g", lease=LEASE) as consumer:
+            assert texts(await receive(consumer)) == ["known"]
 
 
-async def test_many_finished_messages_are_removed_in_pieces(backend: EmbeddedBackend, clock: Clock) -> None:
+@pytest.mark.full
+async def test_many_finished_messages_are_removed_in_batches(backend: EmbeddedBackend, clock: Clock) -> None:
     await declare(backend, topic(retention=timedelta()), WORK)
     last = message("last")
-    async with backend.publisher() as publisher, backend.subscription("orders", "g", lease=LEASE) as member:
+    async with backend.publisher() as publisher, backend.subscription("orders", "g", lease=LEASE) as consumer:
         for _ in range(10):
             await publish(publisher, *(message("m") for _ in range(1_000)))
         await publish(publisher, last)
-        while deliveries := await receive(member, 2_000):
-            await member.settle([Ack(delivery) for delivery in deliveries])
-        await gone(backend, last)
+        while deliveries := await receive(consumer, 2_000):
+            await consumer.settle([Ack(delivery) for delivery in deliveries])
+        await wait_until_removed(backend, last)
 
 
 # --- dead letters ----------------------------------------------------------------------------------------------------
 
 
-def dead(
+def dead_letter(
     text: str, *, group: str = "g", topic: str = "orders", id: str | None = None, **changes: object
 ) -> DeadLetterRecord:
     record = DeadLetterRecord(
@@ -225,8 +225,8 @@ def dead(
     return replace(record, **changes)  # type: ignore[arg-type]  # fields by name
 
 
-async def test_dead_letters_are_kept_whole_found_by_what_they_are_and_removed(backend: EmbeddedBackend) -> None:
-    records = [dead("1"), dead("2", group="mail"), dead("3", topic="mails"), dead("4")]
+async def test_dead_letters_are_stored_unchanged_filtered_and_removed(backend: EmbeddedBackend) -> None:
+    records = [dead_letter("1"), dead_letter("2", group="mail"), dead_letter("3", topic="mails"), dead_letter("4")]
     async with backend.dead_letters() as letters:
         outcomes = await letters.add(records, deadline=soon())
         assert outcomes == [Confirmation(record.message.id) for record in records]
@@ -240,31 +240,31 @@ async def test_dead_letters_are_kept_whole_found_by_what_they_are_and_removed(ba
 
 
 @pytest.mark.parametrize("key", ["k", None])
-async def test_what_is_replayed_before_the_delivery_that_gave_it_up_is_settled_comes_back(
+async def test_a_dead_letter_that_is_replayed_before_its_acknowledgement_is_redelivered(
     backend: EmbeddedBackend, key: str | None
 ) -> None:
-    """C5: a worker stores the dead letter, then acknowledges; somebody who replays it may come between the two."""
+    """C5: a worker stores the dead letter, then acknowledges; a replay may happen between these steps."""
     await declare(backend)
-    original = message("given up", key)
+    original = message("rejected", key)
     replay = replace(original, only_group="g")
     async with (
         backend.publisher() as publisher,
         backend.dead_letters() as letters,
-        backend.subscription("orders", "g", lease=LEASE) as member,
+        backend.subscription("orders", "g", lease=LEASE) as consumer,
     ):
         await publish(publisher, original)
-        (first,) = await receive(member)
-        await letters.add([dead("", message=original)], deadline=soon())
+        (first,) = await receive(consumer)
+        await letters.add([dead_letter("", message=original)], deadline=soon())
         await publish(publisher, replay)
         await publish(publisher, replay)  # repeated: still one delivery
         assert await letters.remove(await letters.find()) == 1
-        assert list(await member.settle([Ack(first)])) == []
-        assert texts(await receive(member)) == ["given up"]
+        assert list(await consumer.settle([Ack(first)])) == []
+        assert texts(await receive(consumer)) == ["rejected"]
 
 
 async def test_adding_a_dead_letter_again_replaces_it(backend: EmbeddedBackend) -> None:
-    first = dead("same", id="one")
-    again = dead("same", id="one", reason="KeyError: other", attempts=4)
+    first = dead_letter("same", id="one")
+    again = dead_letter("same", id="one", reason="KeyError: other", attempts=4)
     async with backend.dead_letters() as letters:
         for record in (first, again):
             await letters.add([record], deadline=soon())
@@ -272,7 +272,7 @@ async def test_adding_a_dead_letter_again_replaces_it(backend: EmbeddedBackend) 
 
 
 async def test_dead_letters_outlive_every_process(file_url: str) -> None:
-    record = dead("kept")
+    record = dead_letter("kept")
     async with EmbeddedBackend(file_url).dead_letters() as letters:
         await letters.add([record], deadline=soon())
     async with EmbeddedBackend(file_url).dead_letters() as letters:
@@ -280,7 +280,8 @@ async def test_dead_letters_outlive_every_process(file_url: str) -> None:
 
 
 async def test_a_dead_letter_that_sqlite_cannot_hold_is_rejected_alone(backend: EmbeddedBackend) -> None:
-    good, bad = dead("good"), dead("bad", id="lone surrogate \udcff")
+    good = dead_letter("good")
+    bad = dead_letter("bad", id="lone surrogate \udcff")
     async with backend.dead_letters() as letters:
         outcomes = await letters.add([bad, good], deadline=soon())
         assert [type(outcome) for outcome in outcomes] == [Rejection, Confirmation]
@@ -295,7 +296,7 @@ def by_setting(findings: list[Finding]) -> dict[str, Severity]:
     return {finding.setting: finding.severity for finding in findings}
 
 
-async def test_an_audit_names_what_is_not_declared_or_less_than_asked(backend: EmbeddedBackend) -> None:
+async def test_an_audit_reports_undeclared_topics_and_groups_and_low_limits(backend: EmbeddedBackend) -> None:
     await declare(backend, topic(retention=timedelta(hours=1), max_message_bytes=100))
     findings = await audited(backend, topic("orders", "g", "mail"), topic("missing"))
     assert by_setting(findings) == {
@@ -307,7 +308,7 @@ async def test_an_audit_names_what_is_not_declared_or_less_than_asked(backend: E
     assert all(finding.why and finding.fix for finding in findings)
 
 
-async def test_an_audit_of_a_file_that_is_not_there_says_so_and_creates_nothing(tmp_path: Path) -> None:
+async def test_an_audit_reports_a_missing_file_and_creates_nothing(tmp_path: Path) -> None:
     backend = EmbeddedBackend(f"embedded:///{tmp_path}/broker.db")
     missing, topic_missing = await audited(backend, topic())
     assert (missing.severity, missing.setting, missing.found) == (Severity.LOSES, "file", "missing")
@@ -330,7 +331,7 @@ def set_version(path: Path) -> None:
         (lambda path: path.chmod(0o666), "mode"),
     ],
 )
-async def test_an_audit_sees_what_somebody_did_to_the_live_file(
+async def test_an_audit_detects_changes_to_the_open_file(
     tmp_path: Path, damage: Callable[[Path], None], setting: str
 ) -> None:
     path = tmp_path / "broker.db"
@@ -342,7 +343,7 @@ async def test_an_audit_sees_what_somebody_did_to_the_live_file(
         assert setting in by_setting(list(await storage.audit([topic()])))
 
 
-async def test_an_audit_sees_that_our_connection_does_not_sync(file_url: str) -> None:
+async def test_an_audit_detects_a_connection_that_does_not_sync(file_url: str) -> None:
     backend = EmbeddedBackend(file_url)
     await declare(backend)
     async with backend.storage():
@@ -360,9 +361,7 @@ async def test_an_audit_sees_that_our_connection_does_not_sync(file_url: str) ->
         ("tmpfs /data tmpfs rw 0 0\n/dev/vdb /data/disk ext4 rw 0 0\n", None),
     ],
 )
-async def test_a_file_system_that_forgets_or_is_far_away_is_told(
-    tmp_path: Path, mounts: str, found: str | None
-) -> None:
+async def test_a_volatile_or_network_file_system_is_reported(tmp_path: Path, mounts: str, found: str | None) -> None:
     table = tmp_path / "mounts"
     table.write_text(mounts)
     audit = Audit(Durability.FSYNCED)
@@ -372,13 +371,13 @@ async def test_a_file_system_that_forgets_or_is_far_away_is_told(
     )
 
 
-async def test_a_table_of_mounts_that_cannot_be_read_is_unseen_and_no_pass(tmp_path: Path) -> None:
+async def test_an_unreadable_mount_table_is_reported_as_unchecked(tmp_path: Path) -> None:
     audit = Audit(Durability.FSYNCED)
     check_file_system(audit, "/data/broker.db", tmp_path / "missing")
     assert [finding.severity for finding in audit.findings] == [Severity.UNSEEN]
 
 
-async def test_a_broker_that_went_away_is_told_by_name(tmp_path: Path) -> None:
+async def test_the_error_for_a_deleted_broker_names_the_file(tmp_path: Path) -> None:
     backend = EmbeddedBackend(f"embedded:///{tmp_path}/broker.db")
     await declare(backend)
     async with backend.storage() as storage:

@@ -1,10 +1,9 @@
-"""How a broker is named, and that two names for one broker are one."""
+"""URLs and settings of the embedded broker."""
 
 from __future__ import annotations
 
 import gc
 from collections.abc import Mapping
-from datetime import timedelta
 from importlib.metadata import entry_points
 from pathlib import Path
 
@@ -20,7 +19,7 @@ from .conftest import LEASE, declare, message, publish, receive, texts
 pytestmark = pytest.mark.anyio
 
 
-async def test_the_plugin_is_found_by_its_entry_point_and_makes_backends_without_io(tmp_path: Path) -> None:
+async def test_the_plugin_is_found_by_its_entry_point_and_creates_backends_without_io(tmp_path: Path) -> None:
     (entry,) = entry_points(group=ENTRY_POINT_GROUP, name="embedded")
     plugins = pluggy.PluginManager("reliamq")
     plugins.add_hookspecs(BackendHooks)
@@ -56,33 +55,35 @@ async def test_three_slashes_are_relative_and_four_are_absolute(
         ("embedded:///a.db", {"patience_seconds": -1}, "patience_seconds"),
     ],
 )
-async def test_what_is_wrong_with_a_url_is_named(url: str, settings: Mapping[str, object], named: str) -> None:
+async def test_the_error_for_an_invalid_url_names_the_problem(
+    url: str, settings: Mapping[str, object], named: str
+) -> None:
     with pytest.raises(ConfigurationError, match=named):
         EmbeddedBackend(url, settings)
 
 
-async def test_a_url_says_more_than_the_settings() -> None:
+async def test_the_url_overrides_the_settings() -> None:
     location = locate("embedded:///a.db?patience_seconds=2", {"patience_seconds": 9, "max_bytes": 5_000_000})
     assert (location.settings.patience_seconds, location.settings.max_bytes) == (2.0, 5_000_000)
     assert location.url == "embedded:///a.db"
 
 
-async def test_brokers_in_memory_are_one_by_name_while_anybody_has_them() -> None:
+async def test_memory_brokers_with_the_same_name_share_data_while_one_is_referenced() -> None:
     first, second, other = (EmbeddedBackend(url) for url in ("memory://one", "memory://one", "memory://two"))
     await declare(first)
     async with second.publisher() as publisher:
         await publish(publisher, message("m"))
-    async with first.subscription("orders", "g", lease=LEASE) as member:
-        assert texts(await receive(member)) == ["m"]
+    async with first.subscription("orders", "g", lease=LEASE) as consumer:
+        assert texts(await receive(consumer)) == ["m"]
     await declare(other)
-    async with other.subscription("orders", "g", lease=LEASE) as member:
-        assert texts(await receive(member)) == []
-    del first, second, publisher, member
+    async with other.subscription("orders", "g", lease=LEASE) as consumer:
+        assert texts(await receive(consumer)) == []
+    del first, second, publisher, consumer
     gc.collect()
     again = EmbeddedBackend("memory://one")
     await declare(again)
-    async with again.subscription("orders", "g", lease=LEASE) as member:
-        assert texts(await receive(member, wait=timedelta(0).total_seconds())) == []
+    async with again.subscription("orders", "g", lease=LEASE) as consumer:
+        assert texts(await receive(consumer)) == []
 
 
 async def test_a_closed_file_leaves_no_log_behind(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""The PostgreSQL broker when clients and the server lose each other."""
+"""The PostgreSQL broker during network failures."""
 
 from __future__ import annotations
 
@@ -17,30 +17,23 @@ from reliamq.spi import Confirmation
 from tests.backends.postgresql.test_postgresql import Order, connected, stage_on
 from tests.backends.postgresql.test_server_settings import on_each_message, set_default
 from tests.support.broker_app import running_worker
+from tests.support.fixtures.postgresql import PostgresqlBroker
 from tests.support.servers.cluster import free_ports
 from tests.support.servers.pgbouncer import run_pgbouncer
-from tests.support.servers.postgresql import PORTS, PostgresqlServer, run_postgresql
+from tests.support.servers.postgresql import PORTS
 from tests.support.servers.proxy import Proxy
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.anyio, pytest.mark.server]
+pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("postgresql")]
 RETRIES = 4
 WAITING_FOR_LOCK = (
     "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'advisory'"
 )
 
 
-@pytest.fixture(scope="module")
-def tcp_server() -> Iterator[PostgresqlServer]:
-    (port,) = free_ports(1, PORTS)
-    with run_postgresql(port=port, fsync="on") as server:
-        yield server
-
-
 @pytest.fixture
-def tcp_url(tcp_server: PostgresqlServer) -> Iterator[str]:
-    with tcp_server.fresh_database() as url:
-        yield url
+def tcp_url(postgresql: PostgresqlBroker) -> str:
+    return postgresql.url
 
 
 @contextmanager
@@ -51,6 +44,7 @@ def proxied(url: str) -> Iterator[tuple[Proxy, str]]:
         yield proxy, url.replace(f":{target}", f":{port}")
 
 
+@pytest.mark.full
 async def test_retries_during_an_outage_do_not_flood_the_log(tcp_url: str, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.DEBUG, "reliamq")
     texts = ["cannot receive messages", "rows are still pending"]
@@ -91,6 +85,7 @@ async def test_retries_during_an_outage_do_not_flood_the_log(tcp_url: str, caplo
         assert levels(text)[:RETRIES].count(logging.WARNING) <= 2
 
 
+@pytest.mark.full
 async def test_a_publisher_that_is_cut_off_in_a_transaction_does_not_block_other_publishers(
     postgresql_url: str,
 ) -> None:
@@ -107,8 +102,7 @@ async def test_a_publisher_that_is_cut_off_in_a_transaction_does_not_block_other
         async with connected(postgresql_url) as admin, anyio.create_task_group() as tasks:
             await admin.execute("SELECT pg_advisory_lock(1)")
             tasks.start_soon(cut_off.send, cut_off.message(key=b"k"))
-            while not await admin.fetchval(WAITING_FOR_LOCK):
-                await anyio.sleep(0.02)
+            await eventually(lambda: admin.fetchval(WAITING_FOR_LOCK))
 
             proxy.blackhole()
             await admin.execute("SELECT pg_advisory_unlock(1)")
@@ -125,7 +119,7 @@ async def test_the_server_ends_the_sessions_of_a_client_that_has_vanished(tcp_ur
     settings = "current_setting('tcp_keepalives_idle') || ' ' || current_setting('tcp_keepalives_count')"
     await on_each_message(tcp_url, f"NEW.body = convert_to({settings}, 'UTF8')")
 
-    async with stage.member_for(stage.message()) as member:
-        (delivery,) = await member.handle(1)
+    async with stage.member_for(stage.message()) as consumer:
+        (delivery,) = await consumer.handle(1)
 
     assert delivery.message.body == b"10 2"

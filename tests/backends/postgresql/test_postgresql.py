@@ -1,4 +1,4 @@
-"""PostgreSQL as the broker: tables and rights, TLS, standbys, connections, and notifications."""
+"""PostgreSQL as the broker: tables and permissions, TLS, standbys, connections, and notifications."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import logging
 import re
 import socket
 import time
+import uuid
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from datetime import timedelta
@@ -32,6 +33,7 @@ from tests.support.broker_app import running_worker
 from tests.support.fixtures.postgresql import PostgresqlBroker
 from tests.support.servers.cluster import certificate_with_key, free_ports
 from tests.support.servers.postgresql import PORTS, postgresql_15, run_postgresql, run_standby
+from tests.support.timeouts import TIMEOUT_SECONDS
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.server]
@@ -58,14 +60,16 @@ async def connected(url: str) -> AsyncIterator[asyncpg.Connection]:
 
 async def check_works(url: str) -> None:
     stage = stage_on(url)
-    async with stage.member_for(stage.message(b"it works")) as member:
-        assert bodies(await member.handle(1)) == [b"it works"]
+    async with stage.member_for(stage.message(b"it works")) as consumer:
+        assert bodies(await consumer.handle(1)) == [b"it works"]
 
 
 @pytest.mark.xdist_group("postgresql")
 async def test_one_url_is_database_and_broker_for_outbox_relay_and_handler(postgresql: PostgresqlBroker) -> None:
     url = postgresql.url.replace("://", "+psycopg://") + "?connect_timeout=5"
-    app, stop, seen = Reliamq(Settings(broker=url, database=url)), anyio.Event(), []
+    app = Reliamq(Settings(broker=url, database=url))
+    stop = anyio.Event()
+    seen = []
     orders = app.topic("one.url", Order)
 
     @app.handler(orders, group="g", effects="transaction")
@@ -81,7 +85,7 @@ async def test_one_url_is_database_and_broker_for_outbox_relay_and_handler(postg
         stop.set()
 
 
-async def test_the_tables_that_a_start_makes_are_those_that_alembic_expects(postgresql_url: str) -> None:
+async def test_the_tables_created_at_startup_match_the_alembic_metadata(postgresql_url: str) -> None:
     async with anyio.create_task_group() as tasks:
         for _ in range(5):
             tasks.start_soon(stage_on(postgresql_url).declare)
@@ -90,24 +94,28 @@ async def test_the_tables_that_a_start_makes_are_those_that_alembic_expects(post
         assert compare_metadata(MigrationContext.configure(connection), metadata) == []
 
 
-async def test_a_user_who_may_create_nothing_is_told_and_needs_only_the_rights_on_the_page(postgresql_url: str) -> None:
-    (grant,), limited = (
-        re.findall(r"GRANT .*?;", PAGE.read_text(), re.DOTALL),
-        postgresql_url.replace("postgres@", "shop@"),
-    )
+async def test_a_restricted_user_gets_a_clear_error_and_needs_only_the_documented_permissions(
+    postgresql_url: str,
+) -> None:
+    role = f"shop_{uuid.uuid4().hex}"  # roles belong to the shared server
+    (grant,) = re.findall(r"GRANT .*?;", PAGE.read_text(), re.DOTALL)
+    limited = postgresql_url.replace("postgres@", f"{role}@")
+
     async with connected(postgresql_url) as owner:
-        await owner.execute("CREATE ROLE shop LOGIN")
+        await owner.execute(f"CREATE ROLE {role} LOGIN")
         with pytest.raises(NotPermitted, match="permission denied for schema"):
             await check_works(limited)
 
         with open_sync_engine(postgresql_url) as engine:
             create_tables(engine)
-        await owner.execute(grant)
+        await owner.execute(grant.replace("shop", role))
         await check_works(limited)
 
 
-async def test_tls_and_passwords_are_those_of_the_url_and_no_error_shows_the_password(tmp_path: Path) -> None:
-    authority, (port,) = trustme.CA(), free_ports(1, PORTS)
+@pytest.mark.full
+async def test_tls_and_passwords_come_from_the_url_and_no_error_shows_the_password(tmp_path: Path) -> None:
+    authority = trustme.CA()
+    (port,) = free_ports(1, PORTS)
     authority.cert_pem.write_to_path(tmp_path / "ca.pem")
     trustme.CA().cert_pem.write_to_path(tmp_path / "other.pem")
     access = "hostssl all shop 127.0.0.1/32 scram-sha-256\nhost all shop 127.0.0.1/32 reject"
@@ -117,7 +125,7 @@ async def test_tls_and_passwords_are_those_of_the_url_and_no_error_shows_the_pas
         url = f"postgres://shop:s%2Fcret@127.0.0.1:{port}/postgres?sslmode=verify-full&sslrootcert={tmp_path}/ca.pem"
         await check_works(url)
 
-        for old, new, words in (
+        for old, new, expected in (
             ("ca.pem", "other.pem", "certificate verify failed"),
             ("ca.pem", "none.pem", "No such file"),
             ("cret", "crets", "password authentication failed"),
@@ -126,26 +134,27 @@ async def test_tls_and_passwords_are_those_of_the_url_and_no_error_shows_the_pas
             ("?", "?shares=3&", "shares: Input should be"),
             ("%2F", "/", "percent-encode"),
         ):
-            with pytest.raises(ConfigurationError, match=words) as raised:
+            with pytest.raises(ConfigurationError, match=expected) as raised:
                 await check_works(url.replace(old, new))
             assert "cret" not in str(raised.value)
 
 
-async def test_the_audit_names_what_loses_messages_and_stops_a_start(postgresql_url: str) -> None:
+async def test_the_audit_reports_unsafe_settings_and_prevents_startup(postgresql_url: str) -> None:
     stage = stage_on(postgresql_url)
     await stage.declare()
     async with connected(postgresql_url) as owner, stage.backend.storage() as storage:
         await owner.execute("ALTER TABLE reliamq_record SET UNLOGGED")
         findings = await storage.audit([stage.spec(durability=Durability.REPLICATED)])
 
-    losing = {one.setting: one.found for one in findings if one.severity is Severity.LOSES}
-    assert losing == {"fsync": "off", "unlogged tables": "reliamq_record", "synchronous_standby_names": "empty"}
+    unsafe = {finding.setting: finding.found for finding in findings if finding.severity is Severity.LOSES}
+    assert unsafe == {"fsync": "off", "unlogged tables": "reliamq_record", "synchronous_standby_names": "empty"}
     app = Reliamq(Settings(broker=postgresql_url))
     app.topic("orders", Order)
     with pytest.raises(DurabilityError, match="fsync"):
         await app.__aenter__()
 
 
+@pytest.mark.full
 async def test_nothing_is_confirmed_that_a_synchronous_standby_lacks_even_if_the_wait_is_cancelled() -> None:
     ports = free_ports(2, PORTS)
     with (
@@ -156,14 +165,13 @@ async def test_nothing_is_confirmed_that_a_synchronous_standby_lacks_even_if_the
         stage = stage_on(primary.url("postgres"))
         await stage.declare()
         async with stage.backend.storage() as storage:
-            assert {one.setting for one in await storage.audit([stage.spec()])} == {"fsync"}
+            assert {finding.setting for finding in await storage.audit([stage.spec()])} == {"fsync"}
         await stage.publish(stage.message())
         standby.process.stop()
 
         async def cancel_the_wait() -> None:
             async with connected(primary.url("postgres")) as owner:
-                while not await owner.fetch(f"SELECT pg_cancel_backend(pid) {WAITING}"):
-                    await anyio.sleep(0.02)
+                await eventually(lambda: owner.fetch(f"SELECT pg_cancel_backend(pid) {WAITING}"))
 
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(cancel_the_wait)
@@ -172,60 +180,58 @@ async def test_nothing_is_confirmed_that_a_synchronous_standby_lacks_even_if_the
 
         (outcome,) = await stage.send(stage.message(), within=timedelta(seconds=0.3))
         assert isinstance(outcome, InDoubt)
-        async with connected(primary.url("postgres")) as owner:  # nothing is left behind that keeps a lock
-            with anyio.fail_after(10):
-                while await owner.fetch(f"SELECT 1 {WAITING}"):
-                    await anyio.sleep(0.02)
+        async with connected(primary.url("postgres")) as owner:  # no abandoned session keeps a lock
+            await eventually(lambda: owner.fetchval(f"SELECT count(*) = 0 {WAITING}"))
 
 
+@pytest.mark.full
 async def test_after_a_failover_that_lost_messages_a_worker_skips_no_new_one() -> None:
     ports = free_ports(2, PORTS)
     with run_postgresql(port=ports[0]) as primary:
-        stage = stage_on(f"postgresql://postgres@127.0.0.1:{ports[1]},127.0.0.1:{ports[0]}/postgres", shares=1)
+        stage = stage_on(f"postgresql://postgres@127.0.0.1:{ports[1]},127.0.0.1:{ports[0]}/postgres", partitions=1)
         await stage.declare()
         with run_standby(primary, port=ports[1]) as standby:
             standby.process.stop()
-            async with stage.member_for(*stage.numbered(20)) as member:
-                await member.handle(20)
+            async with stage.member_for(*stage.numbered(20)) as consumer:
+                await consumer.handle(20)
                 primary.process.stop()
                 standby.process.start()
                 standby.promote()
                 await stage.publish(stage.message(b"new"))
 
-                came = []
-                with anyio.fail_after(30):
-                    while not came:
-                        came = await until_reached(member.receive, "a test", logging.getLogger())
-    assert bodies(came) == [b"new"]
+                deliveries = await eventually(lambda: until_reached(consumer.receive, "a test", logging.getLogger()))
+    assert bodies(deliveries) == [b"new"]
 
 
-async def test_a_process_shares_its_connections_and_members_notify_nobody(postgresql_url: str) -> None:
-    backend, heard = open_backend(postgresql_url, {"postgresql": {"connections": 2}}), []
+async def test_a_process_shares_its_connections_and_consumers_send_no_notifications(postgresql_url: str) -> None:
+    backend = open_backend(postgresql_url, {"postgresql": {"connections": 2}})
+    notified = []
     stage = Stage(lambda: backend)
     await stage.declare(*"abcdef")
     async with connected(postgresql_url) as owner, AsyncExitStack() as stack:
-        await owner.add_listener("reliamq_broker", lambda *notification: heard.append(notification[-1]))
-        members = [await stack.enter_async_context(stage.member(group)) for group in "abcdef"]
+        await owner.add_listener("reliamq_broker", lambda *notification: notified.append(notification[-1]))
+        consumers = [await stack.enter_async_context(stage.member(group)) for group in "abcdef"]
         await stage.publish(stage.message())
-        for member in members:
-            await member.handle(1)
+        for consumer in consumers:
+            await consumer.handle(1)
 
-        others = "SELECT count(*) - 1 FROM pg_stat_activity WHERE datname = current_database()"
-        assert (await owner.fetchval(others), heard) == (3, [stage.topic])
+        others = "SELECT count(*) - 1 FROM pg_stat_activity WHERE datname = current_database() AND usename IS NOT NULL"
+        assert (await owner.fetchval(others), notified) == (3, [stage.topic])
 
 
-async def test_a_publisher_does_not_wait_for_the_commit_of_another_share(postgresql_url: str) -> None:
+async def test_a_publisher_does_not_wait_for_the_commit_of_another_partition(postgresql_url: str) -> None:
     stage = stage_on(postgresql_url)
     await stage.declare()
     await stage.publish(stage.message(key=b"locked"))
     async with connected(postgresql_url) as other, other.transaction(), stage.backend.publisher() as publisher:
         await other.execute("SELECT FROM reliamq_share FOR UPDATE")
-        (free,) = await publisher.send([stage.message(key=b"free")], deadline=time.monotonic() + 20)
+        (free,) = await publisher.send([stage.message(key=b"free")], deadline=time.monotonic() + TIMEOUT_SECONDS)
         (locked,) = await publisher.send([stage.message(key=b"locked")], deadline=time.monotonic() + 0.2)
 
     assert (type(free), type(locked)) == (Confirmation, InDoubt)
 
 
+@pytest.mark.full
 async def test_every_usual_spelling_of_a_url_reaches_the_server() -> None:
     port, closed = free_ports(2, PORTS)
     with run_postgresql(port=port, access="host all shop 127.0.0.1/32 scram-sha-256") as server:
@@ -241,7 +247,8 @@ async def test_every_usual_spelling_of_a_url_reaches_the_server() -> None:
             await check_works(url)
 
 
-async def test_a_first_host_that_is_silent_is_passed_over(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.full
+async def test_an_unresponsive_first_host_is_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("reliamq_postgresql.pool.CONNECT_SECONDS", 2)
     with run_postgresql(port=free_ports(1, PORTS)[0]) as server, socket.create_server(("127.0.0.1", 0)) as silent:
         await check_works(server.url("postgres").replace("@", f"@127.0.0.1:{silent.getsockname()[1]},"))

@@ -9,20 +9,21 @@ import pytest
 from reliamq.backends import open_backend
 from reliamq.logkit import Record
 from reliamq_postgresql import notifications, statements
+from tests.support.timeouts import TIMEOUT_SECONDS
 
 pytestmark = [pytest.mark.anyio, pytest.mark.server]
 
 
 @pytest.fixture
 async def log(postgresql_url, monkeypatch):
-    monkeypatch.setattr(notifications, "MAX_WAIT_SECONDS", 60)
+    monkeypatch.setattr(notifications, "MAX_WAIT_SECONDS", 3600)
     async with aclosing(open_backend(postgresql_url, {}).make_log()) as log:
         await log.create(["orders"])
         yield log
 
 
-async def append(log, share, *bodies):
-    return await log.append("orders", [Record(share, None, {}, body) for body in bodies])
+async def append(log, partition, *bodies):
+    return await log.append("orders", [Record(partition, None, {}, body) for body in bodies])
 
 
 def bodies_of(records):
@@ -33,14 +34,16 @@ async def test_concurrent_reads_get_their_own_records_and_limits(log):
     large = bytes(2**20)
     first, *_ = await append(log, 0, b"a", b"b", b"c")
     await append(log, 1, large, large, large)
-    for share in range(2, 40):
-        await append(log, share, b"%d" % share)
+    for partition in range(2, 40):
+        await append(log, partition, b"%d" % partition)
 
-    reads = [log.read("orders", 0, first), *[log.read("orders", share, 0) for share in range(40)]]
+    reads = [log.read("orders", 0, first), *[log.read("orders", partition, 0) for partition in range(40)]]
     after_first, from_start, limited, *others = await asyncio.gather(*reads)
 
     assert (bodies_of(after_first), bodies_of(from_start), len(limited)) == ([b"b", b"c"], [b"a", b"b", b"c"], 2)
-    assert [(record.share, record.body) for (record,) in others] == [(share, b"%d" % share) for share in range(2, 40)]
+    assert [(record.share, record.body) for (record,) in others] == [
+        (partition, b"%d" % partition) for partition in range(2, 40)
+    ]
 
 
 async def test_cancelling_one_read_does_not_affect_another(log):
@@ -48,11 +51,11 @@ async def test_cancelling_one_read_does_not_affect_another(log):
     await append(log, 1, b"b")
     await log.read("orders", 0, 0)  # so that the following reads need not wait for a poll
 
-    cancelled, kept = [asyncio.create_task(log.read("orders", share, 0)) for share in (0, 1)]
+    cancelled, kept = [asyncio.create_task(log.read("orders", partition, 0)) for partition in (0, 1)]
     await asyncio.sleep(0)
     cancelled.cancel()
 
-    with anyio.fail_after(30):
+    with anyio.fail_after(TIMEOUT_SECONDS):
         assert bodies_of(await kept) == [b"b"]
     assert cancelled.cancelled()
 
@@ -64,5 +67,5 @@ async def test_an_append_wakes_readers_of_the_same_process_directly(log, monkeyp
 
     await append(log, 0, b"a")
 
-    with anyio.fail_after(30):
+    with anyio.fail_after(TIMEOUT_SECONDS):
         assert bodies_of(await reading) == [b"a"]

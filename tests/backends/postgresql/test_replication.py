@@ -1,4 +1,4 @@
-"""With ``durability = "replicated"``, PostgreSQL confirms only what a synchronous standby has."""
+"""With `durability = "replicated"`, PostgreSQL confirms only messages that a synchronous standby has."""
 
 from __future__ import annotations
 
@@ -15,8 +15,10 @@ from reliamq.testing.harness import Stage
 from tests.backends.postgresql.test_postgresql import WAITING, Order, connected, stage_on
 from tests.support.servers.cluster import free_ports
 from tests.support.servers.postgresql import PORTS, PostgresqlServer, run_postgresql, run_standby
+from tests.support.timeouts import TIMEOUT_SECONDS
+from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.anyio, pytest.mark.server]
+pytestmark = [pytest.mark.anyio, pytest.mark.full]
 Servers = tuple[PostgresqlServer, PostgresqlServer]
 
 
@@ -42,13 +44,11 @@ def application(url: str, durability: str) -> tuple[Reliamq, Stage]:
 
 
 async def set_standby_names(url: str, names: str) -> None:
-    """Change ``synchronous_standby_names``, as Patroni does, and wait until the server has reloaded it."""
+    """Change `synchronous_standby_names`, as Patroni does, and wait until the server has reloaded it."""
     async with connected(url) as admin:
         await admin.execute(f"ALTER SYSTEM SET synchronous_standby_names = '{names}'")
         await admin.execute("SELECT pg_reload_conf()")
-        with anyio.fail_after(30):
-            while await admin.fetchval("SHOW synchronous_standby_names") != names:
-                await anyio.sleep(0.02)
+        await eventually(lambda: admin.fetchval("SELECT current_setting('synchronous_standby_names') = $1", names))
 
     # The postmaster signals its sessions one by one, and accepts a new connection only after the last one.
     async with connected(url):
@@ -110,9 +110,7 @@ async def test_a_commit_that_is_released_by_turning_synchronous_replication_off_
     async with app, connected(url) as admin, anyio.create_task_group() as tasks:
         standby.process.stop()
         tasks.start_soon(send)
-        with anyio.fail_after(30):
-            while not await admin.fetch(f"SELECT 1 {WAITING}"):
-                await anyio.sleep(0.02)
+        await eventually(lambda: admin.fetch(f"SELECT 1 {WAITING}"))
         await set_standby_names(url, "")
 
     (outcome,) = outcomes
@@ -139,9 +137,7 @@ async def test_the_audit_counts_only_synchronous_standbys(servers: Servers) -> N
 
     await set_standby_names(url, "another_standby")
     async with connected(url) as admin:
-        with anyio.fail_after(30):
-            while await admin.fetchval("SELECT sync_state FROM pg_stat_replication") != "async":
-                await anyio.sleep(0.02)
+        await eventually(lambda: admin.fetchval("SELECT sync_state = 'async' FROM pg_stat_replication"))
     assert await audit("postgres") == {("synchronous standbys", Severity.RISKS)}
 
 
@@ -156,6 +152,6 @@ async def test_messages_are_confirmed_after_the_servers_clock_has_stepped_back(s
         )
     app, stage = application(url, "replicated")
 
-    with anyio.fail_after(60):
+    with anyio.fail_after(TIMEOUT_SECONDS):
         async with app:
             await stage.publish(stage.message())

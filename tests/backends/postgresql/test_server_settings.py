@@ -10,6 +10,7 @@ from reliamq import Reliamq, Settings
 from reliamq.spi import Severity
 from tests.backends.postgresql.test_postgresql import Order, connected, stage_on
 from tests.support.servers.pgbouncer import run_pgbouncer
+from tests.support.tiers import full
 
 pytestmark = pytest.mark.anyio
 
@@ -41,7 +42,7 @@ async def test_an_unrelated_warning_is_logged_once_and_the_message_is_confirmed(
     assert caplog.text.count("must be vacuumed") == 1
 
 
-@pytest.mark.parametrize("pooled", [False, True], ids=["direct", "pgbouncer"])
+@pytest.mark.parametrize("pooled", [False, *full(True)], ids=["direct", "pgbouncer"])
 @pytest.mark.parametrize("isolation", ["repeatable read", "serializable"])
 async def test_the_broker_uses_read_committed_whatever_the_default(
     postgresql_url: str, isolation: str, pooled: bool
@@ -53,8 +54,8 @@ async def test_the_broker_uses_read_committed_whatever_the_default(
     with ExitStack() as stack:
         url = stack.enter_context(run_pgbouncer(postgresql_url)) if pooled else postgresql_url
         stage = stage_on(url)
-        async with stage.member_for(stage.message()) as member:
-            (delivery,) = await member.handle(1)
+        async with stage.member_for(stage.message()) as consumer:
+            (delivery,) = await consumer.handle(1)
 
     assert delivery.message.body == b"read committed"
 

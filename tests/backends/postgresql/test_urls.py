@@ -5,7 +5,6 @@ from __future__ import annotations
 import socket
 from pathlib import Path
 
-import anyio
 import pytest
 
 from reliamq.backends import open_backend
@@ -14,6 +13,7 @@ from tests.backends.postgresql.test_postgresql import check_works, connected, st
 from tests.support.servers.cluster import free_ports
 from tests.support.servers.postgresql import PORTS, run_postgresql
 from tests.support.servers.proxy import Proxy
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 URL = "postgresql://shop:secret@db/shop"  # open_backend does not connect
@@ -71,7 +71,7 @@ async def test_optional_security_parameters_are_accepted_and_override_the_enviro
         await check_works(f"{postgresql_url}&gssencmode=prefer&channel_binding=prefer&sslcertmode=allow")
 
 
-@pytest.mark.server
+@pytest.mark.full
 async def test_each_host_keeps_its_port_when_a_silent_host_is_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("reliamq_postgresql.pool.CONNECT_SECONDS", 2)
     with run_postgresql(port=free_ports(1, PORTS)[0]) as server, socket.create_server(("127.0.0.1", 0)) as silent:
@@ -79,7 +79,7 @@ async def test_each_host_keeps_its_port_when_a_silent_host_is_skipped(monkeypatc
         await stage_on(f"postgresql://postgres@/postgres?host=127.0.0.1,127.0.0.1&port={ports}").declare()
 
 
-@pytest.mark.server
+@pytest.mark.full
 async def test_a_host_without_free_connections_is_skipped() -> None:
     ports = free_ports(2, PORTS)
     with run_postgresql(port=ports[0]) as full, run_postgresql(port=ports[1]) as free:
@@ -91,15 +91,15 @@ async def test_a_host_without_free_connections_is_skipped() -> None:
         await stage_on(f"postgresql://shop@127.0.0.1:{ports[0]},127.0.0.1:{ports[1]}/postgres").declare()
 
 
-@pytest.mark.server
+@pytest.mark.full
 async def test_all_connections_leave_a_host_that_went_silent(monkeypatch: pytest.MonkeyPatch) -> None:
     port, proxy_port = free_ports(2, PORTS)
     listeners = "SELECT count(*) FROM pg_stat_activity WHERE query LIKE 'LISTEN%'"
 
     with run_postgresql(port=port) as server, Proxy(proxy_port, port) as proxy:
-        stage = stage_on(f"postgresql://postgres@127.0.0.1:{proxy_port},127.0.0.1:{port}/postgres", shares=1)
-        async with stage.member_for(stage.message()) as member, connected(server.url("postgres")) as admin:
-            await member.handle(1)
+        stage = stage_on(f"postgresql://postgres@127.0.0.1:{proxy_port},127.0.0.1:{port}/postgres", partitions=1)
+        async with stage.member_for(stage.message()) as consumer, connected(server.url("postgres")) as admin:
+            await consumer.handle(1)
             began = await admin.fetchval("SELECT now()")
             # Only now, because a busy machine may need longer to create the tables
             monkeypatch.setattr("reliamq_postgresql.pool.CONNECT_SECONDS", 2)
@@ -107,6 +107,4 @@ async def test_all_connections_leave_a_host_that_went_silent(monkeypatch: pytest
             proxy.blackhole()
 
             # The listening connection sends nothing, so it cannot notice by itself that the host is gone
-            with anyio.fail_after(40):
-                while await admin.fetchval(f"{listeners} AND backend_start > $1", began) == 0:
-                    await anyio.sleep(0.1)
+            await eventually(lambda: admin.fetchval(f"{listeners} AND backend_start > $1", began))

@@ -1,9 +1,11 @@
-"""``logging.config.dictConfig`` disables existing loggers by default, which must not hide reliamq's errors."""
+"""`logging.config.dictConfig` disables existing loggers by default, which must not hide reliamq's errors."""
 
 from __future__ import annotations
 
 import subprocess
 import sys
+
+import pytest
 
 from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 
@@ -31,6 +33,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.full
 def test_opening_enables_only_the_loggers_of_reliamq_and_keeps_their_levels() -> None:
     done = subprocess.run(
         [sys.executable, "-c", PROGRAM], capture_output=True, text=True, check=True, timeout=PROGRAM_TIMEOUT_SECONDS

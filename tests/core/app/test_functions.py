@@ -1,4 +1,4 @@
-"""What may be a handler, a middleware, a lifespan, a provided value: said when it is given, not when it fails."""
+"""Handlers, middleware, lifespans and provided values are validated when they are registered."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.local_app import Order, working
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
-hour = timedelta(hours=1)
+HOUR = timedelta(hours=1)
 
 
 @pytest.fixture
@@ -80,7 +80,7 @@ def managed(order: Order) -> Iterator[None]:
         (plain_wrapper(async_wrapper(plain_wrapper(coroutine))), "plain function around an async def"),
     ],
 )
-def test_a_function_whose_call_runs_nothing_is_no_handler(
+def test_a_function_whose_call_does_not_run_its_body_is_refused(
     app: Reliamq, orders: Topic[Order], function: Callable[..., Any], fault: str
 ) -> None:
     """C1"""
@@ -95,7 +95,7 @@ def plain(order: Order) -> None: ...
 
 
 @pytest.mark.parametrize("function", [coroutine, plain, async_wrapper(coroutine), plain_wrapper(plain)])
-def test_a_function_that_runs_to_its_end_is_a_handler_wrapped_or_not(
+def test_plain_async_and_wrapped_functions_are_accepted(
     app: Reliamq, orders: Topic[Order], function: Callable[..., Any]
 ) -> None:
     assert app.handler(orders, group="g", effects="repeatable")(function) is function
@@ -107,13 +107,13 @@ class Recorder:
     def method(self, order: Order) -> None: ...
 
 
-@pytest.mark.parametrize("thing", [3, None, Recorder(), Recorder, functools.partial(plain)])
-def test_what_is_no_function_is_no_handler(app: Reliamq, orders: Topic[Order], thing: Any) -> None:
+@pytest.mark.parametrize("value", [3, None, Recorder(), Recorder, functools.partial(plain)])
+def test_a_handler_must_be_a_function(app: Reliamq, orders: Topic[Order], value: Any) -> None:
     with pytest.raises(ConfigurationError, match="a handler must be a function, not "):
-        app.handler(orders, group="g", effects="repeatable")(thing)
+        app.handler(orders, group="g", effects="repeatable")(value)
 
 
-def test_a_method_of_an_object_is_a_handler(app: Reliamq, orders: Topic[Order]) -> None:
+def test_a_bound_method_is_accepted_as_a_handler(app: Reliamq, orders: Topic[Order]) -> None:
     app.handler(orders, group="g", effects="repeatable")(Recorder().method)
 
 
@@ -124,7 +124,7 @@ def unresolved(order: Missing) -> None: ...  # type: ignore[name-defined]  # noq
 
 
 @pytest.mark.parametrize(
-    ("function", "said"),
+    ("function", "expected"),
     [
         (
             sync_with_async_session,
@@ -135,19 +135,19 @@ def unresolved(order: Missing) -> None: ...  # type: ignore[name-defined]  # noq
         (unresolved, "it has an annotation that cannot be resolved where it stands: NameError: name 'Missing'"),
     ],
 )
-def test_a_signature_that_cannot_be_filled_says_what_to_do(
-    app: Reliamq, orders: Topic[Order], function: Callable[..., Any], said: str
+def test_the_error_for_an_unsupported_signature_explains_the_fix(
+    app: Reliamq, orders: Topic[Order], function: Callable[..., Any], expected: str
 ) -> None:
     with pytest.raises(HandlerSignatureError) as caught:
         app.handler(orders, group="g", effects="transaction")(function)
-    assert said in str(caught.value)
+    assert expected in str(caught.value)
 
 
 # --- handlers: options ------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
-    ("options", "said"),
+    ("options", "expected"),
     [
         ({"timeout": 5}, r"timeout must be a timedelta, not int 5; write timedelta\(seconds=5\)"),
         ({"timeout": timedelta(0)}, "timeout must be greater than zero"),
@@ -162,14 +162,14 @@ def test_a_signature_that_cannot_be_filled_says_what_to_do(
         ({"effects": ["lease"]}, "effects must be one of "),
     ],
 )
-def test_a_wrong_option_is_named_with_what_it_must_be(
-    app: Reliamq, orders: Topic[Order], options: dict[str, Any], said: str
+def test_the_error_for_an_invalid_option_names_the_requirement(
+    app: Reliamq, orders: Topic[Order], options: dict[str, Any], expected: str
 ) -> None:
-    with pytest.raises(ConfigurationError, match=rf"^handler .*plain: {said}"):
+    with pytest.raises(ConfigurationError, match=rf"^handler .*plain: {expected}"):
         app.handler(orders, **{"group": "g", "effects": "repeatable", **options})(plain)
 
 
-def test_a_topic_is_given_as_a_topic(app: Reliamq) -> None:
+def test_the_types_of_a_topic_and_its_name_are_checked(app: Reliamq) -> None:
     with pytest.raises(ConfigurationError, match=r"topic must be a Topic, .*, not str 'orders'"):
         app.handler("orders", group="g", effects="repeatable")  # type: ignore[arg-type]
     with pytest.raises(ConfigurationError, match="topic name must be"):
@@ -177,18 +177,19 @@ def test_a_topic_is_given_as_a_topic(app: Reliamq) -> None:
 
 
 @pytest.mark.parametrize(
-    ("options", "said"),
+    ("options", "expected"),
     [
         ({"attempts": "3"}, "attempts must be a whole number, not str '3'"),
         ({"attempts": 0}, "attempts must be at least 1, not int 0"),
         ({"first": 1.5}, r"first must be a timedelta, not float 1.5; write timedelta\(seconds=1.5\)"),
-        ({"first": -hour}, "first must not be negative"),
-        ({"first": hour}, "ceiling must be at least first=1:00:00, not timedelta"),
+        ({"first": -HOUR}, "first must not be negative"),
+        ({"first": HOUR}, "ceiling must be at least first=1:00:00, not timedelta"),
         ({"ceiling": 60}, "ceiling must be a timedelta"),
         ({"keep_order_up_to": 60}, "keep_order_up_to must be a timedelta"),
         ({"factor": "2"}, "factor must be a number from 1 on, not str '2'"),
         ({"factor": float("nan")}, "factor must be a number from 1 on"),
         ({"factor": float("inf")}, "factor must be a number from 1 on"),
+        ({"factor": 0.5}, "factor must be a number from 1 on"),
         ({"jitter": 1.1}, "jitter must be a number from 0 to 1"),
         ({"never": ValueError}, r"never must be a tuple of exception classes, such as \(ValueError,\), not the class"),
         ({"never": [ValueError]}, "never must be a tuple of exception classes"),
@@ -199,8 +200,8 @@ def test_a_topic_is_given_as_a_topic(app: Reliamq) -> None:
         ({"on": {"ValueError": Backoff()}}, "a key of on must be an exception class, not str 'ValueError'"),
     ],
 )
-def test_a_wrong_retry_policy_is_refused_when_it_is_made(options: dict[str, Any], said: str) -> None:
-    with pytest.raises(ConfigurationError, match=f"^Backoff: {said}"):
+def test_an_invalid_retry_policy_is_refused_on_construction(options: dict[str, Any], expected: str) -> None:
+    with pytest.raises(ConfigurationError, match=f"^Backoff: {expected}"):
         Backoff(**options)
 
 
@@ -212,15 +213,15 @@ async def one_argument(delivery: Delivery) -> None: ...
 
 
 @pytest.mark.parametrize(
-    ("middleware", "said"),
+    ("middleware", "expected"),
     [
         (None, "middleware must be an async def .*, not None"),
         (sync_middleware, "middleware must be an async def .*, not function"),
         (one_argument, "middleware one_argument must take two arguments"),
     ],
 )
-def test_a_middleware_that_could_not_run_is_refused(app: Reliamq, middleware: Any, said: str) -> None:
-    with pytest.raises(ConfigurationError, match=said):
+def test_a_middleware_that_could_not_run_is_refused(app: Reliamq, middleware: Any, expected: str) -> None:
+    with pytest.raises(ConfigurationError, match=expected):
         app.middleware(middleware)
 
 
@@ -236,7 +237,7 @@ class Middleware:
 @pytest.mark.parametrize(
     "middleware", [with_more, Middleware(), Middleware().method, functools.partial(with_more, more=2)]
 )
-def test_whatever_is_called_as_an_async_def_is_a_middleware(app: Reliamq, middleware: Any) -> None:
+def test_any_async_callable_is_accepted_as_middleware(app: Reliamq, middleware: Any) -> None:
     assert app.middleware(middleware) is middleware
 
 
@@ -251,19 +252,19 @@ async def returning(app: Reliamq) -> None: ...
 
 
 @pytest.mark.parametrize(
-    ("lifespan", "said"),
+    ("lifespan", "expected"),
     [
         ("x", "lifespan must be a function decorated with @asynccontextmanager, not str 'x'"),
         (undecorated, "lifespan undecorated must be decorated with @asynccontextmanager"),
         (returning, "lifespan returning must be decorated with @asynccontextmanager"),
     ],
 )
-def test_a_lifespan_that_is_none_is_refused(lifespan: Any, said: str) -> None:
-    with pytest.raises(ConfigurationError, match=said):
+def test_an_invalid_lifespan_is_refused(lifespan: Any, expected: str) -> None:
+    with pytest.raises(ConfigurationError, match=expected):
         Reliamq(Settings(broker=f"memory://{uuid.uuid4()}"), lifespan=lifespan)
 
 
-async def test_a_lifespan_that_gives_no_context_manager_is_refused_on_opening() -> None:
+async def test_a_lifespan_that_returns_no_context_manager_is_refused_on_opening() -> None:
     app = Reliamq(Settings(broker=f"memory://{uuid.uuid4()}"), lifespan=lambda _: 3)  # type: ignore[arg-type,return-value]
 
     with pytest.raises(ConfigurationError, match=r"lambda.* must be decorated with @asynccontextmanager .*, not int 3"):
@@ -272,7 +273,7 @@ async def test_a_lifespan_that_gives_no_context_manager_is_refused_on_opening() 
 
 
 @pytest.mark.parametrize("settings", ["embedded:///x.db", 0, {}])
-def test_settings_are_given_as_settings(settings: Any) -> None:
+def test_the_settings_must_be_a_settings_object(settings: Any) -> None:
     with pytest.raises(ConfigurationError, match=r"Reliamq: settings must be Settings, such as Settings\(broker="):
         Reliamq(settings)
 
@@ -283,7 +284,7 @@ def test_settings_are_given_as_settings(settings: Any) -> None:
 class Client: ...
 
 
-def test_what_cannot_be_provided_is_refused(app: Reliamq) -> None:
+def test_an_invalid_provided_type_or_value_is_refused(app: Reliamq) -> None:
     with pytest.raises(ConfigurationError, match="the type of the parameter must be a class, not str 'Client'"):
         app.provide("Client", Client())  # type: ignore[arg-type]
     with pytest.raises(ConfigurationError, match=r"the value for Client must be a Client, .*, not int 3"):
@@ -307,19 +308,21 @@ def open_plain() -> Iterator[Client]:
 @pytest.mark.parametrize(
     "value", [Client(), Client, lambda: Client(), make_async, open_async, open_plain, open_async(), open_plain()]
 )
-async def test_a_value_is_provided_ready_made_made_or_entered(app: Reliamq, orders: Topic[Order], value: Any) -> None:
+async def test_a_provided_value_can_be_an_instance_a_factory_or_a_context_manager(
+    app: Reliamq, orders: Topic[Order], value: Any
+) -> None:
     app.provide(Client, value)
-    given: list[object] = []
+    received: list[object] = []
 
     @app.handler(orders, group="g", effects="repeatable")
     async def handle(order: Order, client: Client) -> None:
-        given.append(client)
+        received.append(client)
 
     async with working(app):
         await orders.publish(Order(number=1))
-        await eventually(lambda: bool(given))
+        await eventually(lambda: received)
 
-    assert isinstance(given[0], Client)
+    assert isinstance(received[0], Client)
 
 
 @asynccontextmanager
@@ -327,7 +330,7 @@ async def open_wrong() -> AsyncIterator[int]:
     yield 3
 
 
-async def test_a_value_of_another_type_than_promised_stops_the_worker(app: Reliamq, orders: Topic[Order]) -> None:
+async def test_a_provided_value_of_the_wrong_type_stops_the_worker(app: Reliamq, orders: Topic[Order]) -> None:
     app.provide(Client, open_wrong)  # type: ignore[arg-type]
     app.handler(orders, group="g", effects="repeatable")(coroutine)
 

@@ -1,10 +1,14 @@
-"""A worker loads what its application uses, and nothing else: each process pays for it at every start."""
+"""A worker imports only the modules that its application uses, because imports slow down every start."""
 
 from __future__ import annotations
 
 import subprocess
 import sys
 from pathlib import Path
+
+import pytest
+
+from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 
 PROGRAM = """
 import sys
@@ -36,10 +40,13 @@ CLIENTS = {"aiokafka", "aio_pika", "aiormq", "redis", "asyncpg", "psycopg", "aio
 TOOLS = {"typer", "rich", "pytest"}
 
 
+@pytest.mark.full
 def test_a_worker_without_a_database_loads_no_sqlalchemy_and_no_client_of_another_broker(tmp_path: Path) -> None:
     (tmp_path / "reliamq.toml").write_text('broker = "embedded:///broker.db"')
 
-    done = subprocess.run([sys.executable, "-c", PROGRAM], cwd=tmp_path, capture_output=True, text=True, timeout=60)
+    done = subprocess.run(
+        [sys.executable, "-c", PROGRAM], cwd=tmp_path, capture_output=True, text=True, timeout=PROGRAM_TIMEOUT_SECONDS
+    )
 
     assert done.returncode == 0, done.stderr
     loaded = {name.partition(".")[0] for name in done.stdout.split()}

@@ -17,17 +17,19 @@ from reliamq import BrokerUnavailable, ConfigurationError, DurabilityError, Reli
 from reliamq.settings import PublisherSettings, Settings
 from reliamq.spi import Backend, Durability, NotPermitted, Unroutable
 from tests.support.local_app import Order
+from tests.support.tiers import full
+from tests.support.timeouts import TIMEOUT_SECONDS
 
 pytestmark = pytest.mark.anyio
 
 
-async def test_an_exception_in_the_block_leaves_it_unchanged(app: Reliamq) -> None:
+async def test_an_exception_in_the_block_propagates_unchanged(app: Reliamq) -> None:
     with pytest.raises(ValueError, match="mine"):
         async with app:
             raise ValueError("mine")
 
 
-async def test_publishing_outside_the_block_says_what_to_do(app: Reliamq) -> None:
+async def test_publishing_outside_the_block_explains_the_fix(app: Reliamq) -> None:
     orders = app.topic("orders", Order, groups=["g"])
 
     with pytest.raises(ConfigurationError, match="async with app"):
@@ -35,17 +37,17 @@ async def test_publishing_outside_the_block_says_what_to_do(app: Reliamq) -> Non
 
 
 @pytest.mark.parametrize(
-    ("deadline", "said"),
+    ("deadline", "expected"),
     [
         (5, r"deadline must be a timedelta, not int 5; write timedelta\(seconds=5\)"),
         (timedelta(-1), "deadline must be greater than zero"),
     ],
 )
-async def test_a_deadline_that_is_none_is_refused(app: Reliamq, deadline: Any, said: str) -> None:
+async def test_an_invalid_deadline_is_refused(app: Reliamq, deadline: Any, expected: str) -> None:
     orders = app.topic("orders", Order, groups=["g"])
 
     async with app:
-        with pytest.raises(ConfigurationError, match=f"topic 'orders': {said}"):
+        with pytest.raises(ConfigurationError, match=f"topic 'orders': {expected}"):
             await orders.publish(Order(number=1), deadline=deadline)
 
 
@@ -58,20 +60,21 @@ async def test_a_topic_without_a_group_is_unroutable(app: Reliamq) -> None:
             await orders.publish(Order(number=1))
 
 
-async def test_a_thread_may_be_the_first_to_publish(app: Reliamq) -> None:
-    """P2: the publisher took the thread's event loop for its own, and the caller was never told."""
+@pytest.mark.parametrize("rounds", [2, *full(10)])
+async def test_a_thread_may_be_the_first_to_publish(app: Reliamq, rounds: int) -> None:
+    """P2: the publisher must not bind itself to the thread's event loop, or the caller would hang."""
     orders = app.topic("orders", Order, groups=["g"])
 
     async def publish(number: int) -> None:
         await orders.publish(Order(number=number))
 
-    for number in range(10):
+    for number in range(rounds):
         async with app:
-            with anyio.fail_after(10):
+            with anyio.fail_after(TIMEOUT_SECONDS):
                 await asyncio.to_thread(asyncio.run, publish(number))
 
 
-async def test_another_task_may_close_an_application_than_opened_it(app: Reliamq) -> None:
+async def test_one_task_can_open_an_application_and_another_can_close_it(app: Reliamq) -> None:
     """As the fixtures of pytest-asyncio do."""
     orders = app.topic("orders", Order, groups=["g"])
 
@@ -81,20 +84,21 @@ async def test_another_task_may_close_an_application_than_opened_it(app: Reliamq
 
 
 async def test_an_application_is_opened_once_at_a_time(app: Reliamq) -> None:
-    """The first to leave closed the publisher of the other."""
+    """Otherwise, the first block to exit would close the publisher of the other."""
 
     async def use() -> None:
         async with app:
             await anyio.sleep(0.01)
 
     outcomes = await asyncio.gather(use(), use(), return_exceptions=True)
-    assert [type(one) for one in outcomes] == [type(None), ConfigurationError]
+    assert [type(outcome) for outcome in outcomes] == [type(None), ConfigurationError]
     await use()
 
 
 async def test_an_application_is_not_opened_while_it_closes(broker: str) -> None:
-    """The end of the first took away the publisher of the second."""
-    closing, may_close = anyio.Event(), anyio.Event()
+    """Otherwise, the shutdown would close the new publisher."""
+    closing = anyio.Event()
+    may_close = anyio.Event()
 
     @asynccontextmanager
     async def lifespan(_: Reliamq) -> AsyncIterator[None]:
@@ -117,11 +121,11 @@ async def test_an_application_is_not_opened_while_it_closes(broker: str) -> None
 async def test_a_thousand_callers_each_get_their_own_outcome(app: Reliamq) -> None:
     """P2"""
     orders = app.topic("orders", Order, groups=["g"])
-    nowhere = app.topic("nowhere", Order)
+    unroutable = app.topic("nowhere", Order)
     outcomes: dict[int, str] = {}
 
     async def publish(number: int) -> None:
-        topic = nowhere if number % 3 == 0 else orders
+        topic = unroutable if number % 3 == 0 else orders
         try:
             await topic.publish(Order(number=number))
             outcomes[number] = "confirmed"
@@ -135,7 +139,7 @@ async def test_a_thousand_callers_each_get_their_own_outcome(app: Reliamq) -> No
     assert outcomes == {number: "unroutable" if number % 3 == 0 else "confirmed" for number in range(1000)}
 
 
-async def test_a_broker_too_weak_for_the_required_durability_is_refused_by_name(tmp_path: Path) -> None:
+async def test_a_broker_below_the_required_durability_is_refused(tmp_path: Path) -> None:
     """S3"""
     app = Reliamq(Settings(broker=f"embedded:///{tmp_path}/b.db", durability=Durability.REPLICATED))
     app.topic("orders", Order, groups=["g"])
@@ -145,7 +149,7 @@ async def test_a_broker_too_weak_for_the_required_durability_is_refused_by_name(
             pass
 
 
-async def test_a_foreign_file_is_refused_and_left_alone(tmp_path: Path) -> None:
+async def test_an_unrelated_file_is_refused_and_not_modified(tmp_path: Path) -> None:
     path = tmp_path / "notes.txt"
     path.write_text("dear diary, " * 100)
     app = Reliamq(Settings(broker=f"embedded:///{path}"))
@@ -158,7 +162,7 @@ async def test_a_foreign_file_is_refused_and_left_alone(tmp_path: Path) -> None:
     assert path.read_text().startswith("dear diary")
 
 
-async def test_a_cancelled_publish_leaves_the_others_alone(app: Reliamq) -> None:
+async def test_a_cancelled_publish_does_not_affect_others(app: Reliamq) -> None:
     orders = app.topic("orders", Order, groups=["g"])
     async with app:
         with anyio.move_on_after(0):
@@ -170,23 +174,23 @@ async def test_a_cancelled_publish_leaves_the_others_alone(app: Reliamq) -> None
 
 async def test_a_deadline_that_passes_leaves_the_message_unconfirmed(tmp_path: Path) -> None:
     """P6"""
-    app = Reliamq(Settings(broker=f"embedded:///{tmp_path}/b.db"))
+    app = Reliamq(Settings(broker=f"embedded:///{tmp_path}/b.db?patience_seconds=600"))
     orders = app.topic("orders", Order, groups=["g"])
     async with app:
         await orders.publish(Order(number=0))
-        foreign = sqlite3.connect(tmp_path / "b.db", isolation_level=None)
-        foreign.execute("BEGIN IMMEDIATE")
+        external = sqlite3.connect(tmp_path / "b.db", isolation_level=None)
+        external.execute("BEGIN IMMEDIATE")
         try:
-            with anyio.fail_after(5):
+            with anyio.fail_after(TIMEOUT_SECONDS):
                 with pytest.raises((Unconfirmed, ReliamqError)):
                     await orders.publish(Order(number=1), deadline=timedelta(seconds=0.5))
         finally:
-            foreign.execute("ROLLBACK")
-            foreign.close()
+            external.execute("ROLLBACK")
+            external.close()
         await orders.publish(Order(number=2))
 
 
-async def test_closing_says_by_id_what_stayed_unconfirmed_and_no_caller_hangs(
+async def test_closing_logs_the_unconfirmed_ids_and_no_caller_hangs(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """P7"""
@@ -194,28 +198,28 @@ async def test_closing_says_by_id_what_stayed_unconfirmed_and_no_caller_hangs(
     app = Reliamq(Settings(broker=f"embedded:///{tmp_path}/b.db", publisher=quick))
     orders = app.topic("orders", Order, groups=["g"])
     errors: list[Unconfirmed] = []
-    foreign = sqlite3.connect(tmp_path / "b.db", isolation_level=None)
+    external = sqlite3.connect(tmp_path / "b.db", isolation_level=None)
 
     async def publish() -> None:
         try:
             await orders.publish(Order(number=1), id="the-one")
         except Unconfirmed as error:
             errors.append(error)
-            foreign.execute("ROLLBACK")
+            external.execute("ROLLBACK")
 
-    with anyio.fail_after(30):
+    with anyio.fail_after(TIMEOUT_SECONDS):
         async with anyio.create_task_group() as tasks, app:
             await orders.publish(Order(number=0))
-            foreign.execute("BEGIN IMMEDIATE")
+            external.execute("BEGIN IMMEDIATE")
             tasks.start_soon(publish)
-            await anyio.sleep(0.2)
-    foreign.close()
+            await anyio.wait_all_tasks_blocked()
+    external.close()
 
     assert [error.message_id for error in errors] == ["the-one"]
     assert "closed with 1 unconfirmed: the-one" in caplog.text
 
 
-class Forbidding:
+class WithoutReadPermission:
     """A broker whose user may do everything but consume."""
 
     def __init__(self, backend: Backend) -> None:
@@ -228,19 +232,20 @@ class Forbidding:
     async def subscription(self, *_: object, **__: object) -> AsyncIterator[Self]:
         yield self
 
-    lease_seconds, withholds = 60.0, False
+    lease_seconds = 60.0
+    withholds = False
 
     async def receive(self, *_: object, **__: object) -> NoReturn:
         raise NotPermitted("broker://b", "Read on group 'g'", "grant it")
 
 
-async def test_a_worker_whose_user_may_not_consume_ends_at_once_with_the_right_that_is_missing(tmp_path: Path) -> None:
+async def test_a_worker_without_permission_to_consume_fails_immediately(tmp_path: Path) -> None:
     settings = Settings(broker=f"embedded:///{tmp_path}/b.db")
-    app = Reliamq(settings, backend=Forbidding(Reliamq(settings).backend))  # type: ignore[arg-type]
+    app = Reliamq(settings, backend=WithoutReadPermission(Reliamq(settings).backend))  # type: ignore[arg-type]
 
     @app.handler(app.topic("orders", Order), group="g", effects="repeatable")
     async def handle(order: Order) -> None: ...
 
-    with anyio.fail_after(10), pytest.RaisesGroup(NotPermitted, flatten_subgroups=True):
+    with anyio.fail_after(TIMEOUT_SECONDS), pytest.RaisesGroup(NotPermitted, flatten_subgroups=True):
         async with app:
             await app.run_worker(anyio.Event())

@@ -1,4 +1,4 @@
-"""What an application writes to its log: enough to act on, once."""
+"""The log has enough detail to act on, and does not repeat it."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ from tests.support.waiting import eventually
 pytestmark = pytest.mark.anyio
 
 
+@pytest.mark.usefixtures("virtual_time")
 async def test_a_failure_is_logged_with_its_traceback_and_its_repetitions_in_one_line_each(
     app: Reliamq, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -38,14 +39,16 @@ async def test_a_failure_is_logged_with_its_traceback_and_its_repetitions_in_one
             await orders.publish(Order(number=number), id=f"order-{number}")
         await eventually(lambda: caplog.text.count("next: dead letter") == 10)
 
-    failures = [one for one in caplog.records if one.name == "reliamq.consuming" and one.levelname == "WARNING"]
+    failures = [
+        record for record in caplog.records if record.name == "reliamq.consuming" and record.levelname == "WARNING"
+    ]
     assert len(failures) == 30
-    shown = [one for one in failures if one.exc_info]
-    assert len(shown) == 2
-    for one in shown:
-        assert re.match(r"message order-\d \(Order\), topic orders, group ", one.getMessage())
-        assert "attempt 1: KeyError: 'no such account'; next: again in 0.0 s" in one.getMessage()
-        lines = logging.Formatter().formatException(one.exc_info).splitlines()  # type: ignore[arg-type]
+    with_traceback = [record for record in failures if record.exc_info]
+    assert len(with_traceback) == 2
+    for record in with_traceback:
+        assert re.match(r"message order-\d \(Order\), topic orders, group ", record.getMessage())
+        assert "attempt 1: KeyError: 'no such account'; next: again in 0.0 s" in record.getMessage()
+        lines = logging.Formatter().formatException(record.exc_info).splitlines()  # type: ignore[arg-type]
         assert "in charge" in lines[1]
         assert lines[-1] == "KeyError: 'no such account'"
 
@@ -71,10 +74,11 @@ async def test_the_warning_for_a_deliberate_failure_has_no_traceback(
 
 
 class Audited:
-    """A backend whose audit finds what it is told."""
+    """A backend whose audit returns the given findings."""
 
     def __init__(self, backend: Any, findings: Sequence[Finding]) -> None:
-        self._backend, self._findings = backend, findings
+        self._backend = backend
+        self._findings = findings
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._backend, name)
@@ -96,9 +100,7 @@ def finding(severity: Severity, subject: str, fix: str = "Do it.") -> Finding:
     return Finding(severity, subject, "copies", "1", "3", "A long story." * 20, fix)
 
 
-async def test_a_start_says_in_one_line_how_much_the_audit_found(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_startup_summarizes_the_audit_in_one_line(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     findings = [finding(Severity.RISKS, f"queue {number}") for number in range(8)]
     findings += [finding(Severity.NOTE, f"note {number}") for number in range(4)]
     findings += [finding(Severity.NOTE, "topic bills", "Run reliamq adopt MODULE:APP bills")]
@@ -108,13 +110,14 @@ async def test_a_start_says_in_one_line_how_much_the_audit_found(
     async with Reliamq(settings, backend=backend) as app:  # type: ignore[arg-type]
         assert not app.topics
 
-    (entry,) = [one.getMessage() for one in caplog.records]
+    (entry,) = [record.getMessage() for record in caplog.records]
     assert entry == (
         "the audit of the broker found 8 risks-messages, 5 note, such as queue 0: copies is 1, required 3; "
         "why, and what to do: reliamq audit MODULE:APP"
     )
 
 
+@pytest.mark.usefixtures("virtual_time")
 async def test_an_unavailable_store_is_logged_once_and_not_for_every_message(app, caplog):
     orders = app.topic("orders", Order)
     attempts = []

@@ -1,4 +1,4 @@
-"""What is wrong with a handler or a topic is said when it is declared, with the name of the parameter."""
+"""An invalid handler or topic is refused when it is declared, and the error names the parameter."""
 
 import uuid
 
@@ -8,7 +8,7 @@ from pydantic import BaseModel
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
-from reliamq import Backoff, ConfigurationError, FencingToken, Reliamq
+from reliamq import ConfigurationError, FencingToken, Reliamq
 from reliamq.handlers import Effects
 from reliamq.idempotency import MemoryLeaseStore
 from reliamq.settings import Settings
@@ -21,10 +21,10 @@ def app() -> Reliamq:
     return Reliamq(Settings(broker=f"memory://{uuid.uuid4()}"))
 
 
-class Stranger: ...
+class Client: ...
 
 
-def wrong_type(order: Order, stranger: Stranger) -> None: ...
+def wrong_type(order: Order, client: Client) -> None: ...
 def no_annotation(order: Order, extra) -> None: ...  # type: ignore[no-untyped-def]
 def no_message(session: Session) -> None: ...
 def two_messages(order: Order, other: Order) -> None: ...
@@ -36,7 +36,7 @@ def star(order: Order, *rest: int) -> None: ...
 @pytest.mark.parametrize(
     ("function", "parameter"),
     [
-        (wrong_type, "stranger"),
+        (wrong_type, "client"),
         (no_annotation, "extra"),
         (no_message, None),
         (two_messages, "other"),
@@ -79,7 +79,7 @@ def test_a_handler_stays_a_plain_function(app: Reliamq) -> None:
 
 def test_a_provided_type_fills_a_parameter(app: Reliamq) -> None:
     orders = app.topic("orders", Order)
-    app.provide(Stranger, Stranger())
+    app.provide(Client, Client())
 
     app.handler(orders, group="g", effects="repeatable")(wrong_type)
 
@@ -89,15 +89,6 @@ def test_two_topics_of_one_name_are_refused(app: Reliamq) -> None:
 
     with pytest.raises(ConfigurationError, match="two topics named 'orders'"):
         app.topic("orders", Cancelled)
-
-
-@pytest.mark.parametrize(
-    ("arguments", "name"),
-    [({"attempts": 0}, "attempts"), ({"factor": 0.5}, "factor"), ({"jitter": 2}, "jitter")],
-)
-def test_a_retry_policy_out_of_range_names_its_field(arguments: dict[str, float], name: str) -> None:
-    with pytest.raises(ConfigurationError, match=name):
-        Backoff(**arguments)  # type: ignore[arg-type]
 
 
 def test_a_key_of_an_unsupported_type_is_refused(app: Reliamq) -> None:
@@ -123,7 +114,7 @@ def test_a_model_of_another_topic_is_refused(app: Reliamq) -> None:
 
 
 @pytest.mark.parametrize("effects", ["transaction", "lease"])
-def test_a_handler_that_needs_a_database_says_so_when_the_application_opens(app: Reliamq, effects: Effects) -> None:
+def test_opening_fails_if_a_handler_needs_a_missing_database(app: Reliamq, effects: Effects) -> None:
     orders = app.topic("orders", Order)
 
     @app.handler(orders, group="g", effects=effects)
@@ -137,7 +128,7 @@ def test_a_handler_that_needs_a_database_says_so_when_the_application_opens(app:
         anyio.run(run)
 
 
-def test_leases_in_a_store_of_their_own_need_no_database() -> None:
+def test_a_separate_lease_store_needs_no_database() -> None:
     app = Reliamq(Settings(broker=f"memory://{uuid.uuid4()}"), lease_store=MemoryLeaseStore())
     orders = app.topic("orders", Order)
 
@@ -151,7 +142,7 @@ def test_leases_in_a_store_of_their_own_need_no_database() -> None:
     anyio.run(run)
 
 
-def test_leases_at_a_url_need_no_database_and_one_that_keeps_none_is_refused() -> None:
+def test_a_lease_url_whose_backend_cannot_store_leases_is_refused() -> None:
     app = Reliamq(Settings(broker=f"memory://{uuid.uuid4()}", leases="memory://leases"))
     orders = app.topic("orders", Order)
 
@@ -183,6 +174,6 @@ def test_a_model_can_name_its_messages(app: Reliamq) -> None:
     assert app.topic("named", Named).message(Named(number=1)).type == "order.named"
 
 
-def test_a_handler_without_effects_is_told_the_choices(app):
+def test_the_error_for_missing_effects_lists_the_choices(app):
     with pytest.raises(TypeError, match=r'needs effects=.*"transaction".*"lease".*"repeatable"'):
         app.handler(app.topic("orders", Order), group="billing")

@@ -98,7 +98,7 @@ def test_a_handler_that_would_never_run_is_refused(parent):
         router.include_router(Router())
 
 
-def test_mistakes_are_named(app):
+def test_invalid_uses_of_a_router_raise_clear_errors(app):
     orders = Topic("orders", Order)
     router = Router()
 
@@ -171,6 +171,7 @@ async def test_a_worker_runs_its_selection_and_the_other_messages_wait(app, sele
     assert sorted(seen) == ["orders/billing", "orders/mail", "refunds/billing"]
 
 
+@pytest.mark.usefixtures("virtual_time")
 async def test_only_workers_that_handle_a_schedule_add_its_runs(app):
     """Otherwise, the runs would pile up on the broker in spite of `missed="latest"`."""
     runs = []
@@ -179,7 +180,7 @@ async def test_only_workers_that_handle_a_schedule_add_its_runs(app):
 
     async with app:
         async with running(partial(app.run_worker, groups=["schedule.selected"]), app.run_relay):
-            await eventually(lambda: bool(runs))
+            await eventually(lambda: runs)
         status = await app.status()
 
     assert set(runs) == {"selected"}

@@ -1,4 +1,4 @@
-"""The bridge that tests kill.  Its topics have the names of the test."""
+"""The bridge that tests kill. The test chooses the names of its topics."""
 
 from __future__ import annotations
 
@@ -13,8 +13,12 @@ from tests.support.broker_app import Order
 
 def with_topics(name: str, settings: Settings | None = None) -> tuple[Reliamq, Topic[Order], Topic[Order]]:
     app = Reliamq(settings)
-    old = app.topic(f"{name}-old", Order, key=lambda one: one.account, groups=["bridge"], broker="legacy")
-    return app, old, app.topic(f"{name}-new", Order, key=lambda one: one.account, groups=["shipping"], broker="events")
+    old = app.topic(f"{name}-old", Order, key=lambda order: order.account, groups=["bridge"], broker="legacy")
+    return (
+        app,
+        old,
+        app.topic(f"{name}-new", Order, key=lambda order: order.account, groups=["shipping"], broker="events"),
+    )
 
 
 def bridge(name: str) -> Reliamq:

@@ -1,4 +1,4 @@
-"""An application with a topic on each of two brokers, of which one is a Redis that a test can take away."""
+"""An application with a topic on each of two brokers, one of which is a Redis that a test can disconnect."""
 
 from __future__ import annotations
 
@@ -17,10 +17,11 @@ from tests.support.broker_app import Order
 from tests.support.servers.cluster import free_ports
 from tests.support.servers.own_redis import PORTS, OwnServer
 from tests.support.servers.proxy import Proxy
+from tests.support.waiting import eventually
 
 
 @dataclass(frozen=True)
-class Far:
+class ProxiedRedis:
     """A single Redis behind a proxy."""
 
     server: OwnServer
@@ -28,39 +29,47 @@ class Far:
 
     @property
     def url(self) -> str:
-        return f"redis://127.0.0.1:{self.proxy.listen}?lanes=2&member_timeout_seconds=2&request_timeout_seconds=2"
+        return f"redis://127.0.0.1:{self.proxy.listen}?partitions=2&member_timeout_seconds=5&request_timeout_seconds=5"
 
 
 @pytest.fixture
-def far(tmp_path: Path) -> Iterator[Far]:
+def remote(tmp_path: Path) -> Iterator[ProxiedRedis]:
     server = OwnServer(tmp_path / "redis", "redis")
     try:
         with Proxy(free_ports(1, PORTS)[0], server.port) as proxy:
-            yield Far(server, proxy)
+            yield ProxiedRedis(server, proxy)
     finally:
         server.process.kill()
 
 
 class Shop:
-    """Has the topic ``near`` on an embedded broker, and ``far`` on ``legacy``.  Negative orders are given up."""
+    """Has the topic `local` on an embedded broker, and `remote` on `legacy`. Negative orders are dead-lettered."""
 
     def __init__(
-        self, folder: Path, legacy: str, *, far: str = "far", far_durability: str | None = "development", **more: Any
+        self,
+        folder: Path,
+        legacy: str,
+        *,
+        remote: str = "remote",
+        remote_durability: str | None = "development",
+        **settings: Any,
     ) -> None:
-        urls = {"broker": f"embedded:///{folder}/near.db", "database": f"sqlite:///{folder}/shop.db"}
-        self.app = app = Reliamq(load_settings(**urls, brokers={"legacy": legacy}, **more))
-        self.near = app.topic("near", Order, key=lambda one: one.account)
-        self.far = app.topic(far, Order, key=lambda one: one.account, broker="legacy", durability=far_durability)
-        self.handled: dict[str, list[int]] = {"near": [], far: []}
+        urls = {"broker": f"embedded:///{folder}/local.db", "database": f"sqlite:///{folder}/shop.db"}
+        self.app = app = Reliamq(load_settings(**urls, brokers={"legacy": legacy}, **settings))
+        self.local = app.topic("local", Order, key=lambda order: order.account)
+        self.remote = app.topic(
+            remote, Order, key=lambda order: order.account, broker="legacy", durability=remote_durability
+        )
+        self.handled: dict[str, list[int]] = {"local": [], remote: []}
         for name in self.handled:
             self._handle(name)
 
     def _handle(self, topic: str) -> None:
         @self.app.handler(self.app.topics[topic], group="g", effects="repeatable")
-        async def handle(one: Order) -> None:
-            if one.number < 0:
+        async def handle(order: Order) -> None:
+            if order.number < 0:
                 raise DeadLetter("it is negative")
-            self.handled[topic].append(one.number)
+            self.handled[topic].append(order.number)
 
     async def add(self, numbers: range, *topics: str) -> None:
         async with self.app.transaction() as session:
@@ -68,14 +77,15 @@ class Shop:
                 for topic in topics:
                     outbox.add(session, self.app.topics[topic], order(number))
 
-    async def dead(self) -> list[str]:
-        async with self.app.dead_letters() as desk:
-            return [one.message.topic for one in await desk.list()]
+    async def dead_letter_topics(self) -> list[str]:
+        async with self.app.dead_letters() as queue:
+            return [record.message.topic for record in await queue.list()]
 
-    async def until_dead(self, *topics: str) -> None:
-        with anyio.fail_after(60):
-            while sorted(await self.dead()) != sorted(topics):
-                await anyio.sleep(0.05)
+    async def wait_for_dead_letters(self, *topics: str) -> None:
+        async def has_dead_letters() -> bool:
+            return sorted(await self.dead_letter_topics()) == sorted(topics)
+
+        await eventually(has_dead_letters)
 
 
 def order(number: int) -> Order:

@@ -1,4 +1,4 @@
-"""A bridge from one broker to another gives each message one effect, and its example and its page are true."""
+"""A bridge from one broker to another has exactly-once effects, and its example and guide work."""
 
 from __future__ import annotations
 
@@ -59,7 +59,8 @@ def until_killed(folder: Path, name: str, brokers: Mapping[str, str]) -> Iterato
 
 
 async def check_bridge(folder: Path, brokers: dict[str, str], *, messages: int, kills: int) -> None:
-    name, file = f"test-{uuid.uuid4()}", folder / "shipping.db"
+    name = f"test-{uuid.uuid4()}"
+    file = folder / "shipping.db"
     app, old, new = with_topics(name, Settings(brokers=brokers, database=f"sqlite:///{file}"))
 
     @app.handler(new, group="shipping", effects="transaction")
@@ -73,46 +74,47 @@ async def check_bridge(folder: Path, brokers: dict[str, str], *, messages: int, 
     def has_more_than(count: int) -> bool:
         return len(shipped()) > count
 
+    async def is_drained() -> bool:
+        return not any(group.unfinished for group in (await app.status()).groups or ()) and not has_outbox_rows(folder)
+
     async with app:
         async with app.transaction() as session:
             await session.execute(text("CREATE TABLE shipped (number INTEGER)"))
         async with running_worker(app):
-            for turn in range(kills):
-                await publish(app, old.name, range(turn * messages, (turn + 1) * messages), ACCOUNTS)
+            for kill in range(kills):
+                await publish(app, old.name, range(kill * messages, (kill + 1) * messages), ACCOUNTS)
                 with until_killed(folder, name, brokers):  # they die as soon as new messages get through
-                    await eventually(partial(has_more_than, max(len(shipped()), turn * messages)), 120)
-            with until_killed(folder, name, brokers), anyio.fail_after(120):
+                    await eventually(partial(has_more_than, max(len(shipped()), kill * messages)), 120)
+            with until_killed(folder, name, brokers):
                 await eventually(partial(has_more_than, kills * messages - 1), 120)
-                while any(one.unfinished for one in (await app.status()).groups or ()) or waits(folder):
-                    await anyio.sleep(0.2)
+                await eventually(is_drained, 120)
 
     for account in range(ACCOUNTS):
-        assert [one for one in shipped() if one % ACCOUNTS == account] == list(
+        assert [number for number in shipped() if number % ACCOUNTS == account] == list(
             range(account, kills * messages, ACCOUNTS)
         )
 
 
-def waits(folder: Path) -> bool:
+def has_outbox_rows(folder: Path) -> bool:
     with closing(sqlite3.connect(folder / "bridge.db", timeout=30)) as database:
         return database.execute("SELECT 1 FROM reliamq_outbox").fetchone() is not None
 
 
 @pytest.mark.anyio
 @pytest.mark.xdist_group("redis")
-async def test_a_bridge_that_is_killed_gives_each_message_one_effect_in_order(
-    tmp_path: Path, redis: RedisServers
-) -> None:
-    events = f"{redis.url}?lanes=2{on_redis(redis).query}"
+@pytest.mark.full("core")
+async def test_a_killed_bridge_applies_each_message_once_and_in_order(tmp_path: Path, redis: RedisServers) -> None:
+    events = on_redis(redis).url_with(partitions=2)
     await check_bridge(tmp_path, {"legacy": f"embedded:///{tmp_path}/old.db", "events": events}, messages=100, kills=1)
 
 
 @pytest.mark.anyio
 @pytest.mark.soak
 @pytest.mark.xdist_group("rabbitmq")
-async def test_a_bridge_from_rabbitmq_to_kafka_that_is_killed_gives_each_message_one_effect_in_order(
+async def test_a_killed_bridge_from_rabbitmq_to_kafka_applies_each_message_once_and_in_order(
     tmp_path: Path, rabbitmq: RabbitmqCluster
 ) -> None:
-    legacy = f"{rabbitmq.url}?lanes=2{on_rabbitmq(rabbitmq).query}"
+    legacy = on_rabbitmq(rabbitmq).url_with(partitions=2)
     with ExitStack() as stack:
         # A test can reserve only one shared cluster. On the other, concurrent tests would delete its topics.
         kafka_url = await anyio.to_thread.run_sync(own_cluster, KafkaCluster, tmp_path / "kafka", stack)
@@ -120,6 +122,7 @@ async def test_a_bridge_from_rabbitmq_to_kafka_that_is_killed_gives_each_message
         await check_bridge(tmp_path, {"legacy": legacy, "events": events}, messages=400, kills=5)
 
 
+@pytest.mark.full
 def test_the_readme_of_the_example_runs_as_it_is_written(tmp_path: Path) -> None:
     folder = shutil.copytree(ROOT / "examples" / "bridge", tmp_path / "bridge", ignore=shutil.ignore_patterns("*.db*"))
     readme = (folder / "README.md").read_text()
@@ -142,6 +145,7 @@ def test_the_readme_of_the_example_runs_as_it_is_written(tmp_path: Path) -> None
     assert [open_backend(url).name for url in urls.values()] == ["rabbitmq", "kafka"]  # nothing is connected
 
 
+@pytest.mark.full
 def test_the_bridge_of_the_manual_forwards_an_order(tmp_path: Path) -> None:
     for title in ("reliamq.toml", "bridge.py"):
         (tmp_path / title).write_text(titled("guides/multiple-brokers.md", title))
@@ -149,7 +153,7 @@ def test_the_bridge_of_the_manual_forwards_an_order(tmp_path: Path) -> None:
 
     def unfinished() -> dict[str, int]:
         groups = json.loads(reliamq(tmp_path, "status", "bridge:app", "--json").stdout)["groups"]
-        return {one["topic"]: one["unfinished"] for one in groups}
+        return {group["topic"]: group["unfinished"] for group in groups}
 
     reliamq(tmp_path, "publish", "old-orders", "--file", "order", "--app", "bridge:app").check_returncode()
     with running(tmp_path, "run", "bridge:app"), running(tmp_path, "relay", "bridge:app"):

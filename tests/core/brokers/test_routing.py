@@ -13,7 +13,7 @@ from reliamq.settings import Settings, load_settings
 from reliamq.spi import Durability
 from reliamq.telemetry import names
 from reliamq.telemetry.registry import metrics_registry
-from tests.core.brokers.conftest import Far, Shop, order, serving
+from tests.core.brokers.conftest import ProxiedRedis, Shop, order, serving
 from tests.support.broker_app import Order
 from tests.support.waiting import eventually
 
@@ -23,32 +23,32 @@ pytestmark = pytest.mark.anyio
 async def groups_on(url: str) -> list[str]:
     """Return which of the shop's topics a broker has."""
     app = Reliamq(Settings(broker=url))
-    for name in ("near", "far"):
+    for name in ("local", "remote"):
         app.topic(name, Order, groups=["g"])
-    return [one.topic for one in (await app.status()).groups or ()]
+    return [group.topic for group in (await app.status()).groups or ()]
 
 
 async def test_messages_and_dead_letters_are_on_the_broker_of_their_topic(tmp_path: Path) -> None:
-    shop = Shop(tmp_path, f"embedded:///{tmp_path}/far.db")
+    shop = Shop(tmp_path, f"embedded:///{tmp_path}/remote.db")
     async with serving(shop.app):
-        await shop.near.publish(order(0))
-        await shop.far.publish(order(1))
-        await shop.add(range(2, 4), "near", "far")
-        await shop.add(range(-1, 0), "near", "far")
-        await shop.until_dead("near", "far")
-        async with shop.app.dead_letters() as desk:
-            assert await desk.replay(await desk.list(topic="far")) == 1
-            await shop.until_dead("near", "far")
-            assert await desk.drop(await desk.list()) == 2
+        await shop.local.publish(order(0))
+        await shop.remote.publish(order(1))
+        await shop.add(range(2, 4), "local", "remote")
+        await shop.add(range(-1, 0), "local", "remote")
+        await shop.wait_for_dead_letters("local", "remote")
+        async with shop.app.dead_letters() as queue:
+            assert await queue.replay(await queue.list(topic="remote")) == 1
+            await shop.wait_for_dead_letters("local", "remote")
+            assert await queue.drop(await queue.list()) == 2
 
-    assert shop.handled == {"near": [0, 2, 3], "far": [1, 2, 3]}
-    assert await groups_on(f"embedded:///{tmp_path}/near.db") == ["near"]
-    assert await groups_on(f"embedded:///{tmp_path}/far.db") == ["far"]
+    assert shop.handled == {"local": [0, 2, 3], "remote": [1, 2, 3]}
+    assert await groups_on(f"embedded:///{tmp_path}/local.db") == ["local"]
+    assert await groups_on(f"embedded:///{tmp_path}/remote.db") == ["remote"]
 
 
 @pytest.mark.server
 async def test_the_metrics_of_worker_and_relay_name_the_backend_of_each_topic(
-    tmp_path: Path, far: Far, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, remote: ProxiedRedis, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def systems(metric: names.Metric) -> set[tuple[str, str]]:
         counted = [
@@ -56,34 +56,36 @@ async def test_the_metrics_of_worker_and_relay_name_the_backend_of_each_topic(
             for (name, labels), values in metrics_registry.read().items()
             if name == metric.name and values[0]
         ]
-        return {(one[names.TOPIC], one[names.SYSTEM]) for one in counted}
+        return {(labels[names.TOPIC], labels[names.SYSTEM]) for labels in counted}
 
     monkeypatch.setattr(metrics_registry, "enabled", True)
     monkeypatch.setattr(metrics_registry, "_series", {})
-    shop = Shop(tmp_path, far.url)
+    shop = Shop(tmp_path, remote.url)
     async with serving(shop.app):
-        await shop.add(range(1), "near", "far")
-        await eventually(lambda: shop.handled == {"near": [0], "far": [0]})
+        await shop.add(range(1), "local", "remote")
+        await eventually(lambda: shop.handled == {"local": [0], "remote": [0]})
 
-    assert systems(names.SENT) == systems(names.CONSUMED) == {("near", "embedded"), ("far", "redis")}
+    assert systems(names.SENT) == systems(names.CONSUMED) == {("local", "embedded"), ("remote", "redis")}
 
 
 async def test_an_application_without_topics_does_not_claim_that_there_are_no_dead_letters() -> None:
-    async with Reliamq(Settings(brokers={"a": "memory://a"})).dead_letters() as desk:
+    async with Reliamq(Settings(brokers={"a": "memory://a"})).dead_letters() as queue:
         with pytest.raises(ConfigurationError, match="several brokers and no topics"):
-            await desk.list()
+            await queue.list()
 
 
+@pytest.mark.usefixtures("virtual_time")
 async def test_the_row_of_an_unknown_topic_waits_and_goes_to_no_broker(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    shop, other = Shop(tmp_path, f"embedded:///{tmp_path}/far.db"), Topic("other", Order)
+    shop = Shop(tmp_path, f"embedded:///{tmp_path}/remote.db")
+    other = Topic("other", Order)
     async with serving(shop.app):
         async with shop.app.transaction() as session:
             outbox.add(session, other, order(1))
         await eventually(lambda: "no topic 'other'" in caplog.text)
-        await shop.add(range(3), "near")
-        await eventually(lambda: shop.handled["near"] == [0, 1, 2])
+        await shop.add(range(3), "local")
+        await eventually(lambda: shop.handled["local"] == [0, 1, 2])
         with pytest.raises(Unroutable, match="no topic 'other'"):
             await shop.app.publish(other.message(order(1)))
 
@@ -93,27 +95,29 @@ async def test_the_row_of_an_unknown_topic_waits_and_goes_to_no_broker(
 
 
 @pytest.mark.server
-async def test_each_broker_must_be_as_durable_as_is_usual_for_its_kind(tmp_path: Path, far: Far) -> None:
-    shop = Shop(tmp_path, far.url, far_durability=None)
-    far.server("CONFIG SET", "appendonly", "no")
+async def test_each_broker_must_offer_the_default_durability_of_its_backend(
+    tmp_path: Path, remote: ProxiedRedis
+) -> None:
+    shop = Shop(tmp_path, remote.url, remote_durability=None)
+    remote.server("CONFIG SET", "appendonly", "no")
 
-    assert [one.durability for one in shop.app.specs()] == [Durability.FSYNCED, Durability.REPLICATED]
+    assert [group.durability for group in shop.app.specs()] == [Durability.FSYNCED, Durability.REPLICATED]
     with pytest.raises(DurabilityError, match="broker 'legacy'"):
         await shop.app.__aenter__()
     assert not shop.app.is_open
 
 
-async def test_a_backend_that_is_given_gets_every_topic() -> None:
+async def test_an_explicit_backend_gets_every_topic() -> None:
     app = Reliamq(Settings(brokers={"other": "memory://other"}), backend=open_backend("memory://given"))
     topic = app.topic("orders", Order, groups=["g"], broker="unknown")
 
     async with app:
         await topic.publish(order(1))
-        assert [one.unfinished for one in (await app.status()).groups or ()] == [1]
+        assert [group.unfinished for group in (await app.status()).groups or ()] == [1]
 
 
 @pytest.mark.parametrize(
-    ("settings", "name", "said"),
+    ("settings", "name", "expected"),
     [
         ({"brokers": {"a": "memory://a", "b": "memory://b"}}, "c", "no broker 'c' .* there are a, b"),
         ({"broker": "memory://a"}, "c", "no broker 'c' .* there are default"),
@@ -123,12 +127,12 @@ async def test_a_backend_that_is_given_gets_every_topic() -> None:
     ],
 )
 async def test_a_topic_without_a_broker_is_refused_at_the_start(
-    settings: dict[str, Any], name: str | None, said: str
+    settings: dict[str, Any], name: str | None, expected: str
 ) -> None:
     app = Reliamq(load_settings(**settings))
     app.topic("orders", Order, broker=name)
 
-    with pytest.raises(ConfigurationError, match=said):
+    with pytest.raises(ConfigurationError, match=expected):
         await app.__aenter__()
 
 
@@ -153,7 +157,7 @@ def test_brokers_come_from_the_environment_and_the_file_and_show_no_secret(
 
 
 @pytest.mark.parametrize(
-    ("brokers", "said"),
+    ("brokers", "expected"),
     [
         ({"a": "ada:hunter2@host"}, "'brokers.a' in code is not a URL"),
         ({"a": 5}, "'brokers.a' in code must be text"),
@@ -166,8 +170,8 @@ def test_brokers_come_from_the_environment_and_the_file_and_show_no_secret(
         ("redis://ada:hunter2@host", "'brokers' in code is a section"),
     ],
 )
-def test_a_wrong_setting_is_named_without_its_secret(brokers: object, said: str) -> None:
-    with pytest.raises(ConfigurationError, match=said) as refused:
+def test_a_wrong_setting_is_named_without_its_secret(brokers: object, expected: str) -> None:
+    with pytest.raises(ConfigurationError, match=expected) as refused:
         load_settings(brokers=brokers, database="sqlite:///shop.db")
 
     assert "hunter2" not in str(refused.value)

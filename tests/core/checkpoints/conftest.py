@@ -1,5 +1,7 @@
 """A restorable broker of each kind."""
 
+from functools import partial
+
 import pytest
 
 from tests.support.servers.restorable import run_restorable_embedded, run_restorable_nats, run_restorable_postgresql
@@ -13,12 +15,17 @@ BROKERS = {
     "nats": run_restorable_nats,
     "postgresql": run_restorable_postgresql,
     "rabbitmq": run_restorable_rabbitmq,
-    "valkey": run_restorable_redis,
+    "valkey": partial(run_restorable_redis, kind="valkey"),
 }
 """For each broker, a context manager that takes an empty folder."""
 
 
-@pytest.fixture(params=BROKERS)
+def restorable_params(*names):
+    """Return these brokers as parameters. Those that start a server run in their part of `make test-full`."""
+    return [pytest.param(name, marks=[] if name == "embedded" else pytest.mark.full(name)) for name in names]
+
+
+@pytest.fixture(params=restorable_params(*BROKERS))
 def broker(request, tmp_path):
     with BROKERS[request.param](tmp_path) as restorable:
         yield restorable

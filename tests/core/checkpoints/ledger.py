@@ -4,6 +4,7 @@ import logging
 import re
 from contextlib import asynccontextmanager, suppress
 from datetime import datetime, timedelta
+from functools import partial
 
 import anyio
 from pydantic import BaseModel
@@ -13,6 +14,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from reliamq import Backoff, BrokerUnavailable, Rejected, Reliamq, RetryAfter, Unconfirmed, outbox
 from reliamq.database import open_sync_engine
 from reliamq.settings import Settings
+from tests.support.waiting import eventually
 
 RECOVERY_SECONDS = 90
 NO_EFFECT = -1
@@ -26,7 +28,7 @@ class Payment(BaseModel):
 
 
 class Ledger:
-    """Each call of ``running`` starts a new application, which shares no memory with the previous one."""
+    """Each call of `running` starts a new application, which shares no memory with the previous one."""
 
     def __init__(self, broker_url, database_url):
         self._database_url = database_url
@@ -64,10 +66,8 @@ class Ledger:
 
     async def publish(self, numbers):
         """Publish directly, and repeat each message until a restarting broker confirms it."""
-        with anyio.fail_after(RECOVERY_SECONDS):
-            for number in numbers:
-                while not await self._is_confirmed(number):
-                    await anyio.sleep(0.2)
+        for number in numbers:
+            await eventually(partial(self._is_confirmed, number))
 
     async def _is_confirmed(self, number):
         try:
@@ -89,26 +89,29 @@ class Ledger:
             return list(connection.scalars(select(effects.c.number).order_by(effects.c.position)))
 
     async def wait_until_booked(self, number):
-        with anyio.move_on_after(RECOVERY_SECONDS):
-            while number not in await self.booked():
-                await anyio.sleep(0.1)
-        assert number in await self.booked()
+        async def is_booked():
+            return number in await self.booked()
+
+        await eventually(is_booked)
 
     async def wait_until_idle(self):
         """Wait until the broker has stored every acknowledgement."""
-        with anyio.fail_after(RECOVERY_SECONDS):
-            while [group.unfinished for group in await self.groups()] != [0]:
-                await anyio.sleep(0.2)
+
+        async def is_idle():
+            return [group.unfinished for group in await self.groups()] == [0]
+
+        await eventually(is_idle)
 
     async def wait_until_sent(self):
+        async def is_sent():
+            return not (await store.status()).waiting
+
         async with self.app.outbox_store() as store:
-            with anyio.fail_after(RECOVERY_SECONDS):
-                while (status := await store.status()).waiting:
-                    await anyio.sleep(0.1)
-        assert status.parked == 0
+            await eventually(is_sent)
+            assert (await store.status()).parked == 0
 
     async def groups(self):
-        """Return the status of the groups, or nothing while the broker cannot tell it."""
+        """Return the status of the groups, or nothing while the broker is unavailable."""
         try:
             return (await self.app.status()).groups
         except BrokerUnavailable:
@@ -119,19 +122,25 @@ class Ledger:
             return (await checkpoints.read([("payments", "ledger")]))[0]
 
     async def wait_for_checkpoint_above(self, value):
-        with anyio.fail_after(RECOVERY_SECONDS):
-            while await self.checkpoint() <= value:
-                await anyio.sleep(0.1)
+        async def is_above():
+            return await self.checkpoint() > value
+
+        await eventually(is_above)
 
     async def wait_for_checkpoints(self, count):
-        """Keep the group busy with messages that have no effect, until it has written so many more checkpoints."""
+        """Keep the group busy with messages that have no effect, until it has written this many more checkpoints."""
+
+        async def publish_unless_above(value):
+            if await self.checkpoint() > value:
+                return True
+
+            with suppress(BrokerUnavailable, Rejected, Unconfirmed):
+                await self.payments.publish(Payment(number=NO_EFFECT))
+            await anyio.sleep(0.3)  # limits the rate of messages
+            return False
+
         for _ in range(count):
-            before = await self.checkpoint()
-            with anyio.fail_after(RECOVERY_SECONDS):
-                while await self.checkpoint() <= before:
-                    with suppress(BrokerUnavailable, Rejected, Unconfirmed):
-                        await self.payments.publish(Payment(number=NO_EFFECT))
-                    await anyio.sleep(0.3)
+            await eventually(partial(publish_unless_above, await self.checkpoint()))
 
     async def forget_effects(self):
         """Remove all effects together with their inbox rows, as a restore of the database does."""
@@ -150,8 +159,5 @@ def since_of(report):
 
 
 async def wait_for_loss_report(caplog, server="broker"):
-    with anyio.move_on_after(RECOVERY_SECONDS):
-        while not loss_reports(caplog, server):
-            await anyio.sleep(0.1)
-    assert loss_reports(caplog, server), "no error names the loss"
-    return loss_reports(caplog, server)[0]
+    reports = await eventually(lambda: loss_reports(caplog, server), describe=lambda: "no error names the loss")
+    return reports[0]

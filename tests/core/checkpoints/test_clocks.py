@@ -10,6 +10,7 @@ from reliamq.checkpoints import monitor
 from tests.core.checkpoints.ledger import Ledger, loss_reports, since_of, wait_for_loss_report
 from tests.support.servers.clock import postgresql_with_clock
 from tests.support.servers.restorable import RestorableFile
+from tests.support.tiers import full
 
 pytestmark = pytest.mark.anyio
 
@@ -34,7 +35,7 @@ async def lose_checkpoints(ledger, broker, caplog):
         return since_of(await wait_for_loss_report(caplog))
 
 
-@pytest.mark.parametrize("seconds", [600, -600])
+@pytest.mark.parametrize("seconds", full(600, -600))
 async def test_a_step_of_a_workers_clock_does_not_move_the_replay(seconds, tmp_path, caplog, monkeypatch):
     broker = RestorableFile(tmp_path)
     ledger = Ledger(broker.url, f"sqlite:///{tmp_path}/app.db")
@@ -50,7 +51,7 @@ async def test_a_step_of_a_workers_clock_does_not_move_the_replay(seconds, tmp_p
     assert began - timedelta(minutes=2) < await lose_checkpoints(ledger, broker, caplog) < snapshot_at
 
 
-@pytest.mark.server
+@pytest.mark.full("postgresql")
 async def test_the_replay_covers_rows_that_were_sent_while_the_databases_clock_was_behind(tmp_path, caplog):
     broker = RestorableFile(tmp_path)
 

@@ -12,14 +12,16 @@ from sqlalchemy import text
 from reliamq.checkpoints import monitor
 from reliamq.database import open_sync_engine
 from reliamq.idempotency import commits
-from tests.core.checkpoints.conftest import BROKERS
-from tests.core.checkpoints.ledger import RECOVERY_SECONDS, Ledger, loss_reports, since_of, wait_for_loss_report
+from tests.core.checkpoints.conftest import restorable_params
+from tests.core.checkpoints.ledger import Ledger, loss_reports, since_of, wait_for_loss_report
 from tests.core.tenancy.test_tenants import Hotel, in_file
 from tests.support.databases import KINDS, database_url
 from tests.support.servers.cluster import free_ports
 from tests.support.servers.postgresql import PORTS, run_postgresql, run_standby
 from tests.support.servers.restorable import RestorableFile, RestorableServer, run_restorable_postgresql
 from tests.support.tenants import sql
+from tests.support.tiers import soak
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 
@@ -72,10 +74,13 @@ async def snapshot_with_a_backlog(ledger, database):
 
 @pytest.mark.parametrize(
     "broker",
-    [name if name in ("embedded", "valkey") else pytest.param(name, marks=pytest.mark.soak) for name in BROKERS],
+    [
+        pytest.param("embedded", marks=pytest.mark.full("postgresql")),
+        *restorable_params("valkey"),
+        *soak("kafka", "nats", "postgresql", "rabbitmq"),
+    ],
     indirect=True,
 )
-@pytest.mark.server
 async def test_a_replay_after_a_restore_of_the_database_applies_every_row_once(broker, database, caplog):
     ledger = Ledger(broker.url, database.url)
     await snapshot_with_a_backlog(ledger, database)
@@ -98,7 +103,7 @@ async def test_a_replay_after_a_restore_of_the_database_applies_every_row_once(b
     assert loss_reports(caplog) == []
 
 
-@pytest.mark.server
+@pytest.mark.full("postgresql")
 async def test_running_processes_report_a_restore_once_and_recover(embedded, database, caplog):
     ledger = Ledger(embedded.url, database.url)
     await snapshot_with_a_backlog(ledger, database)
@@ -122,7 +127,7 @@ async def test_running_processes_report_a_restore_once_and_recover(embedded, dat
     assert datetime.now(UTC) - timedelta(minutes=10) < start < end <= datetime.now(UTC)
 
 
-@pytest.mark.server
+@pytest.mark.full("postgresql")
 async def test_a_failover_that_loses_only_the_last_commit_is_reported(embedded, caplog, monkeypatch):
     monkeypatch.setattr(monitor, "BUSY_INTERVAL_SECONDS", 3600.0)  # no checkpoint follows the commit
     port, standby_port = free_ports(2, PORTS)
@@ -155,8 +160,8 @@ def failover_url(*ports):
     return f"postgresql://postgres@{hosts}/postgres"
 
 
-@pytest.mark.server
-async def test_a_synchronous_failover_is_no_loss(embedded, caplog):
+@pytest.mark.full("postgresql")
+async def test_a_synchronous_failover_is_not_reported_as_a_loss(embedded, caplog):
     port, standby_port = free_ports(2, PORTS)
 
     with run_postgresql(port=port) as primary, run_standby(primary, port=standby_port) as standby:
@@ -177,13 +182,11 @@ async def test_a_synchronous_failover_is_no_loss(embedded, caplog):
 
 
 async def wait_for_checkpoint_warning(caplog):
-    with anyio.fail_after(RECOVERY_SECONDS):
-        while not any("cannot keep checkpoints in the database" in message for message in caplog.messages):
-            await anyio.sleep(0.1)
+    await eventually(lambda: "cannot keep checkpoints in the database" in caplog.text)
 
 
-@pytest.mark.server
-async def test_an_outage_of_the_database_is_no_loss(embedded, database, caplog):
+@pytest.mark.full("postgresql")
+async def test_an_outage_of_the_database_is_not_reported_as_a_loss(embedded, database, caplog):
     ledger = Ledger(embedded.url, database.url)
 
     async with ledger.running():
@@ -199,7 +202,7 @@ async def test_an_outage_of_the_database_is_no_loss(embedded, database, caplog):
     assert loss_reports(caplog, "database") == loss_reports(caplog) == []
 
 
-@pytest.mark.server
+@pytest.mark.full("postgresql")
 async def test_a_restore_of_the_broker_is_reported_although_the_first_read_of_the_database_fails(
     embedded, database, caplog
 ):
@@ -224,7 +227,7 @@ async def test_a_restore_of_the_broker_is_reported_although_the_first_read_of_th
         stop.set()
 
 
-@pytest.mark.server
+@pytest.mark.full("postgresql")
 async def test_a_running_worker_reports_a_restore_of_a_database_that_is_also_the_broker(tmp_path, caplog):
     with run_restorable_postgresql(tmp_path) as server:
         ledger = Ledger(server.url, server.url.partition("?")[0])
@@ -239,6 +242,7 @@ async def test_a_running_worker_reports_a_restore_of_a_database_that_is_also_the
 
 
 @pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.full
 async def test_a_lost_commit_is_reported_on_every_database_and_a_stored_one_is_not(
     kind, request, embedded, tmp_path, caplog
 ):
@@ -265,7 +269,8 @@ async def test_a_replaced_database_is_reported(embedded, tmp_path, caplog):
     assert since_of(report) < datetime.now(UTC) - timedelta(hours=1)
 
 
-async def test_another_url_for_the_same_broker_is_no_loss(embedded, tmp_path, caplog):
+@pytest.mark.full
+async def test_another_url_for_the_same_broker_is_not_reported_as_a_loss(embedded, tmp_path, caplog):
     for url in (embedded.url, embedded.url.replace("/broker.db", "/./broker.db"), embedded.url):
         ledger = Ledger(url, f"sqlite:///{tmp_path}/app.db")
         async with ledger.running():
@@ -274,15 +279,14 @@ async def test_another_url_for_the_same_broker_is_no_loss(embedded, tmp_path, ca
     assert [record.getMessage() for record in caplog.records if record.levelno >= logging.ERROR] == []
 
 
+@pytest.mark.full
 async def test_a_restore_of_a_tenants_database_is_reported_with_the_tenant(embedded, tmp_path, caplog):
     tenant = await in_file(tmp_path, "north")
     hotel = Hotel(None, tenant, broker=embedded.url)
 
     async with hotel.app, hotel.serving():
         await hotel.place(tenant, 1)
-        with anyio.fail_after(RECOVERY_SECONDS):
-            while not hotel.mailed:
-                await anyio.sleep(0.1)
+        await eventually(lambda: hotel.mailed)
 
         await sql(tenant.database, "DELETE FROM bookings", "DELETE FROM reliamq_processed")
 

@@ -30,20 +30,20 @@ async def test_an_acknowledgement_from_before_a_restore_does_not_finish_a_new_me
         assert bodies(await second.take(1)) == [b"new"]
 
 
-async def test_a_replayed_message_reaches_the_group_that_has_finished_it_and_is_not_doubled_for_another(tmp_path):
+async def test_a_replayed_message_reaches_the_group_that_has_finished_it_and_is_not_duplicated_for_another(tmp_path):
     stage = Stage(lambda: open_backend(RestorableFile(tmp_path).url))
     await stage.declare("quick", "slow", durability=Durability.DEVELOPMENT)
     message = stage.message()
     await stage.publish(message)
 
-    async with stage.member("quick") as member:
-        await member.handle(1)
+    async with stage.member("quick") as consumer:
+        await consumer.handle(1)
         await stage.publish(as_replayed(message))
-        await member.handle(1)
+        await consumer.handle(1)
 
     last = stage.message()
     await stage.publish(last)
-    async with stage.member("slow") as member:
-        deliveries = await member.handle(2)
+    async with stage.member("slow") as consumer:
+        deliveries = await consumer.handle(2)
 
     assert [delivery.message.id for delivery in deliveries] == [message.id, last.id]

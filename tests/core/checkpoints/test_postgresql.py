@@ -13,9 +13,10 @@ from reliamq.spi import BrokerUnavailable, Durability
 from reliamq.testing.harness import Stage
 from tests.core.checkpoints.ledger import Ledger, wait_for_loss_report
 from tests.support.servers.pgbouncer import run_pgbouncer
-from tests.support.servers.restorable import QUICK, run_restorable_postgresql
+from tests.support.servers.restorable import SHORT_TIMEOUT, run_restorable_postgresql
+from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.server, pytest.mark.anyio]
+pytestmark = [pytest.mark.full("postgresql"), pytest.mark.anyio]
 
 
 @pytest.fixture
@@ -30,24 +31,24 @@ def broker_url(request, server):
         yield server.url
     else:  # it hides the restart from the broker's connections
         with run_pgbouncer(server.url.partition("?")[0]) as url:
-            yield f"{url}?{QUICK}"
+            yield f"{url}?{SHORT_TIMEOUT}"
 
 
-async def test_a_member_that_joined_after_the_snapshot_reports_the_restore(server, caplog):
+async def test_a_consumer_that_joined_after_the_snapshot_reports_the_restore(server, caplog):
     stage = Stage(lambda: open_backend(server.url))
     await stage.declare(durability=Durability.DEVELOPMENT)
     await stage.publish(stage.message())
     server.snapshot()
 
-    async with stage.member() as member:
-        await member.handle(1)
+    async with stage.member() as consumer:
+        await consumer.handle(1)
         server.restore()
 
-        deliveries = []
-        with anyio.fail_after(60):
-            while not deliveries:
-                with suppress(BrokerUnavailable):
-                    deliveries = await member.receive()
+        async def receive():
+            with suppress(BrokerUnavailable):
+                return await consumer.receive()
+
+        await eventually(receive)
 
     await wait_for_loss_report(caplog)
 

@@ -8,7 +8,7 @@ import pytest
 from reliamq.backends import open_backend
 from reliamq.spi import Durability
 from reliamq.testing.harness import Stage
-from tests.core.checkpoints.ledger import RECOVERY_SECONDS, Ledger, loss_reports, wait_for_loss_report
+from tests.core.checkpoints.ledger import Ledger, loss_reports, wait_for_loss_report
 
 pytestmark = pytest.mark.anyio
 SURVIVING = range(3)
@@ -16,7 +16,7 @@ LOST = range(100, 120)
 LATER = range(200, 230)
 
 
-async def snapshot_and_go_on(ledger, broker):
+async def snapshot_and_continue(ledger, broker):
     """Leave a snapshot with unfinished messages, handle them and 20 more, and then remove all effects."""
     ledger.blocked = True
     await ledger.publish(SURVIVING)
@@ -27,9 +27,7 @@ async def snapshot_and_go_on(ledger, broker):
     await ledger.publish(LOST)
     await ledger.wait_until_booked(LOST[-1])
     await ledger.wait_until_idle()
-    with anyio.fail_after(RECOVERY_SECONDS):
-        while await ledger.checkpoint() < snapshot_time * 1000:
-            await anyio.sleep(0.1)
+    await ledger.wait_for_checkpoint_above(snapshot_time * 1000)
 
     await ledger.forget_effects()
 
@@ -38,8 +36,8 @@ async def test_a_running_worker_handles_everything_after_a_restore(broker, tmp_p
     ledger = Ledger(broker.url, f"sqlite:///{tmp_path}/app.db")
 
     async with ledger.running():
-        await snapshot_and_go_on(ledger, broker)
-        assert loss_reports(caplog) == [], "a restart without a loss is no loss"
+        await snapshot_and_continue(ledger, broker)
+        assert loss_reports(caplog) == [], "a restart must not be reported as a loss"
 
         await anyio.to_thread.run_sync(broker.restore)
         await ledger.publish(LATER)
@@ -49,10 +47,11 @@ async def test_a_running_worker_handles_everything_after_a_restore(broker, tmp_p
         assert "payments" in await wait_for_loss_report(caplog)
 
 
+@pytest.mark.full
 async def test_a_restarted_worker_handles_everything_after_a_restore(broker, tmp_path, caplog):
     ledger = Ledger(broker.url, f"sqlite:///{tmp_path}/app.db")
     async with ledger.running():
-        await snapshot_and_go_on(ledger, broker)
+        await snapshot_and_continue(ledger, broker)
 
     await anyio.to_thread.run_sync(broker.restore)
     async with ledger.running(worker=False):
@@ -68,7 +67,8 @@ async def test_a_restarted_worker_handles_everything_after_a_restore(broker, tmp
 async def test_a_checkpoint_only_grows(broker):
     stage = Stage(lambda: open_backend(broker.url))
     await stage.declare("first", "second", durability=Durability.DEVELOPMENT)
-    first, second = (stage.topic, "first"), (stage.topic, "second")
+    first = (stage.topic, "first")
+    second = (stage.topic, "second")
     now = time.time_ns() // 1_000_000
 
     async with stage.backend.checkpoints() as checkpoints, stage.make_backend().checkpoints() as other:

@@ -6,15 +6,16 @@ import pytest
 from reliamq.backends import open_backend
 from reliamq.spi import Durability, GroupSpec, TopicSpec
 from reliamq.testing.harness import Stage
-from tests.core.checkpoints.conftest import BROKERS
-from tests.core.checkpoints.ledger import RECOVERY_SECONDS, Ledger, wait_for_loss_report
+from tests.core.checkpoints.conftest import BROKERS, restorable_params
+from tests.core.checkpoints.ledger import Ledger, wait_for_loss_report
 from tests.core.checkpoints.test_nats import jetstream_of
-from tests.support.servers.restorable import QUICK
+from tests.support.servers.restorable import SHORT_TIMEOUT
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 
 
-@pytest.fixture(params=["embedded", "nats", "postgresql"])
+@pytest.fixture(params=restorable_params("embedded", "nats", "postgresql"))
 async def empty_snapshot(request, tmp_path):
     """A broker whose snapshot is older than the application."""
     with BROKERS[request.param](tmp_path) as broker:
@@ -32,15 +33,14 @@ async def test_a_running_worker_declares_a_wiped_broker_again(empty_snapshot, tm
         await ledger.wait_until_booked(1)
         await anyio.to_thread.run_sync(empty_snapshot.restore)
 
-        with anyio.fail_after(RECOVERY_SECONDS):
-            while not await ledger.groups():
-                await anyio.sleep(0.2)
+        await eventually(ledger.groups)
         await ledger.publish([2])
 
         await ledger.wait_until_booked(2)
         await wait_for_loss_report(caplog)
 
 
+@pytest.mark.full
 async def test_a_running_relay_declares_a_wiped_broker_again_and_parks_nothing(empty_snapshot, tmp_path, caplog):
     ledger = Ledger(empty_snapshot.url, f"sqlite:///{tmp_path}/app.db")
 
@@ -64,12 +64,13 @@ def empty_nats(tmp_path):
         yield broker
 
 
+@pytest.mark.full("nats")
 async def test_a_wiped_topic_is_declared_again_with_its_number_of_partitions(empty_nats, tmp_path):
     database = f"sqlite:///{tmp_path}/app.db"
-    async with Ledger(f"{empty_nats.url}&shares=8", database).running(worker=False):
+    async with Ledger(f"{empty_nats.url}&partitions=8", database).running(worker=False):
         pass
 
-    ledger = Ledger(f"{empty_nats.url}&shares=1", database)
+    ledger = Ledger(f"{empty_nats.url}&partitions=1", database)
     async with ledger.running(worker=False):
         await ledger.publish([1])
         await anyio.to_thread.run_sync(empty_nats.restore)
@@ -81,17 +82,18 @@ async def test_a_wiped_topic_is_declared_again_with_its_number_of_partitions(emp
     assert [finding.found for finding in findings if finding.setting == "shares"] == ["8"]
 
 
+@pytest.mark.full("nats")
 async def test_a_worker_reads_all_partitions_of_a_topic_that_another_process_declared_again(empty_nats):
-    url = empty_nats.url.replace(QUICK, "member_timeout_seconds=20")
-    before = Stage(lambda: open_backend(f"{url}&shares=1"))
-    after = Stage(lambda: open_backend(f"{url}&shares=8"), before.topic)
+    url = empty_nats.url.replace(SHORT_TIMEOUT, "member_timeout_seconds=20")
+    before = Stage(lambda: open_backend(f"{url}&partitions=1"))
+    after = Stage(lambda: open_backend(f"{url}&partitions=8"), before.topic)
 
-    async with before.member_for(before.message()) as member:
-        await member.handle(1)
+    async with before.member_for(before.message()) as consumer:
+        await consumer.handle(1)
         async with jetstream_of(empty_nats) as streams:
             await streams.purge_stream("reliamq-notes")
         await after.declare(GroupSpec("g", start="latest"))
 
         await after.publish(*[after.message(key=b"%d" % number) for number in range(16)])
 
-        await member.handle(16)
+        await consumer.handle(16)

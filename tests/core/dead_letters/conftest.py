@@ -1,4 +1,4 @@
-"""Brokers of a test's own, because very many dead letters would slow down the other tests on a shared one."""
+"""Private brokers, because very many dead letters would slow down later tests on a shared broker."""
 
 from __future__ import annotations
 
@@ -8,12 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.fixtures.postgresql import PostgresqlBroker
-from tests.support.servers.cluster import Cluster, free_ports
+from tests.support.servers.cluster import Cluster
 from tests.support.servers.kafka import KafkaCluster
-from tests.support.servers.nats import PORTS, NatsCluster
+from tests.support.servers.nats import NatsCluster
 from tests.support.servers.own_redis import OwnPair
-from tests.support.servers.postgresql import run_postgresql
 
 NAMES = ("embedded", "kafka", "rabbitmq", "redis", "nats", "postgresql")
 
@@ -39,13 +37,10 @@ def own_broker(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
                 yield own_cluster(NatsCluster, tmp_path / "nats", stack)
             case "rabbitmq":
                 cluster = request.getfixturevalue("rabbitmq")
-                host = stack.enter_context(cluster.virtual_host())
-                yield f"{cluster.url}/{host}?management_url={cluster.management_url}"
+                yield f"{cluster.url}?management_url={cluster.management_url}"
             case "redis":
                 pair = OwnPair(tmp_path, "redis")
                 stack.callback(pair.stop)
                 yield f"{pair.url}?request_timeout_seconds=60"  # one slow reply would end a long scan
             case "postgresql":
-                yield PostgresqlBroker(
-                    stack.enter_context(run_postgresql(port=free_ports(1, PORTS)[0], fsync="on"))
-                ).url
+                yield request.getfixturevalue("postgresql").url

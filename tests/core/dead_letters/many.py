@@ -1,4 +1,4 @@
-"""An application with very many dead letters.  As a program it replays them all, and prints its progress."""
+"""An application with very many dead letters. As a program it replays them all, and prints its progress."""
 
 from __future__ import annotations
 
@@ -33,35 +33,36 @@ def make_app(url: str) -> Reliamq:
 
 
 def letter(number: int, key: str | None = None) -> DeadLetterRecord:
-    now, body = datetime.now(UTC), b'{"number":%d}' % number
+    now = datetime.now(UTC)
+    body = b'{"number":%d}' % number
     message = Message(topic="orders", id=str(number), type="Order", source="shop", time=now, body=body)
     keyed = replace(message, key=None if key is None else key.encode())
     return DeadLetterRecord(keyed, "billing", "shop.charge", "ValueError: no", TRACEBACK, 3, now, "0")
 
 
-async def bury(app: Reliamq, records: Sequence[DeadLetterRecord]) -> None:
+async def store_dead_letters(app: Reliamq, records: Sequence[DeadLetterRecord]) -> None:
     async with app.backend.dead_letters() as store:
         for page in pages_of(records):
             outcomes = await store.add(page, deadline=time.monotonic() + 60)
-            assert {type(one) for one in outcomes} == {Confirmation}
+            assert {type(outcome) for outcome in outcomes} == {Confirmation}
 
 
 async def scanned(app: Reliamq) -> list[DeadLetterRecord]:
     """Return all dead letters, oldest first, without the texts that a replay does not need."""
-    async with app.dead_letters() as desk:
-        found = [replace(one, reason="", traceback="") async for page in desk.scan() for one in page]
-    return sorted(found, key=lambda one: one.died_at)
+    async with app.dead_letters() as queue:
+        found = [replace(record, reason="", traceback="") async for page in queue.scan() for record in page]
+    return sorted(found, key=lambda record: record.died_at)
 
 
 async def replay_all(app: Reliamq) -> None:
-    def tell(done: int) -> None:
+    def report_progress(done: int) -> None:
         if done % 1000 == 0:
             sys.stdout.write(f"{done}\n")
             sys.stdout.flush()
 
     records = await scanned(app)
-    async with app, app.dead_letters() as desk:
-        await desk.replay(records, together=True, progress=tell)
+    async with app, app.dead_letters() as queue:
+        await queue.replay(records, together=True, progress=report_progress)
 
 
 if __name__ == "__main__":

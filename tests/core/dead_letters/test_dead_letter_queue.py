@@ -1,4 +1,4 @@
-"""What the desk promises on any backend: scans, the order of a replay, its progress, its failure and its end (C5)."""
+"""The dead-letter queue on any backend: scans, and the order, progress, failure and cancellation of a replay (C5)."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from reliamq import Reliamq
 from reliamq.consuming import DeadLetterDesk
 from reliamq.spi import Confirmation, Message, Unconfirmed
 from reliamq.testing.faults import PassingDeadLetters
-from tests.core.dead_letters.many import bury, letter, make_app, scanned
+from tests.core.dead_letters.many import letter, make_app, scanned, store_dead_letters
 
 pytestmark = pytest.mark.anyio
 
@@ -26,26 +26,28 @@ async def app(tmp_path: Path) -> AsyncIterator[Reliamq]:
         yield app
 
 
-async def left_in(app: Reliamq) -> set[int]:
-    return {int(one.message.id) for one in await scanned(app)}
+async def remaining(app: Reliamq) -> set[int]:
+    return {int(record.message.id) for record in await scanned(app)}
 
 
 async def test_a_store_without_pages_is_scanned_and_emptied_with_progress(app: Reliamq) -> None:
-    await bury(app, [letter(number) for number in range(1200)])
-    told = list[int]()
+    await store_dead_letters(app, [letter(number) for number in range(1200)])
+    progress = list[int]()
     async with app.backend.dead_letters() as store:
-        desk = DeadLetterDesk(PassingDeadLetters(store), app.publish)
-        pages = [page async for page in desk.scan()]
+        queue = DeadLetterDesk(PassingDeadLetters(store), app.publish)
+        pages = [page async for page in queue.scan()]
         assert [len(page) for page in pages] == [500, 500, 200]
-        assert await desk.drop([one for page in pages for one in page], progress=told.append) == 1200
+        assert await queue.drop([record for page in pages for record in page], progress=progress.append) == 1200
 
-    assert told == [500, 1000, 1200]
-    assert await left_in(app) == set()
+    assert progress == [500, 1000, 1200]
+    assert await remaining(app) == set()
 
 
-async def test_a_replay_sends_keys_side_by_side_and_each_key_in_order(app: Reliamq) -> None:
-    await bury(app, [letter(number, f"key {number % 3}") for number in range(30)])
-    all_keys, sent, told = asyncio.Barrier(3), list[int](), list[int]()
+async def test_a_replay_sends_keys_concurrently_and_each_key_in_order(app: Reliamq) -> None:
+    await store_dead_letters(app, [letter(number, f"key {number % 3}") for number in range(30)])
+    all_keys = asyncio.Barrier(3)
+    sent = list[int]()
+    progress = list[int]()
 
     async def publish(message: Message) -> Confirmation:
         await all_keys.wait()
@@ -54,16 +56,19 @@ async def test_a_replay_sends_keys_side_by_side_and_each_key_in_order(app: Relia
 
     async with app.backend.dead_letters() as store:
         assert (
-            await DeadLetterDesk(store, publish).replay(await scanned(app), together=True, progress=told.append) == 30
+            await DeadLetterDesk(store, publish).replay(await scanned(app), together=True, progress=progress.append)
+            == 30
         )
 
-    assert [[one for one in sent if one % 3 == key] for key in range(3)] == [[*range(key, 30, 3)] for key in range(3)]
-    assert told == [*range(1, 31)]
-    assert await left_in(app) == set()
+    assert [[number for number in sent if number % 3 == key] for key in range(3)] == [
+        [*range(key, 30, 3)] for key in range(3)
+    ]
+    assert progress == [*range(1, 31)]
+    assert await remaining(app) == set()
 
 
-async def test_nothing_of_a_key_is_sent_behind_a_failure_and_only_the_confirmed_are_removed(app: Reliamq) -> None:
-    await bury(app, [letter(number, f"key {number % 2}") for number in range(40)])
+async def test_a_failure_stops_its_key_and_only_confirmed_dead_letters_are_removed(app: Reliamq) -> None:
+    await store_dead_letters(app, [letter(number, f"key {number % 2}") for number in range(40)])
     confirmed = set[int]()
 
     async def publish(message: Message) -> Confirmation:
@@ -77,12 +82,12 @@ async def test_nothing_of_a_key_is_sent_behind_a_failure_and_only_the_confirmed_
         with pytest.raises(Unconfirmed):
             await DeadLetterDesk(store, publish).replay(await scanned(app), together=True)
 
-    assert {one for one in confirmed if one % 2 == 0} == {0, 2, 4, 6, 8}
-    assert await left_in(app) == set(range(40)) - confirmed
+    assert {number for number in confirmed if number % 2 == 0} == {0, 2, 4, 6, 8}
+    assert await remaining(app) == set(range(40)) - confirmed
 
 
 async def test_without_together_a_failure_keeps_its_dead_letter_and_all_later_ones(app: Reliamq) -> None:
-    await bury(app, [letter(number, f"key {number % 2}") for number in range(20)])
+    await store_dead_letters(app, [letter(number, f"key {number % 2}") for number in range(20)])
 
     async def publish(message: Message) -> Confirmation:
         if message.id == "10":
@@ -93,12 +98,12 @@ async def test_without_together_a_failure_keeps_its_dead_letter_and_all_later_on
         with pytest.raises(Unconfirmed):
             await DeadLetterDesk(store, publish).replay(await scanned(app))
 
-    assert await left_in(app) == set(range(10, 20))
+    assert await remaining(app) == set(range(10, 20))
 
 
 @pytest.mark.parametrize("by", ["task", "scope"])
 async def test_a_cancelled_replay_removes_the_confirmed_and_leaves_the_rest(app: Reliamq, by: str) -> None:
-    await bury(app, [letter(number, "key") for number in range(20)])
+    await store_dead_letters(app, [letter(number, "key") for number in range(20)])
     scope = anyio.CancelScope()
 
     async def publish(message: Message) -> Confirmation:
@@ -116,17 +121,17 @@ async def test_a_cancelled_replay_removes_the_confirmed_and_leaves_the_rest(app:
     await asyncio.wait({task})
 
     assert task.cancelled() or scope.cancelled_caught
-    assert await left_in(app) == set(range(7, 20))
+    assert await remaining(app) == set(range(7, 20))
 
 
 async def test_an_error_of_the_progress_function_ends_the_replay(app: Reliamq) -> None:
-    await bury(app, [letter(number, "key") for number in range(5)])
+    await store_dead_letters(app, [letter(number, "key") for number in range(5)])
 
-    def tell(done: int) -> None:
+    def fail(done: int) -> None:
         raise LookupError(done)
 
-    async with app.dead_letters() as desk:
+    async with app.dead_letters() as queue:
         with pytest.raises(LookupError):
-            await desk.replay(await scanned(app), together=True, progress=tell)
+            await queue.replay(await scanned(app), together=True, progress=fail)
 
-    assert await left_in(app) == {1, 2, 3, 4}
+    assert await remaining(app) == {1, 2, 3, 4}

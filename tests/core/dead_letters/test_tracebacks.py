@@ -1,13 +1,16 @@
-"""A dead letter keeps the handler's frames, even on a broker with little room and after a long SQL error."""
+"""A dead letter keeps the handler's frames, even on a broker with a low size limit and after a long SQL error."""
 
-import anyio
 import pytest
 from pydantic import BaseModel
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncSession
 
-from reliamq import Backoff, Reliamq, Settings
+from reliamq import Backoff
+from tests.support.broker_app import make_app
+from tests.support.brokers import broker as broker
 from tests.support.outbox import running
+from tests.support.tiers import full
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 
@@ -17,13 +20,13 @@ class Order(BaseModel):
 
 
 @pytest.mark.parametrize(
-    "own_broker",
+    "broker",
     [pytest.param(name, marks=pytest.mark.xdist_group(name)) for name in ("nats", "postgresql")],
     indirect=True,
 )
-@pytest.mark.parametrize("comment", ["", "é" * 200_000], ids=["short statement", "huge statement"])
-async def test_the_traceback_of_a_sql_error_has_the_frames_of_the_handler(own_broker, tmp_path, comment):
-    app = Reliamq(Settings(broker=own_broker, database=f"sqlite:///{tmp_path}/app.db"))
+@pytest.mark.parametrize("comment", [*full(""), "é" * 200_000], ids=["short statement", "huge statement"])
+async def test_the_traceback_of_a_sql_error_has_the_frames_of_the_handler(broker, tmp_path, comment):
+    app = make_app(broker.with_long_timeouts(), tmp_path, partitions=1)
     orders = app.topic("orders", Order)
 
     @app.handler(orders, group="billing", effects="transaction", retry=Backoff(attempts=1))
@@ -32,9 +35,7 @@ async def test_the_traceback_of_a_sql_error_has_the_frames_of_the_handler(own_br
 
     async with app, running(app.run_worker), app.dead_letters() as dead_letters:
         await orders.publish(Order(number=1))
-        with anyio.fail_after(60):
-            while not (records := await dead_letters.list()):
-                await anyio.sleep(0.1)
+        records = await eventually(dead_letters.list)
 
     assert "in book_the_order" in records[0].traceback
     assert "no such table" in records[0].traceback

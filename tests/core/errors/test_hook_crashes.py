@@ -90,6 +90,7 @@ def test_a_message_that_fails_again_after_a_crash_reaches_the_hook_before_its_ac
         pytest.param("before acknowledging", 1, 1, marks=pytest.mark.soak),
     ],
 )
+@pytest.mark.full
 def test_a_message_that_succeeds_after_a_crash_causes_no_further_call(tmp_path, step, calls, dead_letters):
     assert exit_code_of(run_worker, tmp_path, step, False, timeout=PROGRAM_TIMEOUT_SECONDS) == KILLED
     assert exit_code_of(run_worker, tmp_path, "", True, timeout=PROGRAM_TIMEOUT_SECONDS) == 0

@@ -6,17 +6,16 @@ import asyncio
 import sys
 import threading
 from contextlib import suppress
-from datetime import timedelta
 
 import anyio
 import pytest
 
 from reliamq import Backoff, Batch, ConfigurationError, DeadLetter, Reliamq, Settings, Tenant, outbox, sync
 from reliamq.consuming import dead_letter_hooks
-from reliamq.settings import WorkerSettings
 from reliamq.testing import run
 from tests.core.errors.intercepted import intercepted_app
 from tests.support.local_app import Cancelled, Order, working
+from tests.support.tiers import full
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
@@ -35,7 +34,7 @@ def add_handler(app, handled=None):
     return orders
 
 
-@pytest.mark.parametrize("tenant", [None, "acme"])
+@pytest.mark.parametrize("tenant", [None, *full("acme")])
 async def test_hooks_get_the_stored_record_in_order_and_can_publish_and_commit(tmp_path, tenant, caplog):
     tenants = None if tenant is None else lambda: [Tenant("acme", schema="acme")]
     app = Reliamq(Settings(database=f"sqlite:///{tmp_path}/unused.db"), tenants=tenants)
@@ -114,7 +113,7 @@ def returning_a_coroutine(record):
 
 
 @pytest.mark.parametrize(
-    "hook", [raising, exiting, stopping, raising_a_cancellation, cancelling_its_task, returning_a_coroutine]
+    "hook", [raising, raising_a_cancellation, *full(exiting, stopping, cancelling_its_task, returning_a_coroutine)]
 )
 async def test_a_failing_hook_is_logged_and_affects_neither_the_dead_letter_nor_other_hooks(hook, caplog):
     app = Reliamq()
@@ -157,12 +156,9 @@ async def test_a_hook_that_hangs_and_ignores_cancellation_is_abandoned(kind, cap
     assert "TimeoutError: the hook took longer than 0.05 s" in caplog.text
 
 
-async def test_messages_pass_a_running_hook_and_a_shutdown_leaves_its_message_for_the_next_worker(
-    tmp_path, monkeypatch
-):
-    monkeypatch.setattr("reliamq.consuming.consumer.MIN_SETTLE_SECONDS", 0.1)
-    worker = WorkerSettings(lease=timedelta(seconds=1), stop_deadline=timedelta(seconds=0.1))
-    app = intercepted_app(Settings(broker=f"embedded:///{tmp_path}/broker.db", worker=worker))
+@pytest.mark.usefixtures("virtual_time")
+async def test_a_running_hook_blocks_no_other_message_and_a_shutdown_leaves_its_message_for_the_next_worker(tmp_path):
+    app = intercepted_app(Settings(broker=f"embedded:///{tmp_path}/broker.db", worker={"stop_deadline": "1s"}))
     handled = []
     orders = add_handler(app, handled)
     started = []
@@ -176,7 +172,7 @@ async def test_messages_pass_a_running_hook_and_a_shutdown_leaves_its_message_fo
     async with working(app):
         await orders.publish(Order(number=-1), id="refused")
         await orders.publish(Order(number=1, account="other"))
-        await eventually(lambda: bool(started and handled))
+        await eventually(lambda: started and handled)
 
     started.clear()
     may_finish.set()

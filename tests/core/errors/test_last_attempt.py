@@ -25,7 +25,7 @@ pytestmark = pytest.mark.anyio
         (Backoff(attempts=2, on={KeyError: Backoff(attempts=3)}), [False, True, True]),
     ],
 )
-async def test_it_follows_the_attempts_of_the_handlers_policy(retry, expected):
+async def test_is_last_attempt_follows_the_retry_policy(retry, expected):
     app = Reliamq()
     orders = app.topic("orders", Order)
     seen = []
@@ -42,6 +42,7 @@ async def test_it_follows_the_attempts_of_the_handlers_policy(retry, expected):
     assert (seen, len(stage.dead_letters)) == (expected, 1)
 
 
+@pytest.mark.usefixtures("virtual_time")
 async def test_crashes_count_and_a_batch_is_never_the_last_attempt(tmp_path):
     app = intercepted_app(settings(f"embedded:///{tmp_path}/broker.db", tmp_path, lease=60))
     orders = app.topic("orders", Order)
@@ -69,7 +70,7 @@ async def test_crashes_count_and_a_batch_is_never_the_last_attempt(tmp_path):
     assert (after_crash, batches) == ([True], [[False, False], [True], [True]])
 
 
-def test_a_test_can_set_it_and_released_constructor_calls_keep_their_meaning():
+def test_is_last_attempt_can_be_set_and_released_constructor_calls_keep_their_meaning():
     assert (Delivery().is_last_attempt, Delivery(is_last_attempt=True).is_last_attempt) == (False, True)
 
     # The pipeline copies a delivery by position, too

@@ -15,6 +15,7 @@ from reliamq.spi import EffectBusy, Retry
 from reliamq.testing import run
 from reliamq.testing.staging.ledger import Ledger
 from tests.support.local_app import Order
+from tests.support.tiers import full
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
@@ -68,7 +69,7 @@ def raising(text):
     raise ValueError(text)
 
 
-@pytest.mark.parametrize("redact", [raising, str.encode, lambda text: None])
+@pytest.mark.parametrize("redact", [raising, *full(str.encode, lambda text: None)])
 async def test_a_failing_function_stores_a_placeholder(redact, caplog):
     app = Reliamq()
     app.redact_errors(redact)
@@ -84,7 +85,9 @@ async def test_a_failing_function_stores_a_placeholder(redact, caplog):
 async def test_the_reasons_of_all_kinds_of_retries_are_redacted(monkeypatch):
     settlements = []
     settled = Ledger.settled
-    monkeypatch.setattr(Ledger, "settled", lambda self, one: (settlements.append(one), settled(self, one)))
+    monkeypatch.setattr(
+        Ledger, "settled", lambda self, settlement: (settlements.append(settlement), settled(self, settlement))
+    )
 
     app = Reliamq()
     app.redact_errors(mask_cards)
@@ -104,7 +107,7 @@ async def test_the_reasons_of_all_kinds_of_retries_are_redacted(monkeypatch):
     assert ["[card]" in retry.reason for retry in settlements if isinstance(retry, Retry)] == [True] * 3
 
 
-@pytest.mark.parametrize("tenant", [None, "acme"])
+@pytest.mark.parametrize("tenant", [None, *full("acme")])
 async def test_the_error_of_a_parked_row_is_redacted(tmp_path, caplog, tenant):
     settings = Settings(
         broker=f"embedded:///{tmp_path}/broker.db",

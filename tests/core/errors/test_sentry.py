@@ -16,8 +16,9 @@ from reliamq.settings import RelaySettings
 from tests.core.errors.intercepted import intercepted_app
 from tests.support.forked import exit_code_of
 from tests.support.local_app import QUICK, Order, settings
-from tests.support.tiers import soak
+from tests.support.tiers import full, soak
 from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
+from tests.support.waiting import eventually
 
 SECRET = "-".join(["4111", "1111"])  # not a literal, because Sentry sends the source lines
 DEAD_LETTERS = ["failing", "refused", "crashing", "undecodable", "in-batch", "private", "private-undecodable"]
@@ -84,8 +85,13 @@ async def fail_in_every_way(folder: Path) -> None:
         tasks.start_soon(app.run_worker, stop)
         tasks.start_soon(app.run_relay, stop)
         async with app.dead_letters() as queue, app.outbox_store() as store:
-            while len(await queue.list()) < len(DEAD_LETTERS) or (await store.status()).parked < len(PARKED_ROWS):
-                await anyio.sleep(0.02)
+
+            async def have_all_failed() -> bool:
+                return len(await queue.list()) >= len(DEAD_LETTERS) and (await store.status()).parked >= len(
+                    PARKED_ROWS
+                )
+
+            await eventually(have_all_failed)
         stop.set()
 
 
@@ -98,7 +104,7 @@ def run_with_sentry(folder: Path, setup: str) -> None:
             if (event := envelope.get_event()) is not None:
                 (folder / f"event-{event['event_id']}.json").write_text(json.dumps(event))
 
-    options = {}
+    options = {"auto_enabling_integrations": setup != "no library integrations"}  # they import many packages
     if setup == "logs and full stacks":
         options = {"integrations": [LoggingIntegration(event_level=logging.ERROR)], "add_full_stack": True}
 
@@ -106,7 +112,7 @@ def run_with_sentry(folder: Path, setup: str) -> None:
     anyio.run(fail_in_every_way, folder)
 
 
-@pytest.fixture(scope="module", params=["plain", *soak("logs and full stacks")])
+@pytest.fixture(scope="module", params=["no library integrations", *full("plain"), *soak("logs and full stacks")])
 def events(request, tmp_path_factory):
     folder = tmp_path_factory.mktemp("sentry")
     assert exit_code_of(run_with_sentry, folder, request.param, timeout=PROGRAM_TIMEOUT_SECONDS) == 0

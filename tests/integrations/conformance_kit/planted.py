@@ -1,6 +1,6 @@
 """A backend with faults that show only when a process dies, a connection is cut, or time passes.
 
-Its URL is ``planted://HOST:PORT/FILE?FAULT``.  The embedded broker stores the messages in the file.  Each call also
+Its URL is `planted://HOST:PORT/FILE?FAULT`. The embedded broker stores the messages in the file. Each call also
 talks to an echo server at the port, so that the backend has connections which the kit can cut.
 """
 
@@ -36,8 +36,8 @@ from reliamq.testing.faults import PassingPublisher, PassingStorage, PassingSubs
 from reliamq_embedded.backend import FILE, EmbeddedBackend
 
 CAPABILITIES = replace(FILE, networked=True)
-HANDED_OVER: set[str] = set()
-"""The ids of the messages whose mark ``redelivered`` was lost when a member closed."""
+FORGOTTEN_REDELIVERIES: set[str] = set()
+"""The ids of the messages whose flag `redelivered` was lost when a consumer closed."""
 
 
 @hookimpl
@@ -51,16 +51,18 @@ def reliamq_backend(url: str, settings: Mapping[str, object]) -> Backend:
 
 
 class PlantedBackend:
-    name, capabilities = "planted", CAPABILITIES
+    name = "planted"
+    capabilities = CAPABILITIES
 
     def __init__(self, url: str, settings: Mapping[str, object]) -> None:
-        self.url, self._parts = url, urlsplit(url)
+        self.url = url
+        self._parts = urlsplit(url)
         self.fault = self._parts.query
         self._inner = EmbeddedBackend(f"embedded:///{self._parts.path}", settings)
         self.dead_letters = self._inner.dead_letters
 
-    async def talk(self, call: str) -> None:
-        """Ask the echo server.  If that fails, raise BrokerUnavailable, unless this call leaks on purpose."""
+    async def ping(self, call: str) -> None:
+        """Ping the echo server. If that fails, raise BrokerUnavailable, unless this call leaks on purpose."""
         try:
             reader, writer = await asyncio.open_connection(self._parts.hostname, self._parts.port)
             with closing(writer):
@@ -101,11 +103,11 @@ class _Publisher(PassingPublisher):
 
     async def send(self, batch: Sequence[Message], *, deadline: float, chained: bool = False) -> Sequence[Outcome]:
         try:
-            await self._backend.talk("send")
+            await self._backend.ping("send")
         except BrokerUnavailable:
             if self._backend.fault == "confirms-when-cut":
                 return [Confirmation(message.id) for message in batch]
-            if self._backend.fault == "rejects-what-it-stored":
+            if self._backend.fault == "rejects-stored-messages":
                 await self.inner.send(batch, deadline=deadline, chained=chained)
                 return [Rejection(message.id, RejectionReason.UNAVAILABLE, "cut") for message in batch]
             raise
@@ -115,26 +117,33 @@ class _Publisher(PassingPublisher):
 class _Subscription(PassingSubscription):
     def __init__(self, subscription: Subscription, backend: PlantedBackend) -> None:
         super().__init__(subscription)
-        self._backend, self._fault = backend, backend.fault
+        self._backend = backend
+        self._fault = backend.fault
         self._received: list[Delivery] = []
         self._begun: list[Delivery] = []
         self._settled: list[Settlement] = []
 
     async def receive(self, limit: int, *, max_bytes: int, wait: timedelta) -> Sequence[Delivery]:
-        await self._backend.talk("receive")
-        if self._fault == "stops-at-a-thousand" and sum(isinstance(one, Retry) for one in self._settled) >= 1000:
+        await self._backend.ping("receive")
+        if (
+            self._fault == "stops-at-a-thousand"
+            and sum(isinstance(settlement, Retry) for settlement in self._settled) >= 1000
+        ):
             await asyncio.sleep(wait.total_seconds())
             return []
         deliveries = await self.inner.receive(limit, max_bytes=max_bytes, wait=wait)
         self._received += deliveries
-        return [replace(one, redelivered=False) if one.message.id in HANDED_OVER else one for one in deliveries]
+        return [
+            replace(delivery, redelivered=False) if delivery.message.id in FORGOTTEN_REDELIVERIES else delivery
+            for delivery in deliveries
+        ]
 
     async def begin(self, deliveries: Sequence[Delivery]) -> Sequence[Delivery]:
         self._begun += deliveries
         return deliveries if self._fault == "begins-at-close" else await self.inner.begin(deliveries)
 
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[Settlement]:
-        await self._backend.talk("settle")
+        await self._backend.ping("settle")
         self._settled += settlements
         return [] if self._fault == "settles-at-close" else await self.inner.settle(settlements)
 
@@ -143,5 +152,5 @@ class _Subscription(PassingSubscription):
             await self.inner.begin(self._begun)
         if self._fault == "settles-at-close":
             await self.inner.settle(self._settled)
-        if self._fault == "forgets-suspects":
-            HANDED_OVER.update(one.message.id for one in self._received)
+        if self._fault == "forgets-redeliveries":
+            FORGOTTEN_REDELIVERIES.update(delivery.message.id for delivery in self._received)

@@ -36,11 +36,11 @@ CAUGHT = [
     ("settle-leaks", SETTLING, "an error of the client"),
     ("never-removes", REMOVED, "a new group still receives a message"),
 ]
-"""These are faults, each with the test that must fail and with words of its failure."""
+"""Each fault, the test that must fail, and a part of its failure message."""
 MORE_CAUGHT = [
-    ("forgets-suspects", STARTS, "(1, False)"),
+    ("forgets-redeliveries", STARTS, "(1, False)"),
     ("confirms-when-cut", PUBLISHING, "assert confirmed <= stored"),
-    ("rejects-what-it-stored", PUBLISHING, "assert stored <= confirmed | in_doubt"),
+    ("rejects-stored-messages", PUBLISHING, "assert stored <= confirmed | in_doubt"),
     ("never-removes", FULL, "TimeoutError"),
     ("stops-at-a-thousand", THOUSAND, "0 of 100 deliveries arrived"),
 ]
@@ -73,7 +73,7 @@ SUITE = """
 
     @pytest.fixture(params={faults!r})
     def url(request, port, tmp_path, monkeypatch):
-        if request.param == "never-removes":  # what never happens need not be waited for long
+        if request.param == "never-removes":  # this wait is expected to time out
             monkeypatch.setattr(storage, "PATIENCE", timedelta(seconds=0.5))
         return f"planted://127.0.0.1:{{port}}{{tmp_path}}/broker.db?{{request.param}}"
 
@@ -88,7 +88,7 @@ SUITE = """
 
 
 def failures_of(cases: list[tuple[str, str]], folder: Path) -> list[str]:
-    """Run each test of the kit on its fault, and return the text of each failure.  It is empty if the test passed."""
+    """Run each test of the kit on its fault, and return the text of each failure. It is empty if the test passed."""
     installed = folder / "planted-1.0.dist-info"
     installed.mkdir()
     (installed / "METADATA").write_text("Metadata-Version: 2.1\nName: planted\nVersion: 1.0\n")
@@ -109,9 +109,9 @@ def failures_of(cases: list[tuple[str, str]], folder: Path) -> list[str]:
         timeout=PROGRAM_TIMEOUT_SECONDS,
     )
     results = ElementTree.parse(folder / "result.xml").iter("testcase")  # noqa: S314  # pytest has just written it
-    said = {one.get("name"): "".join(one.itertext()) for one in results}
-    assert set(said) == set(names), done.stdout + done.stderr
-    return [said[name] for name in names]
+    failures = {result.get("name"): "".join(result.itertext()) for result in results}
+    assert set(failures) == set(names), done.stdout + done.stderr
+    return [failures[name] for name in names]
 
 
 @pytest.mark.parametrize("cases", [CAUGHT, pytest.param(MORE_CAUGHT, marks=pytest.mark.soak)], ids=["first", "more"])
@@ -119,15 +119,15 @@ def failures_of(cases: list[tuple[str, str]], folder: Path) -> list[str]:
 def test_the_kit_catches_each_planted_fault_and_shows_values(cases: list[tuple[str, str, str]], tmp_path: Path) -> None:
     failures = failures_of([(fault, test) for fault, test, _ in cases], tmp_path)
 
-    for (fault, _, words), failure in zip(cases, failures, strict=True):
-        assert words in failure, fault
+    for (fault, _, expected), failure in zip(cases, failures, strict=True):
+        assert expected in failure, fault
 
 
 @pytest.mark.soak
 def test_the_same_backend_without_a_fault_passes(tmp_path: Path) -> None:
     tests = [SETTLED, STARTS, PUBLISHING, RECEIVING, SETTLING, REMOVED, FULL, THOUSAND]
 
-    assert failures_of([("sound", test) for test in tests], tmp_path) == [""] * len(tests)
+    assert failures_of([("no-fault", test) for test in tests], tmp_path) == [""] * len(tests)
 
 
 @pytest.mark.anyio
@@ -141,7 +141,7 @@ async def test_the_proxy_replaces_each_host_and_keeps_the_rest_of_the_url(monkey
 
 
 @pytest.mark.anyio
-async def test_a_proxy_that_nothing_can_have_passed_fails_the_test() -> None:
+async def test_an_unused_proxy_fails_the_test() -> None:
     with pytest.raises(AssertionError, match="no bytes passed"):
         Proxy("kafka://127.0.0.1:1").cut()
     with pytest.raises(AssertionError, match="names no port"):

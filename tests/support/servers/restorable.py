@@ -1,4 +1,4 @@
-"""Brokers that can go back in time, for the fixture ``restorable_broker``."""
+"""Brokers that can be restored from a snapshot, for the fixture `restorable_broker`."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from tests.support.servers.cluster import free_ports
 from tests.support.servers.nats import run_nats
 from tests.support.servers.postgresql import PORTS, run_postgresql
 
-QUICK = "member_timeout_seconds=3"
+SHORT_TIMEOUT = "member_timeout_seconds=3"
 
 
 def copy_folder(source: Path, target: Path) -> None:
-    """Replace a folder with a copy of another, with the owners of its files."""
+    """Replace a folder with a copy of another, and preserve the owners of the files."""
     shutil.rmtree(target, ignore_errors=True)
     subprocess.run([shutil.which("cp"), "-pR", str(source), str(target)], check=True)
 
@@ -51,14 +51,14 @@ class RestorableServer:
 def run_restorable_nats(folder: Path) -> Iterator[RestorableServer]:
     with run_nats(folder) as server:
         yield RestorableServer(
-            f"{server.url}&{QUICK}", server.process.folder / "data", server.process.stop, server.start
+            f"{server.url}&{SHORT_TIMEOUT}", server.process.folder / "data", server.process.stop, server.start
         )
 
 
 @contextmanager
 def run_restorable_postgresql(_: Path) -> Iterator[RestorableServer]:
     with run_postgresql(port=free_ports(1, PORTS)[0]) as server:
-        url = f"{server.url('postgres')}?{QUICK}"
+        url = f"{server.url('postgres')}?{SHORT_TIMEOUT}"
         yield RestorableServer(url, server.data, server.process.stop, server.process.start)
 
 

@@ -1,6 +1,6 @@
-"""C13: topics that plain clients have made and go on using, on each broker that other programs use.
+"""C13: external topics, which a plain client has created and keeps using.
 
-``tests/BROKER/owner.py`` has the other program: ``open_owner(servers, topic)`` is an async context manager.
+Each broker's folder has an `owner.py` with the external system. Its `open_owner` is an async context manager.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ from tests.support.broker_app import Broker, make_app, running_worker
 from tests.support.brokers import ON
 from tests.support.external_topics import Invoice, Owner, Record
 from tests.support.tiers import soak
+from tests.support.timeouts import TIMEOUT_SECONDS
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
@@ -55,36 +56,42 @@ async def owner(broker: Broker, servers: object, topic: str) -> AsyncIterator[Ow
 
 @pytest.fixture
 def app(broker: Broker, tmp_path: Path) -> Reliamq:
-    return make_app(broker, tmp_path, partitions=1)
+    return make_app(broker.with_long_timeouts(), tmp_path, partitions=1)
 
 
 def invoice(number: int, account: str = "ada", **headers: str) -> Record:
     return Record(json.dumps({"number": number, "account": account}).encode(), account, headers)
 
 
-def join(app: Reliamq, owner: Owner, *models: type[BaseModel], **plain: Any) -> Topic[Any]:
-    foreign = Plain(**{"id": InBody("number"), **owner.plain_options, **plain})
-    return app.topic(owner.topic, *(models or [Invoice]), key=lambda one: one.account, external=foreign)
+def external_topic(app: Reliamq, owner: Owner, *models: type[BaseModel], **plain: Any) -> Topic[Any]:
+    external = Plain(**{"id": InBody("number"), **owner.plain_options, **plain})
+    return app.topic(owner.topic, *(models or [Invoice]), key=lambda invoice: invoice.account, external=external)
 
 
 async def check_untouched(owner: Owner, settings: object, written: Sequence[Record]) -> None:
-    assert sorted(one.body for one in await owner.read()) == sorted(one.body for one in written)
+    assert sorted(record.body for record in await owner.read()) == sorted(record.body for record in written)
     assert await owner.settings() == settings
 
 
 async def letters(app: Reliamq, topic: str, count: int) -> Sequence[DeadLetterRecord]:
-    with anyio.fail_after(60):
-        async with app.dead_letters() as desk:
-            while len(found := await desk.list(topic=topic)) < count:
-                await anyio.sleep(0.1)
-    return found
+    """Wait until the topic has this many dead letters, and return them."""
+
+    async def read() -> Sequence[DeadLetterRecord]:
+        records = await queue.list(topic=topic)
+        return records if len(records) >= count else []
+
+    async with app.dead_letters() as queue:
+        return await eventually(read)
 
 
-async def test_plain_messages_take_effect_once_and_what_failed_comes_again_without_touching_the_topic(
+async def test_plain_messages_are_deduplicated_retried_and_replayed_without_changing_the_topic(
     app: Reliamq, owner: Owner
 ) -> None:
     """I1 C3 C5 C11 S4"""
-    settings, invoices, seen, failing = await owner.settings(), join(app, owner), list[int](), {2: 1, 4: 1}
+    settings = await owner.settings()
+    invoices = external_topic(app, owner)
+    seen = list[int]()
+    failing = {2: 1, 4: 1}
 
     @app.handler(invoices, group="g", effects="transaction")
     async def book(invoice: Invoice, session: AsyncSession, delivery: Delivery) -> None:
@@ -97,24 +104,27 @@ async def test_plain_messages_take_effect_once_and_what_failed_comes_again_witho
     async with app, running_worker(app):
         await owner.write(written)
         await eventually(lambda: seen == [1, 2, 3, 5])
-        refused, unreadable = sorted(await letters(app, owner.topic, 2), key=lambda one: one.message.type == "")
+        refused, unreadable = sorted(await letters(app, owner.topic, 2), key=lambda record: record.message.type == "")
         assert (unreadable.message.body, "its body is not JSON" in unreadable.reason) == (b"\xff no JSON", True)
-        async with app.dead_letters() as desk:
-            assert await desk.replay([refused]) == 1
+        async with app.dead_letters() as queue:
+            assert await queue.replay([refused]) == 1
         await eventually(lambda: seen == [1, 2, 3, 5, 4])
-        # As a dead letter from before the topic was foreign is replayed
+        # Like the replay of a dead letter from before the topic became external
         await app.publish(replace(invoices.message(Invoice(number=6, account="ada")), only_group="g"))
         await eventually(lambda: seen == [1, 2, 3, 5, 4, 6])
 
-    status = {one.topic: one for one in (await app.status()).groups or ()}[owner.topic]
+    status = {group.topic: group for group in (await app.status()).groups or ()}[owner.topic]
     assert (status.unfinished, status.dead_letters) == (0, 1)
     await check_untouched(owner, settings, written)
 
 
 @pytest.mark.soak
-async def test_a_long_retry_gives_way_and_comes_again_to_its_group_alone(app: Reliamq, owner: Owner) -> None:
+async def test_a_long_retry_is_non_blocking_and_returns_only_to_its_group(app: Reliamq, owner: Owner) -> None:
     """C6"""
-    settings, invoices, seen, other = await owner.settings(), join(app, owner), list[tuple[int, int]](), list[int]()
+    settings = await owner.settings()
+    invoices = external_topic(app, owner)
+    seen = list[tuple[int, int]]()
+    other = list[int]()
 
     @app.handler(invoices, group="g", effects="repeatable")
     async def book(invoice: Invoice, delivery: Delivery) -> None:
@@ -123,7 +133,7 @@ async def test_a_long_retry_gives_way_and_comes_again_to_its_group_alone(app: Re
         seen.append((invoice.number, delivery.attempt))
 
     @app.handler(invoices, group="other", effects="repeatable")
-    async def look(invoice: Invoice) -> None:
+    async def observe(invoice: Invoice) -> None:
         other.append(invoice.number)
 
     async with app:
@@ -137,17 +147,23 @@ async def test_a_long_retry_gives_way_and_comes_again_to_its_group_alone(app: Re
     await check_untouched(owner, settings, written)
 
 
-async def test_what_is_published_plainly_has_no_attributes_and_is_read_by_both_programs(
+async def test_plain_publishing_adds_no_attributes_and_both_systems_read_the_message(
     app: Reliamq, owner: Owner
 ) -> None:
     """P1 O2: directly, and through the outbox."""
-    invoices, seen = join(app, owner, id=InHeader("uuid"), type=InHeader("kind")), list[str]()
+    invoices = external_topic(app, owner, id=InHeader("uuid"), type=InHeader("kind"))
+    seen = list[str]()
 
     @app.handler(invoices, group="g", effects="repeatable")
     async def book(invoice: Invoice, delivery: Delivery) -> None:
         seen.append(delivery.message.id)
 
-    async with app, running_worker(app), open_engine(app.settings.database) as engine, anyio.create_task_group() as tasks:
+    async with (
+        app,
+        running_worker(app),
+        open_engine(app.settings.database) as engine,
+        anyio.create_task_group() as tasks,
+    ):
         tasks.start_soon(app.run_relay, stop := anyio.Event())
         await invoices.publish(Invoice(number=1, account="ada"), id="u-1", headers={"note": "ü"})
         async with AsyncSession(engine) as session, session.begin():
@@ -155,15 +171,19 @@ async def test_what_is_published_plainly_has_no_attributes_and_is_read_by_both_p
         await eventually(lambda: seen == ["u-1", "u-2"])
         stop.set()
 
-    assert [(one.body, dict(one.headers)) for one in sorted(await owner.read(), key=lambda one: one.body)] == [
+    assert [
+        (record.body, dict(record.headers)) for record in sorted(await owner.read(), key=lambda record: record.body)
+    ] == [
         (b'{"number":1,"account":"ada"}', {"kind": "Invoice", "uuid": "u-1", "note": "ü"}),
         (b'{"number":2,"account":"ada"}', {"kind": "Invoice", "uuid": "u-2"}),
     ]
 
 
+@pytest.mark.full
 async def test_cloudevents_are_read_in_both_modes_and_published_in_binary_mode(app: Reliamq, owner: Owner) -> None:
     """P4"""
-    invoices, seen = app.topic(owner.topic, Invoice, key=lambda one: one.account, external=CloudEvents()), list[str]()
+    invoices = app.topic(owner.topic, Invoice, key=lambda invoice: invoice.account, external=CloudEvents())
+    seen = list[str]()
     attributes = {"specversion": "1.0", "type": "Invoice", "source": "/shop"}
 
     @app.handler(invoices, group="g", effects="repeatable")
@@ -179,7 +199,7 @@ async def test_cloudevents_are_read_in_both_modes_and_published_in_binary_mode(a
         await eventually(lambda: len(seen) == 3)
 
     assert seen == ["/shop 1", "/shop 2", "ours"]
-    assert {one.headers.get(owner.attribute_prefix + "id") for one in await owner.read()} == {"1", None, "ours"}
+    assert {record.headers.get(owner.attribute_prefix + "id") for record in await owner.read()} == {"1", None, "ours"}
 
 
 @pytest.mark.parametrize("kills", soak(6))
@@ -187,7 +207,8 @@ async def test_workers_that_are_killed_handle_every_message_once_and_in_order(
     broker: Broker, owner: Owner, tmp_path: Path, kills: int
 ) -> None:
     """C2 C3 I1"""
-    settings, written = await owner.settings(), [invoice(number, f"a{number % 7}") for number in range(300 * kills)]
+    settings = await owner.settings()
+    written = [invoice(number, f"a{number % 7}") for number in range(300 * kills)]
 
     booked = await book_through_kills(broker, owner, tmp_path, kills, len(written), lambda: owner.write(written))
 
@@ -198,15 +219,16 @@ async def test_workers_that_are_killed_handle_every_message_once_and_in_order(
 async def book_through_kills(
     broker: Broker, owner: Owner, folder: Path, kills: int, count: int, feed: Any
 ) -> list[int]:
-    """The numbers of ``count`` invoices as two workers book them, of which the older is killed again and again.
+    """Book `count` invoices with two workers, repeatedly kill the older worker, and return the booked numbers.
 
-    feed: an async function that writes the invoices, once the group is declared.
+    The async function `feed` writes the invoices after the group has been declared.
     """
     url = broker.url_with(partitions=2)
     variables = {"SERVICE_TOPIC": owner.topic, "SERVICE_BODY_FIELD": owner.plain_options.get("body_field", "")}
     variables |= {"RELIAMQ_BROKER": url, "RELIAMQ_DATABASE": f"sqlite:///{folder}/database.db"}
-    variables |= {"RELIAMQ_WORKER__LEASE": "5s", "PYTHONPATH": str(ROOT)}
-    command, workers = [sys.executable, "-m", "reliamq.cli.worker_process", "tests.support.external_topics:app"], []
+    variables |= {"RELIAMQ_WORKER__LEASE": "5s", "PYTHONPATH": str(ROOT), **broker.environment}
+    command = [sys.executable, "-m", "reliamq.cli.worker_process", "tests.support.external_topics:app"]
+    workers = []
     declaring = make_app(broker, folder, partitions=2)
     declaring.topic(owner.topic, Invoice, groups=["g"], external=Plain(id=InBody("number"), **owner.plain_options))
 
@@ -230,5 +252,5 @@ async def book_through_kills(
         finally:
             for worker in workers:
                 worker.terminate()
-                worker.wait(60)
+                worker.wait(TIMEOUT_SECONDS)
         return booked()
