@@ -25,6 +25,7 @@ def transition(storage_class):
     return f"<Transition><Days>1</Days><StorageClass>{storage_class}</StorageClass></Transition>"
 
 
+@pytest.mark.full
 async def test_only_rules_that_remove_bodies_count(tmp_path, stub):
     app = Billing(tmp_path, stub.settings).app
     harmless = [
@@ -50,6 +51,15 @@ async def test_only_rules_that_remove_bodies_count(tmp_path, stub):
         assert await severities(*harmless, rule) == [Severity.LOSES], rule
 
 
+async def test_a_rule_that_expires_bodies_too_early_is_reported(tmp_path, stub):
+    stub.lifecycle = f"<Rule><ID>rule</ID>{ENABLED}{TOMORROW}</Rule>"
+
+    (finding,) = await findings_about("lifecycle", Billing(tmp_path, stub.settings).app)
+
+    assert finding.severity is Severity.LOSES
+
+
+@pytest.mark.full
 async def test_the_audit_reports_rules_that_it_cannot_read(billing, tmp_path, stub, monkeypatch):
     (finding,) = await findings_about("lifecycle", billing.app)
     assert finding.severity is Severity.UNSEEN

@@ -91,6 +91,7 @@ def providers(stub):
     }
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("provider", ["s3", "az", "gs"])
 async def test_each_provider_reports_a_missing_bucket_and_carries_a_body(tmp_path, stub, provider):
     stub.error = (404, "")
@@ -111,6 +112,7 @@ async def test_denied_access_is_an_error_that_does_not_quote_the_response(tmp_pa
     assert "hunter2" not in "".join(traceback.format_exception(raised.value))
 
 
+@pytest.mark.full
 async def test_an_application_starts_during_an_outage_and_checks_once_for_all_topics(tmp_path, stub, caplog):
     stub.error = (503, "")
     billing = Billing(tmp_path, stub.settings)

@@ -86,6 +86,7 @@ async def test_any_topic_name_stays_inside_the_store(tmp_path, bodies, name):
     assert stored.parent == bodies / f"topic-{sha256(name.encode()).hexdigest()[:32]}"
 
 
+@pytest.mark.full
 async def test_a_body_over_the_maximum_is_not_downloaded(tmp_path, stub):
     producer = Billing(tmp_path, stub.settings)
     async with producer.app:
@@ -123,6 +124,7 @@ async def test_a_failing_store_makes_the_key_wait_without_an_attempt(tmp_path, s
     assert [delivery.attempt for delivery in billing.deliveries] == [1, 1, 1]
 
 
+@pytest.mark.full
 async def test_a_missing_directory_is_an_outage_and_is_not_recreated(billing, bodies, caplog):
     async with billing.app:
         await billing.invoices.publish(invoice(1))
@@ -138,6 +140,7 @@ async def test_a_missing_directory_is_an_outage_and_is_not_recreated(billing, bo
             await eventually(lambda: billing.handled == [invoice(1), invoice(2)])
 
 
+@pytest.mark.full
 async def test_a_consumer_without_the_claim_check_waits_for_a_deployment_and_then_dead_letters(tmp_path, caplog):
     producer = Reliamq(Settings())
     invoices = producer.topic(

@@ -16,6 +16,7 @@ pytestmark = pytest.mark.anyio
 OVERLOADED = (503, "<Code>SlowDown</Code>")
 
 
+@pytest.mark.full
 async def test_an_upload_that_outlasts_the_lease_runs_once_and_blocks_no_other_topic(tmp_path, stub):
     billing = Billing(
         tmp_path, stub.settings, relay={"poll": "10ms", "attempts": 1, "lease": "2s", "batch_bytes": 2000}
@@ -54,6 +55,7 @@ async def test_the_relay_counts_no_attempt_and_holds_back_only_the_key(tmp_path,
     assert [message.number for message in billing.handled] == [3, 1, 2]
 
 
+@pytest.mark.full
 async def test_a_relay_stops_during_an_upload_and_keeps_the_row(tmp_path, stub):
     billing = Billing(tmp_path, stub.settings)
     stub.accepts_uploads.clear()
@@ -66,6 +68,7 @@ async def test_a_relay_stops_during_an_upload_and_keeps_the_row(tmp_path, stub):
         assert (await store.status()).waiting == 1
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("fault", ["error", "no response"])
 async def test_direct_publishing_is_certainly_rejected_at_the_deadline(tmp_path, stub, fault):
     billing = Billing(tmp_path, stub.settings)
@@ -106,6 +109,7 @@ async def test_direct_publishing_retries_and_holds_back_only_the_key(tmp_path, s
     assert [message.number for message in billing.handled] == [4, 1, 3]
 
 
+@pytest.mark.full
 async def test_closing_waits_for_an_upload(tmp_path, stub):
     billing = Billing(tmp_path, stub.settings, publisher={"close_deadline": TIMEOUT_SECONDS})
     stub.accepts_uploads.clear()

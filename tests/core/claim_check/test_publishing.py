@@ -48,6 +48,7 @@ async def test_the_relay_uploads_only_committed_large_bodies(billing, bodies):
     assert (message.body, message.content_type, message.headers) == (stored[0], "application/json", {"origin": "shop"})
 
 
+@pytest.mark.full
 async def test_a_body_of_exactly_the_threshold_travels_through_the_broker(billing, bodies):
     padding = THRESHOLD - len(invoice(0, size=0).model_dump_json())
     async with billing.app:
@@ -66,12 +67,14 @@ async def test_concurrent_calls_with_one_key_are_stored_in_call_order(billing):
     assert billing.handled == invoices
 
 
+@pytest.mark.full
 async def test_another_event_loop_can_publish(billing):
     async with billing.app, billing.running(relay=False):
         await anyio.to_thread.run_sync(asyncio.run, billing.invoices.publish(invoice(1)))
         await eventually(lambda: billing.handled == [invoice(1)])
 
 
+@pytest.mark.full
 async def test_a_replayed_dead_letter_keeps_its_reference(billing, bodies):
     billing.fails = True
     async with billing.app, billing.running():
@@ -92,6 +95,7 @@ async def test_a_replayed_dead_letter_keeps_its_reference(billing, bodies):
         billing.invoices.decode(letter.message)
 
 
+@pytest.mark.full
 async def test_an_outbox_replay_uploads_again(tmp_path, bodies):
     billing = Billing(tmp_path, {"url": bodies}, outbox={"keep": "1h"})
     async with billing.app, billing.running(worker=False), billing.app.outbox_store() as store:
@@ -104,6 +108,7 @@ async def test_an_outbox_replay_uploads_again(tmp_path, bodies):
         await eventually(stored.exists)
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("_unhurried_history")
 async def test_a_repair_uploads_again(tmp_path, bodies):
     billing = Billing(tmp_path, {"url": bodies}, outbox={"keep": "1h"})
@@ -135,6 +140,7 @@ async def test_a_body_over_the_maximum_is_refused_before_any_upload(tmp_path, bo
     assert objects_in(bodies) == []
 
 
+@pytest.mark.full
 async def test_headers_still_count_toward_the_limit_of_the_topic(billing):
     async with billing.app:
         with pytest.raises(TooLarge, match=r"4\d\d\d bytes are over the topic's limit of 4000"):
@@ -149,6 +155,7 @@ def test_the_limits_of_the_broker_apply_to_the_reference(tmp_path, bodies, url):
         assert len(session.new) == 1
 
 
+@pytest.mark.full
 async def test_a_relay_without_the_claim_check_parks_an_oversized_message(tmp_path, bodies, billing):
     async with billing.app:
         await billing.add(invoice(1), invoice(2, size=2000, account="bob"))
@@ -162,6 +169,7 @@ async def test_a_relay_without_the_claim_check_parks_an_oversized_message(tmp_pa
         await eventually(lambda: len(billing.handled) == 2)
 
 
+@pytest.mark.full
 async def test_a_list_of_parked_rows_does_not_load_large_bodies(tmp_path, bodies, database):
     billing = Billing(tmp_path, {"url": bodies}, database=database)
     large = invoice(1, size=300_000)
@@ -183,6 +191,7 @@ async def test_a_list_of_parked_rows_does_not_load_large_bodies(tmp_path, bodies
     assert await parked.requeue([omitted]) == 1
 
 
+@pytest.mark.full
 async def test_each_of_several_brokers_gets_references(tmp_path, bodies):
     billing = Billing(tmp_path, {"url": bodies}, brokers={"second": f"embedded:///{tmp_path}/second.db"})
     scans = billing.app.topic("scans", Invoice, broker="second", claim_check=ClaimCheck())
@@ -202,6 +211,7 @@ async def test_each_of_several_brokers_gets_references(tmp_path, bodies):
     assert [path.parent.name for path in objects_in(bodies)] == ["invoices", "scans", "scans"]
 
 
+@pytest.mark.full
 async def test_each_tenant_has_its_own_folder(tmp_path, bodies):
     tenants = [Tenant(name, database=f"sqlite:///{tmp_path}/{index}.db") for index, name in enumerate(["..", "acme"])]
     settings = Settings(broker=f"embedded:///{tmp_path}/broker.db", object_store={"url": bodies})
@@ -228,6 +238,7 @@ async def test_each_tenant_has_its_own_folder(tmp_path, bodies):
     assert folders == ["invoices/tenant-..", "invoices/tenant-acme"]
 
 
+@pytest.mark.full
 async def test_the_harness_has_a_store_of_its_own_and_delays_large_messages(tmp_path, stub):
     billing = Billing(tmp_path, stub.settings)
     async with run(billing.app) as stage:
@@ -244,6 +255,7 @@ async def test_the_harness_has_a_store_of_its_own_and_delays_large_messages(tmp_
     assert stub.requests == []
 
 
+@pytest.mark.full
 async def test_applications_in_one_harness_share_the_store_and_pass_on_correlation_ids():
     producer = Reliamq(Settings())
     consumer = Reliamq(Settings())
@@ -271,6 +283,7 @@ async def test_applications_in_one_harness_share_the_store_and_pass_on_correlati
     assert seen == [(2_000_000, "order-7")]
 
 
+@pytest.mark.full
 def test_an_application_without_a_claim_check_does_not_import_obstore():
     program = """
 import asyncio, sys

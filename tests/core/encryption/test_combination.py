@@ -51,6 +51,7 @@ def scans_of(app: Reliamq) -> Any:
     )
 
 
+@pytest.mark.full
 async def test_batches_of_two_tenants_with_a_dead_letter_and_its_replay(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.DEBUG)
     app = Reliamq(Settings(), tenants=lambda: [Tenant("acme", schema="acme"), Tenant("bolt", schema="bolt")])
@@ -115,6 +116,7 @@ async def test_an_upcast_gets_the_downloaded_and_decrypted_record() -> None:
     assert received == [scan(10), scan(11), scan(12)]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("size", [1, 2000])
 async def test_a_worker_whose_topic_is_not_yet_encrypted_never_handles_ciphertext(size: int) -> None:
     old = Reliamq(Settings(worker={"unknown_patience": 60}))

@@ -80,6 +80,7 @@ async def relaying(app: Reliamq) -> AsyncIterator[None]:
         stop.set()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "versions",
     [
@@ -206,6 +207,7 @@ async def test_a_message_with_an_unknown_key_waits_in_order_until_the_file_has_t
         assert service.orders.message(Order(number=3)).content_type.endswith("key=a")
 
 
+@pytest.mark.full
 async def test_a_key_that_stays_unknown_causes_a_dead_letter_that_can_be_replayed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -227,6 +229,7 @@ async def test_a_key_that_stays_unknown_causes_a_dead_letter_that_can_be_replaye
     assert service.handled == [1]
 
 
+@pytest.mark.full
 async def test_tenants_long_ids_and_delays() -> None:
     service = Service(Keyring({"a": OLD}), tenants=lambda: [Tenant("acme", schema="acme")])
 
@@ -242,6 +245,7 @@ async def test_tenants_long_ids_and_delays() -> None:
         assert (service.handled, stage.dead_letters) == ([1, 2, 3, 4], [])
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("_unhurried_history")
 async def test_a_repair_needs_no_key(tmp_path: Path) -> None:
     configured = embedded_settings(tmp_path, outbox=OutboxSettings(keep=timedelta(days=1)))
@@ -270,6 +274,7 @@ async def test_a_repair_needs_no_key(tmp_path: Path) -> None:
         await eventually(lambda: handled == [1])
 
 
+@pytest.mark.full
 async def test_a_handler_cannot_republish_the_decrypted_message() -> None:
     service = Service(Keyring({"a": OLD}))
     errors: list[str] = []
@@ -304,6 +309,7 @@ async def test_only_a_replay_may_send_plaintext_to_one_group() -> None:
     assert service.handled == [1]
 
 
+@pytest.mark.full
 async def test_a_worker_without_keys_does_not_start(tmp_path: Path) -> None:
     service = Service(Keyring.from_env("ABSENT_KEYS"), embedded_settings(tmp_path))
 
@@ -312,6 +318,7 @@ async def test_a_worker_without_keys_does_not_start(tmp_path: Path) -> None:
             await service.app.run_worker(anyio.Event())
 
 
+@pytest.mark.full
 def test_the_program_of_the_guide(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATIENTS_KEYS", "test:" + "A" * 43)
     (tmp_path / "program.py").write_text(titled("guides/encryption.md", "encrypted_patients.py"))

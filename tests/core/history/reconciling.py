@@ -51,7 +51,6 @@ class Service:
             "broker": f"embedded:///{self.broker_file}",
             "database": f"sqlite:///{folder}/{name}.db",
             "outbox": {"keep": "1d"},
-            "relay": {"poll": 0.01},
         }
         self.app = Reliamq(Settings(**{**defaults, **settings}), tenants=tenants)
         self.database = str(self.app.settings.database)
@@ -97,14 +96,13 @@ class Service:
         """Add messages to the outbox, and relay them."""
 
         async def is_empty() -> bool:
-            async with self.app.outbox_store(tenant=tenant) as store:
-                return not (await store.status()).waiting
+            return not (await store.status()).waiting
 
         async with nullcontext() if self.app.is_open else self.app:
             async with self.app.transaction(tenant=tenant) as session:
                 for message_id in ids:
                     outbox.add(session, self.orders, model or Order(), id=message_id)
-            async with self.running(self.app.run_relay):
+            async with self.app.outbox_store(tenant=tenant) as store, self.running(self.app.run_relay):
                 await eventually(is_empty)
 
     async def work(self, *, retrying: int = 0) -> None:

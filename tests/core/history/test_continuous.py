@@ -22,9 +22,10 @@ from reliamq.history.results import ReconciliationStatus
 from reliamq.runtime.tasks import background_tasks
 from reliamq.telemetry import names
 from reliamq.telemetry.registry import metrics_registry
-from tests.support.databases import KINDS, database_url
+from tests.support.databases import MYSQL, database_url
 from tests.support.outbox import running
 from tests.support.tenants import Order, sql
+from tests.support.tiers import full, soak
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("_unhurried_history")]
@@ -97,7 +98,7 @@ class Service:
         return await self.wait_for_status(lambda status: status.verified_until and status.verified_until > now)
 
 
-@pytest.mark.parametrize("url", KINDS, indirect=True)
+@pytest.mark.parametrize("url", ["psycopg", *full("sqlite"), MYSQL, *soak("psycopg-15")], indirect=True)
 async def test_a_loss_is_counted_and_holds_back_the_verified_time_until_it_is_repaired(
     url: str, broker: str, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -125,6 +126,7 @@ async def test_a_loss_is_counted_and_holds_back_the_verified_time_until_it_is_re
     assert "topic 'orders', group 'books': 2 sent messages are missing" in caplog.text
 
 
+@pytest.mark.full
 async def test_a_repair_republishes_each_message_once_and_in_order(
     url: str, broker: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -163,6 +165,7 @@ async def test_a_relay_alone_notices_and_repairs_the_restore_of_another_services
     assert "the database of service 'billing' has lost data" in caplog.text
 
 
+@pytest.mark.full
 async def test_verified_messages_are_eventually_checked_again(url: str, broker: str) -> None:
     shop = Service(url, broker)
 
@@ -175,6 +178,7 @@ async def test_verified_messages_are_eventually_checked_again(url: str, broker: 
         assert (await shop.wait_for_status(lambda status: status.missing)).missing == 1
 
 
+@pytest.mark.full
 async def test_a_sent_row_that_is_committed_late_is_not_left_out(
     url: str, broker: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -193,6 +197,7 @@ async def test_a_sent_row_that_is_committed_late_is_not_left_out(
             assert (await shop.wait_for_status(lambda status: status.missing)).missing == 1
 
 
+@pytest.mark.full
 async def test_one_process_checks_at_a_time_and_a_missing_message_causes_no_rescan(
     url: str, broker: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -237,6 +242,7 @@ async def test_one_process_checks_at_a_time_and_a_missing_message_causes_no_resc
     assert set(overlaps) == {1}
 
 
+@pytest.mark.full
 async def test_messages_are_not_verified_while_their_service_is_unreadable(
     url: str, broker: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -261,6 +267,7 @@ async def test_messages_are_not_verified_while_their_service_is_unreadable(
     assert "reconciliation is incomplete: the database of service 'billing' cannot be read" in caplog.text
 
 
+@pytest.mark.full
 async def test_each_tenant_has_its_own_gauges_and_a_broken_one_does_not_stop_the_others(
     url: str, broker: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -290,6 +297,7 @@ async def test_each_tenant_has_its_own_gauges_and_a_broken_one_does_not_stop_the
     assert gauges(names.MISSING) == {}
 
 
+@pytest.mark.full
 async def test_a_missing_message_whose_row_expires_is_logged(
     url: str, broker: str, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Iterator
 from dataclasses import dataclass, replace
+from functools import cache
 from random import Random
 
 from reliamq.history.backlog import Backlog
@@ -89,8 +89,9 @@ def random_case(seed: int) -> Case:
     return Case(seed, sending, expectation, events, view)
 
 
-def cases() -> Iterator[Case]:
-    return map(random_case, range(examples(3000)))
+@cache
+def cases() -> list[Case]:
+    return [random_case(seed) for seed in range(examples(3000))]
 
 
 def is_provably_lost(case: Case, margin: float) -> bool:

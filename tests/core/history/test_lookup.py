@@ -29,9 +29,11 @@ from reliamq import (
 )
 from reliamq.history import GroupState, History, MessageHistory, MessageState
 from reliamq.parts.paging import PAGE
+from tests.support.databases import MYSQL
 from tests.support.local_app import Order
-from tests.support.outbox import database as database, every_driver
+from tests.support.outbox import database as database
 from tests.support.tenants import sql
+from tests.support.tiers import full
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("_unhurried_history")]
@@ -90,7 +92,7 @@ async def wait_until_handled(app: Reliamq, query: str, count: int) -> History:
     return await eventually(complete_history)
 
 
-@every_driver
+@pytest.mark.parametrize("database", ["psycopg", *full("sqlite", "asyncpg"), MYSQL], indirect=True)
 async def test_every_message_of_a_chain_finds_the_whole_chain(database: str) -> None:
     app = Reliamq(settings(database, **KEEP))
     orders = orders_of(app)
@@ -138,6 +140,7 @@ async def test_delayed_unsent_and_parked_messages_are_found(app: Reliamq) -> Non
     assert never.due_at and never.due_at.year == 9999  # noqa: PT018  # the first part is for the type checker
 
 
+@pytest.mark.full
 async def test_a_sent_message_still_has_its_due_time_and_consumers_get_no_header_for_it(app: Reliamq) -> None:
     orders = orders_of(app)
     due = datetime(2020, 1, 1, tzinfo=UTC)
@@ -183,6 +186,7 @@ async def test_without_retention_the_inbox_and_the_dead_letters_are_searched(tmp
         assert "set outbox.keep" in history.notes[0]
 
 
+@pytest.mark.full
 async def test_the_records_of_a_repeatable_handler_are_searched(tmp_path: Path) -> None:
     app = Reliamq(settings(f"sqlite:///{tmp_path}/app.db", history={"keep": "1d"}))
     orders = orders_of(app)
@@ -200,6 +204,7 @@ async def test_the_records_of_a_repeatable_handler_are_searched(tmp_path: Path) 
     assert shape(history.messages) == {"first": {"second": {}}}
 
 
+@pytest.mark.full
 async def test_a_chain_crosses_tenants_unless_the_lookup_names_one(tmp_path: Path) -> None:
     tenants = [Tenant(name, database=f"sqlite:///{tmp_path}/{name}.db") for name in ("acme", "zeta")]
     app = Reliamq(settings(None, **KEEP), tenants=lambda: tenants)
@@ -226,6 +231,7 @@ async def test_a_chain_crosses_tenants_unless_the_lookup_names_one(tmp_path: Pat
         await app.history("ada", tenant="unlisted")
 
 
+@pytest.mark.full
 async def test_tenants_in_schemas_are_searched(postgresql_url: str) -> None:
     await sql(postgresql_url, "CREATE SCHEMA acme", "CREATE SCHEMA zeta")
     tenants = [Tenant(name, schema=name) for name in ("acme", "zeta")]
@@ -239,6 +245,7 @@ async def test_tenants_in_schemas_are_searched(postgresql_url: str) -> None:
     assert ([message.tenant for message in history.messages], history.notes) == (["zeta"], ())
 
 
+@pytest.mark.full
 async def test_the_limit_keeps_the_newest_chains_whole(app: Reliamq) -> None:
     orders = orders_of(app)
     async with app:
@@ -253,6 +260,7 @@ async def test_the_limit_keeps_the_newest_chains_whole(app: Reliamq) -> None:
     assert not (await app.history("ada", limit=6)).is_truncated
 
 
+@pytest.mark.full
 async def test_a_cycle_of_ids_is_shown_once(app: Reliamq) -> None:
     orders = orders_of(app)
     async with app:
@@ -262,6 +270,7 @@ async def test_a_cycle_of_ids_is_shown_once(app: Reliamq) -> None:
     assert shape((await app.history("ada")).messages) == {"a": {"b": {}}, "self": {}}
 
 
+@pytest.mark.full
 async def test_a_message_is_linked_only_to_a_cause_that_is_certain(app: Reliamq) -> None:
     """Ids are unique only within a topic, and a bridge passes them on."""
     first, second, third = (orders_of(app, name) for name in ("first", "second", "third"))
@@ -274,6 +283,7 @@ async def test_a_message_is_linked_only_to_a_cause_that_is_certain(app: Reliamq)
     assert shape((await app.history("last")).messages) == {"same": {"same": {}}, "last": {}}
 
 
+@pytest.mark.full
 async def test_a_long_chain_is_split_into_trees_of_limited_depth(app: Reliamq) -> None:
     orders = orders_of(app)
     async with app, app.transaction() as session:
@@ -287,6 +297,7 @@ async def test_a_long_chain_is_split_into_trees_of_limited_depth(app: Reliamq) -
     assert len(list(walk(history.messages))) == 120
 
 
+@pytest.mark.full
 async def test_a_service_that_cannot_be_read_is_named_and_hides_nothing_else(tmp_path: Path) -> None:
     (tmp_path / "broken.db").write_text("not a database" * 100)
     services = {"billing": {"database": f"sqlite:///{tmp_path}/broken.db"}}
@@ -301,6 +312,7 @@ async def test_a_service_that_cannot_be_read_is_named_and_hides_nothing_else(tmp
     assert history.notes[0].startswith("service 'billing' was not searched")
 
 
+@pytest.mark.full
 async def test_a_table_that_the_user_may_not_read_is_named(postgresql_url: str) -> None:
     owner = Reliamq(settings(postgresql_url, **KEEP))
     orders = orders_of(owner)
@@ -316,6 +328,7 @@ async def test_a_table_that_the_user_may_not_read_is_named(postgresql_url: str) 
     assert "reliamq_outbox_sent of this application cannot be read" in history.notes[0]
 
 
+@pytest.mark.full
 async def test_a_truncated_scan_of_dead_letters_is_reported(app: Reliamq, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("reliamq.history.lookup.dead_letters.MAX_DEAD_LETTERS", 1)
     orders = orders_of(app)
@@ -330,6 +343,7 @@ async def test_a_truncated_scan_of_dead_letters_is_reported(app: Reliamq, monkey
     assert "dead letters were searched by key and correlation id" in history.notes[0]
 
 
+@pytest.mark.full
 async def test_a_lookup_works_in_the_test_harness() -> None:
     app = Reliamq()
     orders = orders_of(app)
@@ -346,6 +360,7 @@ async def test_a_lookup_works_in_the_test_harness() -> None:
     assert shape(history.messages) == {"first": {"second": {}}}
 
 
+@pytest.mark.full
 async def test_an_empty_result_lists_the_searched_sources_and_the_relevant_settings(tmp_path: Path) -> None:
     app = Reliamq(settings(f"sqlite:///{tmp_path}/app.db"))
     await app.create_tables()

@@ -28,8 +28,10 @@ from reliamq.database import open_sync_engine
 from reliamq.outbox.table import outbox_tables
 from reliamq.sagas.tables import saga_tables
 from reliamq.settings import DEFAULT_TABLES
+from tests.support.databases import MYSQL
 from tests.support.docs import reliamq as run_cli
 from tests.support.outbox import Order, database as database
+from tests.support.tiers import full, soak
 from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 from tests.system.upgrade.released import RELEASES, environment
 
@@ -106,6 +108,7 @@ def differences(engine: Engine) -> list[Any]:
         return list(compare_metadata(MigrationContext.configure(connection), reliamq.metadata))
 
 
+@pytest.mark.parametrize("database", ["psycopg", *full("sqlite"), MYSQL, *soak("psycopg-15")], indirect=True)
 async def test_old_tables_work_and_get_their_indexes_only_from_the_command(
     database: str, engine: Engine, tmp_path: Path
 ) -> None:
@@ -129,6 +132,7 @@ async def test_old_tables_work_and_get_their_indexes_only_from_the_command(
     assert differences(engine) == []
 
 
+@pytest.mark.full
 async def test_alembic_writes_a_migration_that_adds_the_indexes(database: str, engine: Engine) -> None:
     app, _ = create_app(database)
     await app.create_tables()
@@ -147,6 +151,7 @@ async def test_alembic_writes_a_migration_that_adds_the_indexes(database: str, e
     await insert_extreme_rows(database, engine)
 
 
+@pytest.mark.full
 async def test_no_key_or_header_makes_an_insert_fail(database: str, engine: Engine) -> None:
     await insert_extreme_rows(database, engine)
 
@@ -168,6 +173,7 @@ async def insert_extreme_rows(database: str, engine: Engine) -> None:
     assert len((await app.history("🎈" * 200)).messages) == 12
 
 
+@pytest.mark.full
 async def test_the_command_replaces_an_interrupted_index_in_the_schema_of_a_tenant(
     postgresql_url: str, tmp_path: Path
 ) -> None:
@@ -273,6 +279,7 @@ def scans_table(connection: Connection, statement: str, parameters: Any) -> bool
     return any(step.type in ("ALL", "index") for step in steps)
 
 
+@pytest.mark.full
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("digits", [4, pytest.param(6, marks=pytest.mark.soak, id="million")])
 async def test_lookups_use_indexes(database: str, engine: Engine, digits: int) -> None:

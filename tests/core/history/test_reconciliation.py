@@ -23,7 +23,7 @@ from reliamq_embedded import pending
 from tests.core.history.reconciling import Order, Refund, Service, counts_of, reasons_of, totals_of
 from tests.support.databases import MYSQL, database_url
 from tests.support.tenants import sql
-from tests.support.tiers import soak
+from tests.support.tiers import full, soak
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("_unhurried_history")]
 HOUR = 3600.0
@@ -49,7 +49,7 @@ def publisher_for(other: Service, **options: Any) -> Service:
 # --- losses ------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("driver", ["sqlite", "psycopg", MYSQL, *soak("asyncpg")])
+@pytest.mark.parametrize("driver", ["psycopg", *full("sqlite"), MYSQL, *soak("asyncpg")])
 async def test_every_state_is_counted_and_the_missing_messages_are_repaired(
     driver: str, request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -79,6 +79,7 @@ async def test_every_state_is_counted_and_the_missing_messages_are_repaired(
     assert await shop.counts() == {"handled": 6, "skipped": 2, "dead": 1, "dropped": 1}
 
 
+@pytest.mark.full
 async def test_a_loss_in_the_middle_of_a_paused_groups_backlog_is_found(shop: Service) -> None:
     await shop.send(["a", "b", "c"])
     await shop.app.pause("billing", by="test")
@@ -88,6 +89,7 @@ async def test_a_loss_in_the_middle_of_a_paused_groups_backlog_is_found(shop: Se
     assert totals_of(await shop.app.reconcile()).missing_ids == ("b",)
 
 
+@pytest.mark.full
 async def test_the_range_selects_by_the_time_of_sending(shop: Service) -> None:
     await shop.send(["old"])
     await shop.age(2 * HOUR)
@@ -100,6 +102,7 @@ async def test_the_range_selects_by_the_time_of_sending(shop: Service) -> None:
     assert "raise outbox.keep" in (await shop.app.reconcile(since=timedelta(days=2))).notes[0]
 
 
+@pytest.mark.full
 async def test_a_replayed_dead_letter_is_pending_and_missing_if_the_broker_loses_it(shop: Service) -> None:
     shop.rejected = {"a"}
     await shop.send(["a"])
@@ -113,6 +116,7 @@ async def test_a_replayed_dead_letter_is_pending_and_missing_if_the_broker_loses
     assert await shop.counts() == {"missing": 1}
 
 
+@pytest.mark.full
 async def test_messages_handled_after_the_backup_are_missing_from_a_restored_database(billing: Service) -> None:
     shop = publisher_for(billing)
     await shop.send(["before"])
@@ -134,6 +138,7 @@ async def test_messages_handled_after_the_backup_are_missing_from_a_restored_dat
     assert await shop.counts() == {"handled": 2}
 
 
+@pytest.mark.full
 async def test_each_tenant_is_checked_and_repaired_with_its_own_ids(tmp_path: Path) -> None:
     def service(name: str, **settings: Any) -> Service:
         tenants = [Tenant(tenant, database=f"sqlite:///{tmp_path}/{name}-{tenant}.db") for tenant in ("acme", "bolt")]
@@ -165,6 +170,7 @@ async def test_each_tenant_is_checked_and_repaired_with_its_own_ids(tmp_path: Pa
     assert "tenant 'acme'" in partial.notes[0]
 
 
+@pytest.mark.full
 async def test_no_query_scans_or_sorts_a_table_of_messages(
     shop: Service, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -215,6 +221,7 @@ async def test_a_repair_after_a_wipe_keeps_the_order_of_each_key_and_a_second_se
         assert [message_id for _, message_id in shop.effects if message_id.startswith(account)] == account_ids
 
 
+@pytest.mark.full
 async def test_a_group_that_the_broker_rejects_does_not_stop_the_repair_of_others(billing: Service) -> None:
     shop = publisher_for(billing).handle("mail")
     await shop.send(["a", "b"])
@@ -247,6 +254,7 @@ async def test_each_topic_is_checked_and_repaired_on_its_own_broker(tmp_path: Pa
 # --- no false alarms ---------------------------------------------------------------------------------------------
 
 
+@pytest.mark.full
 async def test_long_retries_are_pending_and_delayed_messages_are_not_counted(shop: Service) -> None:
     shop.postponed = {"retry"}
     async with shop.app, shop.app.transaction() as session:
@@ -258,6 +266,7 @@ async def test_long_retries_are_pending_and_delayed_messages_are_not_counted(sho
     assert await shop.counts() == {"handled": 1, "pending": 1}
 
 
+@pytest.mark.full
 async def test_a_backlog_that_is_too_large_to_list_is_pending(shop: Service, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pending, "MAX_LISTED_MESSAGES", 1)
     await shop.send(["a", "b", "c"])
@@ -268,6 +277,7 @@ async def test_a_backlog_that_is_too_large_to_list_is_pending(shop: Service, mon
     assert "cannot list the whole backlog" in result.notes[0]
 
 
+@pytest.mark.full
 async def test_a_message_that_moves_during_the_check_is_not_missing(
     shop: Service, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -292,6 +302,7 @@ async def test_a_message_that_moves_during_the_check_is_not_missing(
     assert await shop.counts() == {"handled": 1, "pending": 1}
 
 
+@pytest.mark.full
 async def test_a_group_that_is_added_later_misses_nothing(shop: Service, tmp_path: Path) -> None:
     await shop.send(["old", "expired"])
     await shop.work()
@@ -310,6 +321,7 @@ async def test_a_group_that_is_added_later_misses_nothing(shop: Service, tmp_pat
     assert counts_of(result, "search") == {"handled": 2, "unknown": 1}
 
 
+@pytest.mark.full
 async def test_a_deploy_that_adds_or_removes_a_handler_leaves_earlier_messages_unknown(
     shop: Service, tmp_path: Path
 ) -> None:
@@ -369,6 +381,7 @@ async def test_a_retired_group_is_unknown(billing: Service) -> None:
 # --- unknown -----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.full
 async def test_a_group_of_an_unlisted_or_unreachable_service_is_unknown(billing: Service, tmp_path: Path) -> None:
     shop = Service(tmp_path, groups=["billing"])
     await shop.send(["a"])
@@ -387,6 +400,7 @@ async def test_a_group_of_an_unlisted_or_unreachable_service_is_unknown(billing:
     assert (unlisted.is_complete, unreachable.is_complete) == (True, False)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("url", "cause"),
     [
@@ -415,6 +429,7 @@ async def test_a_service_url_that_cannot_be_opened_is_named_and_creates_no_file(
     assert list(tmp_path.glob("typo*")) == []
 
 
+@pytest.mark.full
 async def test_a_group_that_is_shared_with_an_unreadable_service_is_not_repaired(billing: Service) -> None:
     shop = publisher_for(billing).handle("billing")
     await shop.send(["a"])
@@ -427,6 +442,7 @@ async def test_a_group_that_is_shared_with_an_unreadable_service_is_not_repaired
     assert "services.accounts.database" in reasons_of(result)
 
 
+@pytest.mark.full
 async def test_the_tenants_are_not_listed_again_for_each_tenant(tmp_path: Path) -> None:
     tenants = [Tenant(f"t{number}", database=f"sqlite:///{tmp_path}/t{number}.db") for number in range(6)]
     list_tenants = Mock(return_value=tenants)
@@ -439,6 +455,7 @@ async def test_the_tenants_are_not_listed_again_for_each_tenant(tmp_path: Path) 
         assert list_tenants.call_count < len(tenants)
 
 
+@pytest.mark.full
 async def test_nothing_is_missing_if_the_broker_cannot_be_read(shop: Service) -> None:
     await shop.send(["a"])
     shop.wipe()
@@ -451,6 +468,7 @@ async def test_nothing_is_missing_if_the_broker_cannot_be_read(shop: Service) ->
     assert "topic 'orders'" in result.notes[0]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("keep", "expected"), [("0s", {"unknown": 2}), ("1h", {"handled": 1, "unknown": 1})])
 async def test_a_repeatable_handler_never_proves_a_loss(keep: str, expected: dict[str, int], tmp_path: Path) -> None:
     shop = Service(tmp_path, history={"keep": keep}).handle("billing", effects="repeatable")
@@ -486,6 +504,7 @@ async def test_a_message_that_an_upcast_may_have_retyped_is_unknown(shop: Servic
     assert "upcast" in reasons_of(await shop.app.reconcile())
 
 
+@pytest.mark.full
 async def test_an_expired_inbox_row_is_unknown_even_if_a_replay_has_renewed_the_sent_row(shop: Service) -> None:
     await shop.send(["a"])
     await shop.work()
@@ -516,6 +535,7 @@ async def test_a_service_is_unknown_before_its_upgrade_and_for_older_messages_af
     assert "older than the records" in reasons_of(after)
 
 
+@pytest.mark.full
 async def test_a_restore_that_has_lost_a_handlers_row_does_not_make_its_messages_skipped(billing: Service) -> None:
     await billing.age(HOUR)
     shop = publisher_for(billing)
@@ -569,6 +589,7 @@ async def test_reconciling_without_retained_rows_names_the_setting() -> None:
         await Reliamq(Settings(broker="memory://")).reconcile()
 
 
+@pytest.mark.full
 async def test_an_application_can_be_reconciled_in_the_test_harness(shop: Service) -> None:
     shop.rejected = {"dead"}
 
@@ -584,6 +605,7 @@ async def test_an_application_can_be_reconciled_in_the_test_harness(shop: Servic
 # --- single messages ---------------------------------------------------------------------------------------------
 
 
+@pytest.mark.full
 async def test_a_lookup_gets_the_details_of_each_state(tmp_path: Path) -> None:
     shop = Service(tmp_path, history={"keep": "1h"}).handle("billing")
     shop.rejected = {"dead"}
@@ -611,6 +633,7 @@ async def test_a_lookup_gets_the_details_of_each_state(tmp_path: Path) -> None:
     assert "outbox.add" in direct.detail
 
 
+@pytest.mark.full
 async def test_the_broker_is_not_asked_about_handled_and_skipped_messages(shop: Service) -> None:
     await shop.send(["a"])
     await shop.send(["refund"], Refund())

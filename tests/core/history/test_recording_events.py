@@ -31,9 +31,10 @@ from reliamq.history.recording import buffer, removals, upkeep
 from reliamq.history.tables import history_tables, stored_key
 from reliamq.settings import DEFAULT_TABLES, HistorySettings
 from reliamq.testing import run
-from tests.support.databases import DRIVERS, database_url
+from tests.support.databases import MYSQL, database_url
 from tests.support.outbox import running
 from tests.support.tenants import Order, sql
+from tests.support.tiers import full
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("_unhurried_history")]
@@ -99,7 +100,7 @@ async def wait_for_events(url: str, count: int) -> list[Any]:
 # --- dropped and replayed dead letters --------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("url", DRIVERS, indirect=True)
+@pytest.mark.parametrize("url", ["psycopg", *full("sqlite", "asyncpg"), MYSQL], indirect=True)
 async def test_drops_and_replays_are_retained_for_the_deduplication_window(url: str) -> None:
     shop = Shop(url)
     await shop.create_dead_letters("first", "second")
@@ -117,6 +118,7 @@ async def test_drops_and_replays_are_retained_for_the_deduplication_window(url: 
     assert events[0].expires_at - events[0].happened_at == pytest.approx(timedelta(days=14).total_seconds())
 
 
+@pytest.mark.full
 async def test_a_drop_is_recorded_in_the_database_of_its_tenant(url: str, tmp_path: Path) -> None:
     acme, bolt, gone = (f"sqlite:///{tmp_path}/{name}.db" for name in ("acme", "bolt", "gone"))
     tenants = [Tenant("acme", database=acme), Tenant("bolt", database=bolt), Tenant("gone", database=gone)]
@@ -140,6 +142,7 @@ async def test_dropping_needs_no_database() -> None:
     assert await shop.drop() == 1
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("problem", ["no table", "no database"])
 async def test_only_an_application_that_uses_history_keeps_a_dead_letter_whose_drop_it_cannot_record(
     url: str, problem: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
@@ -157,6 +160,7 @@ async def test_only_an_application_that_uses_history_keeps_a_dead_letter_whose_d
     assert len([record for record in caplog.records if record.name in ("reliamq.history", "reliamq.database")]) == 1
 
 
+@pytest.mark.full
 async def test_a_frozen_database_delays_a_drop_once_and_not_once_for_each_tenant(
     url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -204,6 +208,7 @@ async def test_failures_are_recorded_for_all_handlers_and_successes_only_without
     assert events["mail", "dead"].retry_at is None
 
 
+@pytest.mark.full
 async def test_each_message_of_a_batch_is_recorded_but_not_a_replay_for_another_group(url: str) -> None:
     shop = Shop(url, history=KEEP)
     seen: list[int] = []
@@ -224,6 +229,7 @@ async def test_each_message_of_a_batch_is_recorded_but_not_a_replay_for_another_
     assert handled == ["dead", "0", "1", "2"]
 
 
+@pytest.mark.full
 async def test_the_error_text_of_a_sensitive_topic_is_not_recorded(url: str) -> None:
     shop = Shop(url, history=KEEP)
     cards = shop.app.topic("cards", Order, sensitive=True)
@@ -239,6 +245,7 @@ async def test_the_error_text_of_a_sensitive_topic_is_not_recorded(url: str) -> 
     assert [(row.attempt, row.detail) for row in await read_events(url)] == [(1, "ValueError"), (2, "ValueError")]
 
 
+@pytest.mark.full
 async def test_the_test_harness_records_the_message_of_an_external_topic_as_its_handler_sees_it(url: str) -> None:
     shop = Shop(url, history=KEEP)
     legacy = shop.app.topic("legacy", Order, external=Plain())
@@ -256,7 +263,7 @@ async def test_the_test_harness_records_the_message_of_an_external_topic_as_its_
     assert (event.event, event.topic, event.message_type, [event.message_id]) == ("handled", "legacy", "Order", seen)
 
 
-@pytest.mark.parametrize("url", DRIVERS, indirect=True)
+@pytest.mark.parametrize("url", ["psycopg", *full("sqlite", "asyncpg"), MYSQL], indirect=True)
 async def test_any_key_fits_and_events_expire(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(upkeep, "TICK_SECONDS", 0.02)
     monkeypatch.setattr(upkeep, "ROUND_SECONDS", 0.02)
@@ -278,6 +285,7 @@ async def test_any_key_fits_and_events_expire(url: str, monkeypatch: pytest.Monk
     assert remaining.happened_at <= time.time()
 
 
+@pytest.mark.full
 async def test_handlers_continue_while_events_cannot_be_written_and_the_newest_are_written_later(
     url: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -23,9 +23,10 @@ from reliamq.history.recording import upkeep
 from reliamq.history.tables import WHOLE_GROUP, history_tables
 from reliamq.settings import DEFAULT_TABLES, WorkerSettings
 from reliamq.testing import run
-from tests.support.databases import DRIVERS, MYSQL, database_url
+from tests.support.databases import MYSQL, database_url
 from tests.support.outbox import running
 from tests.support.tenants import sql
+from tests.support.tiers import full
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("_unhurried_history")]
@@ -96,7 +97,7 @@ async def age_rows(url: str, seconds: int) -> None:
     await sql(url, f"UPDATE reliamq_history_group SET last_seen_at = last_seen_at - {seconds}")
 
 
-@pytest.mark.parametrize("url", DRIVERS, indirect=True)
+@pytest.mark.parametrize("url", ["psycopg", *full("sqlite", "asyncpg"), MYSQL], indirect=True)
 async def test_applications_that_open_together_record_their_groups_once(url: str) -> None:
     await create_app(url).create_tables()
     before = time.time()
@@ -114,6 +115,7 @@ async def test_applications_that_open_together_record_their_groups_once(url: str
     assert (await deploy(create_app(url, placed="lease")))["Placed"].evidence == "lease"
 
 
+@pytest.mark.full
 async def test_a_restart_with_the_same_code_writes_nothing_until_a_refresh_is_due(url: str) -> None:
     first = await deploy(create_app(url))
     assert await deploy(create_app(url)) == first
@@ -125,6 +127,7 @@ async def test_a_restart_with_the_same_code_writes_nothing_until_a_refresh_is_du
     assert (refreshed["Placed"].first_seen_at, refreshed["Placed"].changed_at) == (first["Placed"].first_seen_at, None)
 
 
+@pytest.mark.full
 async def test_a_handler_that_is_added_removed_and_restored_leaves_a_trace_of_each_step(url: str) -> None:
     await deploy(create_app(url))
     added = await deploy(create_app(url, paid=True))
@@ -139,6 +142,7 @@ async def test_a_handler_that_is_added_removed_and_restored_leaves_a_trace_of_ea
     assert restored["Placed"].changed_at is None
 
 
+@pytest.mark.full
 async def test_other_evidence_or_a_longer_window_does_not_apply_to_older_messages(url: str) -> None:
     await deploy(create_app(url))
     longer = (await deploy(create_app(url, worker=WorkerSettings(processed_window=timedelta(days=30)))))["Placed"]
@@ -148,6 +152,7 @@ async def test_other_evidence_or_a_longer_window_does_not_apply_to_older_message
     assert (changed.evidence, changed.changed_at) == ("none", changed.last_seen_at)
 
 
+@pytest.mark.full
 async def test_only_workers_change_the_rows_of_their_group(url: str) -> None:
     first = await deploy(create_app(url))
 
@@ -158,6 +163,7 @@ async def test_only_workers_change_the_rows_of_their_group(url: str) -> None:
     assert await read_rows(url) == first
 
 
+@pytest.mark.full
 async def test_a_group_that_has_moved_to_another_service_is_eventually_marked_as_such(url: str) -> None:
     await deploy(create_app(url))
     await age_rows(url, 2 * DAY_SECONDS)
@@ -188,6 +194,7 @@ async def test_an_upcast_that_can_change_the_type_has_evidence_only_if_every_typ
         }
 
 
+@pytest.mark.full
 async def test_the_inbox_is_no_evidence_for_an_external_topic(url: str) -> None:
     app = create_app(url, placed=None)
 
@@ -198,6 +205,7 @@ async def test_the_inbox_is_no_evidence_for_an_external_topic(url: str) -> None:
         assert (await read_evidence(url, "mail"))["Placed"] == "none"
 
 
+@pytest.mark.full
 async def test_each_of_several_brokers_records_its_groups(url: str) -> None:
     app = create_app(url, brokers={"other": f"memory://{uuid.uuid4()}"})
     app.topic("mails", Placed, groups=["mail"], broker="other")
@@ -206,6 +214,7 @@ async def test_each_of_several_brokers_records_its_groups(url: str) -> None:
         assert sorted(await sql(url, "SELECT DISTINCT topic FROM reliamq_history_group")) == ["mails", "orders"]
 
 
+@pytest.mark.full
 async def test_a_new_tenant_gets_the_rows_from_a_running_worker(
     url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -231,6 +240,7 @@ async def test_a_new_tenant_gets_the_rows_from_a_running_worker(
     assert rows["Placed"].first_seen_at < added_at
 
 
+@pytest.mark.full
 async def test_the_test_harness_records_in_its_own_database(tmp_path: Path) -> None:
     services = {"billing": {"database": f"sqlite:///{tmp_path}/billing.db"}}
     app = create_app(f"sqlite:///{tmp_path}/real.db", services=services)
@@ -257,6 +267,7 @@ async def restricted_url(url: str) -> AsyncIterator[str]:
     await sql(url, *[f"DROP OWNED BY {user}"] * is_postgresql, f"DROP USER {user}")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("url", ["psycopg", MYSQL], indirect=True)
 @pytest.mark.parametrize("changes", [DROP, ("SELECT 1",)], ids=["no tables", "no permission"])
 async def test_a_user_without_the_history_tables_runs_as_before_with_one_log_line(
@@ -282,6 +293,7 @@ async def test_a_user_without_the_history_tables_runs_as_before_with_one_log_lin
     assert record.getMessage().startswith("message history is unavailable in")
 
 
+@pytest.mark.full
 async def test_a_tenant_from_an_earlier_release_gets_the_tables_at_startup(url: str, tmp_path: Path) -> None:
     acme = f"sqlite:///{tmp_path}/acme.db"
     app = create_app(url, tenants=lambda: [Tenant("acme", database=acme)])

@@ -28,6 +28,7 @@ from tests.support.broker_app import Broker
 from tests.support.local_app import working
 from tests.support.servers.closed_port import CLOSED_ADDRESS
 from tests.support.servers.cluster import Cluster
+from tests.support.tiers import full
 from tests.support.timeouts import TIMEOUT_SECONDS
 from tests.support.waiting import eventually, wait_until
 
@@ -58,6 +59,7 @@ def test_a_suspended_worker_process_is_not_live(service: Service) -> None:
         wait_until(lambda: run.passes("/livez"))
 
 
+@pytest.mark.full
 def test_a_blocked_event_loop_is_not_live_and_a_long_handler_is(service: Service) -> None:
     (service.folder / "stuck").touch()
     service.publish(Job(number=1, action="hang"))
@@ -77,6 +79,7 @@ def test_a_blocked_event_loop_is_not_live_and_a_long_handler_is(service: Service
         assert len(run.workers) == 1
 
 
+@pytest.mark.full
 def test_a_worker_is_not_ready_during_a_restart_or_a_shutdown(
     service: Service,
 ) -> None:
@@ -100,6 +103,7 @@ def test_a_worker_is_not_ready_during_a_restart_or_a_shutdown(
         assert run.process.wait(TIMEOUT_SECONDS) == 0
 
 
+@pytest.mark.full
 def test_a_relay_with_an_unreachable_broker_is_live_and_reports_its_backlog(service: Service, tmp_path: Path) -> None:
     service.publish()
     service.add(Job(number=1))
@@ -163,7 +167,7 @@ def test_a_handler_of_ten_minutes_is_live_and_ready_all_the_time(service: Servic
 
 @pytest.mark.usefixtures("virtual_time")
 @pytest.mark.anyio
-@pytest.mark.parametrize("error", [KeyError, DeadLetter])
+@pytest.mark.parametrize("error", [KeyError, *full(DeadLetter)])
 async def test_a_worker_whose_messages_all_fail_is_not_ready_until_one_succeeds(
     tmp_path: Path, error: type[Exception]
 ) -> None:
@@ -234,6 +238,7 @@ def test_a_probe_imports_few_modules_and_reports_why_it_fails(tmp_path: Path) ->
     assert done[0].stderr.split() == ["reliamq", "reliamq.cli", "reliamq.cli.main", "reliamq.cli.probe"]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("command", ["run", "relay"])
 def test_an_unusable_port_or_health_file_fails_the_startup(service: Service, command: str) -> None:
     (service.folder / "mine").write_text("precious")

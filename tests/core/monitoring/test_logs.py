@@ -17,6 +17,7 @@ from tests.support.waiting import eventually, wait_until
 TRACE = "4bf92f3577b34da6a3ce929d0e0e4736"
 
 
+@pytest.mark.full
 def test_json_logs_have_the_message_context_and_omit_repeated_tracebacks(service: Service) -> None:
     service.publish(Job(number=1, action="fail"), traceparent=f"00-{TRACE}-00f067aa0ba902b7-01")
     with service.running("run", "--log-format", "json") as run:

@@ -62,6 +62,7 @@ def assert_no_background_spans(spans: list[dict[str, Any]]) -> None:
     assert {span["parent"] for span in spans if "SELECT 42" in span.values()} == attempts
 
 
+@pytest.mark.full
 def test_a_request_is_one_trace_through_outbox_relay_broker_retry_and_dead_letter(
     broker: Broker, topic: str, tmp_path: Path
 ) -> None:
@@ -73,6 +74,7 @@ def test_a_request_is_one_trace_through_outbox_relay_broker_retry_and_dead_lette
     assert_no_background_spans(spans)
 
 
+@pytest.mark.full
 def test_a_request_is_one_trace_on_the_embedded_broker_except_for_a_message_at_the_size_limit(service: Service) -> None:
     spans = run_traced(service, RELIAMQ_TRACES="continue")["spans"]
 
@@ -105,6 +107,7 @@ def test_spans_link_to_their_message_by_default_and_the_sdk_exports_the_built_in
     assert own == pytest.approx(sdk)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("flags", "sampler", "spans"), [("01", "always_off", 4), ("00", "always_on", 0)])
 def test_relay_and_handler_are_sampled_as_the_request_was(
     service: Service, flags: str, sampler: str, spans: int
@@ -118,6 +121,7 @@ def test_relay_and_handler_are_sampled_as_the_request_was(
     assert sum("SELECT 42" in span.values() for span in found["spans"]) == (3 if spans else 1)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("before", ["", "import opentelemetry.trace, opentelemetry.metrics"])
 def test_without_an_sdk_nothing_is_loaded_counted_or_added_to_a_message(before: str) -> None:
     program = f"""
@@ -179,6 +183,7 @@ print(json.dumps([propagated, [f"{span.context.trace_id:032x}" for span in expor
 """
 
 
+@pytest.mark.full
 def test_a_message_outside_a_trace_starts_a_trace_that_is_sampled_by_its_id() -> None:
     done = subprocess.run(
         [sys.executable, "-c", OUTSIDE_OF_ANY_TRACE], capture_output=True, text=True, timeout=PROGRAM_TIMEOUT_SECONDS
@@ -201,6 +206,7 @@ metrics.set_meter_provider(MeterProvider([reader]))
 """
 
 
+@pytest.mark.full
 def test_the_supervisor_does_not_export_the_metrics_of_its_workers_again(service: Service) -> None:
     (service.folder / "sitecustomize.py").write_text(EXPORTING)
     service.environment["PYTHONPATH"] += f":{service.folder}"

@@ -12,6 +12,8 @@ import pytest
 
 from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 
+pytestmark = pytest.mark.full
+
 PROGRAM = """
 import anyio, json, sys
 from opentelemetry import propagate, trace

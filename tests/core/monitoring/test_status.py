@@ -49,6 +49,7 @@ def test_the_status_shows_groups_and_the_outbox_and_checks_the_maximum_age(servi
     )
 
 
+@pytest.mark.full
 def test_the_maximum_age_applies_to_the_outbox(service: Service) -> None:
     service.publish()
     service.add(Job(number=1))
@@ -59,6 +60,7 @@ def test_the_maximum_age_applies_to_the_outbox(service: Service) -> None:
     assert json.loads(done.stdout)["outbox"]["waiting"] == 1
 
 
+@pytest.mark.full
 def test_the_status_reports_undeclared_groups_and_creates_nothing(service: Service) -> None:
     del service.environment["RELIAMQ_DATABASE"]
 
@@ -68,6 +70,7 @@ def test_the_status_reports_undeclared_groups_and_creates_nothing(service: Servi
     assert not list(service.folder.glob("*.db"))
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("age", ["soon", "-5s", ""])
 def test_an_invalid_maximum_age_is_refused(service: Service, age: str) -> None:
     done = service.reliamq("status", TARGET, f"--max-age={age}")
@@ -75,12 +78,14 @@ def test_an_invalid_maximum_age_is_refused(service: Service, age: str) -> None:
     assert (done.returncode, "must be a duration" in done.stderr) == (2, True)
 
 
+@pytest.mark.full
 def test_an_unreachable_broker_is_an_error_instead_of_an_empty_backlog(tmp_path: Path) -> None:
     done = Service(tmp_path, f"redis://:hush@{CLOSED_ADDRESS}").reliamq("status", TARGET, "--max-age", "1m")
 
     assert (done.returncode, done.stdout, "hush" in done.stderr) == (2, "", False)
 
 
+@pytest.mark.full
 def test_watch_prints_json_lines_until_it_is_interrupted(service: Service) -> None:
     service.publish()
     with service.running("status", "--watch", "--json") as watch:
@@ -108,6 +113,7 @@ async def test_a_backend_without_status_support_reports_no_groups() -> None:
     assert (status.groups, status.undeclared, status.outbox) == (None, [], None)
 
 
+@pytest.mark.full
 def test_the_status_names_a_hanging_message_a_dead_letter_and_the_worker(
     broker: Broker, topic: str, tmp_path: Path
 ) -> None:
@@ -152,6 +158,7 @@ async def test_an_overdue_non_blocking_retry_has_an_age(redis: RedisServers) -> 
     assert (due.unfinished, due.retrying, due.oldest_seconds > 3600) == (1, 0, True)
 
 
+@pytest.mark.full
 @pytest.mark.anyio
 @pytest.mark.xdist_group("kafka")
 async def test_a_kafka_group_without_offsets_lags_by_the_whole_topic(kafka: KafkaCluster) -> None:
@@ -168,6 +175,7 @@ async def test_a_kafka_group_without_offsets_lags_by_the_whole_topic(kafka: Kafk
     assert (status.unfinished, status.oldest_seconds > 0) == (3, True)
 
 
+@pytest.mark.full
 def test_the_status_reports_that_no_relay_is_running(service):
     service.publish()
     assert "no relay" not in service.reliamq("status", TARGET).stdout

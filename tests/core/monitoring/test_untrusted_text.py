@@ -17,6 +17,7 @@ import reliamq
 from reliamq import Backoff, Batch, DeadLetter, Outage, Reliamq
 from reliamq.telemetry import JsonFormatter, TextFormatter
 from reliamq.testing import run
+from tests.support.tiers import full
 
 pytestmark = pytest.mark.anyio
 ONCE = Backoff(attempts=1)
@@ -50,7 +51,7 @@ def raise_dead_letter(name: str) -> None:
     raise DeadLetter(name)
 
 
-FAILURES = [raise_plainly, raise_from_cause, raise_with_note, raise_in_group, raise_dead_letter]
+FAILURES = [raise_from_cause, raise_in_group, *full(raise_plainly, raise_with_note, raise_dead_letter)]
 
 
 def assert_not_forged(log: str) -> None:
@@ -99,7 +100,7 @@ def test_every_logger_of_reliamq_escapes_control_characters(caplog: pytest.LogCa
     assert [record.name for record in caplog.records if not record.getMessage().isprintable()] == []
 
 
-@pytest.mark.parametrize("is_wrapped", [False, True])
+@pytest.mark.parametrize("is_wrapped", [*full(False), True])
 async def test_sql_parameters_are_left_out_of_dead_letters_and_logs(
     is_wrapped: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -153,6 +154,7 @@ async def test_a_sensitive_topic_records_only_the_type_and_the_frames_of_an_erro
         assert EMAIL not in output
 
 
+@pytest.mark.full
 async def test_batches_and_circuit_breakers_log_no_error_text_of_a_sensitive_topic(
     caplog: pytest.LogCaptureFixture,
 ) -> None:

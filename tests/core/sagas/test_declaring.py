@@ -144,6 +144,7 @@ async def test_a_saga_needs_an_application_with_a_database() -> None:
             pass
 
 
+@pytest.mark.full
 @pytest.mark.anyio
 async def test_a_wrong_result_or_conflicting_ids_are_dead_letters() -> None:
     app = Reliamq(Settings(broker="memory://results"))
@@ -197,6 +198,7 @@ def test_asyncapi_has_the_sagas_group_but_not_its_internal_topic() -> None:
     assert "receive.inputs.by.saga.notebook" in document["operations"]
 
 
+@pytest.mark.full
 def test_importing_sagas_does_not_load_sqlalchemy() -> None:
     program = "import sys; from reliamq import Reliamq, Saga; Reliamq(); assert 'sqlalchemy' not in sys.modules"
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.integrations.django_project.project import Project
 from tests.support.django_fixtures import matrix, project as project
 
@@ -83,6 +85,7 @@ print([async_to_sync(polls.load)(number).state for number in range(3)] == [Poll(
 """
 
 
+@pytest.mark.full
 @matrix("installed-sqlite")
 def test_a_saga_needs_its_migration_and_then_runs_in_djangos_transactions(project: Project) -> None:
     (project.folder / "program.py").write_text(PROGRAM)

@@ -29,6 +29,7 @@ async def test_an_early_message_lets_the_start_behind_it_pass_and_uses_no_attemp
         assert (await notebook.notes(), stage.retried, stage.dead_letters) == (["begin", "add"], [], [])
 
 
+@pytest.mark.full
 async def test_an_early_message_waits_for_an_hour_and_can_then_be_replayed(caplog: pytest.LogCaptureFixture) -> None:
     notebook = Notebook(retry=Backoff(attempts=1))
 

@@ -64,6 +64,7 @@ def random_message(generator: random.Random, id: str, note: str, expected: Expec
     return Add(id=id, note=note, remind_in=remind_in, cancel=cancel, complete=generator.random() < 0.15)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("url", "seed"),
     [

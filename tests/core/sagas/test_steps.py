@@ -16,13 +16,14 @@ from reliamq import Backoff, ConfigurationError, Reliamq, Saga, SagaContext, Top
 from reliamq.sagas.records import SagaTimeout
 from reliamq.testing import Stage, crash_matrix, run
 from tests.core.sagas.notebook import Add, Begin, Notebook, Noted, Notes, Reminder, replay_all, rows
-from tests.support.databases import DRIVERS, KINDS
+from tests.support.databases import KINDS, MYSQL
+from tests.support.tiers import full, soak
 
 pytestmark = pytest.mark.anyio
 ONCE = Backoff(attempts=1)
 
 
-@pytest.mark.parametrize("url", DRIVERS, indirect=True)
+@pytest.mark.parametrize("url", ["sqlite", *full("psycopg", "asyncpg"), MYSQL], indirect=True)
 async def test_an_instance_goes_through_every_phase_once_in_spite_of_duplicates(url: str) -> None:
     notebook = Notebook()
     start = datetime(2030, 1, 1, tzinfo=UTC)
@@ -55,7 +56,7 @@ async def test_an_instance_goes_through_every_phase_once_in_spite_of_duplicates(
         ]
 
 
-@pytest.mark.parametrize("url", KINDS, indirect=True)
+@pytest.mark.parametrize("url", ["psycopg", *full("sqlite"), MYSQL, *soak("psycopg-15")], indirect=True)
 async def test_a_step_that_fails_at_its_last_statement_leaves_nothing_behind(url: str) -> None:
     """G1."""
     notebook = Notebook(retry=ONCE)
@@ -83,6 +84,7 @@ async def test_a_step_that_fails_at_its_last_statement_leaves_nothing_behind(url
         assert await notebook.notes() == ["begin", "add", "reminder add"]
 
 
+@pytest.mark.full
 async def test_a_crash_before_the_commit_repeats_no_effect() -> None:
     notebook = Notebook()
 
@@ -96,6 +98,7 @@ async def test_a_crash_before_the_commit_repeats_no_effect() -> None:
     assert {crash.handler for crash in crashes} == {"saga.notebook.Begin", "saga.notebook.SagaTimeout"}
 
 
+@pytest.mark.full
 async def test_a_step_that_is_repeated_after_a_conflict_gets_the_original_message() -> None:
     app = Reliamq()
     drafts = app.topic("drafts", Notes)
@@ -119,6 +122,7 @@ async def test_a_step_that_is_repeated_after_a_conflict_gets_the_original_messag
         assert (instance.state.count, stage.retried) == (1, [])
 
 
+@pytest.mark.full
 async def test_a_failed_start_leaves_no_instance_and_is_retried() -> None:
     notebook = Notebook()
     notebook.hook = lambda state, saga: 1 / 0
@@ -136,9 +140,13 @@ async def test_a_failed_start_leaves_no_instance_and_is_retried() -> None:
     ("without", "messages", "reason"),
     [
         ("on begin", [Begin(), Begin()], "is already open, and has no function for a Begin in that case; add one"),
-        ("on", [Begin(), Add()], "with the decorator @….on, then replay"),
-        ("after_completion", [Begin(), Add(complete=True), Add()], "@….after_completion"),
-        ("after_completion", [Begin(), Add(complete=True), Begin()], "has completed"),
+        pytest.param("on", [Begin(), Add()], "with the decorator @….on, then replay", marks=pytest.mark.full),
+        pytest.param(
+            "after_completion", [Begin(), Add(complete=True), Add()], "@….after_completion", marks=pytest.mark.full
+        ),
+        pytest.param(
+            "after_completion", [Begin(), Add(complete=True), Begin()], "has completed", marks=pytest.mark.full
+        ),
     ],
 )
 async def test_a_message_without_a_function_for_the_phase_is_a_dead_letter(
@@ -157,6 +165,7 @@ async def test_a_message_without_a_function_for_the_phase_is_a_dead_letter(
         assert len(await notebook.notes() or ()) == len(messages) - 1
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("url", KINDS, indirect=True)
 async def test_ids_compare_exactly(url: str) -> None:
     notebook = Notebook()
@@ -178,6 +187,7 @@ async def test_ids_compare_exactly(url: str) -> None:
 # --- timeouts --------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.full
 async def test_a_timeout_is_replaced_or_cancelled_in_the_outbox() -> None:
     notebook = Notebook()
 
@@ -195,6 +205,7 @@ async def test_a_timeout_is_replaced_or_cancelled_in_the_outbox() -> None:
         ]
 
 
+@pytest.mark.full
 async def test_a_timeout_function_can_set_its_own_timeout_again() -> None:
     notebook = Notebook()
 
@@ -213,9 +224,9 @@ async def test_a_timeout_function_can_set_its_own_timeout_again() -> None:
 @pytest.mark.parametrize(
     ("message", "detail"),
     [
-        (Add(cancel=True), "it was cancelled or replaced"),
+        pytest.param(Add(cancel=True), "it was cancelled or replaced", marks=pytest.mark.full),
         (Add(remind_in=60), "it was cancelled or replaced"),
-        (Add(complete=True), "the instance had completed"),
+        pytest.param(Add(complete=True), "the instance had completed", marks=pytest.mark.full),
     ],
 )
 async def test_a_timeout_that_was_already_sent_is_skipped_once_it_is_obsolete(message: Add, detail: str) -> None:
@@ -235,6 +246,7 @@ async def test_a_timeout_that_was_already_sent_is_skipped_once_it_is_obsolete(me
         assert last == [("skipped", "Reminder", detail)]
 
 
+@pytest.mark.full
 async def test_the_timeout_of_a_deleted_instance_is_logged(caplog: pytest.LogCaptureFixture) -> None:
     notebook = Notebook()
 
@@ -271,6 +283,7 @@ async def test_a_sent_message_is_a_snapshot_with_its_headers_delay_and_cause() -
         assert stage.published(notebook.outputs)[-1].note == "as sent"
 
 
+@pytest.mark.full
 async def test_a_misused_context_or_an_invalid_state_stores_nothing_and_names_the_fix() -> None:
     notebook = Notebook(retry=ONCE)
     minute = timedelta(minutes=1)
@@ -304,6 +317,7 @@ async def test_a_misused_context_or_an_invalid_state_stores_nothing_and_names_th
         assert (await notebook.notes(), len(stage.published(notebook.outputs))) == (["begin"], 1)
 
 
+@pytest.mark.full
 async def test_a_sensitive_saga_keeps_its_state_out_of_logs_and_dead_letters(caplog: pytest.LogCaptureFixture) -> None:
     notebook = Notebook(retry=ONCE, sensitive=True)
     secret = "4111" + "-1111"

@@ -72,7 +72,14 @@ class Service:
         return json.loads(state), version
 
 
-@pytest.mark.parametrize(("state", "version"), [({"euros": 5}, 1), ({"amount": 500}, 2), ({"cents": 500}, 4)])
+@pytest.mark.parametrize(
+    ("state", "version"),
+    [
+        ({"euros": 5}, 1),
+        pytest.param({"amount": 500}, 2, marks=pytest.mark.full),
+        pytest.param({"cents": 500}, 4, marks=pytest.mark.full),
+    ],
+)
 async def test_old_state_passes_through_the_later_upcasts_in_order(state: object, version: int) -> None:
     service = Service(version=4)
     service.saga.upcast(3)(lambda old: {"cents": old["amount"]})
@@ -84,6 +91,7 @@ async def test_old_state_passes_through_the_later_upcasts_in_order(state: object
         assert await service.stored() == (Basket(cents=501).model_dump(), 4)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("upcast", "reason"),
     [
@@ -112,10 +120,10 @@ async def test_unreadable_state_is_a_dead_letter_that_can_be_replayed(upcast: An
 @pytest.mark.parametrize(
     ("state", "version", "reason"),
     [
-        ({"cents": 5}, 2, "it has version 2, but this code has version 1"),
-        ({"gift": True}, 1, "field 'gift'"),
+        pytest.param({"cents": 5}, 2, "it has version 2, but this code has version 1", marks=pytest.mark.full),
+        pytest.param({"gift": True}, 1, "field 'gift'", marks=pytest.mark.full),
         ({"addresses": [{"city": "Oslo", "floor": 2}]}, 1, "field 'addresses.floor'"),
-        ({"lines": [{"sku": "x", "count": 2}]}, 1, "field 'lines.0.count'"),
+        pytest.param({"lines": [{"sku": "x", "count": 2}]}, 1, "field 'lines.0.count'", marks=pytest.mark.full),
     ],
 )
 async def test_older_code_never_overwrites_newer_state(state: object, version: int, reason: str) -> None:
@@ -133,6 +141,7 @@ async def test_older_code_never_overwrites_newer_state(state: object, version: i
         assert await service.stored() == (state, version)
 
 
+@pytest.mark.full
 async def test_a_message_for_newer_state_keeps_the_order_of_its_key() -> None:
     notebook = Notebook()
 
@@ -149,6 +158,7 @@ async def test_a_message_for_newer_state_keeps_the_order_of_its_key() -> None:
         assert await notebook.notes() == ["begin", "first", "second"]
 
 
+@pytest.mark.full
 async def test_a_timeout_that_cannot_be_read_is_a_dead_letter_and_stays_pending() -> None:
     notebook = Notebook()
 

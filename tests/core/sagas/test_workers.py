@@ -19,9 +19,10 @@ from reliamq.sagas import cleaning
 from reliamq.settings import TableSettings, WorkerSettings
 from reliamq.testing import run
 from tests.core.sagas.notebook import Add, Begin, Notebook, rows
-from tests.support.databases import KINDS, MYSQL
+from tests.support.databases import MYSQL
 from tests.support.outbox import running
 from tests.support.tenants import sql
+from tests.support.tiers import full, soak
 from tests.support.timeouts import TIMEOUT_SECONDS
 from tests.support.waiting import eventually
 
@@ -64,7 +65,7 @@ async def start_concurrently(url: str) -> None:
         assert await has_count(notebook.app, "reliamq_outbox_later", len(ids))
 
 
-@pytest.mark.parametrize("url", [*KINDS, pytest.param("asyncpg", marks=pytest.mark.soak)], indirect=True)
+@pytest.mark.parametrize("url", ["psycopg", *full("sqlite"), MYSQL, *soak("psycopg-15", "asyncpg")], indirect=True)
 async def test_concurrent_starts_create_one_instance_and_lose_no_update(url: str) -> None:
     """G2."""
     await start_concurrently(url)
@@ -131,6 +132,7 @@ async def test_an_early_message_locks_no_gap_that_a_start_needs(url: str) -> Non
         assert await has_count(notebook.app, "reliamq_saga", 0)
 
 
+@pytest.mark.full
 async def test_the_sagas_group_runs_alone_with_a_relay_and_a_prefix(url: str) -> None:
     notebook = Notebook(app=create_app(url, tables=TableSettings(prefix="shop_")))
 
@@ -157,6 +159,7 @@ async def test_a_flood_of_early_messages_does_not_hold_back_the_start_behind_the
             await eventually(notebook.notes, 3 * TIMEOUT_SECONDS)
 
 
+@pytest.mark.full
 async def test_an_application_without_a_saga_gets_no_saga_tables(url: str) -> None:
     query = "SELECT name FROM sqlite_master WHERE type = 'table' AND name LIKE '%saga%' ORDER BY name"
 
@@ -169,6 +172,7 @@ async def test_an_application_without_a_saga_gets_no_saga_tables(url: str) -> No
     assert await sql(url, query) == ["reliamq_saga", "reliamq_saga_step"]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("url", ["psycopg", MYSQL], indirect=True)
 @pytest.mark.parametrize("exists", [False, True], ids=["no tables", "no permission"])
 async def test_a_user_who_cannot_use_the_tables_is_stopped_at_startup(url: str, exists: bool) -> None:
@@ -193,7 +197,7 @@ async def test_a_user_who_cannot_use_the_tables_is_stopped_at_startup(url: str, 
 
 
 @pytest.mark.usefixtures("_immediate_cleanup")
-@pytest.mark.parametrize("url", KINDS, indirect=True)
+@pytest.mark.parametrize("url", ["psycopg", *full("sqlite"), MYSQL, *soak("psycopg-15")], indirect=True)
 async def test_only_completed_instances_expire_and_their_history_goes_with_them(url: str) -> None:
     """G7."""
     notebook = Notebook(app=create_app(url, worker=WorkerSettings(processed_window=timedelta(days=40))))
@@ -230,6 +234,7 @@ async def test_a_retention_below_the_processed_window_is_refused(url: str) -> No
 # --- tenants ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("url", ["sqlite", "psycopg"], indirect=True)
 async def test_each_tenant_has_its_own_instances_and_timeouts(url: str) -> None:
     tenants = [Tenant("acme", schema="acme"), Tenant("bolt", schema="bolt")]
@@ -250,6 +255,7 @@ async def test_each_tenant_has_its_own_instances_and_timeouts(url: str) -> None:
             await notebook.notes()
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("_immediate_cleanup")
 async def test_the_instances_of_every_tenant_expire(tmp_path: Path) -> None:
     tenants = [Tenant(name, database=f"sqlite:///{tmp_path}/{name}.db") for name in ("acme", "bolt")]

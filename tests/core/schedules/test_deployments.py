@@ -68,6 +68,7 @@ async def restricted_url(engine: AsyncEngine, database: str) -> AsyncIterator[st
     await execute(engine, *[f"DROP OWNED BY {user}"] * on_postgresql, f"DROP USER {user}")
 
 
+@pytest.mark.full
 @on_servers
 @pytest.mark.parametrize("changes", [DROP, ()], ids=["no tables", "no permissions"])
 async def test_a_user_without_the_new_tables_starts_and_relays_as_before(
@@ -135,6 +136,7 @@ async def test_a_missing_table_is_explained_and_the_next_startup_creates_it(engi
     assert await sent(engine) == ["one"]
 
 
+@pytest.mark.full
 async def test_both_features_use_the_tables_that_the_settings_name(database: str) -> None:
     names = TableSettings(prefix="p" * 31 + "_", schema="Mess-ages" if database.startswith("postgresql") else None)
     app = create_app(database, names)
@@ -153,6 +155,7 @@ async def test_both_features_use_the_tables_that_the_settings_name(database: str
         await eventually(lambda: seen == {"tick", "due"})
 
 
+@pytest.mark.full
 @only_postgresql
 async def test_each_tenant_has_its_own_delayed_messages_and_runs(database: str, tmp_path: Path) -> None:
     tenants = [Tenant("acme", schema="acme"), Tenant("bolt", database=f"sqlite:///{tmp_path}/bolt.db")]
@@ -191,6 +194,7 @@ async def add_note(engine: AsyncEngine, notes: Topic[Note], text: str) -> None:
         outbox.add(session, notes, Note(text=text), at=PAST)
 
 
+@pytest.mark.full
 def test_the_program_of_the_manual_runs_and_the_status_counts_its_reminder(tmp_path: Path) -> None:
     (tmp_path / "reminders.py").write_text(titled("guides/delayed-messages.md", "reminders.py"))
     (tmp_path / "reliamq.toml").write_text('broker = "embedded:///broker.db"\ndatabase = "sqlite:///app.db"\n')

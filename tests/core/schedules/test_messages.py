@@ -123,6 +123,7 @@ async def test_an_open_transaction_blocks_only_its_own_keys(engine: AsyncEngine)
     assert sorted(await sent(engine), key=lambda id: id[0]) == ["a1", "a2", "b0", "b1"]
 
 
+@pytest.mark.full
 async def test_the_age_of_a_message_counts_from_its_due_time(clock: DatabaseClock) -> None:
     await clock.set(NOON)
     async with clock.open() as engine:
@@ -139,6 +140,7 @@ async def test_the_age_of_a_message_counts_from_its_due_time(clock: DatabaseCloc
             await store.claim("relay", limit=10, lease=DAY)
 
 
+@pytest.mark.full
 async def test_selected_rows_can_be_released_before_they_are_due(engine: AsyncEngine) -> None:
     await add(engine, "second", delay=DAY)
     await add(engine, "first", delay=HOUR, headers={"h": "ü"})

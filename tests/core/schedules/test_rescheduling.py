@@ -18,6 +18,7 @@ from .conftest import DAY, PAST, add, cancel, execute, only_postgresql, order, s
 pytestmark = pytest.mark.anyio
 
 
+@pytest.mark.full
 @server_connections
 @pytest.mark.parametrize("waits_from", ["the cancel", "the add"])
 async def test_cancel_finds_a_message_that_is_being_rescheduled(

@@ -28,7 +28,7 @@ from reliamq.schedules import ScheduledRun, Times
 from reliamq.schedules.runner import add_due_runs
 from reliamq.settings import Settings
 from reliamq.spi import HandlerSignatureError
-from tests.support.local_app import QUICK, settings
+from tests.support.local_app import QUICK
 from tests.support.outbox import running
 from tests.support.waiting import eventually
 
@@ -167,7 +167,7 @@ def test_daylight_saving_time_neither_skips_nor_repeats_a_daily_run(
 
 @pytest.mark.usefixtures("virtual_time")
 async def test_a_scheduled_function_has_dependencies_and_retries_like_a_handler(tmp_path: Path) -> None:
-    app = Reliamq(settings(f"embedded:///{tmp_path}/broker.db", tmp_path))
+    app = Reliamq(Settings(broker=f"embedded:///{tmp_path}/broker.db", database=f"sqlite:///{tmp_path}/app.db"))
     seen = dict[str, list[Any]]()
     app.provide(Path, tmp_path)
 
@@ -258,6 +258,7 @@ async def test_a_schedule_needs_a_database() -> None:
             await app.run_worker(anyio.Event())
 
 
+@pytest.mark.full
 def test_declaring_a_schedule_loads_no_sqlalchemy() -> None:
     program = (
         "import sys, reliamq; app = reliamq.Reliamq(); assert 'cronsim' not in sys.modules;"
@@ -289,12 +290,13 @@ def test_a_zone_object_means_the_same_schedule_as_its_name(zone, name):
     assert scheduled("0 3 * * *", zone=zone).schedules["schedule.job"].times.rule == Times("0 3 * * *", name).rule
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("virtual_time")
 @pytest.mark.parametrize(
     ("missed", "skips"), [("latest", True), pytest.param("skip", True, marks=pytest.mark.soak), ("all", False)]
 )
 async def test_runs_behind_a_slow_run_follow_the_catch_up_policy(tmp_path, missed, skips):
-    app = Reliamq(settings(f"embedded:///{tmp_path}/broker.db", tmp_path))
+    app = Reliamq(Settings(broker=f"embedded:///{tmp_path}/broker.db", database=f"sqlite:///{tmp_path}/app.db"))
     due_times = []
 
     async def has_backlog() -> bool:

@@ -191,6 +191,7 @@ async def test_a_request_has_a_time_limit() -> None:
         await connect(f"http://127.0.0.1:{silent.getsockname()[1]}", timeout=0.1)
 
 
+@pytest.mark.full
 async def test_tls_verifies_the_server_and_presents_the_client_certificate(tmp_path: Path) -> None:
     authority = trustme.CA()
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)

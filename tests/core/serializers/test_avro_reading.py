@@ -65,6 +65,7 @@ async def test_messages_wait_in_order_for_a_newer_schema(app: Reliamq, registry:
     assert handled == [(Order(number=1, account="bob"), 1), (Order(number=2), 1)]
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("virtual_time")
 async def test_a_batch_may_have_several_writers(app: Reliamq, registry: StoppableRegistry) -> None:
     orders = app.topic("orders", Order, serializer=Avro(ORDER))
@@ -164,6 +165,7 @@ async def test_unreadable_bytes_become_dead_letters_unchanged(app: Reliamq, regi
         assert (records[message.id].message.body, records[message.id].attempts) == (message.body, 1)
 
 
+@pytest.mark.full
 async def test_an_external_record_is_replayed_once_its_schema_exists(app: Reliamq, registry: StoppableRegistry) -> None:
     orders = app.topic("orders", Order, serializer=Avro(ORDER), external=Plain())
     handled = collect(app, orders)

@@ -54,12 +54,12 @@ class Pdf(bytes):
     ("model", "serializer"),
     [
         (Order(number=1), Avro(ORDER)),
-        (Order(number=1), JsonSchema()),
+        pytest.param(Order(number=1), JsonSchema(), marks=pytest.mark.full),
         (Placed(number=2**63 - 1, total=Money(cents=5)), Protobuf()),
-        (Placed(), Protobuf(registry=False)),
+        pytest.param(Placed(), Protobuf(registry=False), marks=pytest.mark.full),
         (b"\xff\0", Raw()),
-        (Pdf(b""), Raw("application/pdf")),
-        (Point("1", "2"), Pipes()),
+        pytest.param(Pdf(b""), Raw("application/pdf"), marks=pytest.mark.full),
+        pytest.param(Point("1", "2"), Pipes(), marks=pytest.mark.full),
     ],
 )
 async def test_the_test_harness_passes_a_message_through_the_outbox(model: Any, serializer: Any) -> None:
@@ -233,6 +233,7 @@ def test_a_missing_extra_is_named(module: str, extra: str, create: Any, monkeypa
         create()
 
 
+@pytest.mark.full
 def test_importing_the_package_loads_no_optional_library() -> None:
     code = "import sys, reliamq.serializers; print({'fastavro', 'google.protobuf', 'httpx'} & set(sys.modules))"
 

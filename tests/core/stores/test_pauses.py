@@ -22,9 +22,10 @@ from reliamq.settings import TableSettings
 from reliamq.spi import NotPermitted
 from tests.integrations.django_project.project import Project
 from tests.support.broker_app import running_worker
-from tests.support.databases import DRIVERS, database_url
+from tests.support.databases import MYSQL, database_url
 from tests.support.docs import reliamq
 from tests.support.tenants import Order, sql
+from tests.support.tiers import full
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
@@ -54,7 +55,7 @@ def database(tmp_path: Path) -> str:
     return f"sqlite:///{tmp_path}/app.db"
 
 
-@pytest.mark.parametrize("driver", DRIVERS)
+@pytest.mark.parametrize("driver", ["psycopg", *full("sqlite", "asyncpg"), MYSQL])
 async def test_the_first_pause_stays_until_a_resume_and_each_call_logs_one_line(
     request: pytest.FixtureRequest, driver: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -115,6 +116,7 @@ async def test_a_group_pauses_on_all_its_brokers_and_stays_ready_while_other_gro
             await eventually(lambda: len(shop.done) == 3)
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("virtual_time")
 async def test_with_tenants_the_pause_is_in_the_database_of_the_settings(database: str, tmp_path: Path) -> None:
     shop = Shop(database, [Tenant("one", database=f"sqlite:///{tmp_path}/one.db")])
@@ -128,6 +130,7 @@ async def test_with_tenants_the_pause_is_in_the_database_of_the_settings(databas
             await eventually(lambda: len(shop.done) == 2)
 
 
+@pytest.mark.full
 async def test_the_group_of_a_schedule_can_be_paused(database: str) -> None:
     app = Reliamq(Settings(broker=f"memory://{uuid.uuid4()}", database=database))
 
@@ -139,6 +142,7 @@ async def test_the_group_of_a_schedule_can_be_paused(database: str) -> None:
         assert list(await app.paused()) == [app.handlers[0].group]
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("virtual_time")
 @pytest.mark.parametrize("size", [100, 3], ids=["filling", "failing"])
 async def test_a_batch_that_is_filling_or_fails_during_a_pause_waits_for_the_resume(
@@ -187,6 +191,7 @@ def as_user(url: str, name: str) -> str:
     return make_url(url).set(username=name, password=None).render_as_string()
 
 
+@pytest.mark.full
 async def test_a_worker_without_permission_to_read_pauses_runs_and_logs_it_once(
     postgresql_url: str, user: str, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -201,6 +206,7 @@ async def test_a_worker_without_permission_to_read_pauses_runs_and_logs_it_once(
     assert caplog.text.count(UNREADABLE_LOG) == 1
 
 
+@pytest.mark.full
 async def test_a_worker_stays_paused_while_its_database_is_unavailable(
     postgresql_url: str, user: str, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -222,6 +228,7 @@ async def test_a_worker_stays_paused_while_its_database_is_unavailable(
     assert (caplog.text.count(UNREADABLE_LOG), caplog.text.count("can be read again")) == (1, 1)
 
 
+@pytest.mark.full
 async def test_the_commands_name_the_user_and_status_shows_the_pause(tmp_path: Path, database: str) -> None:
     broker = f"embedded:///{tmp_path}/broker.db"
     program = f"from {__name__} import Shop\napp = Shop({database!r}, broker={broker!r}).app"

@@ -89,6 +89,7 @@ def service(request: pytest.FixtureRequest, tmp_path: Path) -> Deployment:
     return Deployment(broker.url_with(partitions=4), tmp_path)
 
 
+@pytest.mark.full
 def test_a_pause_under_load_lets_handlers_finish_starts_nothing_and_costs_no_attempt(service: Deployment) -> None:
     """C16"""
     slowly = service.folder / "slowly"

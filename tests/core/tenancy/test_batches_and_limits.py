@@ -56,6 +56,7 @@ async def bookings(tenant: Tenant) -> list[int]:
     return await sql(str(tenant.database), "SELECT number FROM bookings ORDER BY number")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("form", ["async list", "sync list", "async shared commit", "sync shared commit"])
 async def test_each_batch_has_one_tenant_and_commits_in_its_database(form: str, tmp_path: Path) -> None:
     acme = await available(tmp_path, "acme")
@@ -122,6 +123,7 @@ async def test_a_batch_stores_its_processed_ids_in_the_schema_of_its_tenant(post
         assert sorted(processed) == [f"{tenant.name}/{number}" for number in range(6)]
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("virtual_time")
 async def test_the_batches_of_an_unavailable_tenant_block_no_other_tenant(tmp_path: Path) -> None:
     acme = await available(tmp_path, "acme")
@@ -146,6 +148,7 @@ async def test_the_batches_of_an_unavailable_tenant_block_no_other_tenant(tmp_pa
     assert await bookings(bolt) == list(range(100, 109))
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("virtual_time")
 async def test_all_tenants_share_one_rate_limit(tmp_path: Path) -> None:
     tenants = [await available(tmp_path, name) for name in ("acme", "bolt")]
@@ -167,6 +170,7 @@ async def test_all_tenants_share_one_rate_limit(tmp_path: Path) -> None:
     assert called_at[-1] - started_at > 1.2  # a limit for each tenant would allow the last call after 0.5 s
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("virtual_time")
 @pytest.mark.parametrize(
     ("rate", "outage"),

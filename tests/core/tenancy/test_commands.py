@@ -54,6 +54,7 @@ source, time, content_type, body)
 VALUES ('1', 10, 0, 1, 1, 0, 'orders', 'Order', 's', '2026-01-01T00:00:00+00:00', '', x'')"""
 
 
+@pytest.mark.full
 def test_the_commands_change_the_named_tenant_and_report_all_tenants(tmp_path: Path) -> None:
     files = {"acme": "acme.db", "bolt": "bolt.db", "cleo": "missing/cleo.db"}
     tenants = f"[Tenant(name, database='sqlite:///' + file) for name, file in {files}.items()]"

@@ -23,9 +23,10 @@ from reliamq.outbox.listening import listening
 from reliamq.outbox.target import configured_tables
 from reliamq.outbox.wakeup import Wakeup, register_wakeup
 from reliamq.settings import OutboxSettings, TableSettings
-from tests.support.databases import DRIVERS, database_url
+from tests.support.databases import MYSQL, database_url
 from tests.support.outbox import running
 from tests.support.tenants import Order, sql
+from tests.support.tiers import full
 from tests.support.timeouts import TIMEOUT_SECONDS
 from tests.support.waiting import eventually
 
@@ -57,7 +58,7 @@ class Shop:
         return status.waiting, status.kept
 
 
-@pytest.fixture(params=DRIVERS)
+@pytest.fixture(params=["psycopg", *full("sqlite", "asyncpg"), MYSQL])
 def url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     return database_url(request, request.param, tmp_path)
 
@@ -111,6 +112,7 @@ async def test_driver_connections_add_to_the_outbox_of_the_topics_application(po
     assert await sql(postgresql_url, 'SELECT count(*) FROM "user".shop_outbox') == [2]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("messages", [1, 2])
 async def test_a_key_lock_blocks_only_its_own_outbox(postgresql_url: str, messages: int) -> None:
     first, second = (Shop(postgresql_url, TableSettings(schema=name)) for name in ("first", "second"))
@@ -136,6 +138,7 @@ async def test_a_commit_wakes_the_relays_of_its_own_outbox(tmp_path: Path, monke
     assert notified == [own]
 
 
+@pytest.mark.full
 async def test_each_outbox_has_a_trigger_and_a_channel_of_its_own(postgresql_url: str) -> None:
     outboxes = [TableSettings(schema="A" * 63), TableSettings(schema="b"), TableSettings(prefix="shop_")]
     with open_sync_engine(postgresql_url) as engine:

@@ -18,11 +18,12 @@ from reliamq.tenancy.directory import TenantDirectory
 from tests.core.tenancy.test_tenants import BOOK, BOOKINGS, in_schemas
 from tests.support.databases import database_url
 from tests.support.tenants import sql
+from tests.support.tiers import full
 
 pytestmark = pytest.mark.anyio
 
 
-@pytest.fixture(params=["psycopg", "asyncpg"])
+@pytest.fixture(params=["psycopg", *full("asyncpg")])
 async def app(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Reliamq]:
     """An open application whose tenants and whose schema `public` each have a table `bookings`."""
     url = database_url(request, request.param, tmp_path)
@@ -67,6 +68,7 @@ async def test_a_synchronous_transaction_uses_the_schema(app: Reliamq) -> None:
     assert await bookings(app) == {"public": [], "acme": [1], "bolt": []}
 
 
+@pytest.mark.full
 async def test_the_sessions_of_requests_use_the_schema(app: Reliamq) -> None:
     api = fastapi.FastAPI()
     reliamq.fastapi.attach(api, app, tenant=lambda request: request.url.path.split("/")[1])
@@ -86,12 +88,14 @@ async def test_the_sessions_of_requests_use_the_schema(app: Reliamq) -> None:
     assert await bookings(app) == {"public": [], "acme": [1], "bolt": [2]}
 
 
+@pytest.mark.full
 async def test_autocommit_is_refused_because_the_schema_is_set_for_a_transaction(app: Reliamq) -> None:
     with pytest.raises(TransactionRequired, match="AUTOCOMMIT"):
         async with app.transaction(tenant="acme") as session:
             await session.connection(execution_options={"isolation_level": "AUTOCOMMIT"})
 
 
+@pytest.mark.full
 async def test_tenants_may_run_one_statement_on_tables_with_different_types(app: Reliamq) -> None:
     await sql(str(app.settings.database), 'ALTER TABLE "Of-bolt".bookings ALTER number TYPE text')
 
@@ -100,6 +104,7 @@ async def test_tenants_may_run_one_statement_on_tables_with_different_types(app:
             await session.execute(text("SELECT * FROM bookings"))
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("search_path", ["$user,Public", "", '"a,\\ %b",public'])
 async def test_the_search_path_of_the_connection_follows_the_schema(postgresql_url: str, search_path: str) -> None:
     tenants = await in_schemas(postgresql_url, ["acme"])

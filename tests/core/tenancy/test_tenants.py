@@ -19,7 +19,7 @@ from sqlalchemy.orm import Session
 
 from reliamq import Backoff, ConfigurationError, Delivery, InvalidMessage, Reliamq, Settings, Tenant, TooLarge, outbox
 from reliamq.database import open_engine
-from reliamq.settings import OutboxSettings, RelaySettings
+from reliamq.settings import OutboxSettings
 from reliamq.spi import OutboxStatus, StoreUnavailable
 from reliamq.telemetry.registry import metrics_registry
 from reliamq.tenancy.listing import list_tenants
@@ -50,10 +50,7 @@ class Hotel:
         self.url = url
         self.tenants = list(tenants)
         self.can_list_tenants = True
-        settings = {
-            "broker": f"memory://{uuid.uuid4().hex}",
-            "relay": RelaySettings(poll=timedelta(seconds=0.01)),
-        } | settings
+        settings.setdefault("broker", f"memory://{uuid.uuid4().hex}")
         self.app = app = Reliamq(Settings(database=url, **settings), tenants=self.list_tenants)
         self.orders = app.topic("orders", Order, key=lambda order: order.account)
         self.receipts = app.topic("receipts", Order, key=lambda order: order.account)
@@ -133,6 +130,7 @@ async def test_many_schemas_are_served_by_one_relay_and_one_is_added_while_it_ru
         assert await store.replay(since=timedelta(hours=1)) == 4
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("driver", ["sqlite", MYSQL])
 async def test_tenants_with_databases_of_their_own_may_use_the_same_ids(
     driver: str, request: pytest.FixtureRequest, tmp_path: Path
@@ -148,6 +146,7 @@ async def test_tenants_with_databases_of_their_own_may_use_the_same_ids(
     assert [await hotel.column(tenant, "number", "bookings") for tenant in tenants] == [[1], [1]]
 
 
+@pytest.mark.full
 async def test_a_synchronous_handler_runs_in_the_schema_of_the_outbox_and_not_of_a_header(postgresql_url: str) -> None:
     acme, bolt = await in_schemas(postgresql_url, ["acme", "bolt"])
     hotel = Hotel(postgresql_url, acme, bolt)
@@ -169,6 +168,7 @@ async def test_a_synchronous_handler_runs_in_the_schema_of_the_outbox_and_not_of
     assert (seen[0].message.key, seen[0].message.headers["tenant"]) == (b"acme/a", "acme")
 
 
+@pytest.mark.full
 async def test_a_key_lock_is_per_tenant_with_a_schema_map_or_a_search_path(postgresql_url: str) -> None:
     hotel = Hotel(postgresql_url, *await in_schemas(postgresql_url, ["acme", "bolt"]))
     async with hotel.app, open_engine(postgresql_url) as engine:
@@ -182,6 +182,7 @@ async def test_a_key_lock_is_per_tenant_with_a_schema_map_or_a_search_path(postg
                     outbox.insert(other, hotel.orders, Order(number=2))
 
 
+@pytest.mark.full
 async def test_a_session_without_a_tenant_cannot_add_a_message(tmp_path: Path) -> None:
     hotel = Hotel(f"sqlite:///{tmp_path}/main.db", await in_file(tmp_path, "acme"))
     async with hotel.app:
@@ -189,6 +190,7 @@ async def test_a_session_without_a_tenant_cannot_add_a_message(tmp_path: Path) -
             await hotel.place(Tenant("unlisted"), 1)
 
 
+@pytest.mark.full
 async def test_an_outbox_that_belongs_to_no_tenant_is_refused(tmp_path: Path) -> None:
     url = f"sqlite:///{tmp_path}/main.db"
     await Reliamq(Settings(database=url)).create_tables()
@@ -197,6 +199,7 @@ async def test_an_outbox_that_belongs_to_no_tenant_is_refused(tmp_path: Path) ->
     await Hotel(url, Tenant("main")).app.create_tables()
 
 
+@pytest.mark.full
 async def test_an_unavailable_tenant_blocks_no_other_and_loses_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -230,6 +233,7 @@ async def test_an_unavailable_tenant_blocks_no_other_and_loses_nothing(
     assert sorted(await hotel.column(unavailable, "number", "bookings")) == list(range(40))
 
 
+@pytest.mark.full
 async def test_a_dropped_schema_blocks_no_other_and_a_relay_without_a_working_tenant_is_not_ready(
     postgresql_url: str,
 ) -> None:
@@ -244,6 +248,7 @@ async def test_a_dropped_schema_blocks_no_other_and_a_relay_without_a_working_te
         await eventually(lambda: any("it serves no tenant" in reason for reason in hotel.app.health().not_ready))
 
 
+@pytest.mark.full
 async def test_the_outbox_of_a_removed_tenant_is_left_unchanged(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -290,6 +295,7 @@ async def test_messages_of_unknown_tenants_become_dead_letters_that_can_be_repla
     assert "the message names no tenant" in dead["same"].reason
 
 
+@pytest.mark.full
 async def test_while_listing_fails_known_tenants_continue_and_unknown_tenants_wait(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -338,6 +344,7 @@ async def test_old_processed_ids_and_kept_rows_of_every_tenant_are_removed(
         await eventually(are_clean)
 
 
+@pytest.mark.full
 async def test_a_new_row_is_found_before_the_next_poll_of_its_tenant(
     postgresql_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -370,7 +377,7 @@ async def test_idle_schemas_share_one_pool_and_are_read_as_rarely_as_one_outbox(
 ) -> None:
     monkeypatch.setattr("reliamq.tenancy.directory.REFRESH_INTERVAL_SECONDS", 5.0)
     tenants = await in_schemas(postgresql_url, [f"t{number}" for number in range(count)])
-    hotel = Hotel(postgresql_url, *tenants, relay=RelaySettings())
+    hotel = Hotel(postgresql_url, *tenants)
     statements = list[str]()
 
     def record(*given: Any) -> None:
@@ -443,6 +450,7 @@ async def test_two_urls_for_the_same_tables_are_refused(first: Tenant, other: Te
         await list_tenants(lambda: [first, other], settings)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("driver", ["asyncpg", pytest.param("psycopg", marks=pytest.mark.soak)])
 async def test_each_schema_may_have_types_of_its_own(
     driver: str, request: pytest.FixtureRequest, tmp_path: Path
@@ -467,6 +475,7 @@ async def test_each_schema_may_have_types_of_its_own(
         await eventually(all_are_recorded)
 
 
+@pytest.mark.full
 async def test_a_tenant_with_a_wrong_url_or_a_broken_row_stops_no_other(tmp_path: Path) -> None:
     broken = await in_file(tmp_path, "broken")
     healthy = await in_file(tmp_path, "healthy")

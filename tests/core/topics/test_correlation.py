@@ -46,8 +46,12 @@ ORDER = Order(number=1)
 
 
 @pytest.fixture
-def app(tmp_path: Path) -> Reliamq:
-    return Reliamq(settings(f"memory://{uuid.uuid4()}", tmp_path))
+def app() -> Reliamq:
+    return Reliamq(Settings(broker=f"memory://{uuid.uuid4()}"))
+
+
+def app_with_database(folder: Path) -> Reliamq:
+    return Reliamq(settings(f"memory://{uuid.uuid4()}", folder))
 
 
 def ids_of(message: Message) -> tuple[str | None, str | None]:
@@ -99,7 +103,8 @@ async def test_a_chain_shares_one_correlation_id(app: Reliamq, correlation_id: s
     assert [ids_of(message) for message in seen] == [(correlation_id, None), (shared, "m1"), (shared, "m2")]
 
 
-async def test_sessions_threads_and_delayed_messages_inherit_the_ids(app: Reliamq) -> None:
+async def test_sessions_threads_and_delayed_messages_inherit_the_ids(tmp_path: Path) -> None:
+    app = app_with_database(tmp_path)
     orders = app.topic("orders", Order)
     replies = app.topic("replies", Cancelled, groups=["g"])
     done: list[str] = []
@@ -145,9 +150,10 @@ async def test_a_native_connection_inherits_the_ids(postgresql_url: str) -> None
     ]
 
 
+@pytest.mark.full
 async def test_a_blocking_publish_inherits_the_ids(app: Reliamq) -> None:
     orders = app.topic("orders", Order)
-    other = Reliamq(app.settings.model_copy(update={"database": None}))
+    other = Reliamq(app.settings)
     other_replies = other.topic("replies", Cancelled, groups=["g"])
     seen: list[Message] = []
 
@@ -168,7 +174,8 @@ async def test_a_blocking_publish_inherits_the_ids(app: Reliamq) -> None:
 
 
 @pytest.mark.usefixtures("virtual_time")
-async def test_each_message_of_a_shared_commit_is_the_cause_of_its_own_messages(app: Reliamq) -> None:
+async def test_each_message_of_a_shared_commit_is_the_cause_of_its_own_messages(tmp_path: Path) -> None:
+    app = app_with_database(tmp_path)
     orders = app.topic("orders", Order)
     sessions: list[AsyncSession] = []
 
@@ -299,6 +306,7 @@ async def test_a_message_at_its_size_limit_omits_the_inherited_ids(app: Reliamq)
         topic.message(ORDER, correlation_id="chosen")
 
 
+@pytest.mark.full
 async def test_a_message_at_the_limit_of_its_broker_omits_the_inherited_ids(app: Reliamq) -> None:
     topic = Reliamq(Settings(broker="rabbitmq://127.0.0.1")).topic("replies", Order)  # it never connects
 
