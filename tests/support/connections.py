@@ -80,13 +80,10 @@ async def wait_for_blocked(engine: AsyncEngine, count: int = 1) -> None:
     """Wait until this many transactions are waiting for a lock."""
     query = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
     if engine.dialect.name != "postgresql":
-        query = (
-            "SELECT variable_value FROM information_schema.global_status "
-            "WHERE variable_name = 'INNODB_ROW_LOCK_CURRENT_WAITS'"
-        )
+        query = "SHOW GLOBAL STATUS LIKE 'Innodb_row_lock_current_waits'"
 
     async def are_blocked() -> bool:
         async with engine.connect() as connection:
-            return int(await connection.scalar(text(query)) or 0) >= count
+            return int((await connection.execute(text(query))).one()[-1]) >= count
 
     await eventually(are_blocked)

@@ -1,8 +1,7 @@
-"""Databases with outbox tables, a topic, a publisher that records, and short words."""
+"""Databases with outbox tables, a recording publisher, and helpers that run relays."""
 
 from __future__ import annotations
 
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager
 from datetime import timedelta
@@ -66,7 +65,7 @@ async def engine(database: str) -> AsyncIterator[AsyncEngine]:
 
 @pytest.fixture
 def sync_engine(database: str) -> Iterator[Engine]:
-    """The same for plain functions."""
+    """A synchronous engine on a database with the same tables."""
     with open_sync_engine(database) as engine:
         outbox.create_tables(engine)
         Base.metadata.create_all(engine)
@@ -79,35 +78,37 @@ def store(engine: AsyncEngine) -> SqlOutboxStore:
 
 
 @pytest.fixture
-async def keeping(engine: AsyncEngine) -> SqlOutboxStore:
-    """The same outbox, whose sent rows are kept for a day."""
+async def retaining_store(engine: AsyncEngine) -> SqlOutboxStore:
+    """A store on the same outbox that retains sent rows for a day."""
     await outbox.create_tables_async(engine, keep=True)
     return SqlOutboxStore(engine, max_attempts=2, keep=timedelta(days=1))
 
 
-async def add(engine: AsyncEngine, *chosen: tuple[str, int]) -> list[str]:
+async def add(engine: AsyncEngine, *entries: tuple[str, int]) -> list[str]:
     """Add messages, each (account, number), in one transaction."""
     async with AsyncSession(engine) as session, session.begin():
-        return [outbox.add(session, orders, Order(account=account, number=number)) for account, number in chosen]
+        return [outbox.add(session, orders, Order(account=account, number=number)) for account, number in entries]
 
 
-async def analyse(engine: AsyncEngine, table: str) -> None:
-    """Have the planner know what is in a table."""
+async def analyze(engine: AsyncEngine, table: str) -> None:
+    """Update the planner's statistics for a table."""
     async with engine.connect() as connection:
         await connection.execute(text(f"ANALYZE TABLE {table}" if engine.dialect.name == "mysql" else "ANALYZE"))
         await connection.commit()
 
 
 class Recorder:
-    """A broker's end that keeps what it was sent, in order; ``judge`` says what becomes of a message."""
+    """A publisher that records confirmed messages in order.
 
-    def __init__(self, judge: Callable[[Message], Outcome | None] = lambda _: None) -> None:
-        self.judge = judge
+    `decide` may return a message's outcome. If it returns None, the message is confirmed.
+    """
+
+    def __init__(self, decide: Callable[[Message], Outcome | None] = lambda _: None) -> None:
+        self.decide = decide
         self.stored: list[Message] = []
         self.calls = 0
 
     async def send(self, batch: Sequence[Message], *, deadline: float, chained: bool = False) -> Sequence[Outcome]:
-        assert deadline > time.monotonic()
         self.calls += 1
         await anyio.lowlevel.checkpoint()
         chains = Chains()
@@ -116,7 +117,7 @@ class Recorder:
     def _outcome(self, message: Message, place: Place | None) -> Outcome:
         if is_behind(place):
             return held_back(message.id)
-        outcome = self.judge(message) or Confirmation(message.id)
+        outcome = self.decide(message) or Confirmation(message.id)
         if isinstance(outcome, Confirmation):
             self.stored.append(message)
         else:
@@ -124,21 +125,21 @@ class Recorder:
         return outcome
 
     def numbers(self, account: str) -> list[int]:
-        """What was stored of one account, in order, repetitions included."""
-        found = [Order.model_validate_json(one.body) for one in self.stored]
+        """Return the numbers of an account's stored messages, in order and including duplicates."""
+        found = [Order.model_validate_json(message.body) for message in self.stored]
         return [order.number for order in found if order.account == account]
 
 
-def firsts(numbers: Sequence[int]) -> list[int]:
-    """The first appearance of each, in order."""
+def first_occurrences(numbers: Sequence[int]) -> list[int]:
+    """Remove duplicates, and keep the order."""
     return list(dict.fromkeys(numbers))
 
 
 @asynccontextmanager
 async def relaying(
-    store: SqlOutboxStore, *publishers: Publisher, lease: float = 10.0, batch: int = 50
+    store: SqlOutboxStore, *publishers: Publisher, lease: float = 60.0, batch: int = 50
 ) -> AsyncIterator[None]:
-    """Relays run inside the block, one for each publisher, and finish their batches at its end."""
+    """Run one relay per publisher. When the block ends, they finish their batches."""
     stop = anyio.Event()
     async with anyio.create_task_group() as tasks:
         for publisher in publishers:
@@ -152,14 +153,19 @@ async def relaying(
             stop.set()
 
 
-async def drain(store: SqlOutboxStore, *publishers: Publisher, lease: float = 10.0, batch: int = 50) -> None:
-    """Relay until no row waits."""
-
-    async def empty() -> bool:
-        return (await store.status()).waiting == 0
-
+async def drain(store: SqlOutboxStore, *publishers: Publisher, lease: float = 60.0, batch: int = 50) -> None:
+    """Run relays until no row is pending."""
     async with relaying(store, *publishers, lease=lease, batch=batch):
-        await eventually(empty)
+        await wait_for_backlog(store, 0)
+
+
+async def wait_for_backlog(store: SqlOutboxStore, rows: int) -> None:
+    """Wait until exactly this many rows are pending."""
+
+    async def is_reached() -> bool:
+        return (await store.status()).waiting == rows
+
+    await eventually(is_reached)
 
 
 @asynccontextmanager

@@ -1,4 +1,4 @@
-"""The audit of the user's own database: what would lose orders and messages is found on the live server (S2)."""
+"""The audit finds the settings of a live database that can lose commits (S2)."""
 
 from __future__ import annotations
 
@@ -14,11 +14,13 @@ from reliamq import idempotency, outbox
 from reliamq.audit import audit_database
 from reliamq.database import open_engine
 from reliamq.spi import BrokerUnavailable, Finding, Severity
+from tests.core.database.conftest import query
 from tests.support.servers.closed_port import CLOSED_ADDRESS
 from tests.support.servers.mysql import MysqlServer, run_galera
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.anyio
-on_mariadb = pytest.mark.xdist_group("mysql")
+on_mysql = pytest.mark.xdist_group("mysql")
 
 
 async def audited(url: str) -> Sequence[Finding]:
@@ -34,22 +36,25 @@ def execute(url: str, *statements: str) -> None:
 
 @contextmanager
 def server_set_to(url: str, setting: str, value: str) -> Iterator[None]:
-    """Change the whole server, and back."""
-    execute(url, f"ALTER SYSTEM SET {setting} = '{value}'", "SELECT pg_reload_conf()", "SELECT pg_sleep(0.3)")
+    """Change a setting of the whole server until the block ends."""
+    original = query(url, f"SHOW {setting}")
+    execute(url, f"ALTER SYSTEM SET {setting} = '{value}'", "SELECT pg_reload_conf()")
     try:
+        wait_until(lambda: query(url, f"SHOW {setting}") == [value])
         yield
     finally:
-        execute(url, f"ALTER SYSTEM RESET {setting}", "SELECT pg_reload_conf()", "SELECT pg_sleep(0.3)")
+        execute(url, f"ALTER SYSTEM RESET {setting}", "SELECT pg_reload_conf()")
+        wait_until(lambda: query(url, f"SHOW {setting}") == original)
 
 
-async def test_a_sound_server_and_a_sound_file_give_no_finding(postgresql_url: str, tmp_path: Path) -> None:
+async def test_a_safe_server_and_a_safe_file_have_no_findings(postgresql_url: str, tmp_path: Path) -> None:
     with server_set_to(postgresql_url, "fsync", "on"):
         assert await audited(postgresql_url) == []
     (tmp_path / "app.db").touch()
     assert await audited(f"sqlite:///{tmp_path}/app.db") == []
 
 
-async def test_a_file_that_is_not_there_is_found_and_not_made(tmp_path: Path) -> None:
+async def test_a_missing_file_is_reported_and_not_created(tmp_path: Path) -> None:
     (finding,) = await audited(f"sqlite:///{tmp_path}/app.db")
 
     assert (finding.severity, finding.setting) == (Severity.LOSES, "file")
@@ -64,7 +69,7 @@ async def test_a_file_that_is_not_there_is_found_and_not_made(tmp_path: Path) ->
         ("CREATE UNLOGGED TABLE reliamq_outbox (position bigint)", "unlogged tables", "reliamq_outbox"),
     ],
 )
-async def test_what_loses_messages_is_found_with_its_value_and_what_to_do(
+async def test_an_unsafe_setting_is_reported_with_its_value_and_a_fix(
     postgresql_url: str, change: str, setting: str, found: str
 ) -> None:
     execute(postgresql_url, change.format(database=make_url(postgresql_url).database))
@@ -77,31 +82,31 @@ async def test_what_loses_messages_is_found_with_its_value_and_what_to_do(
 
 
 @pytest.mark.parametrize("setting", ["fsync", "full_page_writes"])
-async def test_what_the_server_was_told_is_read_live(postgresql_url: str, setting: str) -> None:
+async def test_settings_are_read_from_the_running_server(postgresql_url: str, setting: str) -> None:
     with server_set_to(postgresql_url, setting, "off"):
         findings = await audited(postgresql_url)
 
-    assert setting in [one.setting for one in findings if one.severity is Severity.LOSES]
+    assert setting in [finding.setting for finding in findings if finding.severity is Severity.LOSES]
 
 
 @pytest.mark.parametrize("setting", ["fsync", "full_page_writes"])
-async def test_what_a_service_says_to_be_safe_is_told_as_not_seen(postgresql_url: str, setting: str) -> None:
-    """Neon has it off, and keeps commits elsewhere; so it is no loss, and no pass."""
+async def test_a_setting_managed_by_the_provider_is_reported_as_unverified(postgresql_url: str, setting: str) -> None:
+    """Neon turns these settings off and stores commits elsewhere, so the audit can neither pass nor fail them."""
     database = make_url(postgresql_url).database
     execute(postgresql_url, f"ALTER DATABASE {database} SET neon.tenant_id = 'a1'")
     with server_set_to(postgresql_url, setting, "off"):
-        findings = {one.setting: one for one in await audited(postgresql_url)}
+        findings = {finding.setting: finding for finding in await audited(postgresql_url)}
 
     assert findings[setting].severity is Severity.UNSEEN
     assert "reliamq cannot verify" in findings[setting].why
 
 
-async def test_standbys_that_nobody_waits_for_are_a_risk(postgresql_url: str) -> None:
+async def test_commits_that_do_not_wait_for_the_standbys_are_a_risk(postgresql_url: str) -> None:
     execute(postgresql_url, f"ALTER DATABASE {make_url(postgresql_url).database} SET synchronous_commit = local")
     with server_set_to(postgresql_url, "synchronous_standby_names", "elsewhere"):
         findings = await audited(postgresql_url)
 
-    (standbys,) = [one for one in findings if one.setting == "synchronous standbys"]
+    (standbys,) = [finding for finding in findings if finding.setting == "synchronous standbys"]
     assert standbys.severity is Severity.RISKS
 
 
@@ -109,21 +114,21 @@ async def test_other_roles_that_do_not_wait_for_the_disk_are_a_risk(postgresql_u
     database = make_url(postgresql_url).database
     execute(
         postgresql_url,
-        "CREATE ROLE hasty LOGIN",
+        "CREATE ROLE asynchronous LOGIN",
         "CREATE ROLE elsewhere LOGIN",
-        f"ALTER ROLE hasty IN DATABASE {database} SET synchronous_commit = off",
+        f"ALTER ROLE asynchronous IN DATABASE {database} SET synchronous_commit = off",
         "ALTER ROLE elsewhere IN DATABASE postgres SET synchronous_commit = off",
     )
     try:
         findings = await audited(postgresql_url)
     finally:
-        execute(postgresql_url, "DROP ROLE hasty", "DROP ROLE elsewhere")
+        execute(postgresql_url, "DROP ROLE asynchronous", "DROP ROLE elsewhere")
 
-    (others,) = [one for one in findings if one.setting == "synchronous_commit of other roles"]
-    assert (others.severity, others.found) == (Severity.RISKS, "hasty")
+    (others,) = [finding for finding in findings if finding.setting == "synchronous_commit of other roles"]
+    assert (others.severity, others.found) == (Severity.RISKS, "asynchronous")
 
 
-async def test_the_tables_that_reliamq_makes_are_logged(postgresql_url: str) -> None:
+async def test_the_tables_of_reliamq_are_logged(postgresql_url: str) -> None:
     async with open_engine(postgresql_url) as engine:
         await outbox.create_tables_async(engine)
         async with engine.connect() as connection:
@@ -133,7 +138,7 @@ async def test_the_tables_that_reliamq_makes_are_logged(postgresql_url: str) -> 
             assert set(kinds) == {"p"}
 
 
-async def test_a_server_that_is_away_is_named_without_its_password() -> None:
+async def test_an_unreachable_server_is_named_without_its_password() -> None:
     with pytest.raises(BrokerUnavailable) as caught:
         await audited(f"postgresql://ada:hunter2@{CLOSED_ADDRESS}/app?sslpassword=hunter2")
     assert f"{CLOSED_ADDRESS}/app" in str(caught.value)
@@ -144,39 +149,39 @@ async def test_a_value_that_cannot_be_read_is_a_finding_and_the_others_are_read(
     database = make_url(postgresql_url).database
     execute(
         postgresql_url,
-        "DROP ROLE IF EXISTS looker",
-        "CREATE ROLE looker LOGIN",
+        "DROP ROLE IF EXISTS auditor",
+        "CREATE ROLE auditor LOGIN",
         "REVOKE EXECUTE ON FUNCTION pg_is_in_recovery() FROM PUBLIC",
         f"ALTER DATABASE {database} SET synchronous_commit = off",
     )
 
-    findings = await audited(postgresql_url.replace("postgres@", "looker@"))
+    findings = await audited(postgresql_url.replace("postgres@", "auditor@"))
 
-    severities = {one.setting: one.severity for one in findings}
+    severities = {finding.setting: finding.severity for finding in findings}
     assert severities["in recovery"] is Severity.UNSEEN
     assert severities["synchronous_commit"] is Severity.LOSES
 
 
-# --- MariaDB ------------------------------------------------------------------------------------------------------
+# --- MySQL and MariaDB ------------------------------------------------------------------------------------------------
 
 
 @pytest.fixture
 async def tables(mysql_url: str, mysql_server: MysqlServer) -> AsyncIterator[str]:
-    """The URL of a sound database with the outbox's tables."""
-    mysql_server.execute("SET GLOBAL innodb_flush_log_at_trx_commit = 1")
+    """The URL of a safely configured database with the outbox's tables."""
+    mysql_server.execute("SET GLOBAL innodb_flush_log_at_trx_commit = 1, GLOBAL sync_binlog = 1")
     async with open_engine(mysql_url) as engine:
         await outbox.create_tables_async(engine, keep=True)
         await idempotency.create_tables_async(engine)
     yield mysql_url
-    mysql_server.execute("SET GLOBAL innodb_flush_log_at_trx_commit = 0, GLOBAL read_only = 0")
+    mysql_server.execute("SET GLOBAL innodb_flush_log_at_trx_commit = 2, GLOBAL sync_binlog = 0, GLOBAL read_only = 0")
 
 
-@on_mariadb
-async def test_a_sound_mariadb_gives_no_finding(tables: str) -> None:
+@on_mysql
+async def test_a_safe_mysql_server_has_no_findings(tables: str) -> None:
     assert await audited(tables) == []
 
 
-@on_mariadb
+@on_mysql
 @pytest.mark.parametrize(
     ("statement", "setting", "found"),
     [
@@ -190,7 +195,7 @@ async def test_a_sound_mariadb_gives_no_finding(tables: str) -> None:
         ),
     ],
 )
-async def test_what_would_lose_messages_on_mariadb_is_found(
+async def test_an_unsafe_mysql_setting_is_reported(
     mysql_server: MysqlServer, tables: str, statement: str, setting: str, found: str
 ) -> None:
     mysql_server.execute(statement.format(database=make_url(tables).database))
@@ -200,11 +205,11 @@ async def test_what_would_lose_messages_on_mariadb_is_found(
     assert finding.fix
 
 
-@pytest.mark.soak
-@on_mariadb
+@pytest.mark.full("mariadb")
+@on_mysql
 async def test_a_galera_cluster_is_a_risk_for_the_order_of_a_key() -> None:
     with run_galera() as url:
-        findings = {one.setting: one for one in await audited(url)}
+        findings = {finding.setting: finding for finding in await audited(url)}
 
     assert (findings["Galera cluster"].severity, findings["Galera cluster"].found) == (Severity.RISKS, "2 nodes")
     assert "one node" in findings["Galera cluster"].fix

@@ -17,7 +17,7 @@ from reliamq.database import open_engine
 from reliamq.idempotency import TransactionGuard
 from reliamq.settings import Settings
 from reliamq.spi import TransactionRequired
-from tests.core.idempotency.conftest import identity
+from tests.core.idempotency.conftest import new_id
 
 pytestmark = pytest.mark.anyio
 Work = Callable[[AsyncSession], Awaitable[None]]
@@ -45,7 +45,7 @@ async def transact(request: pytest.FixtureRequest, engine: AsyncEngine, url: str
 
         async def run(work: Work) -> None:
             if request.param == "handler":
-                assert await TransactionGuard(engine).apply(identity(), work)
+                assert await TransactionGuard(engine).apply(new_id(), work)
                 return
             async with app.transaction() as session:
                 await work(session)
@@ -102,7 +102,7 @@ async def test_a_caught_error_fails_the_transaction(transact: Transact, engine: 
     assert await rows(engine) == 2
 
 
-async def test_an_error_in_a_savepoint_does_not(transact: Transact, engine: AsyncEngine) -> None:
+async def test_an_error_in_a_savepoint_does_not_fail_the_transaction(transact: Transact, engine: AsyncEngine) -> None:
     async def work(session: AsyncSession) -> None:
         await write(session)
         with suppress(DBAPIError):
@@ -120,4 +120,4 @@ async def test_a_handler_that_rolls_back_on_the_driver_connection_fails(engine: 
         await (await driver_of(session)).execute("ROLLBACK")
 
     with pytest.raises(TransactionRequired, match="the transaction is gone"):
-        await TransactionGuard(engine).apply(identity(), work)
+        await TransactionGuard(engine).apply(new_id(), work)

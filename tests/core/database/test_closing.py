@@ -15,7 +15,8 @@ from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 
 from reliamq.database import open_engine, open_sync_engine
-from tests.support.databases import DRIVERS, database_url
+from tests.support.databases import DRIVERS, asyncpg_in_full, database_url
+from tests.support.tiers import full
 
 pytestmark = pytest.mark.anyio
 
@@ -26,7 +27,7 @@ def database(request: pytest.FixtureRequest, tmp_path: Path) -> str:
 
 
 @pytest.fixture(autouse=True)
-def collected() -> Iterator[None]:
+def collect_garbage() -> Iterator[None]:
     """Make the warning about an unclosed connection fail the test that leaked it."""
     yield
     gc.collect()
@@ -75,7 +76,8 @@ async def query_twice(engine: AsyncEngine) -> None:
         await anyio.lowlevel.checkpoint()
 
 
-@pytest.mark.parametrize("by", ["scope", "task"])
+@pytest.mark.parametrize("by", ["scope", *full("task")])
+@asyncpg_in_full
 async def test_cancellation_at_any_step_leaves_no_connection_and_no_task(database: str, by: str) -> None:
     for steps in range(1, 1000):
         before = asyncio.all_tasks()

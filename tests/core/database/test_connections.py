@@ -21,7 +21,7 @@ from tests.support.servers.cluster import free_ports
 from tests.support.servers.postgresql import PostgresqlServer, run_postgresql
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("own databases")]
+pytestmark = pytest.mark.anyio
 PORT = text("SELECT inet_server_port()")
 
 
@@ -52,6 +52,7 @@ def test_a_list_of_hosts_is_read(url: str, hosts: str | None, ports: str | None)
     assert (parsed.query.get("host"), parsed.query.get("port"), parsed.database) == (hosts, ports, "shop")
 
 
+@pytest.mark.full("postgresql")
 async def test_a_list_of_hosts_follows_the_primary(pair: Pair) -> None:
     url = f"postgresql://postgres@127.0.0.1:{pair.standby.port},127.0.0.1:{pair.primary.port}/postgres"
     async with open_engine(url) as psycopg, open_engine(with_driver(url, "asyncpg")) as asyncpg:
@@ -64,6 +65,7 @@ async def test_a_list_of_hosts_follows_the_primary(pair: Pair) -> None:
 
 
 @both_drivers
+@pytest.mark.full("postgresql")
 async def test_a_host_that_does_not_answer_is_skipped(
     server: PostgresqlServer, driver: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -74,6 +76,7 @@ async def test_a_host_that_does_not_answer_is_skipped(
             assert await port_of(engine) == server.port
 
 
+@pytest.mark.full("postgresql")
 async def test_an_application_runs_on_a_postgres_url_with_several_hosts(server: PostgresqlServer) -> None:
     (unused,) = free_ports(1, PORTS)
     with server.fresh_database() as plain:
@@ -89,6 +92,7 @@ async def test_an_application_runs_on_a_postgres_url_with_several_hosts(server: 
 
 
 @both_drivers
+@pytest.mark.full("postgresql")
 async def test_the_server_probes_its_client_unless_it_is_configured_to_do_so_sooner(
     server: PostgresqlServer, driver: str
 ) -> None:
@@ -104,6 +108,7 @@ async def test_the_server_probes_its_client_unless_it_is_configured_to_do_so_soo
 
 
 @both_drivers
+@pytest.mark.full("postgresql")
 async def test_a_relay_works_on_a_sql_ascii_database(server: PostgresqlServer, driver: str) -> None:
     query(server.url("postgres"), f"CREATE DATABASE ascii_{driver} ENCODING SQL_ASCII TEMPLATE template0")
     recorder = Recorder()

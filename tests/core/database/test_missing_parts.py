@@ -1,4 +1,4 @@
-"""Databases: a driver that is not there, a table that is not there."""
+"""Engines with a missing driver, folder or table, with a read-only server, and under cancellation."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from reliamq.database import is_retriable, lacks_table, open_engine, open_sync_e
 from reliamq.spi import ConfigurationError, MissingExtra
 from tests import ROOT
 from tests.support.databases import DRIVERS, database_url
+from tests.support.waiting import eventually
 
 
 def test_a_missing_driver_names_the_database_and_the_install_command(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -31,17 +32,17 @@ def test_a_missing_driver_names_the_database_and_the_install_command(monkeypatch
     )
 
 
-def test_the_extra_for_mysql_brings_what_the_default_sign_in_of_mysql_8_needs() -> None:
+def test_the_mysql_extra_supports_the_default_authentication_of_mysql_8() -> None:
     """PyMySQL encrypts the password with a package that only its own extra ``rsa`` installs."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 
-    assert any(one.startswith("pymysql[rsa]") for one in project["optional-dependencies"]["mysql"])
+    assert any(requirement.startswith("pymysql[rsa]") for requirement in project["optional-dependencies"]["mysql"])
 
 
-def test_a_sqlite_file_in_a_folder_that_is_not_there_is_named(tmp_path: Path) -> None:
-    said = f"database sqlite:///{tmp_path}/nowhere/app.db: there is no folder {tmp_path}/nowhere"
+def test_a_missing_sqlite_folder_is_named(tmp_path: Path) -> None:
+    expected = f"database sqlite:///{tmp_path}/nowhere/app.db: there is no folder {tmp_path}/nowhere"
 
-    with pytest.raises(ConfigurationError, match=said), open_sync_engine(f"sqlite:///{tmp_path}/nowhere/app.db"):
+    with pytest.raises(ConfigurationError, match=expected), open_sync_engine(f"sqlite:///{tmp_path}/nowhere/app.db"):
         pass
 
 
@@ -52,11 +53,11 @@ READ_ONLY = {
 
 
 @pytest.mark.anyio
-@pytest.mark.parametrize("driver", [one for one in DRIVERS if one != "sqlite"])
-async def test_a_connection_to_a_server_that_refuses_to_write_is_given_up(
+@pytest.mark.parametrize("driver", DRIVERS[1:])
+async def test_a_connection_to_a_read_only_server_is_discarded(
     request: pytest.FixtureRequest, tmp_path: Path, driver: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """After a failover the old primary may be a standby, and goes on answering."""
+    """After a failover, the old primary may still respond as a standby."""
     monkeypatch.setattr("reliamq.database.connecting.NEW_SECONDS", 0.0)
     async with open_engine(database_url(request, driver, tmp_path)) as engine:
         async with engine.begin() as connection:
@@ -71,29 +72,33 @@ async def test_a_connection_to_a_server_that_refuses_to_write_is_given_up(
             await connection.exec_driver_sql("INSERT INTO numbers VALUES (2)")
 
 
-LONG = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 2000000) SELECT count(*) FROM n"
-
-
 @pytest.mark.anyio
-async def test_a_transaction_on_sqlite_that_is_cancelled_leaves_nothing_that_never_ends(tmp_path: Path) -> None:
-    """Else a process that was stopped in the middle of one stayed until it was killed."""
-    before, threads = asyncio.all_tasks(), threading.active_count()
+async def test_a_cancelled_sqlite_transaction_leaves_no_task_or_thread(tmp_path: Path) -> None:
+    """Otherwise the process would not exit."""
+    tasks = asyncio.all_tasks()
+    threads = set(threading.enumerate())
+    loop = asyncio.get_running_loop()
+    scope = anyio.CancelScope()
+
+    def cancel_and_keep_running() -> None:
+        loop.call_soon_threadsafe(scope.cancel)
+        time.sleep(0.2)  # a statement cannot be cancelled
+
     async with open_engine(f"sqlite:///{tmp_path}/app.db") as engine:
-        with anyio.move_on_after(0.05):
+        with scope:
             async with engine.begin() as connection:
-                await connection.execute(text(LONG))
-                raise AssertionError("it takes longer")
+                driver = (await connection.get_raw_connection()).driver_connection
+                await driver.create_function("cancel", 0, cancel_and_keep_running)
+                await connection.execute(text("SELECT cancel()"))
+                await anyio.sleep_forever()
 
-    left = asyncio.all_tasks() - before
-    assert not left or not (await asyncio.wait(left, timeout=20))[1]
-    with anyio.fail_after(20):
-        while threading.active_count() > threads:  # the statement itself cannot be cancelled
-            await anyio.sleep(0.05)
+    await eventually(lambda: asyncio.all_tasks() <= tasks and set(threading.enumerate()) <= threads)
 
 
 @pytest.mark.anyio
+@pytest.mark.full
 async def test_an_engine_on_sqlite_leaves_no_thread_and_no_task_wherever_its_work_is_cancelled(tmp_path: Path) -> None:
-    """Else a thread answered to an event loop that was closed."""
+    """Otherwise a thread would call into a closed event loop."""
 
     async def work(engine: AsyncEngine) -> None:
         async with engine.connect() as connection:
@@ -104,7 +109,7 @@ async def test_an_engine_on_sqlite_leaves_no_thread_and_no_task_wherever_its_wor
         async with open_engine(f"sqlite:///{tmp_path}/app.db") as engine, anyio.create_task_group() as tasks:
             tasks.start_soon(work, engine)
             for _ in range(rounds):
-                time.sleep(0.0005)  # noqa: ASYNC251  # the thread of the connection gets on
+                time.sleep(0.0005)  # noqa: ASYNC251  # lets the connection's thread run
                 await anyio.lowlevel.checkpoint()
             tasks.cancel_scope.cancel()
 
@@ -119,14 +124,14 @@ async def test_sqlite_returns_all_rows_whether_they_are_streamed_or_not(tmp_path
 
     async with open_engine(f"sqlite:///{tmp_path}/app.db") as engine, engine.connect() as connection:
         assert (await connection.scalars(query)).all() == list(range(count))
-        assert [one async for one in await connection.stream_scalars(query)] == list(range(count))
+        assert [value async for value in await connection.stream_scalars(query)] == list(range(count))
         streamed = await connection.stream_scalars(query)
         assert [*await streamed.fetchmany(3), *await streamed.all()] == list(range(count))
 
 
 @pytest.mark.anyio
 @pytest.mark.parametrize("driver", DRIVERS)
-async def test_a_missing_table_is_told_from_other_errors(
+async def test_a_missing_table_is_distinguished_from_other_errors(
     driver: str, request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:
     async with open_engine(database_url(request, driver, tmp_path)) as engine, engine.connect() as connection:

@@ -13,6 +13,7 @@ from tests.support.servers.pgbouncer import run_pgbouncer
 pytestmark = pytest.mark.anyio
 
 
+@pytest.mark.full("postgresql")
 async def test_no_connection_prepares_statements_if_several_open_at_once(postgresql_url: str) -> None:
     with run_pgbouncer(postgresql_url) as pooled:
         async with open_engine(pooled) as engine, AsyncExitStack() as stack:

@@ -29,6 +29,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, class_mapper, mappe
 
 from reliamq.database import open_engine, open_sync_engine
 from tests.support.databases import MYSQL, database_url
+from tests.support.timeouts import TIMEOUT_SECONDS
 
 pytestmark = pytest.mark.anyio
 PYPROJECT = Path(__file__).parents[3] / "pyproject.toml"
@@ -51,7 +52,7 @@ def test_sqlalchemy_stores_the_isolation_level_of_an_engine() -> None:
     assert create_engine("sqlite://").dialect._on_connect_isolation_level is None
 
 
-@pytest.mark.server
+@pytest.mark.xdist_group("mysql")
 async def test_a_mysql_connection_that_breaks_at_any_round_trip_is_replaced(
     mysql_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -101,10 +102,11 @@ async def test_a_mysql_connection_that_is_cancelled_during_the_handshake_is_clos
                 connecting.cancel()
                 await asyncio.wait([connecting])
 
-                with anyio.fail_after(30), pytest.raises(anyio.EndOfStream):
+                with anyio.fail_after(TIMEOUT_SECONDS), pytest.raises(anyio.EndOfStream):
                     await silent_server.receive()
 
 
+@pytest.mark.xdist_group("mysql")
 async def test_an_idle_mysql_connection_that_was_reset_is_closed_with_its_engine(mysql_url: str) -> None:
     async with open_engine(mysql_url) as engine:
         async with engine.connect() as connection:

@@ -5,14 +5,13 @@ from __future__ import annotations
 import asyncio
 import uuid
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, closing
+from contextlib import asynccontextmanager
 from datetime import timedelta
 from pathlib import Path
 
 import anyio
-import pymysql
 import pytest
-from sqlalchemy import make_url, text
+from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
@@ -24,10 +23,10 @@ from reliamq.outbox import SqlOutboxStore
 from reliamq.spi import LeaseGrant, LeaseState, ProcessedId
 from tests.core.database.conftest import Pair, both_drivers, with_driver
 from tests.support.outbox import Order, Recorder, add, orders, relaying, running
-from tests.support.servers.mysql import MysqlServer, run_mysql
-from tests.support.waiting import eventually, eventually as until_true
+from tests.support.servers.mysql import MysqlServer, is_mariadb, run_mysql
+from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("own databases")]
+pytestmark = [pytest.mark.anyio, pytest.mark.full("postgresql"), pytest.mark.xdist_group("own databases")]
 BOOK = text("INSERT INTO bookings VALUES (:name)")
 IDENTITY = ProcessedId("orders", "billing", "Order", "order-1")
 MINUTE = timedelta(minutes=1)
@@ -94,10 +93,10 @@ async def test_no_acknowledged_message_lacks_its_effect_after_the_standby_is_pro
             await eventually(lambda: pair.waiting_commits() == 3)
             pair.interrupt_commits(how)
             await eventually(lambda: pair.on_primary(f"SELECT count(*) FROM {schema}.bookings")[0] >= 3)
-            await until_true(is_waiting_again)
+            await eventually(is_waiting_again)
 
             pair.fail_over()
-            await until_true(is_acknowledged, seconds=60)
+            await eventually(is_acknowledged)
 
     expected = [f"{group} {number}" for group in ("async", "batch", "sync") for number in (1, 2)]
     assert pair.on_standby(f"SELECT name FROM {schema}.bookings ORDER BY name") == expected
@@ -130,7 +129,7 @@ async def test_a_row_whose_deletion_a_failover_rolls_back_is_published_again_wit
         await outbox.create_tables_async(engine)
         added = await add(engine, ("a", 1))
 
-        async with relaying(SqlOutboxStore(engine), recorder, lease=2):
+        async with relaying(SqlOutboxStore(engine), recorder):
             await eventually(lambda: recorder.stored and pair.waiting_commits())
             pair.interrupt_commits("cancel")
             await eventually(lambda: not pair.on_primary("SELECT 1 FROM reliamq_outbox"))
@@ -148,7 +147,7 @@ async def test_a_completed_lease_is_reported_only_after_the_standby_has_it(pair:
         assert isinstance(grant, LeaseGrant)
         pair.standby.process.stop()
 
-        # The first call marks the effect as done.  The other two find that mark, which the standby still lacks.
+        # The first call completes the effect. The other two read that row, which the standby still lacks.
         for step in (
             lambda: store.complete(grant, result=None, keep=MINUTE),
             lambda: store.complete(grant, result=None, keep=MINUTE),
@@ -194,90 +193,99 @@ async def assert_in_doubt_when_cancelled(pair: Pair, commit: asyncio.Future[obje
 
 
 @pytest.fixture(scope="module")
-def mariadb() -> Iterator[MysqlServer]:
-    with run_mysql("--log-bin", "--server-id=1", "--binlog-format=ROW") as server:
+def source() -> Iterator[MysqlServer]:
+    """A server with a binary log and support for semi-synchronous replication."""
+    plugin = [] if is_mariadb() else ["--plugin-load-add=semisync_source.so"]
+    with run_mysql("--log-bin=binlog", "--server-id=1", "--binlog-format=ROW", *plugin) as server:
         yield server
 
 
+def set_semi_sync(server: MysqlServer, **settings: object) -> None:
+    role = "master" if server.is_mariadb else "source"
+    for name, value in settings.items():
+        server.execute(f"SET GLOBAL rpl_semi_sync_{role}_{name} = {value}")
+
+
+def logged_commits(server: MysqlServer) -> int:
+    latest_file = server.execute("SHOW BINARY LOGS")[-1][0]
+    return sum(event[2] == "Xid" for event in server.execute("SHOW BINLOG EVENTS IN %s", latest_file))
+
+
 @asynccontextmanager
-async def waits_for_a_replica(server: MysqlServer, url: str) -> AsyncIterator[None]:
+async def waits_for_a_replica(server: MysqlServer) -> AsyncIterator[None]:
     """Enable semi-synchronous replication without a replica, and expect the task of the block to wait for one."""
 
     def is_waiting() -> bool:
-        with closing(pymysql.connect(unix_socket=str(make_url(url).query["unix_socket"]), user="root")) as connection:
-            return bool(
-                connection.cursor().execute(
-                    "SELECT 1 FROM information_schema.processlist WHERE state LIKE '%semi-sync%'"
-                )
-            )
+        return bool(server.execute("SELECT 1 FROM information_schema.processlist WHERE state LIKE '%semi-sync%'"))
 
-    server.execute("SET GLOBAL rpl_semi_sync_master_timeout = 600000, GLOBAL rpl_semi_sync_master_enabled = ON")
+    set_semi_sync(server, timeout=600_000, enabled="ON")
     async with anyio.create_task_group() as tasks:
 
         async def release() -> None:
             try:
                 await eventually(is_waiting)
             finally:
-                server.execute("SET GLOBAL rpl_semi_sync_master_enabled = OFF")
+                set_semi_sync(server, enabled="OFF")
 
         tasks.start_soon(release)
         yield
 
 
-async def test_duplicates_wait_for_a_semi_synchronous_replica(mariadb: MysqlServer) -> None:
+@pytest.mark.full("mysql")
+async def test_duplicates_wait_for_a_semi_synchronous_replica(source: MysqlServer) -> None:
     async def effect(_: object) -> None:
         pass
 
-    with mariadb.fresh_database() as url:
+    with source.fresh_database() as url:
         async with open_engine(url) as engine:
             await idempotency.create_tables_async(engine)
             await outbox.create_tables_async(engine)
             guard = TransactionGuard(engine)
             assert await guard.apply(IDENTITY, effect)
-            async with waits_for_a_replica(mariadb, url):
+            async with waits_for_a_replica(source):
                 assert not await guard.apply(IDENTITY, effect)
 
             leases = SqlLeaseStore(engine)
             grant = await leases.acquire(IDENTITY, lease=MINUTE)
             assert isinstance(grant, LeaseGrant)
             await leases.complete(grant, result=None, keep=MINUTE)
-            async with waits_for_a_replica(mariadb, url):
+            async with waits_for_a_replica(source):
                 assert await leases.acquire(IDENTITY, lease=MINUTE) == LeaseState(done=True)
 
 
+@pytest.mark.full("mysql")
 async def test_a_claim_commits_a_write_after_reading_its_rows_if_replication_is_semi_synchronous(
-    mariadb: MysqlServer,
+    source: MysqlServer,
 ) -> None:
     async def replicated_commits_of_a_claim(engine: AsyncEngine) -> int:
-        async with engine.connect() as connection:
-            before = (await connection.execute(text("SHOW GLOBAL STATUS LIKE 'Binlog_commits'"))).one()
-            assert await SqlOutboxStore(engine).claim("relay", limit=10, lease=MINUTE)
-            after = (await connection.execute(text("SHOW GLOBAL STATUS LIKE 'Binlog_commits'"))).one()
-        return int(after[1]) - int(before[1])
+        before = logged_commits(source)
+        assert await SqlOutboxStore(engine).claim("relay", limit=10, lease=MINUTE)
+        return logged_commits(source) - before
 
-    with mariadb.fresh_database() as url:
+    with source.fresh_database() as url:
         async with open_engine(url) as engine:
             await outbox.create_tables_async(engine)
             await add(engine, ("a", 1))
             assert await replicated_commits_of_a_claim(engine) == 1  # the lease
 
-            mariadb.execute("SET GLOBAL rpl_semi_sync_master_timeout = 1, GLOBAL rpl_semi_sync_master_enabled = ON")
+            set_semi_sync(source, timeout=1, enabled="ON")
             try:
                 assert await replicated_commits_of_a_claim(engine) == 2
             finally:
-                mariadb.execute("SET GLOBAL rpl_semi_sync_master_enabled = OFF")
+                set_semi_sync(source, enabled="OFF")
 
 
-async def test_the_audit_reports_semi_synchronous_replication_that_can_time_out(mariadb: MysqlServer) -> None:
+@pytest.mark.full("mysql")
+async def test_the_audit_reports_semi_synchronous_replication_that_can_time_out(source: MysqlServer) -> None:
     async def settings_found() -> set[str]:
-        async with open_engine(mariadb.url("mysql")) as engine:
+        async with open_engine(source.url("mysql")) as engine:
             return {finding.setting for finding in await audit_database(engine)}
 
     assert "semi-synchronous replication" not in await settings_found()
-    mariadb.execute("SET GLOBAL rpl_semi_sync_master_timeout = 10000, GLOBAL rpl_semi_sync_master_enabled = ON")
+    set_semi_sync(source, timeout=10_000, enabled="ON")
     try:
         assert "semi-synchronous replication" in await settings_found()
-        mariadb.execute("SET GLOBAL rpl_semi_sync_master_timeout = 4294967295")
+        set_semi_sync(source, timeout=4_294_967_295)
         assert "semi-synchronous replication" not in await settings_found()
     finally:
-        mariadb.execute("SET GLOBAL rpl_semi_sync_master_enabled = OFF")
+        set_semi_sync(source, enabled="OFF")

@@ -8,17 +8,17 @@ from types import SimpleNamespace
 
 import pytest
 import trustme
-from sqlalchemy import make_url, text
+from sqlalchemy import text
 from sqlalchemy.exc import DBAPIError
 
 from reliamq import ConfigurationError, outbox
 from reliamq.database import open_engine, open_sync_engine
 from reliamq.django.database_url import database_url
 from tests.core.database.conftest import both_drivers
-from tests.core.outbox.test_wrong_databases import connections_end
+from tests.core.outbox.test_startup_errors import wait_for_closed_sockets
 from tests.support.servers.cluster import certificate_with_key, free_ports
-from tests.support.servers.mysql import PORTS, MysqlServer, run_mysql
-from tests.support.servers.postgresql import postgresql_15, run_postgresql
+from tests.support.servers.mysql import PORTS, MysqlServer, is_mariadb, run_mysql
+from tests.support.servers.postgresql import run_postgresql
 from tests.support.servers.proxy import Proxy
 
 pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("mysql")]
@@ -28,9 +28,9 @@ CIPHER = text("SHOW SESSION STATUS LIKE 'Ssl_cipher'")
 
 @pytest.fixture(scope="module")
 def plain_port() -> Iterator[int]:
-    """The port of a MariaDB server without TLS."""
-    with run_mysql("--skip-ssl") as server:
-        yield make_url(server.encrypted(server.url("mysql"))).port or 0
+    """The port of a MySQL server without TLS."""
+    with run_mysql("--skip-ssl" if is_mariadb() else "--tls-version=") as server:
+        yield server.port
 
 
 @pytest.fixture
@@ -51,7 +51,7 @@ async def assert_refused_by_both_drivers(url: str, reason: str) -> None:
     with pytest.raises((ConfigurationError, DBAPIError), match=reason):
         async with open_engine(url) as async_engine:
             await outbox.create_tables_async(async_engine)
-    await connections_end()
+    await wait_for_closed_sockets()
 
 
 async def ciphers(url: str) -> list[str]:
@@ -60,7 +60,7 @@ async def ciphers(url: str) -> list[str]:
         found = [connection.execute(CIPHER).one()[1]]
     async with open_engine(url) as async_engine, async_engine.connect() as async_connection:
         found.append((await async_connection.execute(CIPHER)).one()[1])
-    await connections_end()
+    await wait_for_closed_sockets()
     return found
 
 
@@ -92,7 +92,7 @@ async def test_the_tls_options_of_django_are_enforced(plain_port: int, authority
 
 
 async def test_optional_tls_is_used_only_where_the_server_offers_it(plain_port: int, mysql_server: MysqlServer) -> None:
-    tls_port = make_url(mysql_server.encrypted(mysql_server.url("mysql"))).port or 0
+    tls_port = mysql_server.port
 
     assert await ciphers(django_url(plain_port, ssl_mode="PREFERRED")) == ["", ""]
     assert await ciphers(f"mysql://root@127.0.0.1:{plain_port}/mysql?ssl=false") == ["", ""]
@@ -115,13 +115,14 @@ def postgresql_ports(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple
     root = tmp_path_factory.mktemp("tls") / "root.pem"
     signer.cert_pem.write_to_path(root)
     with (
-        run_postgresql(postgresql_15, port=encrypted, certificate=certificate_with_key(signer)),
+        run_postgresql(port=encrypted, certificate=certificate_with_key(signer)),
         run_postgresql(port=plain),
     ):
         yield encrypted, plain, root
 
 
 @both_drivers
+@pytest.mark.full("postgresql")
 async def test_the_tls_parameters_of_postgresql_reach_the_driver(
     postgresql_ports: tuple[int, int, Path], authority: Path, driver: str
 ) -> None:
@@ -133,7 +134,7 @@ async def test_the_tls_parameters_of_postgresql_reach_the_driver(
             async with open_engine(url) as engine, engine.connect() as connection:
                 return bool(await connection.scalar(text("SELECT ssl FROM pg_stat_ssl WHERE pid = pg_backend_pid()")))
         finally:
-            await connections_end()
+            await wait_for_closed_sockets()
 
     assert await is_encrypted(f"127.0.0.1:{encrypted}", f"sslmode=verify-full&sslrootcert={root}")
     assert await is_encrypted(f"127.0.0.1:{plain},127.0.0.1:{encrypted}", "sslmode=require")

@@ -1,4 +1,4 @@
-"""Databases with the tables of the idempotency stores, a table for effects, and short words."""
+"""Databases with the inbox and lease tables, and a table that records the effects of handlers."""
 
 from __future__ import annotations
 
@@ -19,8 +19,10 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 from reliamq import idempotency, outbox
 from reliamq.database import open_engine, open_sync_engine
 from reliamq.idempotency.tables import processed
-from reliamq.spi import EffectGuard, ProcessedId
+from reliamq.spi import EffectBusy, EffectGuard, ProcessedId
 from tests.support.databases import DRIVERS, KINDS, database_url
+from tests.support.timeouts import TIMEOUT_SECONDS
+from tests.support.waiting import eventually
 
 _numbers = itertools.count(1)
 _run = uuid.uuid4().hex  # some stores outlive a run
@@ -32,7 +34,7 @@ class Base(DeclarativeBase):
 
 
 class Effect(Base):
-    """What a handler does: one row for each time it took effect."""
+    """One row for each time that a handler's effect was applied."""
 
     __tablename__ = "effect"
     id: Mapped[int] = mapped_column(primary_key=True)
@@ -47,7 +49,7 @@ class Account(Base):
     name: Mapped[str] = mapped_column(String(200), primary_key=True)
     balance: Mapped[int] = mapped_column(default=0)
     version = mapped_column(Integer, nullable=False)
-    __mapper_args__ = {"version_id_col": version}  # noqa: RUF012  # SQLAlchemy's own way to say it
+    __mapper_args__ = {"version_id_col": version}  # noqa: RUF012
 
 
 @pytest.fixture(params=KINDS)
@@ -70,27 +72,27 @@ async def engine(database: str) -> AsyncIterator[AsyncEngine]:
 @pytest.fixture
 def sync_engine(engine: AsyncEngine, database: str) -> Iterator[Engine]:
     """A synchronous engine on the same database."""
-    del engine  # it has made the tables
+    del engine  # it creates the tables
     with open_sync_engine(database) as sync_engine:
         yield sync_engine
 
 
-def identity(message_id: str | None = None, *, kind: str = "Order", group: str = "g") -> ProcessedId:
+def new_id(message_id: str | None = None, *, kind: str = "Order", group: str = "g") -> ProcessedId:
     return ProcessedId("topic", group, kind, message_id or f"message-{_run}-{next(_numbers)}")
 
 
-def record(one: ProcessedId) -> Callable[[AsyncSession], Awaitable[None]]:
-    """An effect in the database."""
+def record(identity: ProcessedId) -> Callable[[AsyncSession], Awaitable[None]]:
+    """Return a handler that inserts an `Effect`."""
 
     async def effect(session: AsyncSession) -> None:
-        session.add(Effect(message_id=one.message_id))
+        session.add(Effect(message_id=identity.message_id))
 
     return effect
 
 
-def record_plainly(one: ProcessedId) -> Callable[[Session], None]:
+def record_sync(identity: ProcessedId) -> Callable[[Session], None]:
     def effect(session: Session) -> None:
-        session.add(Effect(message_id=one.message_id))
+        session.add(Effect(message_id=identity.message_id))
 
     return effect
 
@@ -100,32 +102,40 @@ async def effects(engine: AsyncEngine) -> int:
         return await session.scalar(select(func.count()).select_from(Effect)) or 0
 
 
-async def marks(engine: AsyncEngine) -> int:
+async def inbox_size(engine: AsyncEngine) -> int:
     async with engine.connect() as connection:
         return await connection.scalar(select(func.count()).select_from(processed)) or 0
 
 
-async def until(condition: Callable[[], Awaitable[bool]], *, seconds: float = 30.0) -> None:
-    """Wait for a condition; TimeoutError when it does not come."""
-    with anyio.fail_after(seconds):
-        while not await condition():
-            await anyio.sleep(0.02)
-
-
-class Late:
-    """An effect in a thread whose attempt is cancelled as soon as it has begun."""
+class LateThread:
+    """A synchronous handler that cancels its own attempt, and keeps running until it is released."""
 
     def __init__(self, *, fails: bool = False) -> None:
-        self.release, self.fails, self.starts = threading.Event(), fails, 0
+        self.release = threading.Event()
+        self.fails = fails
+        self.starts = 0
 
     def work(self, _: Any) -> None:
         self.starts += 1
         anyio.from_thread.run_sync(self.scope.cancel)
-        self.release.wait(30)
+        self.release.wait(TIMEOUT_SECONDS)
         if self.fails:
             raise ValueError("late")
 
-    async def begin(self, guard: EffectGuard, one: ProcessedId) -> None:
+    async def begin(self, guard: EffectGuard, identity: ProcessedId) -> None:
         with anyio.CancelScope() as self.scope:
-            await guard.apply_in_thread(one, self.work)
+            await guard.apply_in_thread(identity, self.work)
         assert self.scope.cancelled_caught
+
+    async def finish(self, guard: EffectGuard, identity: ProcessedId) -> None:
+        """Release the thread, and check that the first attempt after its end is a duplicate."""
+
+        async def has_ended() -> bool:
+            try:
+                assert await guard.apply_in_thread(identity, self.work) is False
+            except (TimeoutError, EffectBusy):
+                return False
+            return True
+
+        self.release.set()
+        await eventually(has_ended)

@@ -1,8 +1,8 @@
-"""A worker's process that applies one effect and waits at a chosen place to be killed.
+"""A worker process that applies one effect, and halts at a chosen stage so that a test can kill it.
 
-At the stage ("inside": the effect is made and not committed; "after": all is committed; "race": right before it starts)
-it writes the stage's name and reads a line from its input.  At the end it writes "True" or "False": whether the effect
-was its own; "lost" when its lease was.  database: with the guard "lease" also the URL of what keeps leases.
+To halt, it prints the stage's name and reads a line. The stages are "race" (before the effect), "inside" (before the
+commit) and "after" (after the commit). At the end, it prints whether it applied the effect, or "lost" if it lost its
+lease. With the guard "lease", `database` may be the URL of any lease store.
 """
 
 from __future__ import annotations
@@ -34,32 +34,32 @@ def halt(stage: str, at: str) -> None:
 
 
 async def main(database: str, message_id: str, stage: str, guard: str) -> None:
-    one = ProcessedId("topic", "g", "Order", message_id)
+    identity = ProcessedId("topic", "g", "Order", message_id)
     run = in_transaction if guard == "transaction" else under_lease
-    sys.stdout.write(f"{await run(database, one, stage)}\n")
+    sys.stdout.write(f"{await run(database, identity, stage)}\n")
 
 
-async def in_transaction(database: str, one: ProcessedId, stage: str) -> bool:
+async def in_transaction(database: str, identity: ProcessedId, stage: str) -> bool:
     async def effect(session: Any) -> None:
-        session.add(Effect(message_id=one.message_id, pid=os.getpid()))
+        session.add(Effect(message_id=identity.message_id, pid=os.getpid()))
         await session.flush()
         halt("inside", stage)
 
     async with open_engine(database) as engine:
         await engine.dispose()
         halt("race", stage)
-        applied = await TransactionGuard(engine).apply(one, effect)
+        applied = await TransactionGuard(engine).apply(identity, effect)
         halt("after", stage)
     return applied
 
 
-async def under_lease(database: str, one: ProcessedId, stage: str) -> bool | str:
+async def under_lease(database: str, identity: ProcessedId, stage: str) -> bool | str:
     async def effect(_token: Any) -> None:
         halt("inside", stage)
 
     async with open_store(database) as store, LeaseGuard(store, lease=LEASE) as guard:
         try:
-            return await guard.apply(one, effect)
+            return await guard.apply(identity, effect)
         except EffectBusy:
             return False
         except LeaseLost:

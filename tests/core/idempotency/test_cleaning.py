@@ -1,4 +1,4 @@
-"""Marks go while a worker runs, and a window that is too short is refused (I5)."""
+"""A worker deletes expired inbox rows, and refuses a deduplication window that is too short (I5)."""
 
 from __future__ import annotations
 
@@ -11,18 +11,20 @@ from sqlalchemy.exc import OperationalError
 from reliamq.idempotency import MemoryLeaseStore, check_window, run_cleaning
 from reliamq.idempotency.cleaning import CHUNK
 from reliamq.spi import ConfigurationError, LeaseGrant
+from tests.support.waiting import eventually
 
-from .conftest import identity, until
+from .conftest import new_id
 
 pytestmark = pytest.mark.anyio
-DAY, SHORT = timedelta(days=1), timedelta(seconds=0.01)
+DAY = timedelta(days=1)
 
 
 class Failing:
-    """A store whose database is away for a while."""
+    """A store whose first calls fail."""
 
     def __init__(self, *errors: Exception) -> None:
-        self.errors, self.calls = list(errors), 0
+        self.errors = list(errors)
+        self.calls = 0
 
     async def clean(self, *, limit: int) -> int:
         del limit
@@ -32,10 +34,11 @@ class Failing:
         return 0
 
 
-async def test_cleaning_takes_chunk_after_chunk_until_nothing_expired_is_left() -> None:
-    store, stop = MemoryLeaseStore(), anyio.Event()
+async def test_cleanup_deletes_chunks_until_no_expired_row_is_left() -> None:
+    store = MemoryLeaseStore()
+    stop = anyio.Event()
     for _ in range(2 * CHUNK + 1):
-        grant = await store.acquire(identity(), lease=DAY)
+        grant = await store.acquire(new_id(), lease=DAY)
         assert isinstance(grant, LeaseGrant)
         await store.complete(grant, result=None, keep=timedelta(0))
 
@@ -44,23 +47,25 @@ async def test_cleaning_takes_chunk_after_chunk_until_nothing_expired_is_left() 
 
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(lambda: run_cleaning([store], every=DAY, stop=stop))
-        await until(empty)
+        await eventually(empty)
         stop.set()  # ends the day's wait
 
 
-async def test_cleaning_outlives_a_database_that_is_away() -> None:
-    store, stop = Failing(OSError("no route"), OperationalError("DELETE", {}, Exception("gone"))), anyio.Event()
+@pytest.mark.usefixtures("virtual_time")
+async def test_cleanup_survives_a_database_outage() -> None:
+    store = Failing(OSError("no route"), OperationalError("DELETE", {}, Exception("gone")))
+    stop = anyio.Event()
 
     async def called_again() -> bool:
         return store.calls >= 3
 
     async with anyio.create_task_group() as tasks:
-        tasks.start_soon(lambda: run_cleaning([store], every=SHORT, stop=stop))
-        await until(called_again)
+        tasks.start_soon(lambda: run_cleaning([store], every=timedelta(seconds=10), stop=stop))
+        await eventually(called_again)
         stop.set()
 
 
-async def test_a_window_shorter_than_retries_and_replays_is_refused_with_the_least_that_will_do() -> None:
+async def test_the_error_for_a_short_window_names_the_minimum() -> None:
     check_window(DAY * 8, DAY, DAY * 7)
     with pytest.raises(ConfigurationError, match=r"processed_window.*at least 8 days"):
         check_window(DAY * 8 - timedelta(seconds=1), DAY, DAY * 7)

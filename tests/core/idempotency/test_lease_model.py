@@ -1,4 +1,4 @@
-"""Any interleaving of holders, late holders and time: one holder, growing tokens, done stays done (I3)."""
+"""A model-based test of leases: there is one holder, fencing tokens increase, and completion is final (I3)."""
 
 from __future__ import annotations
 
@@ -21,11 +21,12 @@ seconds = st.integers(0, 10)
 
 
 class Leases(RuleBasedStateMachine):
-    """Of any store.
+    """The model, for any store.
 
-    now: seconds, by the store's clock.
-    grants: all that were ever given, by name; the last one is the only one that may still act.
-    lost: names whose last grant nobody was told of, as the store knows.
+    Attributes:
+        now: The store's clock, in seconds.
+        grants: All grants so far, by name. Only the latest is valid.
+        lost: The names for which the store knows that the reply with the latest grant was lost.
     """
 
     store: IdempotencyStore
@@ -47,7 +48,7 @@ class Leases(RuleBasedStateMachine):
         return ProcessedId("t", "g", "Order", name)
 
     def pick(self, name: str, number: int) -> tuple[LeaseGrant, bool] | None:
-        """One of the grants, and whether it is the newest of an effect that is not done."""
+        """Return a grant, and whether it is the latest of an uncompleted effect."""
         given = self.grants[name]
         if not given:
             return None
@@ -85,10 +86,11 @@ class Leases(RuleBasedStateMachine):
             grant, newest = picked
             keep = timedelta(seconds=KEEP)
             completed = self.call(self.store.complete, grant, result=result, keep=keep)
-            again = name in self.done and grant is self.grants[name][-1]  # it may say so, and changes nothing
+            again = name in self.done and grant is self.grants[name][-1]  # a repeated completion may succeed
             assert completed is newest or again
             if newest:
-                self.done[name], self.done_until[name] = result, self.now + KEEP
+                self.done[name] = result
+                self.done_until[name] = self.now + KEEP
 
     @rule(name=names, number=picks)
     def abandon(self, name: str, number: int) -> None:
@@ -120,7 +122,8 @@ class LeasesInMemory(Leases):
         assert self.call(self.store.clean, limit=10) == len(gone)
         for name in gone:
             del self.done[name], self.done_until[name]
-            self.grants[name], self.until[name] = [], 0.0
+            self.grants[name] = []
+            self.until[name] = 0.0
 
     @invariant()
     def memory_is_bounded(self) -> None:

@@ -1,4 +1,4 @@
-"""A connection that was reset is an error of the database also on uvloop, on which it cannot be written to."""
+"""A reset connection raises a database error even on uvloop, whose transports refuse writes after a reset."""
 
 from __future__ import annotations
 
@@ -6,9 +6,8 @@ from asyncio import selector_events
 from collections.abc import Iterator
 from typing import Any
 
-import anyio
 import pytest
-from sqlalchemy import make_url, text
+from sqlalchemy import text
 from sqlalchemy.exc import OperationalError
 from sqlalchemy.ext.asyncio import AsyncEngine
 
@@ -18,8 +17,9 @@ from tests.support.databases import MYSQL
 from tests.support.servers.cluster import free_ports
 from tests.support.servers.mysql import PORTS, MysqlServer
 from tests.support.servers.proxy import Proxy
+from tests.support.waiting import eventually
 
-from .conftest import effects, identity, record
+from .conftest import effects, new_id, record
 
 pytestmark = [pytest.mark.anyio, pytest.mark.parametrize("database", [MYSQL], indirect=True)]
 
@@ -39,24 +39,25 @@ def as_on_uvloop(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def proxy(mysql_server: MysqlServer, database: str) -> Iterator[Proxy]:
-    with Proxy(free_ports(1, PORTS)[0], make_url(mysql_server.encrypted(database)).port or 0) as proxy:
+def proxy(mysql_server: MysqlServer) -> Iterator[Proxy]:
+    with Proxy(free_ports(1, PORTS)[0], mysql_server.port) as proxy:
         yield proxy
 
 
 async def reset(proxy: Proxy, driver: Any) -> None:
     """Reset a connection of aiomysql, and wait until the event loop has noticed it."""
     proxy.cut()
-    while not driver._writer.is_closing():
-        await anyio.sleep(0.01)
+    await eventually(driver._writer.is_closing)
 
 
-async def test_a_reset_is_no_attempt_in_the_pool_and_the_databases_error_in_use(
+async def test_a_reset_connection_is_replaced_if_idle_and_raises_a_database_error_if_in_use(
     engine: AsyncEngine, proxy: Proxy
 ) -> None:
     """C4 O5"""
     async with open_engine(f"mysql://root@127.0.0.1:{proxy.listen}/{engine.url.database}") as through:
-        guard, first, second = TransactionGuard(through), identity(), identity()
+        guard = TransactionGuard(through)
+        first = new_id()
+        second = new_id()
         assert await guard.apply(first, record(first)) is True
         async with through.connect() as connection:
             driver = (await connection.get_raw_connection()).driver_connection

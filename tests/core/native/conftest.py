@@ -21,12 +21,16 @@ from reliamq.idempotency import TransactionGuard
 from reliamq.idempotency.inbox import add_native_drivers
 from reliamq.idempotency.native_guard import NativeGuard
 from reliamq.spi import ProcessedId
+from tests.support.tiers import full
 
 CLASSES: dict[str, Any] = {
     "asyncpg.Connection": asyncpg.Connection,
     "psycopg.AsyncConnection": psycopg.AsyncConnection,
     "psycopg.Connection": psycopg.Connection,
 }
+other_classes_in_full = pytest.mark.parametrize(
+    "kind", ["asyncpg.Connection", *full("psycopg.AsyncConnection", "psycopg.Connection")]
+)
 Body = Callable[[Any], Awaitable[object]]
 
 metadata = MetaData()
@@ -42,7 +46,7 @@ def kind(request: pytest.FixtureRequest) -> str:
     return str(request.param)
 
 
-async def done(result: Any) -> Any:
+async def maybe_await(result: Any) -> Any:
     return await result if inspect.isawaitable(result) else result
 
 
@@ -60,19 +64,19 @@ async def write(connection: Any, name: str) -> None:
     if isinstance(connection, asyncpg.Connection):
         await connection.execute("INSERT INTO effect VALUES ($1)", name)
     else:
-        await done(connection.execute("INSERT INTO effect VALUES (%s)", [name]))
+        await maybe_await(connection.execute("INSERT INTO effect VALUES (%s)", [name]))
 
 
 async def value_of(connection: Any, query: str) -> Any:
     if isinstance(connection, asyncpg.Connection):
         return await connection.fetchval(query)
-    cursor = await done(connection.execute(query))
-    return (await done(cursor.fetchone()))[0]
+    cursor = await maybe_await(connection.execute(query))
+    return (await maybe_await(cursor.fetchone()))[0]
 
 
 async def add(connection: Any, topic: Any, order: Order) -> None:
     insert = outbox.insert if isinstance(connection, psycopg.Connection) else outbox.insert_async
-    await done(insert(connection, topic, order))
+    await maybe_await(insert(connection, topic, order))
 
 
 def handler_for(kind: str, body: Callable[[Any, Any], Any], message: Any = Order) -> Any:

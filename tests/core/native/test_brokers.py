@@ -5,6 +5,7 @@ from __future__ import annotations
 import uuid
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlencode
 
 import anyio
 import asyncpg
@@ -12,33 +13,39 @@ import pytest
 
 from reliamq import Reliamq
 from reliamq.settings import Settings
+from tests.support.brokers import broker_params
+from tests.support.waiting import eventually
 
 from .conftest import CLASSES, Order, add, column, effects, handler_for, write
 
 pytestmark = pytest.mark.anyio
 
-OPTIONS = {
-    "kafka": "?partitions=1",
-    "rabbitmq": "?lanes=1",
-    "redis": "?lanes=1",
-    "nats": "?shares=1",
-    "postgresql": "?shares=1",
+PARTITION_OPTIONS = {
+    "kafka": "partitions",
+    "rabbitmq": "lanes",
+    "redis": "lanes",
+    "nats": "shares",
+    "postgresql": "shares",
 }
 
 
-@pytest.fixture(params=["embedded", *(pytest.param(name, marks=pytest.mark.xdist_group(name)) for name in OPTIONS)])
-def broker_url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
+@pytest.fixture(params=["embedded", *broker_params()])
+def settings(request: pytest.FixtureRequest, tmp_path: Path, postgresql_url: str) -> Settings:
     if request.param == "embedded":
-        return f"embedded:///{tmp_path}/broker.db"
+        return Settings(broker=f"embedded:///{tmp_path}/broker.db", database=postgresql_url)
 
     cluster = request.getfixturevalue(request.param)
-    url = str(cluster.url) + OPTIONS[request.param]
-    return f"{url}&management_url={cluster.management_url}" if request.param == "rabbitmq" else url
+    options = {**cluster.options, PARTITION_OPTIONS[request.param]: 1}
+    if request.param == "rabbitmq":
+        options["management_url"] = cluster.management_url
+    return Settings(
+        broker=f"{cluster.url}?{urlencode(options)}", database=postgresql_url, durability=cluster.durability
+    )
 
 
-async def test_each_driver_applies_a_duplicated_message_once(broker_url: str, postgresql_url: str) -> None:
+async def test_each_driver_applies_a_duplicated_message_once(settings: Settings, postgresql_url: str) -> None:
     """I1 I2 O1"""
-    app = Reliamq(Settings(broker=broker_url, database=postgresql_url))
+    app = Reliamq(settings)
     orders = app.topic(f"test-{uuid.uuid4()}", Order, key=lambda order: "account")
     column(postgresql_url, "CREATE TABLE effect (name text)")
 
@@ -61,8 +68,7 @@ async def test_each_driver_applies_a_duplicated_message_once(broker_url: str, po
         tasks.start_soon(app.run_worker, stop)
 
         # All messages have one key, so the duplicate precedes the last message
-        while sum(name.endswith("last") for name in effects(postgresql_url)) < len(CLASSES):
-            await anyio.sleep(0.2)
+        await eventually(lambda: sum(name.endswith("last") for name in effects(postgresql_url)) >= len(CLASSES))
         stop.set()
 
     assert effects(postgresql_url) == sorted(f"{kind} {name}" for kind in CLASSES for name in ("first", "last"))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
 from operator import methodcaller
@@ -19,9 +18,9 @@ from reliamq.database.native import loan
 from reliamq.database.native.asyncpg_link import SQL_PARAMETERS
 from reliamq.database.native.sql import controls_transaction
 from reliamq.spi import TransactionRequired
-from tests.support.servers.postgresql import PostgresqlServer, run_postgresql
+from tests.support.tiers import full
 
-from .conftest import Body, Inbox, column, done, effects, entered, open_inbox, processed, value_of, write
+from .conftest import Body, Inbox, column, effects, entered, maybe_await, open_inbox, processed, value_of, write
 
 pytestmark = pytest.mark.anyio
 
@@ -53,21 +52,14 @@ OTHER_ENDS = [
 ]
 
 
-@pytest.fixture(scope="module")
-def server() -> Iterator[PostgresqlServer]:
-    with run_postgresql(max_prepared_transactions="2") as server:
-        yield server
-
-
 @pytest.fixture
-def url(server: PostgresqlServer) -> Iterator[str]:
-    with server.fresh_database() as url:
-        yield url
+def url(postgresql_url: str) -> str:
+    return postgresql_url
 
 
 async def in_savepoint(connection: Any, text: str) -> None:
     async with entered(connection.transaction()):
-        await done(connection.execute(text))
+        await maybe_await(connection.execute(text))
 
 
 async def prepared(connection: Any, text: str) -> None:
@@ -76,7 +68,7 @@ async def prepared(connection: Any, text: str) -> None:
 
 async def streamed(connection: Any, text: str, new_cursor: Any = methodcaller("cursor")) -> None:
     rows = new_cursor(connection).stream(text)
-    await done(anext(rows) if hasattr(rows, "__anext__") else next(rows))
+    await maybe_await(anext(rows) if hasattr(rows, "__anext__") else next(rows))
 
 
 async def copied(connection: Any, text: str, new_cursor: Any = methodcaller("cursor")) -> None:
@@ -86,8 +78,8 @@ async def copied(connection: Any, text: str, new_cursor: Any = methodcaller("cur
 
 async def pipelined(connection: Any, text: str) -> None:
     async with entered(connection.pipeline()):
-        await done(connection.execute(text))
-        await done(connection.execute(LATE))
+        await maybe_await(connection.execute(text))
+        await maybe_await(connection.execute(LATE))
 
 
 def with_client_cursors(connection: Any, text: str) -> Any:
@@ -151,13 +143,13 @@ async def check_all_or_nothing(inbox: Inbox, url: str, attempts: list[Body]) -> 
 
     async def propagate(attempt: Body, connection: Any) -> None:
         await write(connection, "first half")
-        await done(attempt(connection))
+        await maybe_await(attempt(connection))
         pytest.fail(f"{attempt} has succeeded")
 
     async def catch(attempt: Body, connection: Any) -> None:
         await write(connection, "first half")
         with suppress(Exception):
-            await done(attempt(connection))
+            await maybe_await(attempt(connection))
         await write(connection, "second half")
         raise LookupError
 
@@ -172,13 +164,15 @@ async def check_all_or_nothing(inbox: Inbox, url: str, attempts: list[Body]) -> 
     assert effects(url) == ["m"]
 
 
-async def test_sql_cannot_end_the_transaction(kind: str, url: str) -> None:
+@pytest.mark.parametrize("statements", [["COMMIT"], *full(COMMITS + OTHER_ENDS)], ids=["commit", "all"])
+async def test_sql_cannot_end_the_transaction(kind: str, url: str, statements: list[str]) -> None:
     """I2"""
-    attempts: list[Body] = [partial(way, text=text) for way in ways_of(kind) for text in COMMITS + OTHER_ENDS]
+    attempts: list[Body] = [partial(way, text=text) for way in ways_of(kind) for text in statements]
     async with open_inbox(kind, url) as inbox:
         await check_all_or_nothing(inbox, url, attempts)
 
 
+@pytest.mark.full
 async def test_the_server_refuses_a_commit_that_the_client_overlooks(
     kind: str, url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -215,7 +209,7 @@ async def test_a_replaced_or_failed_transaction_is_not_committed(
     async def handler(text: str, connection: Any) -> None:
         await write(connection, "first half")
         with suppress(Exception):
-            await done(connection.execute(text))
+            await maybe_await(connection.execute(text))
         with suppress(Exception):
             await write(connection, "second half")
 
@@ -235,7 +229,7 @@ async def test_a_nested_transaction_is_a_savepoint(kind: str, url: str) -> None:
             async with entered(connection.transaction()):
                 await write(connection, "undone")
                 raise LookupError
-        await done(connection.execute(f"SAVEPOINT s; {LATE}; ROLLBACK TO s"))
+        await maybe_await(connection.execute(f"SAVEPOINT s; {LATE}; ROLLBACK TO s"))
         if fails:
             raise ZeroDivisionError
 
@@ -248,7 +242,7 @@ async def test_a_nested_transaction_is_a_savepoint(kind: str, url: str) -> None:
     assert effects(url) == ["kept"]
 
 
-async def test_nothing_works_after_the_handler_has_returned(kind: str, url: str) -> None:
+async def test_a_connection_and_its_cursors_are_unusable_after_the_handler_returns(kind: str, url: str) -> None:
     """I2"""
     leftovers: list[Any] = []
 
@@ -263,13 +257,13 @@ async def test_nothing_works_after_the_handler_has_returned(kind: str, url: str)
             leftovers.append(partial(anext, aiter(statement.cursor())))
         else:
             leftovers.append(partial(connection.cursor().execute, LATE))
-            leftovers.append(partial((await done(connection.execute("SELECT 1"))).executemany, LATE, [()]))
+            leftovers.append(partial((await maybe_await(connection.execute("SELECT 1"))).executemany, LATE, [()]))
             leftovers.extend([partial(pipelined, connection, LATE), connection.cancel])
 
     async def use(_: Any) -> None:
         for leftover in leftovers:
             with pytest.raises((TransactionRequired, psycopg.InterfaceError, psycopg.OperationalError)):
-                await done(leftover())
+                await maybe_await(leftover())
 
     async with open_inbox(kind, url) as inbox:
         await inbox.apply("first", keep)
@@ -322,15 +316,15 @@ async def test_the_features_of_the_driver_work(kind: str, url: str) -> None:
         assert await value_of(connection, "SELECT '[1]'::jsonb") == [1]
         assert connection.info.transaction_status == psycopg.pq.TransactionStatus.INTRANS
         assert psycopg.adapt.Transformer(connection).get_dumper("a", psycopg.adapt.PyFormat.TEXT).dump("a") == b"a"
-        await done(constructed_cursor(connection).execute("SELECT %s", ["COMMIT"]))
+        await maybe_await(constructed_cursor(connection).execute("SELECT %s", ["COMMIT"]))
         async with entered(connection.cursor().copy("COPY effect FROM STDIN")) as copy:
-            await done(copy.write_row(["copied"]))
+            await maybe_await(copy.write_row(["copied"]))
         async with entered(connection.pipeline()):
-            await done(connection.cursor().executemany("INSERT INTO effect VALUES (%s)", [["many"]]))
+            await maybe_await(connection.cursor().executemany("INSERT INTO effect VALUES (%s)", [["many"]]))
         connection.row_factory = psycopg.rows.dict_row  # the second call must not inherit this
         async with entered(connection.cursor("named")) as cursor:
-            await done(cursor.execute("SELECT 1 AS one"))
-            assert await done(cursor.fetchall()) == [{"one": 1}]
+            await maybe_await(cursor.execute("SELECT 1 AS one"))
+            assert await maybe_await(cursor.fetchall()) == [{"one": 1}]
 
     async with open_inbox(kind, url) as inbox:
         assert await inbox.apply("first", handler)

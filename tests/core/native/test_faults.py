@@ -24,11 +24,12 @@ from tests.support.servers.mysql import PORTS
 from tests.support.servers.pgbouncer import run_pgbouncer
 from tests.support.servers.postgresql import PostgresqlServer, run_postgresql
 from tests.support.servers.proxy import Proxy
+from tests.support.timeouts import TIMEOUT_SECONDS
 from tests.support.waiting import eventually
 
-from .conftest import Inbox, column, done, effects, open_inbox, processed, value_of, write
+from .conftest import Inbox, column, effects, maybe_await, open_inbox, other_classes_in_full, processed, value_of, write
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.server]
 
 
 @pytest.fixture(scope="module")
@@ -52,17 +53,15 @@ def proxied(server: PostgresqlServer, url: str) -> Iterator[tuple[Proxy, str]]:
         yield proxy, url.replace(f":{server.port}", f":{port}")
 
 
-async def until_found(url: str, query: str) -> None:
-    with anyio.fail_after(60):
-        while not column(url, query):
-            await anyio.sleep(0.02)
+async def wait_for_row(url: str, query: str) -> None:
+    await eventually(lambda: column(url, query))
 
 
 def set_default(url: str, setting: str) -> None:
     column(url, f"ALTER DATABASE {url.rpartition('/')[2]} SET {setting}")
 
 
-async def test_concurrent_duplicates_take_effect_once(kind: str, url: str) -> None:
+async def test_concurrent_duplicates_are_applied_once(kind: str, url: str) -> None:
     """I1"""
     async with open_inbox(kind, url, size=3) as inbox:
         results = await asyncio.gather(*[inbox.apply("m") for _ in range(5)])
@@ -76,14 +75,16 @@ async def test_a_conflict_is_retried(kind: str, url: str) -> None:
     async def handler(connection: Any) -> None:
         await write(connection, "m")
         if states:
-            await done(connection.execute(f"DO $$ BEGIN RAISE SQLSTATE '{states.pop()}'; END $$"))
+            await maybe_await(connection.execute(f"DO $$ BEGIN RAISE SQLSTATE '{states.pop()}'; END $$"))
 
     async with open_inbox(kind, url) as inbox:
         assert await inbox.apply("m", handler)
     assert effects(url) == ["m"]
 
 
-async def test_an_outage_is_no_attempt_but_a_bad_value_is(kind: str, server: PostgresqlServer, url: str) -> None:
+async def test_an_invalid_id_counts_as_an_attempt_but_an_outage_does_not(
+    kind: str, server: PostgresqlServer, url: str
+) -> None:
     """C4"""
     with proxied(server, url) as (proxy, through):
         async with open_inbox(kind, url, through=through) as inbox:
@@ -123,7 +124,7 @@ async def test_a_commit_with_an_unknown_outcome_is_looked_up(
         async with open_inbox(kind, url, through=through) as inbox:
             attempt = asyncio.create_task(inbox.apply("m", handler))
             if arrives:
-                await until_found(url, "SELECT 1 FROM effect")
+                await wait_for_row(url, "SELECT 1 FROM effect")
                 proxy.heal()
 
             (result,) = await asyncio.gather(attempt, return_exceptions=True)
@@ -142,13 +143,14 @@ async def test_a_commit_that_the_standby_lacks_is_not_acknowledged(kind: str, ur
 
         for _ in ("the commit", "the duplicate"):
             attempt = asyncio.create_task(inbox.apply("m"))
-            await until_found(url, cancel)
+            await wait_for_row(url, cancel)
             with pytest.raises(EffectBusy, match="standby"):
                 await attempt
 
     assert effects(url) == ["m"]
 
 
+@other_classes_in_full
 async def test_a_commit_that_the_database_has_lost_is_noticed(kind: str, url: str) -> None:
     async with open_inbox(kind, url), open_engine(url) as engine, NativePool.open(url, kind, 1) as pool:
         guard = add_native_drivers(TransactionGuard(engine), {kind: NativeSource(pool)})
@@ -160,13 +162,14 @@ async def test_a_commit_that_the_database_has_lost_is_noticed(kind: str, url: st
         assert await guard.commits.verify() is not None
 
 
+@other_classes_in_full
 async def test_a_read_only_server_is_left_for_the_next_host(
     kind: str, server: PostgresqlServer, url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(transaction, "NEW_SECONDS", 0)
 
     async def demote(connection: Any) -> None:
-        await done(connection.execute("SET default_transaction_read_only = on"))
+        await maybe_await(connection.execute("SET default_transaction_read_only = on"))
 
     with proxied(server, url) as (proxy, _):
         hosts = url.replace("@", f"@127.0.0.1:{proxy.listen},")
@@ -185,16 +188,17 @@ async def test_cancellation_stops_the_statement_and_rolls_back(kind: str, url: s
 
     async with open_inbox(kind, url) as inbox:
         attempt = asyncio.create_task(inbox.apply("m", handler))
-        await until_found(url, "SELECT 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep'")
+        await wait_for_row(url, "SELECT 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep'")
         attempt.cancel()
         await asyncio.wait([attempt])
 
-        with anyio.fail_after(60):
+        with anyio.fail_after(TIMEOUT_SECONDS):
             assert await inbox.apply("m")
 
     assert effects(url) == ["m"]
 
 
+@pytest.mark.full("postgresql")
 async def test_transactions_work_behind_pgbouncer(kind: str, url: str) -> None:
     async def handler(connection: Any) -> None:
         await write(connection, "m")
@@ -207,6 +211,7 @@ async def test_transactions_work_behind_pgbouncer(kind: str, url: str) -> None:
     assert sum(results) == len(effects(url)) == 30
 
 
+@pytest.mark.full("postgresql")
 async def test_the_tls_mode_of_the_url_applies(kind: str, url: str) -> None:
     async with open_inbox(kind, url, through=f"{url}?sslmode=require") as inbox:
         with pytest.raises(EffectBusy, match="SSL"):
@@ -224,7 +229,7 @@ async def test_a_connection_lost_before_the_commit_is_not_blamed_on_the_handler(
         await write(connection, "lost")
         pid = await value_of(connection, "SELECT pg_backend_pid()")
         column(postgresql_url, f"SELECT pg_terminate_backend({pid}, 60000)")
-        await eventually(connection.is_closed, seconds=60)
+        await eventually(connection.is_closed)
 
     async with open_inbox("asyncpg.Connection", postgresql_url) as inbox:
         with pytest.raises(ConnectionError, match="nothing was committed, because the connection"):
@@ -234,6 +239,7 @@ async def test_a_connection_lost_before_the_commit_is_not_blamed_on_the_handler(
     assert effects(postgresql_url) == ["a"]
 
 
+@other_classes_in_full
 async def test_a_refused_connection_raises_the_error_of_the_driver(kind: str, url: str) -> None:
     expected = asyncpg.InvalidCatalogNameError if kind == "asyncpg.Connection" else psycopg.OperationalError
 

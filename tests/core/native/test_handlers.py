@@ -15,8 +15,22 @@ from reliamq import Backoff, Batch, ConfigurationError, Reliamq, Tenant
 from reliamq.settings import Settings
 from reliamq.spi import HandlerSignatureError
 from reliamq.testing import Stage, crash_matrix, run
+from tests.support.waiting import eventually
 
-from .conftest import CLASSES, Order, add, column, done, effects, handler_for, metadata, processed, value_of, write
+from .conftest import (
+    CLASSES,
+    Order,
+    add,
+    column,
+    effects,
+    handler_for,
+    maybe_await,
+    metadata,
+    other_classes_in_full,
+    processed,
+    value_of,
+    write,
+)
 
 pytestmark = pytest.mark.anyio
 
@@ -60,6 +74,7 @@ async def test_an_effect_and_its_messages_commit_once_or_not_at_all(kind: str, p
         assert len(stage.dead_letters) == 1
 
 
+@other_classes_in_full
 async def test_a_batch_shares_one_transaction(kind: str, postgresql_url: str) -> None:
     app, orders = new_app()
     sizes = []
@@ -81,6 +96,7 @@ async def test_a_batch_shares_one_transaction(kind: str, postgresql_url: str) ->
         assert sizes[0] == 3
 
 
+@other_classes_in_full
 async def test_each_tenant_has_its_own_schema_and_types(kind: str, postgresql_url: str) -> None:
     app, orders = new_app(tenants=lambda: [Tenant("a", schema="a"), Tenant("b", schema="b")])
     invoices = app.topic("invoices", Order)
@@ -88,7 +104,7 @@ async def test_each_tenant_has_its_own_schema_and_types(kind: str, postgresql_ur
 
     async def bill(order: Order, connection: Any) -> None:
         schemas[order.name] = await value_of(connection, "SELECT current_schema()")
-        await done(connection.execute("CREATE TYPE mood AS ENUM ('fine')"))
+        await maybe_await(connection.execute("CREATE TYPE mood AS ENUM ('fine')"))
         for _ in range(7):  # psycopg prepares a statement after five uses
             assert await value_of(connection, "SELECT 'fine'::mood") == "fine"
         await record(order, connection)
@@ -112,6 +128,7 @@ async def test_each_tenant_has_its_own_schema_and_types(kind: str, postgresql_ur
     "kind",
     ["asyncpg.Connection", "psycopg.Connection", pytest.param("psycopg.AsyncConnection", marks=pytest.mark.soak)],
 )
+@pytest.mark.full
 async def test_the_crash_matrix_crashes_between_statements(kind: str, postgresql_url: str) -> None:
     """I2"""
     app, orders = new_app()
@@ -124,7 +141,7 @@ async def test_the_crash_matrix_crashes_between_statements(kind: str, postgresql
         connection.execute("INSERT INTO effect VALUES ('first')")
         connection.execute("INSERT INTO effect VALUES ('second')")
 
-    async def story(stage: Stage) -> None:
+    async def scenario(stage: Stage) -> None:
         await stage.publish(orders, Order(name="a"))
         await stage.settled()
         assert effects(app.settings.database) == ["first", "second"]
@@ -133,7 +150,7 @@ async def test_the_crash_matrix_crashes_between_statements(kind: str, postgresql
     handler.__annotations__ = {"order": Order, "connection": CLASSES[kind]}
     app.handler(orders, group="billing", effects="transaction")(handler)
 
-    assert len(await crash_matrix(app, story, metadata=metadata, database=postgresql_url)) >= 3
+    assert len(await crash_matrix(app, scenario, metadata=metadata, database=postgresql_url)) >= 3
 
 
 async def test_a_schedule_that_takes_a_connection_runs_in_a_transaction(postgresql_url: str) -> None:
@@ -160,9 +177,7 @@ async def test_calls_for_single_messages_share_a_commit(kind: str, postgresql_ur
         for name in "abc":
             await orders.publish(Order(name=name), id=name)
         tasks.start_soon(app.run_worker, stop)
-        with anyio.fail_after(60):
-            while len(effects(postgresql_url)) < 3:
-                await anyio.sleep(0.02)
+        await eventually(lambda: len(effects(postgresql_url)) >= 3)
         stop.set()
 
     assert effects(postgresql_url) == processed(postgresql_url) == list("abc")

@@ -29,7 +29,19 @@ from reliamq.spi import TransactionRequired
 from reliamq.testing import run
 from tests.support.servers.pgbouncer import run_pgbouncer
 
-from .conftest import CLASSES, Body, Order, add, column, done, effects, metadata, value_of, write
+from .conftest import (
+    CLASSES,
+    Body,
+    Order,
+    add,
+    column,
+    effects,
+    maybe_await,
+    metadata,
+    other_classes_in_full,
+    value_of,
+    write,
+)
 
 pytestmark = pytest.mark.anyio
 
@@ -48,10 +60,10 @@ class Shop:
         if name == "raises":
             raise LookupError
         if name == "commits":
-            await done(connection.execute("COMMIT"))
+            await maybe_await(connection.execute("COMMIT"))
         if name == "swallows":
             with suppress(asyncpg.PostgresError, psycopg.Error):
-                await done(connection.execute("SELECT 1 / 0"))
+                await maybe_await(connection.execute("SELECT 1 / 0"))
 
     async def transact(self, kind: str, body: Body, tenant: str | None = None) -> Any:
         def in_thread() -> Any:
@@ -93,19 +105,21 @@ async def test_a_block_commits_all_or_nothing_and_wakes_the_relay(kind: str, sho
     assert (effects(postgresql_url), outbox_size(postgresql_url)) == (["good"], 1)
 
 
-async def test_a_connection_is_useless_after_its_block(kind: str, shop: Shop) -> None:
+@other_classes_in_full
+async def test_a_connection_is_unusable_after_its_block(kind: str, shop: Shop) -> None:
     async with shop.app:
-        connection = await shop.transact(kind, done)
+        connection = await shop.transact(kind, maybe_await)
         with pytest.raises(TransactionRequired, match="after its handler or block"):
             await write(connection, "late")
 
 
+@pytest.mark.full("postgresql")
 async def test_tenants_and_isolation_levels_work_behind_pgbouncer(kind: str, shop: Shop, postgresql_url: str) -> None:
     for schema in "ab":
         column(postgresql_url, f"CREATE SCHEMA {schema}; CREATE TABLE {schema}.effect (name text)")
 
     async def body(connection: Any) -> None:
-        await done(connection.execute("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE"))
+        await maybe_await(connection.execute("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE"))
         await shop.place(await value_of(connection, "SELECT current_schema()::text"), connection)
 
     with run_pgbouncer(postgresql_url) as pooled:
@@ -123,7 +137,7 @@ async def test_wrong_classes_and_databases_are_refused(shop: Shop) -> None:
         with pytest.raises(ConfigurationError, match=r"asyncpg\.Connection or psycopg\.AsyncConnection"):
             shop.app.transaction(psycopg.Connection)
         with pytest.raises(ConfigurationError, match="needs PostgreSQL"):
-            await shop.transact("asyncpg.Connection", done)
+            await shop.transact("asyncpg.Connection", maybe_await)
     with pytest.raises(ConfigurationError, match="a plain def"):
         starlette.transactional(connection=psycopg.Connection)(shop.place)
 
@@ -176,6 +190,7 @@ async def client_of(api: Any, *, raises: bool = False) -> AsyncIterator[httpx.As
 
 
 @pytest.mark.parametrize("create_api", [with_fastapi, with_litestar, with_starlette])
+@other_classes_in_full
 async def test_a_request_commits_before_its_response(
     kind: str, create_api: Callable[[str, Shop], Any], shop: Shop, postgresql_url: str
 ) -> None:

@@ -1,4 +1,4 @@
-"""The README's application on a database, as a process of its own: it starts, adds orders, relays and handles them."""
+"""Runs the README's application in a subprocess, which adds, relays and handles orders."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 
 from tests.support.docs import PAYMENTS_TABLE, quickstart
+from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 
 DRIVER = """
 import sys
@@ -72,13 +73,13 @@ def configure(folder: Path, url: str) -> None:
 
 
 def run_readme(folder: Path, url: str, *, orders: int = 40) -> None:
-    """Run it once.  Each order is handled once, and those of an account are handled in their order."""
+    """Run the application, and check that it handles each order once, and each account's orders in order."""
     configure(folder, url)
     (folder / "driver.py").write_text(DRIVER)
     command = [sys.executable, "driver.py", str(orders), PAYMENTS_TABLE]
-    done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=60)
-    assert done.returncode == 0, done.stderr
-    handled = done.stdout.splitlines()
+    result = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=PROGRAM_TIMEOUT_SECONDS)
+    assert result.returncode == 0, result.stderr
+    handled = result.stdout.splitlines()
     for account in range(4):
         of_account = [line for line in handled if line.startswith(f"account {account} ")]
         assert of_account == [f"account {account} pays {number}" for number in range(orders // 4)]

@@ -1,8 +1,8 @@
-"""A relay in a process of its own, which says where it is and waits there to be killed, stopped or let go on.
+"""A relay process that halts at a chosen stage, so that a test can kill, freeze or resume it.
 
-At the stage ("claimed", "sent" or "settled"; "leasing", "settling" and "cleaning": in a transaction) it writes the name
-of the stage and reads a line before it goes on.  At the stage "replaying" it relays nothing, but replays, and waits in
-the middle.
+To halt, it prints the stage's name and reads a line. The stages "claimed", "sent" and "settled" are between
+transactions, and "leasing", "settling" and "cleaning" are inside one. With "replaying", it runs a replay instead of a
+relay, and halts in the middle of it.
 """
 
 from __future__ import annotations
@@ -22,20 +22,20 @@ from reliamq.spi import CLAIM_BYTES, OutboxRow, Rejection
 
 BEFORE = {"replaying": "DELETE", "settling": "UPDATE reliamq_outbox_lease"}
 AFTER = {"leasing": "WITH free AS", "cleaning": "DELETE FROM reliamq_outbox_sent"}
-"""By the stage, how the statement of a transaction begins before or after which it waits: PostgreSQL's."""
+"""For each stage, the prefix of the statement before or after which the process halts."""
 
 
-def say_and_wait(stage: str) -> None:
-    """Blocks the whole process, as a SIGSTOP or a long collection would."""
+def report_and_block(stage: str) -> None:
+    """Block the whole process, like SIGSTOP or a long garbage collection."""
     sys.stdout.write(f"{stage}\n")
     sys.stdout.flush()
     sys.stdin.readline()
 
 
-def halt_at(stage: str, beginning: str, _connection: object, _cursor: object, statement: str, *_: object) -> None:
-    """A listener to statements."""
-    if statement.startswith(beginning):
-        say_and_wait(stage)
+def halt_at(stage: str, prefix: str, _connection: object, _cursor: object, statement: str, *_: object) -> None:
+    """An event listener that halts at the statements with this prefix."""
+    if statement.startswith(prefix):
+        report_and_block(stage)
 
 
 async def finds_changes(*_: object, **__: object) -> bool:
@@ -43,13 +43,13 @@ async def finds_changes(*_: object, **__: object) -> bool:
 
 
 class HaltingStore(SqlOutboxStore):
-    """The real store, with one place at which it waits."""
+    """The real store, which halts at one stage."""
 
     halt_at = ""
 
     def _halt(self, stage: str) -> None:
         if stage == self.halt_at:
-            say_and_wait(stage)
+            report_and_block(stage)
 
     async def claim(
         self, relay: str, *, limit: int, lease: timedelta, max_bytes: int = CLAIM_BYTES, resting: Sequence[str] = ()
@@ -62,7 +62,7 @@ class HaltingStore(SqlOutboxStore):
     async def settle(
         self, relay: str, *, confirmed: Sequence[OutboxRow], rejected: Sequence[tuple[OutboxRow, Rejection]]
     ) -> None:
-        if confirmed:  # on a busy machine they may have to be sent again
+        if confirmed:  # on a busy machine, the first send may time out
             self._halt("sent")
         await super().settle(relay, confirmed=confirmed, rejected=rejected)
         self._halt("settled")
@@ -77,15 +77,15 @@ async def main(database: str, broker: str, stage: str, lease: float, keep: float
         for moment, stages in {"before_cursor_execute": BEFORE, "after_cursor_execute": AFTER}.items():
             if stage in stages:
                 event.listen(engine.sync_engine, moment, partial(halt_at, stage, stages[stage]))
-        if stage == "settling":  # only a settlement that checks each row has a transaction to stand still in
+        if stage == "settling":  # only a settlement that checks each row has a transaction to halt in
             store_module.settle_unchanged = finds_changes
         if stage == "replaying":
             await store.replay(since=timedelta(hours=1))
             return
-        # Five rows fill no batch, or a second claim could be in a transaction while the process stands still
+        # Five rows fill no batch, or a second claim could be in a transaction while the process is halted
         await Relay(store, publisher, batch=6, lease=timedelta(seconds=lease)).run(anyio.Event())
 
 
 def relay_and_halt(database: str, broker: str, stage: str, lease: float, keep: float) -> None:
-    """The entry point.  lease, keep: seconds; keep: of sent rows."""
+    """The entry point. `lease` and `keep`, the retention of sent rows, are in seconds."""
     anyio.run(main, database, broker, stage, lease, keep)

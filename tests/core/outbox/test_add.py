@@ -21,7 +21,11 @@ from reliamq.outbox import OutboxMessage, SqlOutboxStore
 from reliamq.outbox.key_locks import lock_number
 from reliamq.spi import ConfigurationError, InvalidMessage, TooLarge, TransactionRequired
 from reliamq.topics import Topic
-from tests.support.outbox import Base, Booking, Order, Recorder, add, drain, every_driver, orders, unordered
+from tests.support.connections import wait_for_blocked
+from tests.support.databases import asyncpg_in_full, servers_in_full
+from tests.support.outbox import Base, Booking, Order, Recorder, add, drain, every_driver, orders, relaying, unordered
+from tests.support.tiers import full
+from tests.support.timeouts import TIMEOUT_SECONDS
 
 pytestmark = pytest.mark.anyio
 
@@ -59,8 +63,8 @@ async def test_a_message_rolls_back_with_the_business_change(engine: AsyncEngine
     assert await ids(engine) == await bookings(engine) == []
 
 
-@every_driver
-async def test_a_message_of_a_savepoint_shares_its_fate(engine: AsyncEngine) -> None:
+@asyncpg_in_full
+async def test_a_message_commits_and_rolls_back_with_its_savepoint(engine: AsyncEngine) -> None:
     async with AsyncSession(engine) as session, session.begin():
         kept = outbox.add(session, orders, Order(account="a", number=1))
         lost = await session.begin_nested()
@@ -73,7 +77,7 @@ async def test_a_message_of_a_savepoint_shares_its_fate(engine: AsyncEngine) -> 
     assert await ids(engine) == [kept, also_kept]
 
 
-def test_a_plain_session_commits_and_rolls_back_its_messages(sync_engine: Engine) -> None:
+def test_a_sync_session_commits_and_rolls_back_its_messages(sync_engine: Engine) -> None:
     with Session(sync_engine) as session:
         kept = outbox.add(session, orders, Order(account="a", number=1))
         session.commit()
@@ -84,7 +88,8 @@ def test_a_plain_session_commits_and_rolls_back_its_messages(sync_engine: Engine
         assert session.scalars(select(OutboxMessage.message_id)).all() == [kept]
 
 
-def test_a_session_with_several_databases_finds_the_outbox_in_its_own(sync_engine: Engine, tmp_path: Path) -> None:
+@servers_in_full
+def test_a_session_with_several_binds_uses_the_bind_of_the_outbox(sync_engine: Engine, tmp_path: Path) -> None:
     other = create_engine(f"sqlite:///{tmp_path}/other.db")
     with Session(binds={OutboxMessage: sync_engine, Booking: other}) as session:
         message_id = outbox.add(session, orders, Order(account="a", number=1))
@@ -93,6 +98,7 @@ def test_a_session_with_several_databases_finds_the_outbox_in_its_own(sync_engin
     other.dispose()
 
 
+@pytest.mark.full
 @every_driver
 async def test_many_messages_of_one_transaction_keep_the_order_in_which_they_were_added(engine: AsyncEngine) -> None:
     added = await add(engine, *(("a", number) for number in range(1_200)))
@@ -100,6 +106,7 @@ async def test_many_messages_of_one_transaction_keep_the_order_in_which_they_wer
     assert await ids(engine) == added
 
 
+@servers_in_full
 async def test_adding_needs_no_connection_until_the_session_flushes(engine: AsyncEngine) -> None:
     async with AsyncSession(engine) as session:
         outbox.add(session, orders, Order(account="a", number=1))
@@ -108,7 +115,7 @@ async def test_adding_needs_no_connection_until_the_session_flushes(engine: Asyn
 
 
 async def test_one_id_in_two_topics_is_two_messages(engine: AsyncEngine, store: SqlOutboxStore) -> None:
-    """An id says which message of its topic it is."""
+    """Ids are unique per topic."""
     async with AsyncSession(engine) as session, session.begin():
         outbox.add(session, orders, Order(account="a", number=1), id="one")
         outbox.add(session, unordered, Order(account="a", number=2), id="one")
@@ -119,11 +126,11 @@ async def test_one_id_in_two_topics_is_two_messages(engine: AsyncEngine, store: 
 
     recorder = Recorder()
     await drain(store, recorder)
-    stored = {(one.topic, one.id) for one in recorder.stored}
+    stored = {(message.topic, message.id) for message in recorder.stored}
     assert stored == {(topic, id_) for topic in ("orders", "unordered") for id_ in ("one", "two")}
 
 
-async def test_the_same_id_twice_is_refused_by_the_database_and_takes_its_transaction_along(
+async def test_a_duplicate_id_rolls_back_the_whole_transaction(
     engine: AsyncEngine,
 ) -> None:
     async with AsyncSession(engine) as session, session.begin():
@@ -137,23 +144,24 @@ async def test_the_same_id_twice_is_refused_by_the_database_and_takes_its_transa
     assert await bookings(engine) == []
 
 
-@pytest.mark.parametrize("by", ["engine", "options", "connection", "session"])
-def test_a_session_that_commits_by_itself_is_refused(sync_engine: Engine, by: str) -> None:
+@pytest.mark.parametrize("configured_on", ["engine", "options", "connection", "session"])
+@servers_in_full
+def test_an_autocommit_session_is_refused(sync_engine: Engine, configured_on: str) -> None:
     engine = sync_engine
-    if by == "engine":
+    if configured_on == "engine":
         engine = create_engine(sync_engine.url, isolation_level="AUTOCOMMIT")
-    elif by == "options":
+    elif configured_on == "options":
         engine = sync_engine.execution_options(isolation_level="AUTOCOMMIT")
 
     with pytest.raises(TransactionRequired, match="AUTOCOMMIT"):
-        if by == "connection":
+        if configured_on == "connection":
             with sync_engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
                 outbox.add(Session(connection), orders, Order(account="a", number=1))
         with Session(engine) as session:
-            if by == "session":
+            if configured_on == "session":
                 session.connection(execution_options={"isolation_level": "AUTOCOMMIT"})
             outbox.add(session, orders, Order(account="a", number=1))
-            session.flush()  # what a session chose for its connection is known then
+            session.flush()  # the connection's isolation level is only known at the flush
 
     with Session(sync_engine) as session:
         assert session.scalar(select(func.count()).select_from(OutboxMessage)) == 0
@@ -161,16 +169,16 @@ def test_a_session_that_commits_by_itself_is_refused(sync_engine: Engine, by: st
         engine.dispose()
 
 
-BY_ITSELF: dict[str, dict[str, object]] = {
+AUTOCOMMIT_ARGUMENTS: dict[str, dict[str, object]] = {
     "sqlite": {"isolation_level": None},
     "postgresql": {"autocommit": True},
     "mysql": {"autocommit": True},
 }
 
 
-async def test_a_session_whose_driver_commits_by_itself_is_refused(engine: AsyncEngine) -> None:
+async def test_a_session_on_an_autocommit_driver_is_refused(engine: AsyncEngine) -> None:
     """O1"""
-    own = create_async_engine(engine.url, connect_args=BY_ITSELF[engine.dialect.name])
+    own = create_async_engine(engine.url, connect_args=AUTOCOMMIT_ARGUMENTS[engine.dialect.name])
     async with AsyncSession(own) as session:
         with pytest.raises(TransactionRequired, match="begin a transaction"):
             await session.run_sync(_add_and_flush)
@@ -180,9 +188,9 @@ async def test_a_session_whose_driver_commits_by_itself_is_refused(engine: Async
     assert await ids(engine) == []
 
 
-def test_a_plain_session_whose_driver_commits_by_itself_is_refused(sync_engine: Engine) -> None:
+def test_a_sync_session_on_an_autocommit_driver_is_refused(sync_engine: Engine) -> None:
     """O1"""
-    own = create_engine(sync_engine.url, connect_args=BY_ITSELF[sync_engine.dialect.name])
+    own = create_engine(sync_engine.url, connect_args=AUTOCOMMIT_ARGUMENTS[sync_engine.dialect.name])
     with Session(own) as session:
         with pytest.raises(TransactionRequired, match="begin a transaction"):
             _add_and_flush(session)
@@ -198,7 +206,7 @@ def _add_and_flush(session: Session) -> None:
     session.flush()
 
 
-def test_a_driver_that_commits_by_itself_is_accepted_where_sqlalchemy_begins(sqlite_file: str) -> None:
+def test_an_autocommit_driver_is_accepted_if_sqlalchemy_emits_begin(sqlite_file: str) -> None:
     """O1"""
     engine = create_engine(f"sqlite:///{sqlite_file}", connect_args={"isolation_level": None})
     event.listen(engine, "begin", lambda connection: connection.exec_driver_sql("BEGIN"))
@@ -209,44 +217,45 @@ def test_a_driver_that_commits_by_itself_is_accepted_where_sqlalchemy_begins(sql
     engine.dispose()
 
 
-# --- many at once -----------------------------------------------------------------------------------------------------
+# --- bulk inserts -----------------------------------------------------------------------------------------------------
 
 
-@every_driver
-async def test_many_models_are_added_at_once_in_their_order(engine: AsyncEngine) -> None:
+@asyncpg_in_full
+async def test_add_all_keeps_the_order(engine: AsyncEngine) -> None:
     async with AsyncSession(engine) as session, session.begin():
         added = outbox.add_all(session, orders, (Order(account="a", number=number) for number in range(300)))
 
     assert await ids(engine) == added
 
 
-async def test_of_many_models_none_is_added_when_one_is_invalid(engine: AsyncEngine) -> None:
+@servers_in_full
+async def test_add_all_adds_nothing_if_one_model_is_invalid(engine: AsyncEngine) -> None:
     async with AsyncSession(engine) as session, session.begin():
-        with pytest.raises(InvalidMessage, match="Stranger"):
-            outbox.add_all(session, orders, [Order(account="a", number=1), Stranger(account="a", number=2)])
+        with pytest.raises(InvalidMessage, match="UnknownOrder"):
+            outbox.add_all(session, orders, [Order(account="a", number=1), UnknownOrder(account="a", number=2)])
 
     assert await ids(engine) == []
 
 
 @pytest.mark.soak
-async def test_a_transaction_with_thousands_of_keys_leaves_the_others_their_locks(postgresql_url: str) -> None:
-    """PostgreSQL has room for 6,400 locks as it is installed."""
+async def test_a_transaction_with_thousands_of_keys_does_not_fill_the_lock_table(postgresql_url: str) -> None:
+    """By default, PostgreSQL's lock table has 6,400 entries."""
     async with open_engine(postgresql_url) as engine:
         await outbox.create_tables_async(engine)
-        async with AsyncSession(engine) as one, AsyncSession(engine) as other:
-            for session in (one, other):
-                every = "abcdefghij" if session is one else "klmnopqrst"
-                outbox.add_all(session, orders, (Order(account=f"{every}{number}", number=1) for number in range(200)))
+        async with AsyncSession(engine) as first, AsyncSession(engine) as other:
+            for session in (first, other):
+                prefix = "abcdefghij" if session is first else "klmnopqrst"
+                outbox.add_all(session, orders, (Order(account=f"{prefix}{number}", number=1) for number in range(200)))
                 await session.flush()
                 await session.commit()
-                outbox.add_all(session, orders, (Order(account=f"{every}-{n}", number=1) for n in range(8_000)))
+                outbox.add_all(session, orders, (Order(account=f"{prefix}-{n}", number=1) for n in range(8_000)))
                 await session.flush()
                 locks = await session.scalar(text("SELECT count(*) FROM pg_locks WHERE locktype = 'advisory'"))
                 assert locks == 256
                 await session.commit()
 
 
-@pytest.mark.parametrize("bulk_first", [True, False])
+@pytest.mark.parametrize("bulk_first", [True, *full(False)])
 async def test_a_bulk_and_a_single_add_of_one_key_wait_for_each_other(postgresql_url: str, bulk_first: bool) -> None:
     """O3: positions follow commits, whichever kind of lock each takes."""
     bulk = [Order(account=f"k{number}", number=1) for number in range(2_000)]
@@ -260,9 +269,7 @@ async def test_a_bulk_and_a_single_add_of_one_key_wait_for_each_other(postgresql
             outbox.add_all(waiter, orders, second)
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(waiter.commit)
-                while not (waiting := await _waiting_for_locks(engine)):
-                    await anyio.sleep(0.01)
-                assert waiting == 1
+                await wait_for_blocked(engine)
                 await holder.commit()
         async with AsyncSession(engine) as session:
             of_key = select(OutboxMessage.body).where(OutboxMessage.key == b"k7").order_by(OutboxMessage.position)
@@ -272,11 +279,11 @@ async def test_a_bulk_and_a_single_add_of_one_key_wait_for_each_other(postgresql
 
 
 class Shop(DeclarativeBase):
-    """Somebody's own tables."""
+    """The application's tables."""
 
 
 class Aggregate(Shop):
-    """In a flush, classes that have nothing to do with each other come in the order of their modules' names."""
+    """SQLAlchemy flushes unrelated classes in the order of their module names."""
 
     __module__ = "app.models"
     __tablename__ = "aggregate"
@@ -292,12 +299,11 @@ class Basket(Shop):
 
 
 @pytest.mark.parametrize("kind", [Aggregate, Basket])
-async def test_a_row_and_the_message_of_its_key_are_taken_in_one_order_however_many_messages_there_are(
+@pytest.mark.full
+async def test_updating_a_row_and_adding_messages_for_its_key_does_not_deadlock(
     postgresql_url: str, kind: type[Aggregate | Basket]
 ) -> None:
-    """Else two transactions on one row would end in a deadlock: one that had the row before and one that had not, one
-    with a message and one with two.
-    """
+    """The lock order must not depend on the number of messages, or on whether the row was already locked."""
     async with open_engine(postgresql_url) as engine:
         await outbox.create_tables_async(engine)
         async with engine.begin() as connection:
@@ -310,7 +316,7 @@ async def test_a_row_and_the_message_of_its_key_are_taken_in_one_order_however_m
                 row.version += 1
                 outbox.add_all(session, orders, [Order(account="a", number=1)] * messages)
 
-        with anyio.fail_after(30):
+        with anyio.fail_after(TIMEOUT_SECONDS):
             for _ in range(20):
                 async with anyio.create_task_group() as tasks:
                     for messages in (1, 2, 1, 2):
@@ -318,19 +324,19 @@ async def test_a_row_and_the_message_of_its_key_are_taken_in_one_order_however_m
                             tasks.start_soon(change, messages, locked)
 
 
-async def test_what_is_added_while_the_session_flushes_locks_its_key_too(postgresql_url: str) -> None:
-    """As applications do that turn their own events into messages."""
+async def test_a_message_added_during_a_flush_locks_its_key(postgresql_url: str) -> None:
+    """Applications do this to turn domain events into messages."""
     async with open_engine(postgresql_url) as engine:
         await outbox.create_tables_async(engine)
         async with engine.begin() as connection:
             await connection.run_sync(Base.metadata.create_all)
 
         class Publishing(Session):
-            """Its bookings become messages."""
+            """Adds a message for each new booking."""
 
         @event.listens_for(Publishing, "before_flush")
         def publish(session: Session, _context: object, _instances: object) -> None:
-            for booking in [one for one in session.new if isinstance(one, Booking)]:
+            for booking in [row for row in session.new if isinstance(row, Booking)]:
                 outbox.add(session, orders, Order(account="a", number=booking.number))
 
         async with AsyncSession(engine, sync_session_class=Publishing) as first:
@@ -342,8 +348,7 @@ async def test_what_is_added_while_the_session_flushes_locks_its_key_too(postgre
             ):
                 second.add(Booking(number=2))
                 tasks.start_soon(second.commit)
-                while not await _waiting_for_locks(engine):
-                    await anyio.sleep(0.01)
+                await wait_for_blocked(engine)
                 await first.commit()
 
         recorder = Recorder()
@@ -353,52 +358,51 @@ async def test_what_is_added_while_the_session_flushes_locks_its_key_too(postgre
 
 def test_a_session_that_binds_the_outbox_by_its_table_is_checked_on_that_database(tmp_path: Path) -> None:
     other = create_engine(f"sqlite:///{tmp_path}/a.db")
-    by_itself = create_engine(f"sqlite:///{tmp_path}/b.db", isolation_level="AUTOCOMMIT")
-    outbox.create_tables(by_itself)
-    with Session(other, binds={OutboxMessage.__table__: by_itself}) as session, pytest.raises(TransactionRequired):
+    autocommit_engine = create_engine(f"sqlite:///{tmp_path}/b.db", isolation_level="AUTOCOMMIT")
+    outbox.create_tables(autocommit_engine)
+    with (
+        Session(other, binds={OutboxMessage.__table__: autocommit_engine}) as session,
+        pytest.raises(TransactionRequired),
+    ):
         outbox.add(session, orders, Order(account="a", number=1))
     with Session(binds={OutboxMessage.__table__: other}) as session:
         outbox.create_tables(other)
         outbox.add(session, orders, Order(account="a", number=1))
         session.commit()
         assert session.scalar(select(func.count()).select_from(OutboxMessage)) == 1
-    for engine in (other, by_itself):
+    for engine in (other, autocommit_engine):
         engine.dispose()
 
 
-def test_a_key_whose_lock_has_the_lowest_of_all_numbers_can_be_added(postgresql_url: str) -> None:
-    """Written into the statement, as some cursors do, it is a minus sign and a number that is too large."""
+def test_a_key_with_the_lowest_lock_number_can_be_added(postgresql_url: str) -> None:
+    """A client-side cursor inlines it as a minus sign and a number that overflows an integer."""
     key = "127JS9u"
     assert lock_number("orders", key.encode()) == -(2**31)
     with open_sync_engine(postgresql_url) as engine:
         outbox.create_tables(engine)
-    place = make_url(postgresql_url).set(drivername="postgresql").render_as_string(hide_password=False)
-    with psycopg.connect(place, cursor_factory=psycopg.ClientCursor) as connection:
+    url = make_url(postgresql_url).set(drivername="postgresql").render_as_string(hide_password=False)
+    with psycopg.connect(url, cursor_factory=psycopg.ClientCursor) as connection:
         outbox.insert(connection, orders, Order(account=key, number=1))
         assert connection.execute("SELECT count(*) FROM reliamq_outbox").fetchone() == (1,)
 
 
-async def _waiting_for_locks(engine: AsyncEngine) -> int:
-    async with engine.connect() as connection:
-        return int(await connection.scalar(text("SELECT count(*) FROM pg_locks WHERE NOT granted")) or 0)
+# --- invalid messages -------------------------------------------------------------------------------------------------
 
 
-# --- what could never be sent -----------------------------------------------------------------------------------------
-
-
-class Stranger(Order):
+class UnknownOrder(Order):
     """A model that the topic does not know."""
 
 
-async def test_an_invalid_message_is_refused_when_it_is_added_and_the_transaction_goes_on(engine: AsyncEngine) -> None:
+@servers_in_full
+async def test_an_invalid_message_is_refused_without_aborting_the_transaction(engine: AsyncEngine) -> None:
     small = Topic("small", Order, max_message_bytes=20)
     numbered = Topic("numbered", Order, key=lambda order: order.number / 2)  # type: ignore[arg-type,return-value]
     async with AsyncSession(engine) as session, session.begin():
         session.add(Booking(number=1))
         with pytest.raises(TooLarge, match="20"):
             outbox.add(session, small, Order(account="a" * 100, number=1))
-        with pytest.raises(InvalidMessage, match="Stranger"):
-            outbox.add(session, orders, Stranger(account="a", number=1))
+        with pytest.raises(InvalidMessage, match="UnknownOrder"):
+            outbox.add(session, orders, UnknownOrder(account="a", number=1))
         with pytest.raises(InvalidMessage, match="key"):
             outbox.add(session, numbered, Order(account="a", number=1))
         with pytest.raises(InvalidMessage, match="id"):
@@ -410,7 +414,7 @@ async def test_an_invalid_message_is_refused_when_it_is_added_and_the_transactio
     assert await bookings(engine) == [1]
 
 
-# --- plain connections ------------------------------------------------------------------------------------------------
+# --- DB-API connections -----------------------------------------------------------------------------------------------
 
 
 @pytest.fixture
@@ -453,14 +457,14 @@ async def _sent(url: str) -> list[tuple[str, str, int, dict[str, str]]]:
     recorder = Recorder()
     async with open_engine(url) as engine:
         await drain(SqlOutboxStore(engine), recorder)
-    bodies = [Order.model_validate_json(one.body) for one in recorder.stored]
+    bodies = [Order.model_validate_json(message.body) for message in recorder.stored]
     return [
-        (one.id, body.account, body.number, dict(one.headers))
-        for one, body in zip(recorder.stored, bodies, strict=True)
+        (message.id, body.account, body.number, dict(message.headers))
+        for message, body in zip(recorder.stored, bodies, strict=True)
     ]
 
 
-def test_a_sqlite3_connection_that_commits_by_itself_is_refused_unless_it_has_begun(sqlite_file: str) -> None:
+def test_an_autocommit_sqlite3_connection_needs_an_explicit_transaction(sqlite_file: str) -> None:
     connection = sqlite3.connect(sqlite_file, isolation_level=None)
     with pytest.raises(TransactionRequired, match="begin a transaction"):
         outbox.insert(connection, orders, Order(account="a", number=1))
@@ -473,7 +477,7 @@ def test_a_sqlite3_connection_that_commits_by_itself_is_refused_unless_it_has_be
     connection.close()
 
 
-def test_a_psycopg_connection_that_commits_by_itself_is_refused_unless_it_has_begun(postgresql_url: str) -> None:
+def test_an_autocommit_psycopg_connection_needs_an_explicit_transaction(postgresql_url: str) -> None:
     engine = create_engine(postgresql_url.replace("postgresql:", "postgresql+psycopg:"))
     outbox.create_tables(engine)
     engine.dispose()
@@ -485,14 +489,14 @@ def test_a_psycopg_connection_that_commits_by_itself_is_refused_unless_it_has_be
         assert connection.execute("SELECT count(*) FROM reliamq_outbox").fetchone() == (1,)
 
 
-class OwnConnection(sqlite3.Connection):
+class CustomConnection(sqlite3.Connection):
     """A user's subclass."""
 
 
-async def test_an_unknown_or_asynchronous_connection_is_refused_with_what_to_do(
+async def test_the_error_for_an_unknown_or_async_connection_names_the_fix(
     sqlite_file: str, postgresql_url: str
 ) -> None:
-    own = sqlite3.connect(sqlite_file, factory=OwnConnection)
+    own = sqlite3.connect(sqlite_file, factory=CustomConnection)
     outbox.insert(own, orders, Order(account="a", number=1))
     own.close()
 
@@ -506,20 +510,20 @@ async def test_an_unknown_or_asynchronous_connection_is_refused_with_what_to_do(
 # --- commit order -----------------------------------------------------------------------------------------------------
 
 
-@every_driver
+@asyncpg_in_full
 async def test_concurrent_transactions_of_one_key_are_sent_in_the_order_of_their_commits(
     engine: AsyncEngine, store: SqlOutboxStore
 ) -> None:
     committed: dict[str, list[int]] = {"a": [], "b": []}
-    seed = random.Random(7)
-    lock = anyio.Lock()  # makes "commit, then note it" one step of the witness
+    rng = random.Random(7)
+    lock = anyio.Lock()  # makes committing and recording one step
     recorder = Recorder()
 
     async def book(account: str, number: int) -> None:
         async with AsyncSession(engine) as session:
             outbox.add(session, orders, Order(account=account, number=number))
             await session.flush()
-            await anyio.sleep(seed.uniform(0, 0.01))  # the later it commits, the sooner another one overtakes it
+            await anyio.sleep(rng.uniform(0, 0.01))  # gives other transactions a chance to overtake
             if number % 7 == 0:
                 await session.rollback()
                 return
@@ -527,22 +531,12 @@ async def test_concurrent_transactions_of_one_key_are_sent_in_the_order_of_their
                 await session.commit()
                 committed[account].append(number)
 
-    async with anyio.create_task_group() as tasks:
-        tasks.start_soon(_drain_while, store, recorder, tasks.cancel_scope, committed)
-        async with anyio.create_task_group() as writers:
-            for number in range(60):
-                writers.start_soon(book, "ab"[number % 2], number)
-        committed["done"] = []
+    # The relay runs beside the writers, so it would send a row whose predecessor has not committed yet.
+    async with relaying(store, recorder), anyio.create_task_group() as writers:
+        for number in range(60):
+            writers.start_soon(book, "ab"[number % 2], number)
     await drain(store, recorder)
 
     assert recorder.numbers("a") == committed["a"]
     assert recorder.numbers("b") == committed["b"]
     assert len(committed["a"]) + len(committed["b"]) == 60 - 9
-
-
-async def _drain_while(
-    store: SqlOutboxStore, recorder: Recorder, _scope: anyio.CancelScope, committed: dict[str, list[int]]
-) -> None:
-    """Relay next to the writers: a message that a lower position could still join would show here."""
-    while "done" not in committed:
-        await drain(store, recorder)

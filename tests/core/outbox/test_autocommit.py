@@ -30,7 +30,7 @@ ALL_SETTINGS = text(
 OTHERS = "FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()"
 
 
-@pytest.fixture(params=["direct", pytest.param("pgbouncer", marks=pytest.mark.server)])
+@pytest.fixture(params=["direct", pytest.param("pgbouncer", marks=pytest.mark.full("postgresql"))])
 def url(request: pytest.FixtureRequest, database: str, sync_engine: Engine) -> Iterator[str]:
     """The URL of a database with an outbox, whose default isolation level is SERIALIZABLE."""
     parsed = make_url(database)

@@ -1,4 +1,4 @@
-"""``outbox.add`` is not a coroutine function, and says so when its result is awaited."""
+"""Awaiting the result of `outbox.add` raises an error that names the fix."""
 
 from __future__ import annotations
 

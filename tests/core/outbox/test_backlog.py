@@ -1,4 +1,4 @@
-"""What a claim costs does not grow with what waits (O6), also while rows wait for their retry."""
+"""The cost of a claim does not grow with the backlog, even if rows are waiting for a retry (O6)."""
 
 from __future__ import annotations
 
@@ -18,46 +18,44 @@ from tests.support.outbox import Order, orders
 from tests.support.tiers import soak
 
 pytestmark = pytest.mark.anyio
-FEW, MANY, KEYS = 3_000, 30_000, 300
-COUNTERS = {
-    "postgresql": """SELECT (SELECT sum(seq_tup_read) FROM pg_stat_user_tables)
-        + (SELECT sum(idx_tup_read) FROM pg_stat_user_indexes)""",
-    "mysql": """SELECT sum(variable_value) FROM information_schema.global_status
-        WHERE variable_name LIKE 'handler\\_read\\_%' AND variable_name NOT LIKE '%\\_rnd%'""",
-}
+FEW = 3_000
+MANY = 30_000
+KEYS = 300
+POSTGRESQL_READS = text(
+    "SELECT (SELECT sum(seq_tup_read) FROM pg_stat_user_tables) + (SELECT sum(idx_tup_read) FROM pg_stat_user_indexes)"
+)
+MYSQL_READS = text("SHOW GLOBAL STATUS LIKE 'Handler_read_%'")
 
 
 @pytest.mark.parametrize("database", ["psycopg", MYSQL], indirect=True)
 @pytest.mark.parametrize("retrying", [1, *soak(0)], ids=["one-retried", "nothing-retried"])
+@pytest.mark.full
 async def test_a_claim_reads_no_more_of_a_large_table_than_of_a_small_one(engine: AsyncEngine, retrying: int) -> None:
     await _fill(engine, FEW, retrying)
-    of_few = await rows_read_by_a_claim(engine)
+    small_reads = await rows_read_by_a_claim(engine)
     await _fill(engine, MANY, 0)
-    of_many = await rows_read_by_a_claim(engine)
+    large_reads = await rows_read_by_a_claim(engine)
 
-    assert of_many < 2 * of_few + 2_000
+    assert large_reads < 2 * small_reads + 2_000
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize(
     ("database", "statistics"),
     [
-        ("psycopg", "of-none"),
-        ("asyncpg", "of-few"),
-        ("asyncpg", "of-none-while-it-is-filled"),
-        pytest.param("psycopg", "of-few", marks=pytest.mark.soak),
-        pytest.param("psycopg", "of-none-while-it-is-filled", marks=pytest.mark.soak),
-        pytest.param("asyncpg", "of-none", marks=pytest.mark.soak),
+        ("psycopg", "empty"),
+        ("asyncpg", "few-rows"),
+        ("asyncpg", "empty-during-insert"),
+        pytest.param("psycopg", "few-rows", marks=pytest.mark.soak),
+        pytest.param("psycopg", "empty-during-insert", marks=pytest.mark.soak),
+        pytest.param("asyncpg", "empty", marks=pytest.mark.soak),
     ],
     indirect=["database"],
 )
-async def test_what_was_planned_for_a_small_table_does_not_read_a_large_one(
+async def test_a_plan_cached_for_a_small_table_does_not_scan_a_large_table(
     engine: AsyncEngine, statistics: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A driver prepares what it executes often, and the database plans it once: when nearly nothing was there.
-
-    Each claim of an idle relay looks whether there is anything, and where rows begin.
-    """
+    """Drivers prepare frequent statements, so an idle relay caches plans for an almost empty table."""
     monkeypatch.setattr("reliamq.outbox.claims.watermarks.REFRESH_SECONDS", 0.0)
     monkeypatch.setattr("reliamq.outbox.claims.watermarks.FULL_SCAN_SECONDS", 0.0)
     store = SqlOutboxStore(engine)
@@ -71,11 +69,11 @@ async def test_what_was_planned_for_a_small_table_does_not_read_a_large_one(
         await _fill(engine, 3, 0)
         while await claim():
             pass
-        if statistics == "of-none":
+        if statistics == "empty":
             await _in_autocommit(engine, f"VACUUM ANALYZE {OutboxMessage.__tablename__}")
     async with _filling(engine, MANY, 0):
-        if statistics == "of-none-while-it-is-filled":
-            await _analyse(engine)
+        if statistics == "empty-during-insert":
+            await _analyze(engine)
 
     before = await rows_read(engine)
     assert await claim() == 500
@@ -85,12 +83,12 @@ async def test_what_was_planned_for_a_small_table_does_not_read_a_large_one(
 async def _fill(engine: AsyncEngine, rows: int, retrying: int) -> None:
     async with _filling(engine, rows, retrying):
         pass
-    await _analyse(engine)
+    await _analyze(engine)
 
 
 @asynccontextmanager
 async def _filling(engine: AsyncEngine, rows: int, retrying: int) -> AsyncIterator[None]:
-    """They are written, and seen when the block is left."""
+    """Insert rows, and commit them when the block ends."""
     messages = [orders.message(Order(account=f"a-{number % KEYS}", number=number)) for number in range(rows)]
     async with engine.begin() as connection:
         await connection.execute(insert(OutboxMessage), [columns_of(message) for message in messages])
@@ -100,7 +98,7 @@ async def _filling(engine: AsyncEngine, rows: int, retrying: int) -> AsyncIterat
         yield
 
 
-async def _analyse(engine: AsyncEngine) -> None:
+async def _analyze(engine: AsyncEngine) -> None:
     table = OutboxMessage.__tablename__
     await _in_autocommit(engine, f"ANALYZE {table}" if _is_postgresql(engine) else f"ANALYZE TABLE {table}")
 
@@ -123,13 +121,15 @@ async def rows_read_by_a_claim(engine: AsyncEngine) -> int:
 
 async def rows_read(engine: AsyncEngine) -> int:
     if _is_postgresql(engine):
-        await _have_all_told(engine)
+        await _flush_statistics(engine)
     async with engine.connect() as connection:
-        return int(await connection.scalar(text(COUNTERS[engine.dialect.name])) or 0)
+        if _is_postgresql(engine):
+            return int(await connection.scalar(POSTGRESQL_READS) or 0)
+        return sum(int(value) for name, value in await connection.execute(MYSQL_READS) if "_rnd" not in name)
 
 
-async def _have_all_told(engine: AsyncEngine) -> None:
-    """A backend may tell ten seconds later what it has read; each of the pool's is made to tell it now."""
+async def _flush_statistics(engine: AsyncEngine) -> None:
+    """Make each pooled connection report its statistics, which it may otherwise delay by ten seconds."""
     async with AsyncExitStack() as stack:
         for _ in range(engine.pool.checkedin()):  # type: ignore[attr-defined]
             connection = await stack.enter_async_context(engine.connect())

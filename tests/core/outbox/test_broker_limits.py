@@ -63,14 +63,14 @@ def add(topic: Topic[Note], note: Note, **headers: str) -> None:
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_add_refuses_what_the_broker_cannot_accept(
+def test_add_refuses_a_message_that_exceeds_a_limit_of_the_broker(
     scheme: str, options: dict[str, Any], note: Note, headers: dict[str, str], error: type[Exception], cause: str
 ) -> None:
     with pytest.raises(error, match=cause):
         add(topic_on(scheme, **options), note, **headers)
 
 
-def test_add_all_and_insert_refuse_it_too() -> None:
+def test_add_all_and_insert_apply_the_same_limits() -> None:
     topic = topic_on("nats")
     too_large = note_of_size(NATS_LIMIT + 1)
 
@@ -158,6 +158,7 @@ for size in (100, NATS_LIMIT):
 """
 
 
+@pytest.mark.full
 def test_the_trace_context_is_left_out_if_the_broker_has_no_room_for_it() -> None:
     root = ROOT
 

@@ -1,6 +1,4 @@
-"""Claims against a model: whatever writers, relays, verdicts, lost leases and replays do, a key keeps its order (O3,
-O5, O7).
-"""
+"""A model-based test: each key keeps its order under any mix of claims, outcomes, expiries and replays (O3, O5, O7)."""
 
 from __future__ import annotations
 
@@ -26,18 +24,19 @@ from tests.support.tiers import examples
 
 MAX_ATTEMPTS = 2
 LEASE = timedelta(hours=1)
-KEYS, RELAYS = "abcd", ("one", "two", "three")
+KEYS = "abcd"
+RELAYS = ("one", "two", "three")
 Step = tuple[Any, ...]
 
-own_steps = (
+basic_steps = (
     st.tuples(st.just("add"), st.sampled_from(KEYS)),
     st.tuples(st.just("claim"), st.sampled_from(RELAYS), st.integers(1, 6)),
     st.tuples(st.just("settle"), st.sampled_from(RELAYS), st.lists(st.sampled_from("cccrtd"), min_size=1)),
     st.tuples(st.just("expire"), st.sampled_from(RELAYS)),
     st.tuples(st.just("due")),
 )
-steps = st.lists(st.one_of(*own_steps), min_size=8, max_size=30)
-steps_with_replays = st.lists(st.one_of(*own_steps, st.tuples(st.just("replay"))), min_size=8, max_size=30)
+steps = st.lists(st.one_of(*basic_steps), min_size=8, max_size=30)
+steps_with_replays = st.lists(st.one_of(*basic_steps, st.tuples(st.just("replay"))), min_size=8, max_size=30)
 
 
 @dataclass
@@ -49,21 +48,25 @@ class Row:
 
 @dataclass
 class Model:
-    """waiting: each key's rows, in order.  hands: what each relay claimed last.  live: whose leases still hold.
+    """The expected state.
 
-    sent: each key's rows that are kept; None: they are not.  current: relays whose claims are from after the last
-    replay.
+    Attributes:
+        waiting: Each key's pending rows, in order.
+        claims: Each relay's latest claim.
+        live: The relays whose leases have not expired.
+        sent: Each key's retained rows, or None without retention.
+        current: The relays that have claimed since the latest replay.
     """
 
     waiting: dict[str, list[Row]] = field(default_factory=lambda: {key: [] for key in KEYS})
-    hands: dict[str, list[OutboxRow]] = field(default_factory=lambda: {relay: [] for relay in RELAYS})
+    claims: dict[str, list[OutboxRow]] = field(default_factory=lambda: {relay: [] for relay in RELAYS})
     live: set[str] = field(default_factory=set)
     added: int = 0
     sent: dict[str, list[Row]] | None = None
     current: set[str] = field(default_factory=set)
 
     def sendable(self) -> list[str]:
-        """A row that waits for its retry holds its whole key, also what a replay has brought back before it."""
+        """A row that awaits its retry blocks its whole key, including earlier rows that were replayed."""
         return [key for key, rows in self.waiting.items() if rows and not any(row.waits_for_retry for row in rows)]
 
     def row(self, claimed: OutboxRow) -> Row | None:
@@ -72,44 +75,44 @@ class Model:
 
     def check_claim(self, relay: str, claimed: Sequence[OutboxRow]) -> None:
         by_key: dict[str, list[int]] = {}
-        for one in claimed:
-            by_key.setdefault(order_of(one).account, []).append(order_of(one).number)
+        for outbox_row in claimed:
+            by_key.setdefault(order_of(outbox_row).account, []).append(order_of(outbox_row).number)
         for key, numbers in by_key.items():
             assert numbers == [row.number for row in self.waiting[key]][: len(numbers)]
             assert not any(row.waits_for_retry for row in self.waiting[key][: len(numbers)])
             for other in self.live - {relay}:
-                assert key not in {order_of(one).account for one in self.hands[other]}
+                assert key not in {order_of(outbox_row).account for outbox_row in self.claims[other]}
         if self.sendable() and not self.live - {relay}:
             assert claimed
 
-    def judge(self, relay: str, one: OutboxRow, verdict: str) -> None:
-        row = self.row(one)
+    def record_verdict(self, relay: str, outbox_row: OutboxRow, verdict: str) -> None:
+        row = self.row(outbox_row)
         if row is None or (verdict == "c" and self.sent is not None and relay not in self.current):
             return
-        rows = self.waiting[order_of(one).account]
+        rows = self.waiting[order_of(outbox_row).account]
         if verdict == "c":
             rows.remove(row)
             if self.sent is not None:
-                self.sent[order_of(one).account].append(row)
+                self.sent[order_of(outbox_row).account].append(row)
         elif verdict == "r":
-            row.attempts = one.attempts + 1
+            row.attempts = outbox_row.attempts + 1
             row.waits_for_retry = row.attempts < MAX_ATTEMPTS
             if not row.waits_for_retry:
                 rows.remove(row)  # parked
 
     def replay(self) -> int:
-        """Sent rows wait again, each in its place."""
+        """Make the sent rows pending again, at their original positions."""
         assert self.sent is not None
-        again = {key: [Row(row.number) for row in rows] for key, rows in self.sent.items()}
-        for key, rows in again.items():
+        replayed = {key: [Row(row.number) for row in rows] for key, rows in self.sent.items()}
+        for key, rows in replayed.items():
             self.waiting[key] = sorted(self.waiting[key] + rows, key=lambda row: row.number)
             self.sent[key] = []
         self.current.clear()
-        return sum(map(len, again.values()))
+        return sum(map(len, replayed.values()))
 
 
-def order_of(one: OutboxRow) -> Order:
-    return Order.model_validate_json(one.message.body)
+def order_of(outbox_row: OutboxRow) -> Order:
+    return Order.model_validate_json(outbox_row.message.body)
 
 
 @pytest.fixture
@@ -119,26 +122,24 @@ def url(tmp_path: Path) -> str:
 
 @given(steps=steps)
 @settings(max_examples=examples(20), deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
-def test_whatever_relays_do_claims_are_prefixes_of_keys_that_no_other_live_relay_holds(
-    url: str, steps: list[Step]
-) -> None:
-    anyio.run(_play, url, steps, timedelta(0))
+def test_a_claim_has_prefixes_of_keys_that_no_other_live_relay_holds(url: str, steps: list[Step]) -> None:
+    anyio.run(_run_steps, url, steps, timedelta(0))
 
 
 @given(steps=steps_with_replays)
 @settings(max_examples=examples(30), deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
-def test_whatever_relays_do_a_replay_brings_back_each_sent_row_in_its_place(url: str, steps: list[Step]) -> None:
-    anyio.run(_play, url, steps, LEASE)
+def test_a_replay_restores_each_sent_row_at_its_position(url: str, steps: list[Step]) -> None:
+    anyio.run(_run_steps, url, steps, LEASE)
 
 
-async def _play(url: str, steps: list[Step], keep: timedelta) -> None:
+async def _run_steps(url: str, steps: list[Step], keep: timedelta) -> None:
     model = Model(sent={key: [] for key in KEYS} if keep else None)
     async with open_engine(url) as engine:
         await outbox.create_tables_async(engine, keep=True)
         await _clear(engine)
         store = SqlOutboxStore(engine, max_attempts=MAX_ATTEMPTS, keep=keep)
         for kind, *arguments in steps:
-            await PLAYS[kind](engine, store, model, *arguments)
+            await ACTIONS[kind](engine, store, model, *arguments)
         await _finish(engine, store, model)
 
 
@@ -152,7 +153,7 @@ async def _claim(_engine: AsyncEngine, store: SqlOutboxStore, model: Model, rela
     claimed = list(await store.claim(relay, limit=limit, lease=LEASE))
     assert len(claimed) <= limit
     model.check_claim(relay, claimed)
-    model.hands[relay] = claimed
+    model.claims[relay] = claimed
     model.current.add(relay)
     if claimed:
         model.live.add(relay)
@@ -161,27 +162,33 @@ async def _claim(_engine: AsyncEngine, store: SqlOutboxStore, model: Model, rela
 async def _settle(
     _engine: AsyncEngine, store: SqlOutboxStore, model: Model, relay: str, verdicts: Sequence[str]
 ) -> None:
-    """A relay reports, perhaps too late; of each key it sent up to its first failure."""
-    confirmed, rejected, stopped = [], [], set()
-    for number, one in enumerate(model.hands[relay]):
-        key, verdict = one.message.key, verdicts[number % len(verdicts)]
+    """Report each key's outcomes up to its first failure, possibly after the lease has expired.
+
+    The verdicts are `c` (confirmed), `r` (rejected), `t` (transient error) and `d` (in doubt).
+    """
+    confirmed = []
+    rejected = []
+    stopped = set()
+    for number, outbox_row in enumerate(model.claims[relay]):
+        key = outbox_row.message.key
+        verdict = verdicts[number % len(verdicts)]
         if key in stopped:
             continue
         if verdict == "c":
-            confirmed.append(one)
+            confirmed.append(outbox_row)
         else:
             stopped.add(key)
         if verdict in "rt":
             reason = RejectionReason.INVALID if verdict == "r" else RejectionReason.UNAVAILABLE
-            rejected.append((one, Rejection(one.message.id, reason, "no")))
-        model.judge(relay, one, verdict)
+            rejected.append((outbox_row, Rejection(outbox_row.message.id, reason, "no")))
+        model.record_verdict(relay, outbox_row, verdict)
     await store.settle(relay, confirmed=confirmed, rejected=rejected)
-    model.hands[relay] = []
+    model.claims[relay] = []
     model.live.discard(relay)
 
 
 async def _expire(engine: AsyncEngine, _store: SqlOutboxStore, model: Model, relay: str) -> None:
-    """The relay stands still for longer than its lease; what it has in hand it may still settle."""
+    """Expire a relay's lease. It may still settle its claim."""
     async with engine.begin() as connection:
         await connection.execute(update(OutboxLease).where(OutboxLease.owner == relay).values(until=0.0))
     model.live.discard(relay)
@@ -199,19 +206,19 @@ async def _replay(_engine: AsyncEngine, store: SqlOutboxStore, model: Model) -> 
     assert await store.replay(since=LEASE) == model.replay()
 
 
-PLAYS = {"add": _add, "claim": _claim, "settle": _settle, "expire": _expire, "due": _due, "replay": _replay}
+ACTIONS = {"add": _add, "claim": _claim, "settle": _settle, "expire": _expire, "due": _due, "replay": _replay}
 
 
 async def _finish(engine: AsyncEngine, store: SqlOutboxStore, model: Model) -> None:
-    """In the end everything that was neither confirmed nor parked goes, and nothing else; what was, is kept."""
+    """Check that exactly the unconfirmed and unparked rows are sent, and that all sent rows are retained."""
     for relay in RELAYS:
         await _expire(engine, store, model, relay)
     await _due(engine, store, model)
     left = {key: [row.number for row in rows] for key, rows in model.waiting.items()}
     sent: dict[str, list[int]] = {key: [] for key in KEYS}
     while rows := await store.claim("last", limit=5, lease=LEASE):
-        for one in rows:
-            sent[order_of(one).account].append(order_of(one).number)
+        for outbox_row in rows:
+            sent[order_of(outbox_row).account].append(order_of(outbox_row).number)
         await store.settle("last", confirmed=rows, rejected=[])
     assert sent == left
     if model.sent is not None:

@@ -9,6 +9,7 @@ from reliamq import outbox
 from reliamq.database import open_engine
 from reliamq.outbox import SqlOutboxStore, clock_steps
 from reliamq.spi import Rejection, RejectionReason
+from tests.support.databases import servers_in_full
 from tests.support.outbox import Recorder, add, drain
 from tests.support.servers.clock import postgresql_with_clock
 
@@ -25,6 +26,7 @@ async def leave_a_claim_and_a_retry(engine, store):
     assert await store.claim("gone", limit=10, lease=LEASE)
 
 
+@servers_in_full
 async def test_a_new_relay_does_not_wait_for_times_from_before_a_step_back(engine, store):
     await leave_a_claim_and_a_retry(engine, store)
     async with engine.begin() as connection:
@@ -38,6 +40,7 @@ async def test_a_new_relay_does_not_wait_for_times_from_before_a_step_back(engin
 
 
 @pytest.mark.server
+@pytest.mark.full
 async def test_a_running_relay_does_not_wait_for_times_from_before_a_step_back(monkeypatch):
     monkeypatch.setattr(clock_steps, "CHECK_SECONDS", 0.2)
 
@@ -54,7 +57,7 @@ async def test_a_running_relay_does_not_wait_for_times_from_before_a_step_back(m
     assert (publisher.numbers("rejected"), publisher.numbers("claimed")) == ([1], [2])
 
 
-async def test_a_new_relay_leaves_a_somewhat_longer_claim_alone(engine, store):
+async def test_a_new_relay_does_not_shorten_a_plausible_lease(engine, store):
     await add(engine, ("claimed", 1))
     assert await store.claim("slow", limit=10, lease=timedelta(seconds=60))
     held_until = text("SELECT until FROM reliamq_outbox_lease WHERE owner = 'slow'")

@@ -14,7 +14,8 @@ from reliamq import outbox
 from reliamq.outbox import SqlOutboxStore
 from tests.core.schedules.conftest import DAY, PAST, add, order, sent
 from tests.support.connections import all_connections, server_connections, transaction, wait_for_blocked
-from tests.support.outbox import Booking, Order, every_driver, orders
+from tests.support.databases import asyncpg_in_full
+from tests.support.outbox import Booking, Order, orders
 
 pytestmark = pytest.mark.anyio
 now_and_delayed = pytest.mark.parametrize("when", [{}, {"at": PAST}], ids=["now", "delayed"])
@@ -25,7 +26,7 @@ async def pending_numbers(engine: AsyncEngine) -> list[int]:
     return [Order.model_validate_json(row.message.body).number for row in rows]
 
 
-@every_driver
+@asyncpg_in_full
 @now_and_delayed
 async def test_a_duplicate_raises_a_short_integrity_error(engine: AsyncEngine, when: dict[str, Any]) -> None:
     await add(engine, "mail-7", **when)
@@ -74,7 +75,7 @@ async def test_an_ignored_duplicate_keeps_the_first_message(engine: AsyncEngine,
     assert await SqlOutboxStore(engine).later() == 1
 
 
-@every_driver
+@asyncpg_in_full
 @now_and_delayed
 async def test_a_flush_that_ignores_duplicates_keeps_the_order(engine: AsyncEngine, when: dict[str, Any]) -> None:
     await add(engine, "old", **when)
@@ -103,6 +104,7 @@ async def test_the_option_applies_only_to_its_own_message(engine: AsyncEngine) -
 
 
 @server_connections
+@pytest.mark.full
 async def test_a_concurrent_duplicate_is_ignored(engine: AsyncEngine, database: str, kind: str) -> None:
     async def add_again() -> None:
         async with transaction(kind, engine, database) as second:

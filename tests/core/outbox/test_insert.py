@@ -1,4 +1,4 @@
-"""Messages join the transactions of asynchronous plain connections and of Django's (O1)."""
+"""Messages join the transactions of async driver connections and of Django (O1)."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ pytestmark = pytest.mark.anyio
 
 @pytest.fixture
 def database(postgresql_url: str) -> str:
-    """With the outbox's tables."""
+    """A PostgreSQL database with the outbox's tables."""
     return with_tables(postgresql_url.replace("postgresql:", "postgresql+psycopg:")) and postgresql_url
 
 
@@ -39,11 +39,11 @@ def with_tables(url: str) -> str:
 
 
 async def sent(url: str) -> list[tuple[str, int]]:
-    """Ids and numbers of what a relay sends."""
+    """Return the id and number of each message that a relay sends."""
     recorder = Recorder()
     async with open_engine(url) as engine:
         await drain(SqlOutboxStore(engine), recorder)
-    return [(one.id, Order.model_validate_json(one.body).number) for one in recorder.stored]
+    return [(message.id, Order.model_validate_json(message.body).number) for message in recorder.stored]
 
 
 def order(number: int) -> Order:
@@ -89,7 +89,7 @@ async def test_an_asynchronous_connection_without_a_transaction_is_refused(datab
     assert await sent(database) == []
 
 
-async def test_a_connection_of_the_other_kind_is_refused_with_what_to_do(database: str) -> None:
+async def test_the_error_for_mixing_sync_and_async_names_the_fix(database: str) -> None:
     connection = await asyncpg.connect(database)
     with pytest.raises(ConfigurationError, match="insert_async"):
         outbox.insert(connection, orders, order(1))
@@ -99,10 +99,10 @@ async def test_a_connection_of_the_other_kind_is_refused_with_what_to_do(databas
 
 
 @pytest.mark.xdist_group("mysql")
-def test_a_transaction_that_was_begun_on_a_connection_in_autocommit_mode_is_joined(mysql_url: str) -> None:
-    place = make_url(with_tables(mysql_url.replace("mysql:", "mysql+pymysql:")))
-    socket = str(place.query["unix_socket"])
-    with pymysql.connect(unix_socket=socket, user="root", database=place.database, autocommit=True) as connection:
+def test_a_message_joins_an_explicit_transaction_on_an_autocommit_connection(mysql_url: str) -> None:
+    parsed = make_url(with_tables(mysql_url.replace("mysql:", "mysql+pymysql:")))
+    socket = str(parsed.query["unix_socket"])
+    with pymysql.connect(unix_socket=socket, user="root", database=parsed.database, autocommit=True) as connection:
         with pytest.raises(TransactionRequired, match="begin a transaction"):
             outbox.insert(connection, orders, order(1))
         connection.begin()
@@ -126,13 +126,13 @@ def django_database(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[
         values: dict[str, Any] = {"ENGINE": "django.db.backends.sqlite3", "NAME": f"{tmp_path}/django.db"}
     else:
         url = request.getfixturevalue("database")
-        place = make_url(url)
+        parsed = make_url(url)
         values = {
             "ENGINE": "django.db.backends.postgresql",
-            "NAME": place.database,
-            "HOST": place.host or place.query["host"],
+            "NAME": parsed.database,
+            "HOST": parsed.host or parsed.query["host"],
         }
-        values |= {"PORT": place.port, "USER": place.username, "PASSWORD": place.password}
+        values |= {"PORT": parsed.port, "USER": parsed.username, "PASSWORD": parsed.password}
     if not settings.configured:
         settings.configure(DATABASES={})
         django.setup()

@@ -4,13 +4,16 @@ import uuid
 
 import anyio
 import pytest
-from sqlalchemy import event, func, insert, select, text
+from sqlalchemy import event, func, insert, select
 from sqlalchemy.exc import IntegrityError
 
 from reliamq import Reliamq, Settings, outbox
 from reliamq.outbox import OutboxMessage
 from reliamq.outbox.wakeup import register_wakeup
+from tests.support.connections import wait_for_blocked
+from tests.support.databases import servers_in_full
 from tests.support.outbox import Booking, Order, orders, unordered
+from tests.support.timeouts import TIMEOUT_SECONDS
 
 pytestmark = pytest.mark.anyio
 ORDER = Order(account="a", number=1)
@@ -32,7 +35,7 @@ async def select_all(engine, *columns):
 async def test_the_row_equals_that_of_a_flush_and_wakes_the_relay(app, engine, topic):
     flushes = []
 
-    with register_wakeup() as wakeup, anyio.fail_after(60):
+    with register_wakeup() as wakeup, anyio.fail_after(TIMEOUT_SECONDS):
         async with app.transaction() as session:
             event.listen(session.sync_session, "after_flush", lambda *_: flushes.append(True))
             outbox.add(session, topic, ORDER, id="direct", headers={"h": "ü"})
@@ -62,6 +65,7 @@ async def test_an_error_rolls_back_the_business_change(app, engine):
         assert await session.scalar(select(func.count()).select_from(Booking)) == 0
 
 
+@servers_in_full
 async def test_a_message_that_a_commit_listener_adds_follows_it(app, engine):
     async with app.transaction() as session:
         event.listen(session.sync_session, "before_commit", lambda _: outbox.add(session, orders, ORDER, id="second"))
@@ -71,7 +75,7 @@ async def test_a_message_that_a_commit_listener_adds_follows_it(app, engine):
 
 
 @pytest.mark.parametrize("database", ["psycopg"], indirect=True)
-async def test_it_waits_for_the_lock_of_its_key(app, engine):
+async def test_the_insert_waits_for_the_lock_of_its_key(app, engine):
     """O3"""
 
     async def add_second():
@@ -82,9 +86,7 @@ async def test_it_waits_for_the_lock_of_its_key(app, engine):
         outbox.add(holder, orders, ORDER, id="first")
         await holder.flush()
         tasks.start_soon(add_second)
-        with anyio.fail_after(60):
-            while not await holder.scalar(text("SELECT count(*) FROM pg_locks WHERE NOT granted")):
-                await anyio.sleep(0.01)
+        await wait_for_blocked(engine)
         outbox.add(holder, orders, ORDER, id="also first")
 
     assert await select_all(engine, OutboxMessage.message_id) == [("first",), ("also first",), ("second",)]

@@ -1,4 +1,4 @@
-"""Rows that come all the time, but only a few at once, wait neither for other keys nor for a pause."""
+"""Claims under a low but steady message rate."""
 
 from __future__ import annotations
 
@@ -17,22 +17,22 @@ from tests.support.waiting import eventually
 pytestmark = pytest.mark.anyio
 
 
-async def test_a_key_that_was_just_served_does_not_wait_behind_every_new_one(
-    engine: AsyncEngine, store: SqlOutboxStore
-) -> None:
+async def test_a_recently_served_key_does_not_wait_behind_new_keys(engine: AsyncEngine, store: SqlOutboxStore) -> None:
     for number in range(5):
-        new = await add(engine, ("anna", number), *((f"account-{number}-{one}", 0) for one in range(3 * number)))
+        new = await add(engine, ("anna", number), *((f"account-{number}-{index}", 0) for index in range(3 * number)))
         rows = await store.claim("one", limit=1000, lease=timedelta(seconds=30))
         await store.settle("one", confirmed=rows, rejected=())
 
-        assert sorted(one.message.id for one in rows) == sorted(new)
+        assert sorted(row.message.id for row in rows) == sorted(new)
 
 
-async def test_a_backlog_that_follows_a_trickle_is_shared_again(engine: AsyncEngine, store: SqlOutboxStore) -> None:
+async def test_a_backlog_after_a_period_of_low_traffic_is_shared_between_relays(
+    engine: AsyncEngine, store: SqlOutboxStore
+) -> None:
     lease = timedelta(seconds=30)
     await add(engine, ("anna", 1))
     await store.settle("one", confirmed=await store.claim("one", limit=50, lease=lease), rejected=())
-    await add(engine, *((f"account-{one}", 0) for one in range(300)))
+    await add(engine, *((f"account-{index}", 0) for index in range(300)))
     await store.settle("one", confirmed=await store.claim("one", limit=50, lease=lease), rejected=())
 
     assert await store.claim("one", limit=50, lease=lease)
@@ -40,14 +40,14 @@ async def test_a_backlog_that_follows_a_trickle_is_shared_again(engine: AsyncEng
 
 
 @pytest.mark.parametrize("database", ["psycopg"], indirect=True)
-async def test_even_a_lone_row_is_read_without_a_lock_that_a_frozen_relay_would_keep(
+async def test_a_single_row_is_read_without_holding_a_lease_lock(
     engine: AsyncEngine, sync_engine: Engine, store: SqlOutboxStore
 ) -> None:
     await add(engine, ("anna", 1))
     unlocked = []
 
     @event.listens_for(engine.sync_engine, "before_cursor_execute")
-    def look(_connection: object, _cursor: object, statement: str, *_: object) -> None:
+    def count_unlocked(_connection: object, _cursor: object, statement: str, *_: object) -> None:
         if ".body" in statement:
             with sync_engine.connect() as other:
                 unlocked.append(len(other.execute(text("TABLE reliamq_outbox_lease FOR UPDATE SKIP LOCKED")).all()))
@@ -57,14 +57,15 @@ async def test_even_a_lone_row_is_read_without_a_lock_that_a_frozen_relay_would_
 
 
 @pytest.mark.parametrize("database", ["sqlite"], indirect=True)
-async def test_a_relay_whose_deadline_is_shorter_than_the_pause_sends_all_the_same(
+@pytest.mark.usefixtures("virtual_time")
+async def test_a_relay_sends_although_its_deadline_is_shorter_than_the_linger_time(
     engine: AsyncEngine, store: SqlOutboxStore
 ) -> None:
     await add(engine, ("anna", 1))
     rows = await store.claim("earlier", limit=1000, lease=timedelta(seconds=30))
     await store.settle("earlier", confirmed=rows, rejected=())
     await add(engine, ("anna", 2))
-    await anyio.sleep(0.5)  # a trickle that has lasted so long has the longest pause
+    await anyio.sleep(0.5)  # after this long, the linger time is at its maximum
     recorder = Recorder()
 
     async def is_sent() -> bool:

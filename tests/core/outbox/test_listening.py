@@ -1,4 +1,4 @@
-"""Relays elsewhere are told by PostgreSQL, and poll all the same."""
+"""PostgreSQL's LISTEN and NOTIFY wake the relays of other processes."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ from tests.support.outbox import Order, Recorder, orders
 from tests.support.servers.closed_port import CLOSED_ADDRESS
 from tests.support.waiting import eventually
 
-from .test_wakeup import is_sent, sleepy
+from .test_wakeup import idle_relay, wait_for_sent
 
 pytestmark = pytest.mark.anyio
 
 
 @pytest.fixture
-async def told(postgresql_url: str) -> AsyncIterator[AsyncEngine]:
-    """A database with the trigger, and somebody who listens."""
+async def listening_engine(postgresql_url: str) -> AsyncIterator[AsyncEngine]:
+    """An engine on a database with the trigger and a listener."""
     async with open_engine(postgresql_url) as engine:
         await outbox.create_tables_async(engine)
         await outbox.create_notify_trigger_async(engine)
@@ -43,35 +43,35 @@ async def _listens(engine: AsyncEngine) -> bool:
 
 
 def commit_elsewhere(url: str, number: int) -> None:
-    """As another process would: nobody here is woken by it."""
+    """Commit a message without the in-process wakeup, like another process."""
     with psycopg.connect(url) as connection:
         outbox.insert(connection, orders, Order(account="a", number=number))
 
 
-async def test_a_relay_is_told_of_what_commits_elsewhere(told: AsyncEngine, postgresql_url: str) -> None:
+async def test_a_commit_in_another_process_wakes_the_relay(listening_engine: AsyncEngine, postgresql_url: str) -> None:
     recorder = Recorder()
-    async with sleepy(outbox.SqlOutboxStore(told), recorder):
+    async with idle_relay(outbox.SqlOutboxStore(listening_engine), recorder):
         commit_elsewhere(postgresql_url, 1)
-        await is_sent(recorder, 1)
+        await wait_for_sent(recorder, 1)
         commit_elsewhere(postgresql_url, 2)
-        await is_sent(recorder, 1, 2)
+        await wait_for_sent(recorder, 1, 2)
 
 
-async def test_whoever_listens_comes_back_when_the_connection_was_ended(told: AsyncEngine, postgresql_url: str) -> None:
+async def test_the_listener_reconnects(listening_engine: AsyncEngine, postgresql_url: str) -> None:
     recorder = Recorder()
-    async with sleepy(outbox.SqlOutboxStore(told), recorder):
+    async with idle_relay(outbox.SqlOutboxStore(listening_engine), recorder):
         with psycopg.connect(postgresql_url, autocommit=True) as connection:
             ended = connection.execute(
                 "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity WHERE query LIKE 'LISTEN%'"
             ).fetchone()
         assert ended == (1,)
-        commit_elsewhere(postgresql_url, 1)  # while nobody listens: it is looked for when somebody does
-        await is_sent(recorder, 1)
+        commit_elsewhere(postgresql_url, 1)  # the notification is lost, so the relay polls after reconnecting
+        await wait_for_sent(recorder, 1)
         commit_elsewhere(postgresql_url, 2)
-        await is_sent(recorder, 1, 2)
+        await wait_for_sent(recorder, 1, 2)
 
 
-async def test_the_trigger_can_be_taken_away_and_made_again(postgresql_url: str) -> None:
+async def test_creating_and_dropping_the_trigger_is_idempotent(postgresql_url: str) -> None:
     engine = create_engine(postgresql_url.replace("postgresql:", "postgresql+psycopg:"))
     outbox.create_tables(engine)
     for _ in range(2):
@@ -84,26 +84,22 @@ async def test_the_trigger_can_be_taken_away_and_made_again(postgresql_url: str)
     engine.dispose()
 
 
-async def test_whoever_listens_tries_each_host_of_the_url(caplog: pytest.LogCaptureFixture) -> None:
-    """SQLAlchemy writes several hosts in another way than PostgreSQL, which took the port for a part of the name."""
-    asked = anyio.Event()
+async def test_the_listener_tries_each_host_of_the_url(caplog: pytest.LogCaptureFixture) -> None:
+    """SQLAlchemy and libpq have different syntaxes for several hosts."""
+    connected = anyio.Event()
 
-    def ask(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        asked.set()
+    def accept(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        connected.set()
         writer.close()
 
-    async with await asyncio.start_server(ask, "127.0.0.1") as server:
+    async with await asyncio.start_server(accept, "127.0.0.1") as server:
         port = server.sockets[0].getsockname()[1]
         async with listening(f"postgresql://postgres@/postgres?host={CLOSED_ADDRESS}&host=127.0.0.1:{port}"):
-            with anyio.fail_after(20):
-                await asked.wait()
-                while (
-                    "only polls for now" not in caplog.text
-                ):  # else a connection that is being made would be left open
-                    await anyio.sleep(0.01)
+            await eventually(connected.is_set)
+            await eventually(lambda: "only polls for now" in caplog.text)  # else a half-open connection would leak
 
 
-async def test_a_relay_that_is_to_listen_to_another_database_says_so(tmp_path: object) -> None:
+async def test_listening_requires_postgresql(tmp_path: object) -> None:
     settings = Settings(broker="memory://", database=f"sqlite:///{tmp_path}/o.db", relay=RelaySettings(listen=True))
     app = Reliamq(settings)
     async with app:

@@ -1,33 +1,33 @@
-"""A broker loses what it confirmed; after a replay every effect has happened exactly once (O7)."""
+"""After a broker loses confirmed messages, a replay results in exactly-once effects (O7)."""
 
 from __future__ import annotations
 
 from datetime import timedelta
 from pathlib import Path
 
-import anyio
 import pytest
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 
 from reliamq import ConfigurationError, Reliamq, outbox
 from reliamq.handlers import Backoff
-from reliamq.settings import OutboxSettings, RelaySettings, Settings, WorkerSettings
+from reliamq.settings import OutboxSettings, RelaySettings, Settings
+from tests.support.databases import servers_in_full
 from tests.support.outbox import Order, running
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
-HOUR, DAY = timedelta(hours=1), timedelta(days=1)
+HOUR = timedelta(hours=1)
+DAY = timedelta(days=1)
 ORDERS = 60
 
 
 def make_app(folder: Path, database: str, *, keep: timedelta = DAY, effects: bool = True) -> Reliamq:
-    """An application whose handler writes down each order that it applies."""
+    """Return an application whose handler inserts a row for each order."""
     settings = Settings(
         broker=f"embedded:///{folder}/broker.db",
         database=database,
         outbox=OutboxSettings(keep=keep),
-        worker=WorkerSettings(lease=timedelta(seconds=2)),
         relay=RelaySettings(poll=timedelta(milliseconds=10)),
     )
     app = Reliamq(settings)
@@ -36,18 +36,18 @@ def make_app(folder: Path, database: str, *, keep: timedelta = DAY, effects: boo
     async def apply(order: Order, session: AsyncSession) -> None:
         await session.execute(text("INSERT INTO effect VALUES (:number)"), {"number": order.number})
 
-    async def note(order: Order) -> None:
+    async def ignore(order: Order) -> None:
         del order
 
     if effects:
         app.handler(orders, group="accounts", effects="transaction", concurrency=8)(apply)
     else:
-        app.handler(orders, group="accounts", effects="repeatable")(note)
+        app.handler(orders, group="accounts", effects="repeatable")(ignore)
     return app
 
 
 async def place(app: Reliamq, engine: AsyncEngine, first: int, last: int) -> None:
-    """Orders of three accounts, each in a transaction of its own."""
+    """Place orders for three accounts, each in its own transaction."""
     for number in range(first, last):
         async with AsyncSession(engine) as session, session.begin():
             outbox.add(session, app.topics["orders"], Order(account="abc"[number % 3], number=number))
@@ -60,19 +60,25 @@ async def effects(engine: AsyncEngine) -> list[int]:
 
 @pytest.fixture
 async def ledger(engine: AsyncEngine) -> AsyncEngine:
-    """The database with a table that takes an effect twice, so that it can be seen."""
+    """An engine with a table of effects. It has no unique constraint, so duplicates are visible."""
     async with engine.begin() as connection:
         await connection.execute(text("CREATE TABLE effect (number INTEGER)"))
     return engine
 
 
-async def test_a_replay_brings_every_effect_to_exactly_one(ledger: AsyncEngine, database: str, tmp_path: Path) -> None:
-    """A third is applied and a third waits at the broker when all that it has is lost; a third comes after that."""
+@servers_in_full
+async def test_after_a_replay_every_effect_is_applied_exactly_once(
+    ledger: AsyncEngine, database: str, tmp_path: Path
+) -> None:
+    """When the broker loses its data, a third of the orders is applied, a third is pending, and a third is unsent."""
 
     async def applied(least: int) -> bool:
         return len(await effects(ledger)) >= least
 
-    async def nothing_waits() -> bool:
+    async def is_consumed() -> bool:
+        return [group.unfinished for group in (await app.status()).groups] == [0]
+
+    async def is_outbox_empty() -> bool:
         async with app.outbox_store() as store:
             return (await store.status()).waiting == 0
 
@@ -83,7 +89,7 @@ async def test_a_replay_brings_every_effect_to_exactly_one(ledger: AsyncEngine, 
             await eventually(lambda: applied(ORDERS // 3))
         await place(app, ledger, ORDERS // 3, 2 * ORDERS // 3)
         async with running(app.run_relay):
-            await eventually(nothing_waits)
+            await eventually(is_outbox_empty)
     for file in tmp_path.glob("broker.db*"):
         file.unlink()
 
@@ -95,21 +101,20 @@ async def test_a_replay_brings_every_effect_to_exactly_one(ledger: AsyncEngine, 
             assert await effects(ledger) == [*range(ORDERS // 3), *range(2 * ORDERS // 3, ORDERS)]  # a third is lost
             assert await store.replay(since=HOUR) >= 2 * ORDERS // 3
             await eventually(lambda: applied(ORDERS))
-            await eventually(nothing_waits)
+            await eventually(is_outbox_empty)
             await store.replay(since=HOUR)  # once more than needed
-            await eventually(nothing_waits)
-            await anyio.sleep(0.5)  # what comes twice would come now
+            await eventually(is_outbox_empty)
+            await eventually(is_consumed)
 
     assert await effects(ledger) == list(range(ORDERS))
 
 
-async def test_an_application_whose_processed_ids_go_before_its_kept_rows_is_refused(
-    database: str, tmp_path: Path
-) -> None:
-    """I5: a row that is sent again after its id was forgotten would take effect twice."""
+@servers_in_full
+async def test_an_inbox_window_shorter_than_the_outbox_retention_is_refused(database: str, tmp_path: Path) -> None:
+    """I5: a message that is replayed after its id has expired would be applied twice."""
     longest = Backoff().longest()
-    fine = DAY * 7 - longest  # 14 days of processed ids, 7 of which for dead letters
-    refused = make_app(tmp_path, database, keep=fine + timedelta(seconds=1))
+    longest_retention = DAY * 7 - longest  # 14 days of processed ids, 7 of which for dead letters
+    refused = make_app(tmp_path, database, keep=longest_retention + timedelta(seconds=1))
 
     with pytest.raises(
         ConfigurationError, match=r"worker\.processed_window is 14 days.*outbox\.keep.*at least 14 days"
@@ -117,6 +122,9 @@ async def test_an_application_whose_processed_ids_go_before_its_kept_rows_is_ref
         async with refused:
             pass
 
-    for app in (make_app(tmp_path, database, keep=fine), make_app(tmp_path, database, keep=30 * DAY, effects=False)):
+    for app in (
+        make_app(tmp_path, database, keep=longest_retention),
+        make_app(tmp_path, database, keep=30 * DAY, effects=False),
+    ):
         async with app:
             pass

@@ -13,7 +13,7 @@ from tests.support.connections import transaction, wait_for_blocked
 from tests.support.outbox import Order, add, orders
 
 pytestmark = [pytest.mark.anyio, pytest.mark.parametrize("database", ["psycopg"], indirect=True)]
-MOST_LOCKS = 1_600
+MAX_LOCKS = 1_600
 """1,000 keys, and 256 groups in two lock modes."""
 
 
@@ -35,6 +35,7 @@ async def advisory_locks(engine: AsyncEngine) -> int:
 
 @pytest.mark.parametrize("kind", ["dbapi", "asyncpg"])
 @pytest.mark.parametrize("keys", [2_000, pytest.param(20_000, marks=pytest.mark.soak)])
+@pytest.mark.full
 async def test_single_inserts_hold_a_bounded_number_of_locks(
     engine: AsyncEngine, database: str, kind: str, keys: int
 ) -> None:
@@ -42,20 +43,22 @@ async def test_single_inserts_hold_a_bounded_number_of_locks(
         for key in range(keys):
             await bulk.add(orders, order(key))
 
-        assert await advisory_locks(engine) < MOST_LOCKS
+        assert await advisory_locks(engine) < MAX_LOCKS
 
 
+@pytest.mark.full
 async def test_repeated_flushes_add_20000_keys_and_keep_each_locked(engine: AsyncEngine) -> None:
     """O3"""
     async with AsyncSession(engine) as bulk, bulk.begin():
         await add_in_flushes(bulk, range(20_000))
-        assert await advisory_locks(engine) < MOST_LOCKS
+        assert await advisory_locks(engine) < MAX_LOCKS
 
         adding = asyncio.create_task(add(engine, ("key-19999", 1)))
         await wait_for_blocked(engine)
     await adding
 
 
+@pytest.mark.full
 async def test_a_writer_that_waits_for_a_key_does_not_deadlock_a_bulk_transaction(engine: AsyncEngine) -> None:
     async with AsyncSession(engine) as bulk, bulk.begin():
         await add_in_flushes(bulk, range(10))

@@ -16,6 +16,7 @@ from reliamq.database import MYSQL as MYSQL_DIALECTS, pinging
 from tests.support.databases import MYSQL
 from tests.support.servers.cluster import free_ports
 from tests.support.servers.postgresql import PORTS, PostgresqlServer, run_postgresql
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.anyio
 on_servers = pytest.mark.parametrize("database", ["psycopg", "asyncpg", MYSQL], indirect=True)
@@ -28,19 +29,19 @@ def every_use_is_recent(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pinging, "RECENT_SECONDS", inf)
 
 
-def number_of(connection: Connection) -> int:
+def connection_id(connection: Connection) -> int:
     is_mysql = connection.dialect.name in MYSQL_DIALECTS
     return connection.scalar(text("SELECT connection_id()" if is_mysql else "SELECT pg_backend_pid()"))
 
 
-def end(connection: Connection, number: int) -> None:
-    """Let the server end another connection, and wait until it has."""
+def terminate(connection: Connection, number: int) -> None:
+    """Terminate another connection, and wait until it is gone."""
     if connection.dialect.name not in MYSQL_DIALECTS:
         connection.execute(text(f"SELECT pg_terminate_backend({number}, 5000)"))
         return
     connection.execute(text(f"KILL {number}"))
-    while connection.scalar(text(f"SELECT count(*) FROM information_schema.processlist WHERE id = {number}")):
-        pass
+    is_connected = text(f"SELECT count(*) FROM information_schema.processlist WHERE id = {number}")
+    wait_until(lambda: not connection.scalar(is_connected))
 
 
 @on_servers
@@ -49,25 +50,25 @@ async def test_a_connection_that_the_server_ended_right_after_its_use_is_replace
     engine: AsyncEngine, sync_engine: Engine, seconds: float
 ) -> None:
     async with engine.connect() as connection:
-        number = await connection.run_sync(number_of)
+        number = await connection.run_sync(connection_id)
     with sync_engine.connect() as other:
-        end(other, number)
+        terminate(other, number)
     if seconds:
         await anyio.sleep(seconds)
 
     async with engine.connect() as connection:
-        assert await connection.run_sync(number_of) != number
+        assert await connection.run_sync(connection_id) != number
 
 
 @on_servers
-async def test_so_is_a_connection_of_a_synchronous_driver(engine: AsyncEngine, sync_engine: Engine) -> None:
+async def test_a_terminated_connection_of_a_sync_driver_is_replaced(engine: AsyncEngine, sync_engine: Engine) -> None:
     with sync_engine.connect() as connection:
-        number = number_of(connection)
+        number = connection_id(connection)
     async with engine.connect() as other:
-        await other.run_sync(end, number)
+        await other.run_sync(terminate, number)
 
     with sync_engine.connect() as connection:
-        assert number_of(connection) != number
+        assert connection_id(connection) != number
 
 
 @pytest.fixture(scope="module")
@@ -77,7 +78,7 @@ def tcp_server() -> Iterator[PostgresqlServer]:
         yield server
 
 
-@pytest.mark.server
+@pytest.mark.full("postgresql")
 @pytest.mark.xdist_group("pinging")
 class TestOverTcp:
     @pytest.fixture(params=["psycopg", "asyncpg"])
@@ -92,7 +93,7 @@ class TestOverTcp:
     ) -> None:
         monkeypatch.setattr(pinging, "RECENT_SECONDS", inf if is_recent else 0)
         async with engine.begin() as connection:
-            number = await connection.run_sync(number_of)
+            number = await connection.run_sync(connection_id)
 
         async with engine.connect():
             with sync_engine.connect() as other:
@@ -116,7 +117,7 @@ class TestOverTcp:
         async with engine.begin() as connection:
             driver: Any = (await connection.get_raw_connection()).driver_connection
             await driver.add_listener("news", lambda *_: received.set())
-            number = await connection.run_sync(number_of)
+            number = await connection.run_sync(connection_id)
         with sync_engine.begin() as other:
             other.execute(text("NOTIFY news"))
         await received.wait()

@@ -1,4 +1,4 @@
-"""A row that its broker refuses holds up nobody but its key (O5)."""
+"""A row that the broker rejects blocks only its own key (O5)."""
 
 from __future__ import annotations
 
@@ -15,15 +15,18 @@ from reliamq.outbox import OutboxMessage, SqlOutboxStore
 from reliamq.outbox.table import columns_of
 from reliamq.spi import Durability, GroupSpec, TopicSpec
 from reliamq.topics import Topic
-from tests.support.outbox import Order, relaying
-from tests.support.waiting import eventually
+from tests.support.outbox import Order, relaying, wait_for_backlog
+from tests.support.timeouts import TIMEOUT_SECONDS
 
 pytestmark = pytest.mark.anyio
-ROWS, POISON, LIMIT = 10_000, 5_000, 1_000
+ROWS = 10_000
+POISON = 5_000
+LIMIT = 1_000
 topic = Topic("orders", Order, key=lambda order: order.account)
 
 
-async def test_among_ten_thousand_rows_one_that_is_refused_is_parked_with_its_error_and_the_others_are_sent(
+@pytest.mark.full
+async def test_one_rejected_row_among_ten_thousand_is_parked_and_the_others_are_sent(
     engine: AsyncEngine, tmp_path: Path
 ) -> None:
     messages = [
@@ -38,8 +41,7 @@ async def test_among_ten_thousand_rows_one_that_is_refused_is_parked_with_its_er
     async with backend.storage() as storage, backend.publisher() as publisher:
         await storage.declare([spec])
         async with relaying(store, publisher, batch=500):
-            await eventually(lambda: _waiting(store, 1), seconds=60)
-            await eventually(lambda: _waiting(store, 0), seconds=60)
+            await wait_for_backlog(store, 0)
             (parked,) = await store.parked(limit=10)
             assert parked.row.message.id == messages[POISON].id
             assert "too-large" in parked.error
@@ -47,17 +49,13 @@ async def test_among_ten_thousand_rows_one_that_is_refused_is_parked_with_its_er
 
             await storage.declare([TopicSpec("orders", spec.groups, Durability.DEVELOPMENT, max_message_bytes=9_999)])
             assert await store.requeue([messages[POISON].id]) == 1
-            await eventually(lambda: _waiting(store, 0), seconds=60)
+            await wait_for_backlog(store, 0)
         assert await store.parked(limit=10) == []
 
     numbers: list[int] = []
     async with backend.subscription("orders", "g", lease=timedelta(seconds=30)) as subscription:
-        with anyio.fail_after(60):
+        with anyio.fail_after(TIMEOUT_SECONDS):
             while len(numbers) < ROWS:
                 found = await subscription.receive(ROWS, max_bytes=1 << 26, wait=timedelta(seconds=1))
-                numbers += [Order.model_validate_json(one.message.body).number for one in found]
+                numbers += [Order.model_validate_json(delivery.message.body).number for delivery in found]
     assert sorted(numbers) == list(range(ROWS))
-
-
-async def _waiting(store: SqlOutboxStore, at_most: int) -> bool:
-    return (await store.status()).waiting <= at_most

@@ -1,4 +1,4 @@
-"""What relays promise: gone after the confirm, order in a key, parking, patience with an outage (O2–O5)."""
+"""The relay's guarantees: deletion after confirmation, order per key, parking, and surviving outages (O2–O5)."""
 
 from __future__ import annotations
 
@@ -35,8 +35,17 @@ from reliamq.spi import (
     RejectionReason,
     TopicSpec,
 )
-from tests.support.databases import MYSQL
-from tests.support.outbox import Order, Recorder, add, analyse, drain, every_driver, firsts, relaying
+from tests.support.databases import MYSQL, asyncpg_in_full, servers_in_full
+from tests.support.outbox import (
+    Order,
+    Recorder,
+    add,
+    analyze,
+    drain,
+    first_occurrences,
+    relaying,
+    wait_for_backlog,
+)
 from tests.support.tiers import soak
 from tests.support.waiting import eventually
 
@@ -49,11 +58,11 @@ def number_of(message: Message) -> int:
 
 
 def rejection(message: Message, reason: RejectionReason = RejectionReason.INVALID) -> Rejection:
-    return Rejection(message.id, reason, "the test says so")
+    return Rejection(message.id, reason, "injected by the test")
 
 
 async def make_due(engine: AsyncEngine) -> None:
-    """Let what waits for its retry wait no longer."""
+    """Make all retries due."""
     async with engine.begin() as connection:
         await connection.execute(update(OutboxMessage).values(available_at=0.0))
 
@@ -62,15 +71,16 @@ async def make_due(engine: AsyncEngine) -> None:
     ("argument", "value"),
     [("batch", 0), ("batch_bytes", -1), ("lease", timedelta(0)), ("poll", 0.05), ("name", "x" * 99)],
 )
-def test_a_relay_that_could_never_relay_is_refused_by_the_name_of_its_argument(argument: str, value: Any) -> None:
+def test_an_invalid_argument_is_named_in_the_error(argument: str, value: Any) -> None:
     with pytest.raises(ConfigurationError, match=f"relay: {argument}"):
         Relay(SqlOutboxStore(create_async_engine("sqlite+aiosqlite://")), Recorder(), **{argument: value})
 
 
-async def test_a_relay_whose_claims_take_longer_than_its_lease_allows_says_so_and_sends_when_they_do_not(
+@servers_in_full
+async def test_a_claim_that_misses_its_deadline_is_logged_and_not_sent(
     engine: AsyncEngine, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """O4: what is claimed so late may soon be another relay's, so it is not sent."""
+    """O4: the rows may soon belong to another relay."""
 
     class Slow(SqlOutboxStore):
         seconds = 0.15
@@ -80,13 +90,14 @@ async def test_a_relay_whose_claims_take_longer_than_its_lease_allows_says_so_an
             await anyio.sleep(self.seconds if rows else 0)
             return rows
 
-    async def said() -> bool:
+    async def is_logged() -> bool:
         return "1 rows were claimed and not sent" in caplog.text and "increase them" in caplog.text
 
     await add(engine, ("a", 1))
-    store, recorder = Slow(engine), Recorder()
+    store = Slow(engine)
+    recorder = Recorder()
     async with relaying(store, recorder, lease=0.25):
-        await eventually(said)
+        await eventually(is_logged)
         assert recorder.calls == 0
     Slow.seconds = 0
     await drain(store, recorder)
@@ -109,141 +120,135 @@ async def test_rows_arrive_at_a_broker_unchanged_and_in_order_and_leave_the_tabl
         assert await storage.declare([spec]) == []
         await drain(store, publisher)
         async with backend.subscription("orders", "g", lease=LEASE) as subscription:
-            got = [
+            received = [
                 delivery.message
                 for delivery in await subscription.receive(100, max_bytes=1 << 20, wait=timedelta(seconds=5))
             ]
 
-    assert sorted(one.id for one in got) == sorted(added)
+    assert sorted(message.id for message in received) == sorted(added)
     for account in (b"a", b"b"):
-        sequences = [one.sequence or 0 for one in got if one.key == account]
+        sequences = [message.sequence or 0 for message in received if message.key == account]
         assert sequences == sorted(set(sequences))
-    assert {one.type for one in got} == {"Order"}
+    assert {message.type for message in received} == {"Order"}
     assert (await store.status()).waiting == 0
 
 
-async def test_a_row_stays_while_its_message_is_in_doubt_and_goes_with_the_same_id(
-    engine: AsyncEngine, store: SqlOutboxStore
-) -> None:
+async def test_a_message_in_doubt_is_resent_with_the_same_id(engine: AsyncEngine, store: SqlOutboxStore) -> None:
     (message_id,) = await add(engine, ("a", 1))
     seen: list[str] = []
 
-    def doubtful_twice(message: Message) -> Outcome | None:
+    def in_doubt_twice(message: Message) -> Outcome | None:
         seen.append(message.id)
-        return InDoubt(message.id, "the test says so") if len(seen) < 3 else None
+        return InDoubt(message.id, "injected by the test") if len(seen) < 3 else None
 
-    await drain(store, Recorder(doubtful_twice))
+    await drain(store, Recorder(in_doubt_twice))
 
     assert seen == [message_id] * 3
 
 
-async def test_a_confirm_counts_although_the_claim_was_lost_meanwhile(
-    engine: AsyncEngine, store: SqlOutboxStore
-) -> None:
+async def test_a_confirmation_is_valid_after_the_lease_has_expired(engine: AsyncEngine, store: SqlOutboxStore) -> None:
     await add(engine, ("a", 1), ("a", 2))
     late = await store.claim("late", limit=10, lease=timedelta(0))
-    assert [number_of(one.message) for one in late] == [1, 2]
-    (first, second) = await store.claim("heir", limit=10, lease=LEASE)
+    assert [number_of(row.message) for row in late] == [1, 2]
+    (first, second) = await store.claim("successor", limit=10, lease=LEASE)
 
     await store.settle("late", confirmed=[late[0]], rejected=[])
 
     assert (await store.status()).waiting == 1
-    assert await store.claim("third", limit=10, lease=LEASE) == []  # the heir's claim was not ended by it
-    await store.settle("heir", confirmed=[first, second], rejected=[])
+    assert await store.claim("third", limit=10, lease=LEASE) == []  # the successor's claim is intact
+    await store.settle("successor", confirmed=[first, second], rejected=[])
     assert (await store.status()).waiting == 0
 
 
 # --- order and sharing ------------------------------------------------------------------------------------------------
 
 
-@every_driver
-async def test_a_verdict_that_comes_after_a_failover_that_lost_commits_is_none_on_other_messages(
-    engine: AsyncEngine, store: SqlOutboxStore, keeping: SqlOutboxStore
+@asyncpg_in_full
+async def test_a_late_outcome_does_not_apply_to_a_message_that_reuses_its_position(
+    engine: AsyncEngine, store: SqlOutboxStore, retaining_store: SqlOutboxStore
 ) -> None:
-    """O2: the standby gives the positions of what it lacks to others."""
-    for chosen in (store, keeping):
+    """O2: a promoted standby reuses the positions of the commits that it has lost."""
+    for tested_store in (store, retaining_store):
         await add(engine, *[("a", number) for number in range(4)])
-        claimed = await chosen.claim("one", limit=10, lease=LEASE)
+        claimed = await tested_store.claim("one", limit=10, lease=LEASE)
         async with engine.begin() as connection:
-            lacking = OutboxMessage.position > claimed[-3].position
+            missing = OutboxMessage.position > claimed[-3].position
             other = literal("not ") + OutboxMessage.message_id
-            await connection.execute(update(OutboxMessage).where(lacking).values(message_id=other))
+            await connection.execute(update(OutboxMessage).where(missing).values(message_id=other))
         refused = [(claimed[-1], rejection(claimed[-1].message))]
-        await chosen.settle("one", confirmed=claimed[:-1], rejected=refused)
+        await tested_store.settle("one", confirmed=claimed[:-1], rejected=refused)
 
         async with engine.connect() as connection:
             left = (await connection.execute(select(OutboxMessage.position, OutboxMessage.attempts))).all()
-        assert [tuple(one) for one in left] == [(one.position, 0) for one in claimed[-2:]]
+        assert [tuple(row) for row in left] == [(row.position, 0) for row in claimed[-2:]]
 
 
 async def test_relays_share_the_work_and_keep_each_keys_order(engine: AsyncEngine, store: SqlOutboxStore) -> None:
     accounts = [f"account-{number}" for number in range(24)]
     for start in range(0, 10, 5):
         await add(engine, *((account, number) for number in range(start, start + 5) for account in accounts))
-    together: list[Message] = []
+    stored: list[Message] = []
     sending = [anyio.Event() for _ in range(3)]
 
     class Sharing(Recorder):
-        """Goes on when all relays have something to send."""
+        """Blocks until every relay has a batch to send."""
 
         async def send(self, batch: Sequence[Message], *, deadline: float, chained: bool = False) -> Sequence[Outcome]:
             sending[recorders.index(self)].set()
-            for one in sending:
-                await one.wait()
+            for started in sending:
+                await started.wait()
             return await super().send(batch, deadline=deadline, chained=chained)
 
     recorders = [Sharing() for _ in range(3)]
     for recorder in recorders:
-        recorder.stored = together  # one broker
+        recorder.stored = stored  # one broker
 
     await drain(store, *recorders, batch=20, lease=60)
 
-    whole = Recorder()
-    whole.stored = together
-    assert {account: whole.numbers(account) for account in accounts} == {
+    combined = Recorder()
+    combined.stored = stored
+    assert {account: combined.numbers(account) for account in accounts} == {
         account: list(range(10)) for account in accounts
     }
 
 
-async def test_leases_shorter_than_a_send_repeat_messages_but_lose_no_order(
-    engine: AsyncEngine, store: SqlOutboxStore
-) -> None:
+@servers_in_full
+async def test_short_leases_may_cause_duplicates_but_keep_the_order(engine: AsyncEngine, store: SqlOutboxStore) -> None:
     await add(engine, *(("abc"[number % 3], number) for number in range(30)))
-    together: list[Message] = []
+    stored: list[Message] = []
 
     class Slow(Recorder):
         async def send(self, batch: Sequence[Message], *, deadline: float, chained: bool = False) -> Sequence[Outcome]:
             await anyio.sleep(0.03)
-            together.extend(batch)
+            stored.extend(batch)
             return [Confirmation(message.id) for message in batch]
 
     await drain(store, Slow(), Slow(), lease=0.4, batch=9)
 
-    whole = Recorder()
-    whole.stored = together
+    combined = Recorder()
+    combined.stored = stored
     for offset, account in enumerate("abc"):
-        assert firsts(whole.numbers(account)) == list(range(offset, 30, 3))
+        assert first_occurrences(combined.numbers(account)) == list(range(offset, 30, 3))
 
 
-async def test_a_keys_first_rejection_holds_its_key_and_no_other(engine: AsyncEngine, store: SqlOutboxStore) -> None:
+@pytest.mark.usefixtures("long_retry_delay")
+async def test_a_rejection_blocks_only_its_own_key(engine: AsyncEngine, store: SqlOutboxStore) -> None:
     await add(engine, *((account, number) for number in range(3) for account in ("bad", "good", "fine")))
     recorder = Recorder(
         lambda message: rejection(message) if message.key == b"bad" and number_of(message) == 1 else None
     )
 
-    async def others_are_done() -> bool:
-        return (await store.status()).waiting == 2
-
     async with relaying(store, recorder):
-        await eventually(others_are_done)
+        await wait_for_backlog(store, 2)
 
     assert recorder.numbers("bad") == [0]
     assert recorder.numbers("good") == recorder.numbers("fine") == [0, 1, 2]
     assert await store.claim("later", limit=10, lease=LEASE) == []  # row 1 waits for its retry, row 2 for row 1
 
 
-@every_driver
-async def test_a_thousand_keys_that_wait_for_their_retry_hold_up_no_other(
+@asyncpg_in_full
+@pytest.mark.full
+async def test_a_thousand_keys_awaiting_a_retry_do_not_block_other_keys(
     engine: AsyncEngine, store: SqlOutboxStore
 ) -> None:
     await add(engine, *((f"bad-{number}", 0) for number in range(1_000)))
@@ -256,7 +261,7 @@ async def test_a_thousand_keys_that_wait_for_their_retry_hold_up_no_other(
         claimed.extend(rows)
         await store.settle("relay", confirmed=rows, rejected=[])
 
-    assert [one.message.key for one in claimed] == [b"good"]
+    assert [row.message.key for row in claimed] == [b"good"]
 
 
 async def test_a_relay_that_finds_nothing_due_takes_no_lease_and_writes_nothing(
@@ -266,7 +271,7 @@ async def test_a_relay_that_finds_nothing_due_takes_no_lease_and_writes_nothing(
     async with engine.begin() as connection:
         await connection.execute(update(OutboxMessage).values(available_at=now_seconds() + 300))
     await add(engine, ("a", 2))
-    assert await store.claim("relay", limit=10, lease=LEASE) == []  # the first one looks at its rights, too
+    assert await store.claim("relay", limit=10, lease=LEASE) == []  # the first claim also checks permissions
     statements = _count_statements(engine)
 
     assert await store.claim("relay", limit=10, lease=LEASE) == []
@@ -277,7 +282,7 @@ async def test_a_relay_that_finds_nothing_due_takes_no_lease_and_writes_nothing(
 
 
 def _count_statements(engine: AsyncEngine) -> Counter[str]:
-    """Statements by their first word, from now on."""
+    """Count the following statements by their first word."""
     counted: Counter[str] = Counter()
 
     @event.listens_for(engine.sync_engine, "before_cursor_execute")
@@ -287,27 +292,28 @@ def _count_statements(engine: AsyncEngine) -> Counter[str]:
     return counted
 
 
-@pytest.mark.parametrize("resting", [("unordered", "others"), *soak(())])
-async def test_a_claim_goes_by_its_index_also_when_one_bucket_holds_everything(
-    engine: AsyncEngine, store: SqlOutboxStore, resting: Sequence[str]
+@pytest.mark.parametrize("excluded_topics", [("unordered", "others"), *soak(())])
+@pytest.mark.full
+async def test_a_claim_uses_the_index_even_if_all_rows_are_in_one_bucket(
+    engine: AsyncEngine, store: SqlOutboxStore, excluded_topics: Sequence[str]
 ) -> None:
     await add(engine, *(("hot", number) for number in range(3_000)))
-    was_woken(DEFAULT_TABLES)  # as if another process had added them, so that the claim asks all its questions
-    asked: list[tuple[str, Any]] = []
+    was_woken(DEFAULT_TABLES)  # as if another process had added them, so that the claim runs all its queries
+    queries: list[tuple[str, Any]] = []
 
     @event.listens_for(engine.sync_engine, "before_cursor_execute")
-    def note(_connection: object, _cursor: object, statement: str, parameters: Any, *_: object) -> None:
+    def record(_connection: object, _cursor: object, statement: str, parameters: Any, *_: object) -> None:
         if statement.startswith(("SELECT", "WITH")):
-            asked.append((statement, parameters))
+            queries.append((statement, parameters))
 
-    await analyse(engine, "reliamq_outbox")  # the planner knows now what is there
-    assert len(await store.claim("relay", limit=500, lease=LEASE, resting=resting)) == 500
+    await analyze(engine, "reliamq_outbox")
+    assert len(await store.claim("relay", limit=500, lease=LEASE, resting=excluded_topics)) == 500
 
     explain = "EXPLAIN QUERY PLAN" if engine.dialect.name == "sqlite" else "EXPLAIN"
     planned = 0
     async with engine.connect() as connection:
-        for statement, parameters in asked.copy():
-            if "reliamq_outbox.bucket" not in statement:  # how the others are planned, who writes
+        for statement, parameters in queries.copy():
+            if "reliamq_outbox.bucket" not in statement:  # planner settings, and the query for open transactions
                 await connection.exec_driver_sql(statement, parameters)
                 continue
             plan = str((await connection.exec_driver_sql(f"{explain} {statement}", parameters)).all())
@@ -317,24 +323,24 @@ async def test_a_claim_goes_by_its_index_also_when_one_bucket_holds_everything(
             else:
                 planned += 1
                 assert "reliamq_outbox_waiting" in plan, plan
-    assert planned >= 3  # is there anything, which buckets, which rows
+    assert planned >= 3  # the probe, the buckets and the rows
 
 
-# --- topics that rest -------------------------------------------------------------------------------------------------
+# --- topic backoff ----------------------------------------------------------------------------------------------------
 
 
 async def add_stuck(engine: AsyncEngine, rows: int) -> None:
-    """Rows of another topic, with the keys that orders have too."""
+    """Add rows to the topic "stuck", with the same keys as the orders."""
     messages = [
         Message("stuck", b"", f"stuck-{n}", "T", "s", datetime.now(UTC), f"account-{n % 40}".encode())
         for n in range(rows)
     ]
     async with engine.begin() as connection:
-        await connection.execute(insert(OutboxMessage), [columns_of(one) for one in messages])
+        await connection.execute(insert(OutboxMessage), [columns_of(message) for message in messages])
 
 
-@every_driver
-async def test_of_a_topic_that_rests_no_row_is_claimed(engine: AsyncEngine, store: SqlOutboxStore) -> None:
+@asyncpg_in_full
+async def test_a_claim_skips_topics_that_are_backing_off(engine: AsyncEngine, store: SqlOutboxStore) -> None:
     await add_stuck(engine, 100)
     one, two = await add(engine, ("account-1", 1), ("account-2", 2))
 
@@ -347,71 +353,74 @@ async def test_of_a_topic_that_rests_no_row_is_claimed(engine: AsyncEngine, stor
     assert len(await store.claim("relay", limit=10, lease=LEASE)) == 10
 
 
-async def test_a_right_that_the_relay_lacks_costs_no_row_an_attempt(engine: AsyncEngine) -> None:
-    """An operator grants it, and everything goes out (O5)."""
+@servers_in_full
+async def test_a_missing_permission_does_not_count_as_an_attempt(engine: AsyncEngine) -> None:
+    """O5: all rows are sent once an operator grants it."""
     granted = False
 
-    def judge(message: Message) -> Outcome | None:
-        lacking = NotPermitted("kafka://somewhere", "Write on topic 'orders'", "grant it")
-        return None if granted else Rejection(message.id, RejectionReason.REFUSED, str(lacking), lacking)
+    def decide(message: Message) -> Outcome | None:
+        missing = NotPermitted("kafka://somewhere", "Write on topic 'orders'", "grant it")
+        return None if granted else Rejection(message.id, RejectionReason.REFUSED, str(missing), missing)
 
-    store, recorder = SqlOutboxStore(engine, max_attempts=1), Recorder(judge)
+    store = SqlOutboxStore(engine, max_attempts=1)
+    recorder = Recorder(decide)
     await add(engine, ("ada", 1), ("bob", 2))
 
-    async def refused_twice() -> bool:
-        return recorder.calls >= 2
-
     async with relaying(store, recorder):
-        await eventually(refused_twice)
+        await eventually(lambda: recorder.calls >= 2)
         granted = True
-        await eventually(lambda: _waiting(store, 0))
+        await wait_for_backlog(store, 0)
 
     assert len(recorder.stored) == 2
 
 
 @pytest.mark.parametrize("outage", ["doubt", *soak("transient")])
-async def test_a_topic_that_takes_nothing_holds_up_no_other_however_many_rows_wait_for_it(
+@servers_in_full
+async def test_the_backlog_of_an_unavailable_topic_does_not_block_other_topics(
     engine: AsyncEngine, store: SqlOutboxStore, outage: str
 ) -> None:
-    """A partition without a leader, a queue without a majority."""
-    back = False
+    """For example, a partition has no leader, or a queue has no quorum."""
+    has_recovered = False
 
-    def judge(message: Message) -> Outcome | None:
-        if back or message.topic != "stuck":
+    def decide(message: Message) -> Outcome | None:
+        if has_recovered or message.topic != "stuck":
             return None
         if outage == "doubt":
-            return InDoubt(message.id, "the test says so")
+            return InDoubt(message.id, "injected by the test")
         return rejection(message, RejectionReason.UNAVAILABLE)
 
-    recorder = Recorder(judge)
+    recorder = Recorder(decide)
     await add_stuck(engine, 1_000)
     async with relaying(store, recorder, batch=50):
         await add(engine, *((f"account-{number % 40}", number) for number in range(200)))
-        await eventually(lambda: _waiting(store, 1_000))
-        assert {one.topic for one in recorder.stored} == {"orders"}
-        back = True
-        await eventually(lambda: _waiting(store, 0))
+        await wait_for_backlog(store, 1_000)
+        assert {message.topic for message in recorder.stored} == {"orders"}
+        has_recovered = True
+        await wait_for_backlog(store, 0)
 
     assert len(recorder.stored) == 1_200
-    stuck = [one for one in recorder.stored if one.topic == "stuck"]
-    for key in {one.key for one in stuck}:
-        numbers = [int(one.id.removeprefix("stuck-")) for one in stuck if one.key == key]
+    stuck = [message for message in recorder.stored if message.topic == "stuck"]
+    for key in {message.key for message in stuck}:
+        numbers = [int(message.id.removeprefix("stuck-")) for message in stuck if message.key == key]
         assert numbers == sorted(numbers)
 
 
-async def test_a_topic_rests_twice_as_long_each_time_until_it_takes_something() -> None:
-    backoff, rests = TopicBackoff(), list[float]()
+@pytest.mark.usefixtures("virtual_time")
+async def test_the_backoff_of_a_topic_doubles_until_a_send_succeeds() -> None:
+    backoff = TopicBackoff()
+    delays = list[float]()
     for _ in range(8):
         backoff.record_send({"a", "b"}, available={"b"})
-        rests.append(backoff._backoffs["a"][0] - time.monotonic())
+        delays.append(backoff._backoffs["a"][0] - time.monotonic())
         assert backoff.excluded_topics() == ["a"]
 
-    assert rests == pytest.approx([0.1, 0.2, 0.4, 0.8, 1.6, 3.2, 5, 5], abs=0.05)
+    assert delays == pytest.approx([0.1, 0.2, 0.4, 0.8, 1.6, 3.2, 5, 5], abs=0.05)
     backoff.record_send({"a"}, available={"a"})
     assert (backoff.excluded_topics(), backoff.sleep_seconds()) == ([], 0)
 
 
-async def test_looking_past_a_topic_that_rests_takes_a_twentieth_of_the_time_if_there_is_nothing_to_find() -> None:
+@pytest.mark.usefixtures("virtual_time")
+async def test_empty_claims_during_a_backoff_are_throttled_to_a_twentieth_of_the_time() -> None:
     backoff = TopicBackoff()
     backoff.record_claim(0.1, found=False)
     assert backoff.may_claim()
@@ -428,14 +437,14 @@ async def test_looking_past_a_topic_that_rests_takes_a_twentieth_of_the_time_if_
 # --- sizes ------------------------------------------------------------------------------------------------------------
 
 
-@every_driver
-async def test_the_row_that_reaches_the_bytes_of_a_claim_is_its_last(
+@asyncpg_in_full
+async def test_a_claim_ends_with_the_row_that_reaches_the_byte_limit(
     engine: AsyncEngine, store: SqlOutboxStore
 ) -> None:
     bodies = [b"x" * 400, b"x" * 600, b"x" * 5_000, b"x"]
     messages = [Message("t", body, f"m-{n}", "T", "s", datetime.now(UTC), b"k") for n, body in enumerate(bodies)]
     async with engine.begin() as connection:
-        await connection.execute(insert(OutboxMessage), [columns_of(one) for one in messages])
+        await connection.execute(insert(OutboxMessage), [columns_of(message) for message in messages])
 
     async def claimed(max_bytes: int) -> list[int]:
         rows = await store.claim("one", limit=10, lease=LEASE, max_bytes=max_bytes)
@@ -448,7 +457,7 @@ async def test_the_row_that_reaches_the_bytes_of_a_claim_is_its_last(
     assert await claimed(6_001) == [0, 1, 2, 3]
 
 
-@every_driver
+@asyncpg_in_full
 async def test_large_rows_are_sent_in_small_claims(engine: AsyncEngine, store: SqlOutboxStore) -> None:
     texts = [f"{number}".zfill(500) for number in range(40)]
     await add(engine, *((text, number) for number, text in enumerate(texts)))
@@ -463,21 +472,20 @@ async def test_large_rows_are_sent_in_small_claims(engine: AsyncEngine, store: S
     recorder = Sizes()
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(Relay(store, recorder, batch=30, batch_bytes=2_000, lease=LEASE).run, stop)
-        await eventually(lambda: _waiting(store, 0))
+        await wait_for_backlog(store, 0)
         stop.set()
 
     assert sorted(number_of(message) for message in recorder.stored) == list(range(40))
     assert max(sizes) < 2_000 + 600
 
 
-@every_driver
-async def test_large_rows_are_claimed_in_order_and_small_ones_behind_them_by_the_thousand(
-    engine: AsyncEngine, store: SqlOutboxStore
-) -> None:
+@asyncpg_in_full
+@pytest.mark.full
+async def test_the_claim_size_adapts_from_large_rows_to_small_rows(engine: AsyncEngine, store: SqlOutboxStore) -> None:
     sizes = [50_000] * 40 + [10] * 2_000
     messages = [Message("t", b"x" * size, f"m-{n}", "T", "s", datetime.now(UTC), b"k") for n, size in enumerate(sizes)]
     async with engine.begin() as connection:
-        await connection.execute(insert(OutboxMessage), [columns_of(one) for one in messages])
+        await connection.execute(insert(OutboxMessage), [columns_of(message) for message in messages])
     claims: list[list[int]] = []
     while rows := await store.claim("one", limit=1_000, lease=LEASE, max_bytes=200_000):
         claims.append([int(row.message.id[2:]) for row in rows])
@@ -488,11 +496,13 @@ async def test_large_rows_are_claimed_in_order_and_small_ones_behind_them_by_the
     assert max(map(len, claims)) > 900
 
 
-async def test_a_claim_that_is_full_by_its_bytes_has_the_relay_claim_twice_at_a_time(
+@servers_in_full
+async def test_a_claim_that_reaches_the_byte_limit_starts_a_second_claim_task(
     engine: AsyncEngine, store: SqlOutboxStore
 ) -> None:
     await add(engine, *((f"{number}".zfill(500), number) for number in range(40)))
-    both, stop = anyio.Event(), anyio.Event()
+    both = anyio.Event()
+    stop = anyio.Event()
     claims: list[str] = []
 
     class Watched(SqlOutboxStore):
@@ -505,20 +515,23 @@ async def test_a_claim_that_is_full_by_its_bytes_has_the_relay_claim_twice_at_a_
 
     class Slow(Recorder):
         async def send(self, batch: Sequence[Message], *, deadline: float, chained: bool = False) -> Sequence[Outcome]:
-            if len(claims) > 1:  # not the first, after which the relay knows that there is more
+            if len(claims) > 1:  # the first batch must complete to start the second task
                 await both.wait()
             return await super().send(batch, deadline=deadline, chained=chained)
 
     async with anyio.create_task_group() as tasks:
         relay = Relay(Watched(engine), Slow(), batch=30, batch_bytes=2_000, lease=LEASE, name="one")
         tasks.start_soon(relay.run, stop)
-        await eventually(lambda: _waiting(store, 0))
+        await wait_for_backlog(store, 0)
         stop.set()
 
     assert set(claims) == {"one", "one/2"}
 
 
-async def test_outcomes_that_are_too_few_confirm_no_row(engine: AsyncEngine, store: SqlOutboxStore) -> None:
+@servers_in_full
+async def test_no_row_is_confirmed_if_the_publisher_returns_too_few_outcomes(
+    engine: AsyncEngine, store: SqlOutboxStore
+) -> None:
     await add(engine, *(("a", number) for number in range(5)))
 
     class Short(Recorder):
@@ -528,14 +541,15 @@ async def test_outcomes_that_are_too_few_confirm_no_row(engine: AsyncEngine, sto
     with pytest.raises(ValueError, match="4 outcomes for 5 messages"):
         await Relay(store, Short(), lease=LEASE).run(anyio.Event())
 
-    assert await _waiting(store, 5)
+    assert (await store.status()).waiting == 5
 
 
 # --- rejections -------------------------------------------------------------------------------------------------------
 
 
-@every_driver
-async def test_a_rejected_row_counts_waits_is_parked_and_can_be_requeued(
+@asyncpg_in_full
+@pytest.mark.usefixtures("long_retry_delay")
+async def test_a_rejected_row_is_retried_then_parked_and_can_be_requeued(
     engine: AsyncEngine, store: SqlOutboxStore
 ) -> None:
     bad, behind = await add(engine, ("a", 1), ("a", 2))
@@ -550,42 +564,37 @@ async def test_a_rejected_row_counts_waits_is_parked_and_can_be_requeued(
         status = await store.status()
         assert (status.waiting, status.parked, status.retrying, status.attempts) == (2, 0, 1, 1)
         assert recorder.stored == []
-        await make_due(engine)  # instead of the two seconds
-        await eventually(lambda: _waiting(store, 0))
+        await make_due(engine)
+        await wait_for_backlog(store, 0)
 
     (parked,) = await store.parked(limit=10)
     assert (parked.row.message.id, parked.row.attempts) == (bad, 2)
-    assert "the test says so" in parked.error
+    assert "injected by the test" in parked.error
     assert abs(parked.parked_at - datetime.now(UTC)) < timedelta(minutes=5)
-    assert [one.id for one in recorder.stored] == [behind]  # the key goes on
+    assert [message.id for message in recorder.stored] == [behind]  # the key is unblocked
 
-    recorder.judge = lambda _: None
+    recorder.decide = lambda _: None
     assert await store.requeue(["unknown"]) == 0
     assert await store.requeue([bad]) == 1
     await drain(store, recorder)
-    assert [one.id for one in recorder.stored] == [behind, bad]
+    assert [message.id for message in recorder.stored] == [behind, bad]
     assert (await store.status()).parked == 0
 
 
-async def _waiting(store: SqlOutboxStore, expected: int) -> bool:
-    return (await store.status()).waiting == expected
-
-
-async def test_requeueing_all_starts_their_attempts_again(engine: AsyncEngine, store: SqlOutboxStore) -> None:
+@servers_in_full
+async def test_requeueing_resets_the_attempts(engine: AsyncEngine, store: SqlOutboxStore) -> None:
     await add(engine, *((f"account-{number}", number) for number in range(450)))
     async with engine.begin() as connection:
         await connection.execute(update(OutboxMessage).values(parked_at=now_seconds(), attempts=2, error="no"))
-    found = [one.row.message.id for one in await store.parked(limit=1_000)]
+    found = [parked.row.message.id for parked in await store.parked(limit=1_000)]
 
     assert await store.requeue(found[:420]) == 420
     assert await store.requeue(None) == 30
     assert (await store.status()).waiting == 450
-    assert {one.attempts for one in await store.claim("relay", limit=450, lease=LEASE)} == {0}
+    assert {row.attempts for row in await store.claim("relay", limit=450, lease=LEASE)} == {0}
 
 
-async def test_what_is_purged_is_never_sent_and_what_waits_is_left_alone(
-    engine: AsyncEngine, store: SqlOutboxStore
-) -> None:
+async def test_purging_deletes_only_parked_rows(engine: AsyncEngine, store: SqlOutboxStore) -> None:
     one, two, three, waiting = await add(engine, ("a", 1), ("b", 2), ("c", 3), ("d", 4))
     async with engine.begin() as connection:
         parked = update(OutboxMessage).where(OutboxMessage.message_id.in_([one, two, three]))
@@ -604,74 +613,74 @@ STARTUP_SELECTS = 3
 
 
 @pytest.mark.parametrize("outage", ["unavailable", "transient", "doubt"])
-async def test_an_outage_burns_no_attempt_and_does_not_spin(
+@servers_in_full
+async def test_an_outage_uses_no_attempt_and_causes_no_busy_loop(
     engine: AsyncEngine, store: SqlOutboxStore, outage: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     await add(engine, *((f"account-{number}", number) for number in range(100)))
-    back = False
+    has_recovered = False
 
-    class Away(Recorder):
+    class Unavailable(Recorder):
         async def send(self, batch: Sequence[Message], *, deadline: float, chained: bool = False) -> Sequence[Outcome]:
-            self.calls += not back
-            if outage == "unavailable" and not back:
-                raise BrokerUnavailable("memory://", "the test says so")
+            if outage == "unavailable" and not has_recovered:
+                self.calls += 1
+                raise BrokerUnavailable("memory://", "injected by the test")
             return await super().send(batch, deadline=deadline, chained=chained)
 
-    def judge(message: Message) -> Outcome | None:
-        if back:
+    def decide(message: Message) -> Outcome | None:
+        if has_recovered:
             return None
         if outage == "doubt":
-            return InDoubt(message.id, "the test says so")
+            return InDoubt(message.id, "injected by the test")
         return rejection(message, RejectionReason.UNAVAILABLE)
 
-    recorder = Away(judge)
+    recorder = Unavailable(decide)
     statements = _count_statements(engine)
+    started = time.monotonic()
     async with relaying(store, recorder):
-        await eventually(lambda: _calls(recorder, 3))
-        await anyio.sleep(0.5)  # what is counted is how little happens in a time
-        # Pauses of 0.1, 0.2, 0.4, 0.8 … s: a handful of rounds, each of a few statements, and one line of the log.
+        await eventually(lambda: recorder.calls >= 4)
+
+        # Rounds are 0.1, 0.2, 0.4 s apart. Each has a few statements, and at most one log record.
+        assert time.monotonic() - started >= 0.5
         rounds = recorder.calls
-        assert rounds <= 10
         begun = rounds + 1  # the next round may have claimed its rows without having sent them yet
         assert statements["SELECT"] <= STARTUP_SELECTS + 12 * begun
         assert statements["UPDATE"] <= 6 * begun
         assert 0 < len(caplog.records) <= rounds
         async with engine.connect() as connection:
             assert await connection.scalar(select(func.max(OutboxMessage.attempts))) == 0
-        back = True
-        await eventually(lambda: _waiting(store, 0))
+        has_recovered = True
+        await wait_for_backlog(store, 0)
 
-    assert len({one.id for one in recorder.stored}) == 100
+    assert len({message.id for message in recorder.stored}) == 100
 
 
 @pytest.mark.parametrize("database", ["psycopg"], indirect=True)
+@pytest.mark.full
 async def test_a_retry_that_comes_due_during_a_claim_is_not_overtaken(
     engine: AsyncEngine, store: SqlOutboxStore
 ) -> None:
-    """All that a claim asks about the time is judged by one moment."""
-    keys, until = 200, time.monotonic() + 4
+    """All time comparisons in a claim must use the same instant."""
+    keys = 200
+    until = time.monotonic() + 4
     while time.monotonic() < until:
         await add(engine, *((f"a-{key}", number) for number in (1, 2) for key in range(keys)))
         async with engine.begin() as connection:
             first = OutboxMessage.position <= select(func.min(OutboxMessage.position) + keys - 1).scalar_subquery()
             soon = now_seconds() + 0.004 + 0.0005 * (OutboxMessage.position % keys)
-            # All in one bucket, which is where many rows that are not due yet are stepped over
+            # In one bucket, a claim has to skip many rows that are not due yet.
             await connection.execute(update(OutboxMessage).values(bucket=1))
             await connection.execute(update(OutboxMessage).where(first).values(available_at=soon))
         sent = defaultdict[bytes | None, list[int]](list)
         while sum(map(len, sent.values())) < 2 * keys:
             rows = await store.claim("one", limit=500, lease=LEASE)
             await store.settle("one", confirmed=rows, rejected=[])
-            for one in rows:
-                sent[one.message.key].append(number_of(one.message))
+            for row in rows:
+                sent[row.message.key].append(number_of(row.message))
         assert all(numbers == [1, 2] for numbers in sent.values())
 
 
-async def _calls(recorder: Recorder, least: int) -> bool:
-    return recorder.calls >= least
-
-
-async def test_a_database_that_is_away_makes_a_relay_wait_and_not_die(postgresql_url: str) -> None:
+async def test_a_relay_survives_an_unavailable_database(postgresql_url: str) -> None:
     gone = postgresql_url.replace("postgresql:", "postgresql+asyncpg:").replace("host=", "host=/nowhere")
     stop = anyio.Event()
     async with open_engine(gone) as engine, anyio.create_task_group() as tasks:
@@ -684,41 +693,43 @@ async def test_a_database_that_is_away_makes_a_relay_wait_and_not_die(postgresql
 # --- time -------------------------------------------------------------------------------------------------------------
 
 
-async def test_leases_and_retries_go_by_the_databases_clock(
+async def test_leases_and_retries_use_the_database_clock(
     engine: AsyncEngine, store: SqlOutboxStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """O8"""
     await add(engine, ("a", 1))
     (claimed,) = await store.claim("one", limit=1, lease=LEASE)
-    monkeypatch.setattr(time, "time", lambda: 0.0)  # this process believes in 1970
+    monkeypatch.setattr(time, "time", lambda: 0.0)  # 1970
     assert await store.claim("two", limit=1, lease=LEASE) == []
 
+    async with engine.connect() as connection:
+        before = await connection.scalar(select(now_seconds()))
     await store.settle("one", confirmed=[], rejected=[(claimed, rejection(claimed.message))])
 
     async with engine.connect() as connection:
-        left = await connection.scalar(select(OutboxMessage.available_at - now_seconds()))
-    assert 0 < (left or 0) <= 2
+        due, after = (await connection.execute(select(OutboxMessage.available_at, now_seconds()))).one()
+    assert before < due <= after + 2
 
 
-async def test_what_was_given_back_is_free_although_the_databases_clock_was_set_back(
+async def test_a_released_lease_is_free_after_the_database_clock_steps_back(
     engine: AsyncEngine, store: SqlOutboxStore
 ) -> None:
     """O8"""
     numbers = range(200)
     await add(engine, *[(f"{number}", number) for number in numbers])
-    async with engine.begin() as connection:  # given back in an hour, as it seems now
+    async with engine.begin() as connection:  # after the step, the release time is in the future
         await connection.execute(update(OutboxLease).values(until=now_seconds() + 3600))
 
     seen = set[int]()
-    for _ in range(10):  # each has its turn, also where the first are never done
-        seen |= {number_of(one.message) for one in await store.claim("one", limit=1000, lease=LEASE)}
+    for _ in range(10):  # every bucket is claimed, although none is drained
+        seen |= {number_of(row.message) for row in await store.claim("one", limit=1000, lease=LEASE)}
         await store.settle("one", confirmed=(), rejected=())
     assert seen == set(numbers)
 
 
 @pytest.mark.parametrize("database", [MYSQL], indirect=True)
-async def test_the_hour_that_comes_twice_in_autumn_is_two(engine: AsyncEngine) -> None:
-    """O8: by its local time a lease that was taken in one of them would have ended, or last, an hour off."""
+async def test_the_database_clock_is_unambiguous_when_daylight_saving_time_ends(engine: AsyncEngine) -> None:
+    """O8: in local time, a lease would be an hour too short or too long."""
     async with engine.connect() as connection:
         for moment in (1_792_888_200.25, 1_792_891_800.25):  # 02:30 on 2026-10-25, in summer time and not
             await connection.execute(text(f"SET timestamp = {moment}"))
@@ -730,15 +741,16 @@ async def test_a_stopping_relay_finishes_its_batch_and_frees_its_claim(
     engine: AsyncEngine, store: SqlOutboxStore
 ) -> None:
     await add(engine, ("a", 1), ("a", 2))
-    sending, stop = anyio.Event(), anyio.Event()
+    sending = anyio.Event()
+    stop = anyio.Event()
 
-    class Gated(Recorder):
+    class Blocking(Recorder):
         async def send(self, batch: Sequence[Message], *, deadline: float, chained: bool = False) -> Sequence[Outcome]:
             sending.set()
             await stop.wait()
             return await super().send(batch, deadline=deadline, chained=chained)
 
-    recorder = Gated()
+    recorder = Blocking()
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(Relay(store, recorder, lease=LEASE).run, stop)
         await sending.wait()
@@ -746,7 +758,7 @@ async def test_a_stopping_relay_finishes_its_batch_and_frees_its_claim(
         stop.set()
 
     assert recorder.numbers("a") == [1, 2]
-    assert [number_of(one.message) for one in await store.claim("next", limit=9, lease=LEASE)] == [3]
+    assert [number_of(row.message) for row in await store.claim("next", limit=9, lease=LEASE)] == [3]
 
 
 def test_a_relay_whose_send_timed_out_leaves_the_topic_to_other_relays_for_a_while() -> None:

@@ -22,7 +22,7 @@ from tests.support.servers.pgbouncer import run_pgbouncer
 from tests.support.servers.postgresql import PORTS, PostgresqlServer, run_postgresql
 from tests.support.servers.proxy import Direction, Proxy
 
-pytestmark = [pytest.mark.anyio, pytest.mark.server, pytest.mark.xdist_group("own databases")]
+pytestmark = [pytest.mark.anyio, pytest.mark.full("postgresql"), pytest.mark.xdist_group("own databases")]
 LEASE = timedelta(seconds=30)
 WARM_UP = 8  # psycopg prepares a statement at its sixth execution
 SIDE_POLLS = ("delayed.POLL_SECONDS", "clock_steps.CHECK_SECONDS", "claims.watermarks.FULL_SCAN_SECONDS")

@@ -1,4 +1,4 @@
-"""The tables that the stores need, where somebody else has made them: what is missing is named at the start."""
+"""Startup validates existing tables, and names the parts that are missing."""
 
 from __future__ import annotations
 
@@ -18,47 +18,48 @@ from reliamq.database import open_sync_engine
 from reliamq.history.tables import history_tables
 from reliamq.sagas.tables import saga_tables
 from reliamq.settings import DEFAULT_TABLES
+from tests.support.databases import servers_in_full
 from tests.support.outbox import Order, orders, unordered
 
 
 @pytest.fixture
-def made(database: str) -> Iterator[Engine]:
-    """A database whose tables are whole."""
+def migrated(database: str) -> Iterator[Engine]:
+    """An engine on a database with all tables."""
     with open_sync_engine(database) as engine:
         outbox.create_tables(engine, keep=True)
         idempotency.create_tables(engine)
         yield engine
 
 
-def test_whole_tables_are_accepted_again(made: Engine) -> None:
-    outbox.create_tables(made, keep=True)
-    idempotency.create_tables(made)
+def test_creating_the_tables_is_idempotent(migrated: Engine) -> None:
+    outbox.create_tables(migrated, keep=True)
+    idempotency.create_tables(migrated)
 
 
 def test_processes_that_start_at_once_create_the_tables_once(database: str) -> None:
-    together = threading.Barrier(6)
+    barrier = threading.Barrier(6)
 
     def start() -> None:
         with open_sync_engine(database) as engine:
             engine.connect().close()
-            together.wait()
+            barrier.wait()
             outbox.create_tables(engine, keep=True)
             idempotency.create_tables(engine)
 
-    with ThreadPoolExecutor(together.parties) as pool:
-        for started in [pool.submit(start) for _ in range(together.parties)]:
+    with ThreadPoolExecutor(barrier.parties) as pool:
+        for started in [pool.submit(start) for _ in range(barrier.parties)]:
             started.result()
 
 
 @pytest.mark.parametrize(
     "named", [[reliamq.metadata], [outbox.metadata, idempotency.metadata]], ids=["whole", "in two parts"]
 )
-def test_a_migration_that_alembic_writes_leaves_the_tables_alone(made: Engine, named: list[MetaData]) -> None:
+def test_alembic_autogenerate_finds_no_difference(migrated: Engine, named: list[MetaData]) -> None:
     if reliamq.metadata in named:  # an application also creates these tables, which are in neither part
-        history_tables(DEFAULT_TABLES).metadata.create_all(made)
-        saga_tables(DEFAULT_TABLES).metadata.create_all(made)
+        history_tables(DEFAULT_TABLES).metadata.create_all(migrated)
+        saga_tables(DEFAULT_TABLES).metadata.create_all(migrated)
 
-    with made.connect() as connection:
+    with migrated.connect() as connection:
         context = MigrationContext.configure(connection, opts={"compare_type": True})
         assert compare_metadata(context, [MetaData(), *named]) == []  # type: ignore[arg-type]  # env.py gives lists too
 
@@ -70,15 +71,17 @@ def test_a_migration_that_alembic_writes_leaves_the_tables_alone(made: Engine, n
         ("reliamq_outbox_sent", "DROP COLUMN source", "column reliamq_outbox_sent.source"),
     ],
 )
-def test_a_missing_column_is_named(made: Engine, table: str, change: str, missing: str) -> None:
-    with made.begin() as connection:
+@servers_in_full
+def test_a_missing_column_is_named(migrated: Engine, table: str, change: str, missing: str) -> None:
+    with migrated.begin() as connection:
         connection.exec_driver_sql(f"ALTER TABLE {table} {change}")
     with pytest.raises(ConfigurationError, match=missing):
-        outbox.create_tables(made, keep=True)
+        outbox.create_tables(migrated, keep=True)
 
 
+@servers_in_full
 def test_a_missing_primary_key_is_named(database: str) -> None:
-    """I1: it is what keeps an effect from happening twice; PostgreSQL drops it with any of its columns."""
+    """I1: the key prevents duplicate effects. PostgreSQL drops it together with any of its columns."""
     changed = (
         "CREATE TABLE reliamq_processed (topic VARCHAR(150) NOT NULL, group_name VARCHAR(150) NOT NULL, "
         "message_type VARCHAR(255) NOT NULL, message_id VARCHAR(200) NOT NULL, expires_at DOUBLE PRECISION NOT NULL)"
@@ -98,14 +101,14 @@ def drop_index(engine: Engine, table: str, name: str) -> None:
         connection.exec_driver_sql(f"DROP INDEX {name}{on_table}")
 
 
-def test_a_missing_index_is_named(made: Engine) -> None:
-    """O6 I5: without it relays and cleaning get slower with what is there."""
-    drop_index(made, "reliamq_outbox", "reliamq_outbox_waiting")
+def test_a_missing_index_is_named(migrated: Engine) -> None:
+    """O6 I5: without the indexes, claims and cleanup slow down as the tables grow."""
+    drop_index(migrated, "reliamq_outbox", "reliamq_outbox_waiting")
     with pytest.raises(ConfigurationError, match=r"index of reliamq_outbox on \(bucket, position\)"):
-        outbox.create_tables(made)
-    drop_index(made, "reliamq_processed", "reliamq_processed_expiry")
+        outbox.create_tables(migrated)
+    drop_index(migrated, "reliamq_processed", "reliamq_processed_expiry")
     with pytest.raises(ConfigurationError, match=r"index of reliamq_processed on \(expires_at\)"):
-        idempotency.create_tables(made)
+        idempotency.create_tables(migrated)
 
 
 MIGRATIONS = {  # for tables that are older than the first release
@@ -114,11 +117,12 @@ MIGRATIONS = {  # for tables that are older than the first release
 }
 
 
+@servers_in_full
 def test_a_table_whose_ids_are_unique_over_all_topics_is_accepted_and_can_be_changed(database: str) -> None:
-    """Older versions have made it so."""
+    """Older versions created this constraint."""
     older = MetaData()
     table = outbox.metadata.tables["reliamq_outbox"].to_metadata(older)
-    table.constraints = {one for one in table.constraints if not isinstance(one, UniqueConstraint)}
+    table.constraints = {constraint for constraint in table.constraints if not isinstance(constraint, UniqueConstraint)}
     table.append_constraint(UniqueConstraint("message_id"))
     with open_sync_engine(database) as engine:
         older.create_all(engine)

@@ -1,4 +1,4 @@
-"""A relay whose database stops answering, without closing the connection, says so."""
+"""A relay reports a database that stops responding without closing the connection."""
 
 import anyio
 import pytest
@@ -9,7 +9,7 @@ from tests.support.servers.postgresql import PORTS, run_postgresql
 from tests.support.servers.proxy import Proxy
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.anyio, pytest.mark.server]
+pytestmark = [pytest.mark.anyio, pytest.mark.full("postgresql")]
 
 
 async def test_the_relay_is_not_ready_and_names_the_database(tmp_path, caplog, monkeypatch):

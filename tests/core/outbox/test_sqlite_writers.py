@@ -1,4 +1,4 @@
-"""Processes that write to one SQLite file all get their turn."""
+"""The processes that write to one SQLite file wait in a fair queue."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ async def write(engine: AsyncEngine) -> None:
         await connection.execute(WRITE)
 
 
-async def nobody_has_the_turn(folder: Path) -> bool:
+async def is_unlocked(folder: Path) -> bool:
     with (folder / "shop.db-lock").open() as file:
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -61,9 +61,9 @@ async def nobody_has_the_turn(folder: Path) -> bool:
         return True
 
 
-@pytest.mark.soak  # it needs a machine of its own
-def test_nobody_is_kept_from_writing_by_others_that_write_without_a_pause(tmp_path: Path) -> None:
-    """SQLite's own waiting gave newcomers a better chance than who had waited for seconds."""
+@pytest.mark.soak  # needs an idle machine
+def test_busy_writers_do_not_starve_each_other(tmp_path: Path) -> None:
+    """SQLite's busy handler favors new writers over those that have waited for seconds."""
     command = [sys.executable, "-c", WRITER, f"sqlite:///{tmp_path}/shop.db"]
     writers = [subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) for _ in range(4)]
     for writer in writers:
@@ -77,19 +77,19 @@ def test_nobody_is_kept_from_writing_by_others_that_write_without_a_pause(tmp_pa
 
 @pytest.mark.anyio
 @pytest.mark.parametrize("end", ["commit", "rollback", "invalidate"])
-async def test_an_engine_of_the_user_has_the_turn_as_long_as_its_transaction_lasts(tmp_path: Path, end: str) -> None:
+async def test_an_engine_of_the_user_holds_the_lock_until_its_transaction_ends(tmp_path: Path, end: str) -> None:
     engine = create_engine(f"sqlite:///{tmp_path}/shop.db")
     wait_for_writers(engine)
     with engine.connect() as connection:
         connection.execute(WRITE)
-        assert not await nobody_has_the_turn(tmp_path)
+        assert not await is_unlocked(tmp_path)
         getattr(connection, end)()
-        assert await nobody_has_the_turn(tmp_path)
+        assert await is_unlocked(tmp_path)
     engine.dispose()
 
 
 @pytest.mark.anyio
-async def test_a_writer_waits_for_a_program_that_knows_no_queue(tmp_path: Path) -> None:
+async def test_a_writer_waits_for_a_connection_that_bypasses_the_queue(tmp_path: Path) -> None:
     async with open_engine(f"sqlite:///{tmp_path}/shop.db") as engine, anyio.create_task_group() as tasks:
         await (await engine.connect()).close()
         with closing(sqlite3.connect(tmp_path / "shop.db", isolation_level=None)) as other:
@@ -100,18 +100,19 @@ async def test_a_writer_waits_for_a_program_that_knows_no_queue(tmp_path: Path) 
 
 
 @pytest.mark.anyio
-async def test_a_process_that_is_frozen_in_the_queue_keeps_nobody_from_writing(tmp_path: Path) -> None:
+async def test_a_frozen_process_in_the_queue_does_not_block_writers(tmp_path: Path) -> None:
     with (tmp_path / "shop.db-lock").open("w") as frozen:
         fcntl.flock(frozen, fcntl.LOCK_EX)
         async with open_engine(f"sqlite:///{tmp_path}/shop.db") as engine:
             await write(engine)
 
-    await eventually(lambda: nobody_has_the_turn(tmp_path))
+    await eventually(lambda: is_unlocked(tmp_path))
 
 
 @pytest.mark.anyio
+@pytest.mark.full
 async def test_threads_do_not_pile_up_behind_a_process_that_is_frozen_in_the_queue(tmp_path: Path) -> None:
-    """Each one has a descriptor, and a process without descriptors can open no connection."""
+    """Each thread holds a file descriptor, and the process could run out of them."""
     with (tmp_path / "shop.db-lock").open("w") as frozen, open_sync_engine(f"sqlite:///{tmp_path}/shop.db") as engine:
         fcntl.flock(frozen, fcntl.LOCK_EX)
         before = set(threading.enumerate())
@@ -121,16 +122,16 @@ async def test_threads_do_not_pile_up_behind_a_process_that_is_frozen_in_the_que
         assert len(set(threading.enumerate()) - before) == 1
 
         fcntl.flock(frozen, fcntl.LOCK_UN)
-        await eventually(lambda: nobody_has_the_turn(tmp_path))
+        await eventually(lambda: is_unlocked(tmp_path))
 
 
 @pytest.mark.anyio
 @pytest.mark.parametrize("rows", [1, 2])
 @pytest.mark.parametrize("returning", ["", "RETURNING text"])
-async def test_a_connection_that_is_given_up_keeps_no_lock_although_a_result_is_kept(
+async def test_an_invalidated_connection_releases_its_lock_although_a_result_is_referenced(
     tmp_path: Path, rows: int, returning: str
 ) -> None:
-    """A cancellation gives a connection up.  SQLite closes it only when no cursor has a statement any more."""
+    """Cancellation invalidates a connection, but SQLite only closes it after all statements are finalized."""
     insert = text(f"INSERT INTO notes VALUES (:text) {returning}")
     async with open_engine(f"sqlite:///{tmp_path}/shop.db") as engine, engine.connect() as connection:
         await connection.execute(WRITE)
@@ -141,7 +142,7 @@ async def test_a_connection_that_is_given_up_keeps_no_lock_although_a_result_is_
             other.execute("BEGIN IMMEDIATE")
 
 
-def test_a_connection_that_is_given_up_in_the_middle_of_a_statement_keeps_no_lock(tmp_path: Path) -> None:
+def test_a_connection_invalidated_during_a_statement_releases_its_lock(tmp_path: Path) -> None:
     """SQLAlchemy 2.0 does not close the cursor of a statement that is cancelled."""
     with open_sync_engine(f"sqlite:///{tmp_path}/shop.db") as engine, engine.connect() as connection:
         connection.execute(WRITE)
@@ -158,9 +159,9 @@ async def test_a_writer_that_is_cancelled_while_it_waits_leaves_the_queue(tmp_pa
         await (await engine.connect()).close()
         with open_sync_engine(f"sqlite:///{tmp_path}/shop.db") as other, other.begin(), anyio.move_on_after(0.05):
             await write(engine)
-            raise AssertionError("it waits")
+            raise AssertionError("the write did not block")
 
-        await eventually(lambda: nobody_has_the_turn(tmp_path))
+        await eventually(lambda: is_unlocked(tmp_path))
         await write(engine)
 
 
@@ -170,14 +171,14 @@ async def test_a_killed_writer_leaves_the_queue_although_its_forked_child_lives(
     async with await anyio.open_process(command) as holder:  # the child ends when its input is closed
         assert holder.stdout is not None
         await holder.stdout.receive()
-        assert not await nobody_has_the_turn(tmp_path)
+        assert not await is_unlocked(tmp_path)
         holder.kill()
 
-        await eventually(lambda: nobody_has_the_turn(tmp_path))
+        await eventually(lambda: is_unlocked(tmp_path))
 
 
 @pytest.mark.anyio
-async def test_a_writer_needs_no_queue_if_its_file_cannot_be_made(
+async def test_a_writer_bypasses_the_queue_if_the_lock_file_cannot_be_created(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     (tmp_path / "shop.db-lock").mkdir()
@@ -187,9 +188,7 @@ async def test_a_writer_needs_no_queue_if_its_file_cannot_be_made(
     assert "without a queue" in caplog.text
 
 
-def test_a_process_whose_threads_may_be_no_real_ones_waits_in_no_queue(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_queue_is_not_used_with_gevent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "gevent.monkey", sys)
 
     with open_sync_engine(f"sqlite:///{tmp_path}/shop.db") as engine, engine.begin() as connection:

@@ -1,4 +1,4 @@
-"""What a topic that the broker does not take costs the other topics."""
+"""The effect of an unavailable topic on other topics."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.outbox import SqlOutboxStore, topic_backoff
 from reliamq.spi import Message, Outcome, RejectionReason
+from tests.support.databases import servers_in_full
 from tests.support.outbox import Recorder, add, relaying
 from tests.support.waiting import eventually
 
@@ -15,19 +16,20 @@ from .test_relay import add_stuck, rejection
 pytestmark = pytest.mark.anyio
 
 
-async def test_a_backlog_beside_a_topic_that_rests_is_sent_without_pauses(
+@servers_in_full
+async def test_a_backlog_is_not_throttled_while_another_topic_is_backing_off(
     engine: AsyncEngine, store: SqlOutboxStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("FIRST_BACKOFF_SECONDS", "MAX_BACKOFF_SECONDS", "THROTTLE_AFTER_ROWS"):
         monkeypatch.setattr(topic_backoff, name, 1e9)  # a pause after a claim that found rows would never end
 
-    def judge(message: Message) -> Outcome | None:
+    def decide(message: Message) -> Outcome | None:
         return rejection(message, RejectionReason.UNAVAILABLE) if message.topic == "stuck" else None
 
     async def is_nearly_sent() -> bool:
         return len(recorder.stored) > 190  # the last claim need not be full
 
-    recorder = Recorder(judge)
+    recorder = Recorder(decide)
     await add_stuck(engine, 1)
     await add(engine, *(("ada", number) for number in range(210)))
     async with relaying(store, recorder, batch=10):

@@ -1,6 +1,4 @@
-"""Where rows begin, on PostgreSQL: removed rows that somebody might still see cost nothing, and no row is passed over
-(O3 O6).
-"""
+"""On PostgreSQL, claims start at watermarks, which skip dead rows but never a pending row (O3 O6)."""
 
 from __future__ import annotations
 
@@ -21,29 +19,30 @@ from reliamq.outbox.claims import watermarks
 from reliamq.outbox.claims.postgresql import PostgresqlClaims
 from reliamq.outbox.claims.rows import Rows
 from reliamq.spi import OutboxRow
-from tests.support.outbox import Order, Recorder, add, analyse, orders, relaying
+from tests.support.outbox import Order, Recorder, add, analyze, orders, relaying, wait_for_backlog
 from tests.support.servers.postgresql import run_postgresql
-from tests.support.tiers import soak
+from tests.support.tiers import full, soak
 from tests.support.waiting import eventually
 
 from .test_backlog import rows_read
 
 pytestmark = pytest.mark.anyio
-both_drivers = pytest.mark.parametrize("database", ["psycopg", "asyncpg"], indirect=True)
+both_drivers = pytest.mark.parametrize("database", ["psycopg", *full("asyncpg")], indirect=True)
 on_postgresql = pytest.mark.parametrize("database", ["psycopg"], indirect=True)
-LEASE, ACCOUNTS = timedelta(seconds=30), 300
+LEASE = timedelta(seconds=30)
+ACCOUNTS = 300
 """More accounts than buckets, so that all buckets have rows."""
 
 
 @pytest.fixture(autouse=True)
-def _eager(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each claim looks where rows begin, and none from the beginning."""
+def _refresh_in_every_claim(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Refresh the watermarks in every claim, and turn off full scans."""
     monkeypatch.setattr(watermarks, "REFRESH_SECONDS", 0.0)
     monkeypatch.setattr(watermarks, "FULL_SCAN_SECONDS", 1e9)
 
 
 async def send_all(store: SqlOutboxStore, name: str = "one") -> list[OutboxRow]:
-    """What claims give until there is nothing, each confirmed."""
+    """Claim and confirm until the outbox is empty, and return the rows."""
     sent: list[OutboxRow] = []
     while rows := await store.claim(name, limit=100, lease=LEASE):
         await store.settle(name, confirmed=rows, rejected=[])
@@ -52,33 +51,31 @@ async def send_all(store: SqlOutboxStore, name: str = "one") -> list[OutboxRow]:
 
 
 def numbers_of(account: str, rows: Sequence[OutboxRow]) -> list[int]:
-    found = [Order.model_validate_json(one.message.body) for one in rows]
+    found = [Order.model_validate_json(row.message.body) for row in rows]
     return [order.number for order in found if order.account == account]
 
 
-async def park_below_the_floors(engine: AsyncEngine, store: SqlOutboxStore) -> None:
-    """The message ("a", 1)."""
+async def park_below_watermarks(engine: AsyncEngine, store: SqlOutboxStore) -> None:
+    """Park the message ("a", 1), and advance the watermarks past it."""
     await add(engine, ("a", 1))
     async with engine.begin() as connection:
         await connection.execute(update(OutboxMessage).values(parked_at=1.0))
     for number in range(3):
-        await add_everywhere(engine, number)
+        await add_to_all_buckets(engine, number)
         await send_all(store)
 
 
-async def add_everywhere(engine: AsyncEngine, number: int) -> None:
+async def add_to_all_buckets(engine: AsyncEngine, number: int) -> None:
     await add(engine, *((f"a-{account}", number) for account in range(ACCOUNTS)))
 
 
 @both_drivers
-async def test_a_message_whose_transaction_ends_late_is_not_passed_over(
-    engine: AsyncEngine, store: SqlOutboxStore
-) -> None:
+async def test_a_message_that_commits_late_is_not_skipped(engine: AsyncEngine, store: SqlOutboxStore) -> None:
     async with AsyncSession(engine) as late, late.begin():
         outbox.add(late, orders, Order(account="late", number=1))
         await late.flush()
         for number in range(4):
-            await add_everywhere(engine, number)
+            await add_to_all_buckets(engine, number)
             assert len(await send_all(store)) == ACCOUNTS
     await add(engine, ("late", 2))
 
@@ -86,39 +83,40 @@ async def test_a_message_whose_transaction_ends_late_is_not_passed_over(
 
 
 @on_postgresql
-async def test_a_slow_look_learns_nothing_from_another_one_of_the_same_relay(
+async def test_a_slow_refresh_ignores_the_progress_of_a_concurrent_claim(
     engine: AsyncEngine, store: SqlOutboxStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A relay claims twice at a time."""
-    await add_everywhere(engine, 0)
+    """A relay has two concurrent claim tasks."""
+    await add_to_all_buckets(engine, 0)
     await store.claim("first", limit=10, lease=timedelta(0))
-    await store.claim("first", limit=10, lease=timedelta(0))  # now a position is noted, and who was at work
-    answered, may_go_on, sent = anyio.Event(), anyio.Event(), list[OutboxRow]()
+    await store.claim("first", limit=10, lease=timedelta(0))  # records a position and the open transactions
+    answered = anyio.Event()
+    resume = anyio.Event()
+    sent = list[OutboxRow]()
     writers = watermarks._writers
 
     async def send_slowly() -> None:
         sent.extend(await send_all(store, "slow"))
 
-    async def slowly(connection: AsyncConnection, rows: Rows) -> frozenset[str]:
+    async def slow_writers(connection: AsyncConnection, rows: Rows) -> frozenset[str]:
         found = await writers(connection, rows)
         if not answered.is_set():
             answered.set()
-            await may_go_on.wait()
+            await resume.wait()
         return found
 
-    monkeypatch.setattr(watermarks, "_writers", slowly)
+    monkeypatch.setattr(watermarks, "_writers", slow_writers)
     async with AsyncSession(engine) as late, late.begin(), anyio.create_task_group() as tasks:
         tasks.start_soon(send_slowly)
-        with anyio.fail_after(10):
-            await answered.wait()
+        await eventually(answered.is_set)
         monkeypatch.setattr(watermarks, "REFRESH_SECONDS", 1e9)
         outbox.add(late, orders, Order(account="late", number=1))
         await late.flush()
-        await add_everywhere(engine, 1)
+        await add_to_all_buckets(engine, 1)
         assert await store.claim("one", limit=1_000, lease=LEASE)
         monkeypatch.setattr(watermarks, "REFRESH_SECONDS", 0.0)
-        await send_all(store)  # would note a position behind the late one, and who is at work
-        may_go_on.set()
+        await send_all(store)  # could record a position after the uncommitted row
+        resume.set()
     await add(engine, ("late", 2))
     sent += await send_all(store)
 
@@ -126,36 +124,38 @@ async def test_a_slow_look_learns_nothing_from_another_one_of_the_same_relay(
 
 
 @on_postgresql
-async def test_floors_may_be_forgotten_in_the_middle_of_a_look(
+@pytest.mark.full
+async def test_watermarks_can_be_reset_during_a_refresh(
     engine: AsyncEngine, store: SqlOutboxStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     writers = watermarks._writers
 
-    async def and_requeue(connection: AsyncConnection, rows: Rows) -> frozenset[str]:
+    async def requeue_first(connection: AsyncConnection, rows: Rows) -> frozenset[str]:
         await store.requeue(None)
         return await writers(connection, rows)
 
-    monkeypatch.setattr(watermarks, "_writers", and_requeue)
+    monkeypatch.setattr(watermarks, "_writers", requeue_first)
     for number in range(3):
-        await add_everywhere(engine, number)
+        await add_to_all_buckets(engine, number)
         assert len(await send_all(store)) == ACCOUNTS
 
 
 @on_postgresql
-async def test_what_is_rolled_back_keeps_nothing_back(engine: AsyncEngine, store: SqlOutboxStore) -> None:
+@pytest.mark.full
+async def test_a_rollback_does_not_hold_back_the_watermarks(engine: AsyncEngine, store: SqlOutboxStore) -> None:
     async with AsyncSession(engine) as session:
         outbox.add(session, orders, Order(account="a", number=1))
         await session.flush()
         await session.rollback()
     for number in range(3):
-        await add_everywhere(engine, number)
+        await add_to_all_buckets(engine, number)
         assert len(await send_all(store)) == ACCOUNTS
 
     assert min(store._claims._watermarks.positions) > 2 * ACCOUNTS  # type: ignore[attr-defined]
 
 
 @pytest.mark.parametrize(
-    ("database", "analysed"),
+    ("database", "analyzed"),
     [
         pytest.param("psycopg", False, marks=pytest.mark.soak),
         pytest.param("asyncpg", True, marks=pytest.mark.soak),
@@ -164,38 +164,40 @@ async def test_what_is_rolled_back_keeps_nothing_back(engine: AsyncEngine, store
     ],
     indirect=["database"],
 )
-async def test_a_claim_does_not_look_at_removed_rows_that_an_open_transaction_might_see(
-    engine: AsyncEngine, store: SqlOutboxStore, analysed: bool
+async def test_a_claim_does_not_read_dead_rows_that_an_open_transaction_can_see(
+    engine: AsyncEngine, store: SqlOutboxStore, analyzed: bool
 ) -> None:
-    """Also where the planner was told, of an empty table, that it is empty."""
+    """This also holds if the statistics describe an empty table."""
     async with engine.connect() as other:
         await other.execution_options(isolation_level="REPEATABLE READ")
         await other.execute(text("SELECT pg_current_xact_id()"))
         for number in range(20):
-            await add_everywhere(engine, number)
+            await add_to_all_buckets(engine, number)
             await send_all(store)
-        if analysed:
-            await analyse(engine, "reliamq_outbox")
-        await add_everywhere(engine, 20)
-        before, where = await rows_read(engine), await reads_by_index(engine)
+        if analyzed:
+            await analyze(engine, "reliamq_outbox")
+        await add_to_all_buckets(engine, 20)
+        before = await rows_read(engine)
+        index_reads = await reads_by_index(engine)
         assert len(await store.claim("one", limit=ACCOUNTS, lease=LEASE)) > ACCOUNTS // 4
-        read, where = await rows_read(engine) - before, await reads_by_index(engine) - where
+        read = await rows_read(engine) - before
+        index_reads = await reads_by_index(engine) - index_reads
 
-    assert read < 10 * ACCOUNTS, (where, store._claims._watermarks.positions)  # type: ignore[attr-defined]
+    assert read < 10 * ACCOUNTS, (index_reads, store._claims._watermarks.positions)  # type: ignore[attr-defined]
 
 
 async def reads_by_index(engine: AsyncEngine) -> Counter[str]:
-    """For who wonders where they are."""
+    """Return the reads per index, for the failure message."""
     async with engine.connect() as connection:
         found = await connection.execute(text("SELECT indexrelname, idx_tup_read FROM pg_stat_user_indexes"))
-        return Counter({one.indexrelname: one.idx_tup_read for one in found})
+        return Counter({row.indexrelname: row.idx_tup_read for row in found})
 
 
 @on_postgresql
-async def test_rows_that_are_put_back_by_somebody_else_are_found_again(
+async def test_a_full_scan_finds_rows_that_another_process_requeued(
     engine: AsyncEngine, store: SqlOutboxStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    await park_below_the_floors(engine, store)
+    await park_below_watermarks(engine, store)
     assert await SqlOutboxStore(engine).requeue(None) == 1
     assert await send_all(store) == []
 
@@ -204,25 +206,25 @@ async def test_rows_that_are_put_back_by_somebody_else_are_found_again(
 
 
 @pytest.mark.soak
-async def test_a_prepared_transaction_is_still_at_work_also_after_a_restart(
+async def test_a_prepared_transaction_holds_back_the_watermarks_across_a_restart(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Its locks have another name then."""
+    """Its locks have a different transaction id after the restart."""
     with run_postgresql(max_prepared_transactions="2") as server, server.fresh_database() as url:
         async with open_engine(url) as engine:
             await outbox.create_tables_async(engine)
             store = SqlOutboxStore(engine)
-            await add_everywhere(engine, 0)
+            await add_to_all_buckets(engine, 0)
             await send_all(store)
             async with engine.connect() as connection:
                 session = AsyncSession(connection)
                 outbox.add(session, orders, Order(account="late", number=1))
                 await session.flush()
-                await add_everywhere(engine, 1)
-                with monkeypatch.context() as seldom:
-                    seldom.setattr(watermarks, "REFRESH_SECONDS", 1e9)
+                await add_to_all_buckets(engine, 1)
+                with monkeypatch.context() as patch:
+                    patch.setattr(watermarks, "REFRESH_SECONDS", 1e9)
                     await send_all(store)
-                await add_everywhere(engine, 2)  # it looks, and knows of a later position by now
+                await add_to_all_buckets(engine, 2)  # the next refresh sees a later position
                 await send_all(store)
                 await connection.execute(text("PREPARE TRANSACTION 'late'"))
                 await connection.invalidate()
@@ -230,7 +232,7 @@ async def test_a_prepared_transaction_is_still_at_work_also_after_a_restart(
             server.process.start()
             await engine.dispose()
             for number in range(3, 6):
-                await add_everywhere(engine, number)
+                await add_to_all_buckets(engine, number)
                 await send_all(store)
             async with engine.connect() as connection:
                 await connection.execution_options(isolation_level="AUTOCOMMIT")
@@ -241,10 +243,11 @@ async def test_a_prepared_transaction_is_still_at_work_also_after_a_restart(
 
 
 @on_postgresql
-async def test_rows_that_are_put_back_are_found_also_while_a_writer_stays(
+@pytest.mark.full
+async def test_a_full_scan_finds_requeued_rows_while_a_writer_is_open(
     engine: AsyncEngine, store: SqlOutboxStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    await park_below_the_floors(engine, store)
+    await park_below_watermarks(engine, store)
     async with AsyncSession(engine) as late, late.begin():
         outbox.add(late, orders, Order(account="late", number=1))
         await late.flush()
@@ -254,11 +257,12 @@ async def test_rows_that_are_put_back_are_found_also_while_a_writer_stays(
 
 
 @on_postgresql
-async def test_positions_that_begin_anew_are_found(
+@pytest.mark.full
+async def test_rows_are_found_after_the_sequence_restarts(
     engine: AsyncEngine, store: SqlOutboxStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for number in range(3):
-        await add_everywhere(engine, number)
+        await add_to_all_buckets(engine, number)
         await send_all(store)
     async with engine.begin() as connection:
         await connection.execute(text("TRUNCATE reliamq_outbox RESTART IDENTITY"))
@@ -267,52 +271,50 @@ async def test_positions_that_begin_anew_are_found(
     assert numbers_of("a", await send_all(store)) == [1]
     monkeypatch.setattr(watermarks, "FULL_SCAN_SECONDS", 1e9)
     for number in range(3):
-        await add_everywhere(engine, number)
+        await add_to_all_buckets(engine, number)
         assert len(await send_all(store)) == ACCOUNTS
 
 
 @on_postgresql
 @pytest.mark.parametrize("seed", [0, *soak(1)])
-async def test_whoever_commits_when_each_key_is_sent_in_the_order_of_its_commits(
-    engine: AsyncEngine, seed: int
-) -> None:
-    """Two relays, each with floors of its own."""
-    dice, recorder, turns = random.Random(seed), Recorder(), iter(range(600))
+@pytest.mark.full
+async def test_each_key_is_sent_in_commit_order_under_random_transactions(engine: AsyncEngine, seed: int) -> None:
+    """Each of the two relays has its own watermarks."""
+    rng = random.Random(seed)
+    recorder = Recorder()
+    numbers = iter(range(600))
     committed = defaultdict[str, list[int]](list)
 
     async def book() -> None:
-        for number in turns:
-            account = f"a-{dice.randrange(40)}"
+        for number in numbers:
+            account = f"a-{rng.randrange(40)}"
             async with AsyncSession(engine) as session:
                 outbox.add(session, orders, Order(account=account, number=number))
                 await session.flush()
-                await anyio.sleep(dice.choice([0, 0, 0.005, 0.1]))
-                if dice.random() < 0.2:
+                await anyio.sleep(rng.choice([0, 0, 0.005, 0.1]))
+                if rng.random() < 0.2:
                     await session.rollback()
                     continue
                 committed[account].append(number)  # the key is locked until the commit
                 await session.commit()
 
-    async def empty() -> bool:
-        return (await SqlOutboxStore(engine).status()).waiting == 0
-
     async with relaying(SqlOutboxStore(engine), recorder), relaying(SqlOutboxStore(engine), recorder):
         async with anyio.create_task_group() as tasks:
             for _ in range(20):
                 tasks.start_soon(book)
-        await eventually(empty)
+        await wait_for_backlog(SqlOutboxStore(engine), 0)
 
     assert {account: recorder.numbers(account) for account in committed} == committed
 
 
 @on_postgresql
 async def test_a_replay_by_another_process_during_a_claim_keeps_the_order_of_a_key(
-    engine: AsyncEngine, keeping: SqlOutboxStore, monkeypatch: pytest.MonkeyPatch
+    engine: AsyncEngine, retaining_store: SqlOutboxStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The replay commits just before the claim reads its rows, from a floor that is above the replayed rows."""
+    """The replay commits just before the claim reads its rows, from a watermark above the replayed rows."""
     for number in range(3):
         await add(engine, ("a", number))
-        await send_all(keeping)
+        await send_all(retaining_store)
     await add(engine, ("a", 3))
     replayed = []
     first_rows = PostgresqlClaims.first_rows
@@ -325,7 +327,7 @@ async def test_a_replay_by_another_process_during_a_claim_keeps_the_order_of_a_k
 
     monkeypatch.setattr(PostgresqlClaims, "first_rows", replay_first)
 
-    assert numbers_of("a", await send_all(keeping)) == [0, 1, 2, 3]
+    assert numbers_of("a", await send_all(retaining_store)) == [0, 1, 2, 3]
 
 
 @on_postgresql
@@ -333,7 +335,7 @@ async def test_a_claim_on_a_new_server_reads_from_the_start_without_waiting_for_
     engine: AsyncEngine, store: SqlOutboxStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A promoted standby may reuse positions below the watermarks."""
-    await park_below_the_floors(engine, store)
+    await park_below_watermarks(engine, store)
     await SqlOutboxStore(engine).requeue(None)
     await add(engine, ("a", 2))
     monkeypatch.setattr(watermarks, "REFRESH_SECONDS", 1e9)

@@ -136,7 +136,7 @@ def run_mysql(*options: str, mariadb: bool = False) -> Iterator[MysqlServer]:
             *("--bind-address=127.0.0.1", f"--port={server.port}"),
             *(f"--ssl-cert={folder / 'server.pem'}", f"--ssl-key={folder / 'server.pem'}"),
             # Tests kill processes but never the machine, so the server need not wait for the disk.
-            *("--innodb-flush-log-at-trx-commit=2", "--max-connections=200"),
+            *("--innodb-flush-log-at-trx-commit=2", "--innodb-flush-method=nosync", "--max-connections=200"),
             *options,
         ]
         with serve(
@@ -159,7 +159,13 @@ def run_galera() -> Iterator[str]:
 
 
 def _initialize_mysql(data: Path) -> None:
-    _initialize(data, program("mysqld", "mysql"), "--initialize-insecure", "--innodb-redo-log-capacity=32M")
+    _initialize(
+        data,
+        program("mysqld", "mysql"),
+        "--initialize-insecure",
+        "--innodb-flush-method=nosync",
+        "--innodb-redo-log-capacity=32M",
+    )
     (data / "auto.cnf").unlink()  # each copy generates its own server UUID
 
 

@@ -1,4 +1,4 @@
-"""The application of the outbox's long forms: one topic, and ``reliamq relay`` runs on it."""
+"""The application that `reliamq relay` runs in the soak tests of the outbox."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from reliamq import Reliamq
 
 
 class Order(BaseModel):
-    """number: grows within the account."""
+    """An order, whose `number` increases within its account."""
 
     account: str
     number: int

@@ -1,6 +1,6 @@
-"""The long forms of the outbox: large tables, many relays, and relays, databases and brokers that are killed.
+"""Soak tests of the outbox: large tables, many relays, and killed relays, databases and brokers.
 
-``make soak`` runs them.  Rates are a benchmark's business: ``python -m benchmarks.relay``.
+`python -m benchmarks.relay` measures throughput.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from tests import ROOT
 from tests.backends.kafka.conftest import log_of
 from tests.integrations.cli import RELIAMQ
 from tests.integrations.proving.test_prove import prove
-from tests.integrations.proving.test_prove_cluster import NONE_WRONG, OPTIONS, WHOLE
+from tests.integrations.proving.test_prove_cluster import BREAKABLE, NO_VIOLATIONS, OPTIONS
 from tests.support.outbox import Order as Small, Recorder, drain, orders as small
 from tests.support.servers.cluster import Cluster, free_ports
 from tests.support.servers.kafka import KafkaCluster
@@ -53,16 +53,16 @@ RELAY_MIB = 150
 
 
 @pytest.fixture(scope="module")
-def own_postgresql() -> Iterator[PostgresqlServer]:
-    """One that may be killed, and whose tables are ours."""
+def dedicated_postgresql() -> Iterator[PostgresqlServer]:
+    """A dedicated server, which tests may kill."""
     with run_postgresql(port=free_ports(1, PORTS)[0]) as server:
         yield server
 
 
 @pytest.fixture
-def database(own_postgresql: PostgresqlServer) -> Iterator[str]:
+def database(dedicated_postgresql: PostgresqlServer) -> Iterator[str]:
     """The URL of a database with the outbox's tables."""
-    with own_postgresql.fresh_database() as url:
+    with dedicated_postgresql.fresh_database() as url:
         anyio.run(_create_tables, url)
         yield url
 
@@ -83,10 +83,11 @@ async def _fill(url: str, topic: str, rows: int, accounts: int) -> None:
 
 
 class Relays:
-    """``reliamq relay``, several times, each started again when it was killed."""
+    """Several `reliamq relay` processes."""
 
     def __init__(self, count: int, broker: str, database: str, topic: str, folder: Path) -> None:
-        self._folder, self.kills = folder, 0
+        self._folder = folder
+        self.kills = 0
         self._environment = {
             **os.environ,
             "PYTHONPATH": str(ROOT),
@@ -102,7 +103,7 @@ class Relays:
             return subprocess.Popen(RELAY, cwd=self._folder, env=self._environment, stdout=log, stderr=log)
 
     def kill(self, index: int) -> None:
-        """And start it again."""
+        """Kill a relay, and restart it."""
         self.processes[index].kill()
         self.processes[index].wait()
         self.processes[index] = self._start()
@@ -118,15 +119,15 @@ class Relays:
             process.wait(60)
 
 
-def _ask(url: str, question: str) -> Any:
-    place = make_url(url)
-    with psycopg.connect(place.render_as_string(hide_password=False), connect_timeout=10) as connection:
-        row = connection.execute(question).fetchone()  # type: ignore[call-overload]  # made from constants
+def _query(url: str, statement: str) -> Any:
+    parsed = make_url(url)
+    with psycopg.connect(parsed.render_as_string(hide_password=False), connect_timeout=10) as connection:
+        row = connection.execute(statement).fetchone()  # type: ignore[call-overload]  # made from constants
     return None if row is None else row[0]
 
 
-def _waiting(url: str) -> int:
-    return int(_ask(url, "SELECT count(*) FROM reliamq_outbox WHERE parked_at IS NULL"))
+def _backlog(url: str) -> int:
+    return int(_query(url, "SELECT count(*) FROM reliamq_outbox WHERE parked_at IS NULL"))
 
 
 def _vacuum(url: str) -> None:
@@ -144,22 +145,26 @@ def _broker(kafka: KafkaCluster) -> str:
 
 @ON_KAFKA
 def test_four_relays_drain_two_hundred_thousand_rows_while_they_and_the_database_are_killed(
-    kafka: KafkaCluster, own_postgresql: PostgresqlServer, database: str, tmp_path: Path, record_property: Note
+    kafka: KafkaCluster, dedicated_postgresql: PostgresqlServer, database: str, tmp_path: Path, record_property: Note
 ) -> None:
     """O2 O3 O4"""
-    topic, rows, accounts = f"soak-{uuid.uuid4()}", 200_000, 1_000
+    topic = f"soak-{uuid.uuid4()}"
+    rows = 200_000
+    accounts = 1_000
     anyio.run(_fill, database, topic, rows, accounts)
-    dice, began, was_killed = random.Random(1), time.monotonic(), False
+    rng = random.Random(1)
+    started = time.monotonic()
+    was_killed = False
     with Relays(4, _broker(kafka), database, topic, tmp_path) as relays:
-        while left := _waiting(database):
+        while left := _backlog(database):
             time.sleep(3)
-            relays.kill(dice.randrange(4))
+            relays.kill(rng.randrange(4))
             if left < rows // 2 and not was_killed:
-                own_postgresql.process.kill()
+                dedicated_postgresql.process.kill()
                 time.sleep(1)
-                own_postgresql.process.start()
+                dedicated_postgresql.process.start()
                 was_killed = True
-    record_property("seconds", round(time.monotonic() - began))
+    record_property("seconds", round(time.monotonic() - started))
     record_property("kills", relays.kills)
 
     log = anyio.run(log_of, read_settings(_broker(kafka), {}), topic)
@@ -172,41 +177,41 @@ def test_four_relays_drain_two_hundred_thousand_rows_while_they_and_the_database
 
 
 def _by_account(sent: Sequence[Order]) -> dict[str, list[int]]:
-    """The first appearance of each number, in order."""
+    """Return each account's numbers in order, without duplicates."""
     numbers: dict[str, dict[int, None]] = defaultdict(dict)
     for order in sent:
         numbers[order.account].setdefault(order.number)
     return {account: list(found) for account, found in numbers.items()}
 
 
-# --- a broker that is away --------------------------------------------------------------------------------------------
+# --- an unavailable broker --------------------------------------------------------------------------------------------
 
 
 @ON_KAFKA
-def test_ten_minutes_without_a_broker_cost_no_attempt_and_little_of_the_database(
+def test_a_ten_minute_broker_outage_uses_no_attempt_and_few_transactions(
     breakable_kafka: KafkaCluster, database: str, tmp_path: Path, record_property: Note
 ) -> None:
     """O5"""
-    topic, committed = (
-        f"soak-{uuid.uuid4()}",
-        "SELECT xact_commit FROM pg_stat_database WHERE datname = current_database()",
-    )
+    topic = f"soak-{uuid.uuid4()}"
+    committed = "SELECT xact_commit FROM pg_stat_database WHERE datname = current_database()"
     anyio.run(_fill, database, topic, 100, 100)
     with Relays(2, _broker(breakable_kafka), database, topic, tmp_path) as relays:
-        wait_until(lambda: _waiting(database) == 0, 60)
+        wait_until(lambda: _backlog(database) == 0, 60)
         for server in breakable_kafka.servers:
             server.stop()
         anyio.run(_fill, database, topic, 10_000, 100)
         time.sleep(10)
-        before, busy = _ask(database, committed), _processor_seconds(relays)
+        before = _query(database, committed)
+        busy = _processor_seconds(relays)
         time.sleep(600)
-        transactions, busy = _ask(database, committed) - before, _processor_seconds(relays) - busy
+        transactions = _query(database, committed) - before
+        busy = _processor_seconds(relays) - busy
         record_property("transactions", transactions)
         record_property("processor seconds", round(busy, 1))
-        assert _ask(database, "SELECT max(attempts) FROM reliamq_outbox") == 0
-        assert _waiting(database) == 10_000
+        assert _query(database, "SELECT max(attempts) FROM reliamq_outbox") == 0
+        assert _backlog(database) == 10_000
         breakable_kafka.start()
-        wait_until(lambda: _waiting(database) == 0, 180)
+        wait_until(lambda: _backlog(database) == 0, 180)
 
     assert transactions < 5_000
     assert busy < 60
@@ -225,24 +230,27 @@ async def test_a_hundred_concurrent_transactions_of_a_hot_key_are_sent_in_the_or
     database: str, seed: int
 ) -> None:
     """O3"""
-    dice, committed, recorder = random.Random(seed), defaultdict[str, list[int]](list), Recorder()
-    witness, turns = anyio.Lock(), iter(range(4_000))
+    rng = random.Random(seed)
+    committed = defaultdict[str, list[int]](list)
+    recorder = Recorder()
+    commit_lock = anyio.Lock()
+    numbers = iter(range(4_000))
 
-    async def book_for_ever(engine: Any) -> None:
-        for number in turns:
-            account = dice.choice("aaaaab")
+    async def book(engine: Any) -> None:
+        for number in numbers:
+            account = rng.choice("aaaaab")
             async with AsyncSession(engine) as session:
                 outbox.add(session, small, Small(account=account, number=number))
                 await session.flush()
-                await anyio.sleep(dice.uniform(0, 0.003))
-                async with witness:
+                await anyio.sleep(rng.uniform(0, 0.003))
+                async with commit_lock:
                     await session.commit()
                     committed[account].append(number)
 
     async with open_engine(database) as engine:
         async with anyio.create_task_group() as tasks:
             for _ in range(100):
-                tasks.start_soon(book_for_ever, engine)
+                tasks.start_soon(book, engine)
         await drain(SqlOutboxStore(engine), recorder, recorder)
 
     assert {account: recorder.numbers(account) for account in "ab"} == committed
@@ -252,18 +260,20 @@ async def test_a_hundred_concurrent_transactions_of_a_hot_key_are_sent_in_the_or
 
 
 @ON_KAFKA
-def test_a_million_rows_cost_a_relay_no_memory_and_leave_no_bloat(
+def test_a_million_rows_cause_no_memory_growth_and_no_table_bloat(
     kafka: KafkaCluster, database: str, tmp_path: Path, record_property: Note
 ) -> None:
     """O6"""
-    topic, sizes, memory = f"soak-{uuid.uuid4()}", list[int](), list[int]()
+    topic = f"soak-{uuid.uuid4()}"
+    sizes = list[int]()
+    memory = list[int]()
     for _ in range(3):
         anyio.run(_fill, database, topic, 1_000_000, 1_000)
         with Relays(2, _broker(kafka), database, topic, tmp_path) as relays:
-            while _waiting(database):
+            while _backlog(database):
                 time.sleep(2)
-                memory.append(max(psutil.Process(one.pid).memory_info().rss >> 20 for one in relays.processes))
-        sizes.append(int(_ask(database, "SELECT pg_total_relation_size('reliamq_outbox')")) >> 20)
+                memory.append(max(psutil.Process(process.pid).memory_info().rss >> 20 for process in relays.processes))
+        sizes.append(int(_query(database, "SELECT pg_total_relation_size('reliamq_outbox')")) >> 20)
         _vacuum(database)  # autovacuum comes once a minute, by when the next round has already filled the table
     record_property("MiB of the table after each round", sizes)
     record_property("MiB of a relay", f"{memory[len(memory) // 10]} to {max(memory)}")
@@ -275,21 +285,21 @@ def test_a_million_rows_cost_a_relay_no_memory_and_leave_no_bloat(
 # --- the proof on PostgreSQL ------------------------------------------------------------------------------------------
 
 
-@pytest.fixture(params=["embedded", *(pytest.param(name, marks=pytest.mark.xdist_group(name)) for name in WHOLE)])
+@pytest.fixture(params=["embedded", *(pytest.param(name, marks=pytest.mark.xdist_group(name)) for name in BREAKABLE)])
 def broker(request: pytest.FixtureRequest) -> Callable[[], Sequence[str]]:
-    """The prover's arguments for a broker."""
+    """Returns the arguments of `reliamq prove` for a broker."""
     if request.param == "embedded":
         return list
-    cluster = request.getfixturevalue(WHOLE[request.param])
+    cluster = request.getfixturevalue(BREAKABLE[request.param])
     assert isinstance(cluster, Cluster)
     return lambda: ("--broker", cluster.url + OPTIONS[cluster.name])
 
 
 @pytest.mark.parametrize("seed", range(1, 11))
 def test_the_proof_holds_on_postgresql(
-    own_postgresql: PostgresqlServer, broker: Callable[[], Sequence[str]], seed: int, record_property: Note
+    dedicated_postgresql: PostgresqlServer, broker: Callable[[], Sequence[str]], seed: int, record_property: Note
 ) -> None:
-    with own_postgresql.fresh_database() as url:
+    with dedicated_postgresql.fresh_database() as url:
         code, counters = prove(
             *broker(),
             *("--database", url, "--messages", "4000", "--seed", str(seed)),
@@ -298,6 +308,6 @@ def test_the_proof_holds_on_postgresql(
         )
     note(record_property, counters)
 
-    assert {name: counters[name] for name in NONE_WRONG} == NONE_WRONG, counters
+    assert {name: counters[name] for name in NO_VIOLATIONS} == NO_VIOLATIONS, counters
     assert code == 0
     assert counters["confirmed"] == counters["committed"] == counters["effects"] == 3_800

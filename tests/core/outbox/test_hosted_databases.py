@@ -1,4 +1,4 @@
-"""Databases as others run them: behind a pool, or with encrypted connections alone."""
+"""The README's application on typical hosted databases: behind PgBouncer, or with mandatory TLS."""
 
 from __future__ import annotations
 
@@ -12,8 +12,9 @@ from tests.support.servers.pgbouncer import run_pgbouncer
 
 
 @pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
-def test_the_application_runs_through_a_pool_of_transactions(postgresql_url: str, tmp_path: Path, driver: str) -> None:
-    """Its connections keep what a process before has prepared there, so the second start is the hard one."""
+@pytest.mark.full("postgresql")
+def test_the_application_runs_behind_a_transaction_pooler(postgresql_url: str, tmp_path: Path, driver: str) -> None:
+    """The second run finds the prepared statements of the first on the server connections."""
     with run_pgbouncer(postgresql_url) as url:
         for _ in range(2):
             run_readme(tmp_path, url.replace("postgresql:", f"postgresql+{driver}:"))
@@ -23,7 +24,7 @@ def test_the_application_runs_through_a_pool_of_transactions(postgresql_url: str
 def test_the_application_runs_where_connections_must_be_encrypted(
     mysql_server: MysqlServer, mysql_url: str, tmp_path: Path
 ) -> None:
-    mysql_server.execute("SET GLOBAL require_secure_transport = ON")  # a socket is secure by itself
+    mysql_server.execute("SET GLOBAL require_secure_transport = ON")  # Unix sockets count as secure
     try:
         run_readme(tmp_path, mysql_server.encrypted(mysql_url))
     finally:
