@@ -1,9 +1,9 @@
-"""RabbitMQ: reliamq beside bare aio-pika and FastStream: ``python -m benchmarks.rabbitmq [MESSAGES]``.
+"""Compares reliamq with plain aio-pika and FastStream: `python -m benchmarks.rabbitmq [MESSAGES]`.
 
-Quorum queues on three nodes; messages are persistent, mandatory and confirmed.  The bare consumer acknowledges all that
-it has handled with one frame.  Everybody has one queue, because a message costs the nodes more the more queues there
-are; reliamq also runs with the four that it has by default.  Everybody connects to the first node, which leads all
-queues, because a message for a queue on another node costs half as much again.
+The queues are quorum queues on three nodes. Messages are persistent, mandatory and confirmed. The plain consumer
+acknowledges each batch with one frame. Every library uses one queue, because more queues raise the cost of a message;
+reliamq also runs with its default of four. Every library connects to the first node, which leads all queues, because a
+message for a queue on another node costs 50 % more.
 """
 
 from __future__ import annotations
@@ -24,19 +24,24 @@ from benchmarks.measuring import Send
 from benchmarks.throughput import main, measure_on
 from reliamq.spi import Message, cloudevent_attributes
 
-POLICY, LEADERS = "leaders-of-the-benchmark", '{"queue-leader-locator": "client-local"}'
+POLICY = "leaders-of-the-benchmark"
+LEADERS = '{"queue-leader-locator": "client-local"}'
 QUORUM = {"x-queue-type": "quorum", "x-quorum-initial-group-size": 3}
 
 
 class Rabbitmq(Broker):
-    """amqp_url: the first node, as other clients spell it."""
+    """`amqp_url` is the first node's URL for the other libraries."""
 
-    title, messages, seconds, keeps_messages = "RabbitMQ", 5_000, 45.0, False
+    title = "RabbitMQ"
+    messages = 5_000
+    seconds = 45.0
+    keeps_messages = False
 
     def __init__(self, cluster: RabbitmqCluster) -> None:
-        self._cluster, self._first_node = cluster, cluster.url.partition(",")[0]
-        self.amqp_url = self._first_node.replace("rabbitmq://", "amqp://")
-        super().__init__(f"{self._first_node}?lanes=1")
+        self._cluster = cluster
+        self._first_node = f"{cluster.url.partition(',')[0]}?management_url={cluster.management_url}"
+        self.amqp_url = cluster.amqp_url()
+        super().__init__(f"{self._first_node}&partitions=1")
 
     @classmethod
     @contextmanager
@@ -72,7 +77,7 @@ class Rabbitmq(Broker):
 
     @asynccontextmanager
     async def bare_publishing(self, topic: str, ready: Sequence[Message]) -> AsyncIterator[Send]:
-        messages = [_amqp_message(one, number) for number, one in enumerate(ready)]
+        messages = [_amqp_message(message, number) for number, message in enumerate(ready)]
         async with self._channel() as channel:
             yield lambda number: channel.default_exchange.publish(messages[number], topic, mandatory=True)
 
@@ -98,7 +103,8 @@ def _amqp_message(message: Message, number: int) -> aio_pika.Message:
     )
 
 
-BROKER, measure = Rabbitmq, partial(measure_on, Rabbitmq)
+BROKER = Rabbitmq
+measure = partial(measure_on, Rabbitmq)
 
 if __name__ == "__main__":
     main(Rabbitmq)

@@ -1,7 +1,7 @@
-// The other program in Node, with plain amqplib: node owner.js URL EXCHANGE COUNT
+// An external application in Node, with plain amqplib: node owner.js URL EXCHANGE COUNT
 //
-// It makes an exchange and a queue, and prints "ready".  After a line on its input it publishes COUNT invoices, some
-// milliseconds apart.  When its input ends, it prints the numbers of all invoices that its own queue got, as JSON.
+// It declares an exchange and a queue, and prints "ready". After a line on its input it publishes COUNT invoices, some
+// milliseconds apart. When its input ends, it prints the numbers of all invoices that its own queue received, as JSON.
 const amqp = require("amqplib");
 const { createInterface } = require("node:readline");
 const { setTimeout: sleep } = require("node:timers/promises");
@@ -15,12 +15,12 @@ async function main(url, exchange, count) {
   await channel.assertQueue(queue, { durable: true });
   await channel.bindQueue(queue, exchange, "invoice.#");
 
-  const got = [];
+  const received = [];
   let sawLast;
   const hasAll = new Promise((resolve) => (sawLast = resolve));
   await channel.consume(queue, (message) => {
     if (message.properties.type === "last") sawLast();
-    else got.push(JSON.parse(message.content).number);
+    else received.push(JSON.parse(message.content).number);
     channel.ack(message);
   });
   console.log("ready");
@@ -37,7 +37,7 @@ async function main(url, exchange, count) {
   await input.next();
   channel.sendToQueue(queue, Buffer.alloc(0), { type: "last" });
   await hasAll;
-  console.log(JSON.stringify(got));
+  console.log(JSON.stringify(received));
   await connection.close();
 }
 

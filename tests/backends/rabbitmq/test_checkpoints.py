@@ -9,20 +9,21 @@ import pytest
 from reliamq.spi import NotPermitted
 from reliamq_rabbitmq.catalog.checkpoints import open_checkpoints
 from reliamq_rabbitmq.catalog.names import checkpoint_queue
-from reliamq_rabbitmq.settings import RabbitmqSettings, read_settings
+from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel import Received
 from reliamq_rabbitmq.wire.connection import open_connection
 from reliamq_rabbitmq.wire.journal import open_journal
-from tests.backends.rabbitmq.test_rights import WORKS
-from tests.support.servers.rabbitmq import PASSWORD, RabbitmqCluster
+from tests.backends.rabbitmq.conftest import settings_for
+from tests.backends.rabbitmq.test_permissions import WORKS
+from tests.support.servers.rabbitmq import RabbitmqCluster
 
 pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq")]
 
 
+@pytest.mark.full
 async def test_concurrent_workers_never_read_less_than_was_confirmed_and_old_records_are_removed(
     settings: RabbitmqSettings, topic: str
 ) -> None:
-    settings = settings.model_copy(update={"request_timeout_seconds": 30})
     groups = [(topic, "g")]
     confirmed = 0
 
@@ -49,7 +50,7 @@ async def test_concurrent_workers_never_read_less_than_was_confirmed_and_old_rec
 
 async def test_the_documented_permissions_of_a_worker_suffice(rabbitmq: RabbitmqCluster, topic: str) -> None:
     def settings_of(user: str) -> RabbitmqSettings:
-        return read_settings(f"rabbitmq://{','.join(rabbitmq.addresses)}", {"username": user, "password": PASSWORD})
+        return settings_for(rabbitmq, rabbitmq.url_as(user))
 
     with rabbitmq.user(**{**WORKS, "configure": "^$"}) as user:
         async with open_checkpoints(settings_of(user)) as checkpoints:

@@ -1,4 +1,4 @@
-"""reliamq builds on private parts of aiormq, in one module; this says which, before a new version of it breaks them."""
+"""Lists the private names of aiormq that reliamq uses, so that an upgrade cannot break them unnoticed."""
 
 from __future__ import annotations
 
@@ -23,18 +23,18 @@ USED = {
     "_on_deliver_frame",
     "_on_return_frame",
 }
-CLIENTS = {name for part in (Channel, Connection) for name in dir(part) if name.startswith("_")}
+CLIENT_PRIVATE_NAMES = {name for part in (Channel, Connection) for name in dir(part) if name.startswith("_")}
 
 
 def private_names(path: Path) -> set[str]:
-    """Names of the client's that a module reads, calls or overrides."""
+    """Return the client's private names that a module reads, calls or overrides."""
     nodes = list(ast.walk(ast.parse(path.read_text())))
     read = {node.attr for node in nodes if isinstance(node, ast.Attribute)}
     defined = {node.name for node in nodes if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)}
-    return {name for name in (read | defined) & CLIENTS if not name.endswith("__")}
+    return {name for name in (read | defined) & CLIENT_PRIVATE_NAMES if not name.endswith("__")}
 
 
-def test_only_one_module_uses_private_names_of_the_client_and_these_alone() -> None:
+def test_only_the_channel_module_uses_private_names_of_the_client() -> None:
     modules = Path(reliamq_rabbitmq.__file__).parent.rglob("*.py")
     assert {path.name: names for path in modules if (names := private_names(path))} == {"channel.py": USED}
 

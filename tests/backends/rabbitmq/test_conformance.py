@@ -1,4 +1,4 @@
-"""RabbitMQ, three nodes, keeps every promise."""
+"""Runs the conformance suite on RabbitMQ."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -6,33 +6,38 @@ from pathlib import Path
 import pytest
 
 from reliamq.backends import open_backend
-from reliamq.testing.conformance import *  # noqa: F403  # the kit's tests
+from reliamq.testing.conformance import *  # noqa: F403  # the suite's tests
 from reliamq.testing.harness import MakeBackend
+from tests.support.brokers import on_rabbitmq
 from tests.support.servers.rabbitmq import RabbitmqCluster
 from tests.support.servers.restorable_rabbitmq import RestorableRabbitmq, run_restorable_rabbitmq
+from tests.support.tiers import full
 
 pytestmark = pytest.mark.xdist_group("rabbitmq")
 
 
 @pytest.fixture
-def make_backend(rabbitmq: RabbitmqCluster) -> MakeBackend:
-    # Twenty publishers that start at once read a topic's facts one after another; a slow machine takes ten seconds
-    section = {"lanes": 4, "request_timeout_seconds": 30, "management_url": rabbitmq.management_url}
-    return lambda: open_backend(rabbitmq.url, {"rabbitmq": section})
+def backend_url(rabbitmq: RabbitmqCluster) -> str:
+    # Publishers that start together read a topic's size limit one at a time, which is slow on a busy machine.
+    return on_rabbitmq(rabbitmq).url_with(partitions=2, request_timeout_seconds=60)
 
 
 @pytest.fixture
-def make_small_backend(rabbitmq: RabbitmqCluster) -> Iterator[MakeBackend]:
-    """A policy limits the queues of one virtual host, because draining does not end an alarm that a test has raised."""
-    with rabbitmq.virtual_host() as host:
-        limit = '[{<<"max-length-bytes">>, 1000000}, {<<"overflow">>, <<"reject-publish">>}]'
-        rabbitmq.evaluate(
-            f'ok = rabbit_policy:set(<<"{host}">>, <<"small">>, <<".*">>, {limit}, 0, <<"queues">>, <<"">>)'
-        )
-        yield lambda: open_backend(f"{rabbitmq.url}/{host}", {"rabbitmq": {"management_url": rabbitmq.management_url}})
+def make_backend(backend_url: str) -> MakeBackend:
+    return lambda: open_backend(backend_url)
 
 
 @pytest.fixture
+def make_small_backend(rabbitmq: RabbitmqCluster, make_backend: MakeBackend) -> MakeBackend:
+    """A policy limits the queues, because draining does not end an alarm that a test has raised."""
+    limit = {"max-length-bytes": 1_000_000, "overflow": "reject-publish"}
+    policy = {"pattern": ".*", "definition": limit, "apply-to": "queues"}
+    rabbitmq.call(f"policies/{rabbitmq.virtual_host}/small", "PUT", policy)
+    rabbitmq.synchronize()
+    return make_backend
+
+
+@pytest.fixture(params=full("own node"))
 def restorable_broker(tmp_path: Path) -> Iterator[RestorableRabbitmq]:
     with run_restorable_rabbitmq(tmp_path) as broker:
         yield broker

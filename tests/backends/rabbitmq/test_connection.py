@@ -80,6 +80,7 @@ async def test_declaring_closes_its_channel(settings: RabbitmqSettings) -> None:
         assert await count_shares(connection, settings, topic, "g") == 1
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("refused", [False, True])
 async def test_repeated_declarations_do_not_accumulate_on_a_connection(
     settings: RabbitmqSettings, refused: bool

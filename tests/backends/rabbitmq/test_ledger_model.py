@@ -1,4 +1,4 @@
-"""Which record of a message a ledger on RabbitMQ keeps, in whatever order they come."""
+"""The ledger keeps the newest record of each message, in any order of arrival."""
 
 from __future__ import annotations
 
@@ -22,11 +22,13 @@ from reliamq_rabbitmq.wire.journal import Journal
 pytestmark = pytest.mark.anyio
 
 
-class Records:
-    """What a ledger does to its journal.  written: bodies.  removed, renewed: tags."""
+class FakeJournal:
+    """Records the bodies that a ledger writes, and the tags that it removes and renews."""
 
     def __init__(self) -> None:
-        self.written, self.removed, self.renewed = list[bytes](), list[int](), list[int]()
+        self.written = list[bytes]()
+        self.removed = list[int]()
+        self.renewed = list[int]()
 
     async def write(self, records: Sequence[tuple[bytes, bytes]], *, deadline: float) -> Sequence[PublishResult]:
         self.written += [body for _, body in records]
@@ -41,9 +43,10 @@ class Records:
     async def remove_markers(self) -> None: ...
 
 
-async def test_a_record_that_was_renewed_does_not_replace_the_newer_one_that_came_before_it() -> None:
+async def test_a_renewed_record_does_not_replace_a_newer_record() -> None:
     """C4"""
-    records, ledger = Records(), Ledger(5, "me")
+    records = FakeJournal()
+    ledger = Ledger(5, "me")
     await ledger.open(cast(Journal, records))
     await ledger.write({"m": Attempts(failures=1)}, ())
     first = records.written[-1]
@@ -58,20 +61,21 @@ async def test_a_record_that_was_renewed_does_not_replace_the_newer_one_that_cam
     assert records.removed == [3]
 
 
-async def test_a_record_that_was_renewed_and_is_the_newest_stays_however_often_it_comes() -> None:
-    records, ledger = Records(), Ledger(5, "me")
+async def test_the_newest_record_survives_repeated_redelivery() -> None:
+    records = FakeJournal()
+    ledger = Ledger(5, "me")
     await ledger.open(cast(Journal, records))
     await ledger.write({"m": Attempts(failures=1)}, ())
     ledger.handle_record(Received(1, False, None, {}, records.written[-1]))
     await ledger.renew(time.monotonic() + 1)
-    for tag in (2, 3):  # the second time the broker has taken it back by itself
+    for tag in (2, 3):  # the second time, the broker has requeued it
         ledger.handle_record(Received(tag, True, None, {}, records.written[-1]))
     await ledger.write({}, ())
     assert records.removed == [2]
 
 
 def test_the_start_of_a_finished_message_is_not_counted_against_its_copy() -> None:
-    """A message that was published twice has one record in the ledger.  C4"""
+    """C4: a message that was published twice has one record in the ledger."""
     window = ShareWindow({}, after_crash=False, clock_offset=lambda: 0.0)
     for tag in (1, 2):
         message = Message("orders", b"{}", "7", "Order", "tests", datetime.now(UTC))
@@ -85,9 +89,10 @@ def test_the_start_of_a_finished_message_is_not_counted_against_its_copy() -> No
     assert window.changes() == ({}, ["7"])
 
 
-async def test_a_record_of_a_former_member_that_comes_late_does_not_replace_a_newer_one() -> None:
-    """C4 C12: else the attempts would go back if this member died."""
-    records, ledger = Records(), Ledger(5, "me")
+async def test_a_late_record_of_a_former_consumer_does_not_replace_a_newer_record() -> None:
+    """C4 C12: otherwise, a crash of this consumer would lower the attempt count."""
+    records = FakeJournal()
+    ledger = Ledger(5, "me")
     await ledger.open(cast(Journal, records))
     await ledger.write({"m": Attempts(failures=3)}, ())
     ledger.handle_record(Received(1, False, None, {}, records.written[-1]))

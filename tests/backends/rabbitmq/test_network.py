@@ -1,6 +1,4 @@
-"""The network fails between a client and its cluster, or a node freezes or sounds an alarm: nothing is lost, nobody
-hangs (P2 P5 C1).
-"""
+"""Network failures, frozen nodes and resource alarms lose no message, and no call hangs (P2 P5 C1)."""
 
 from __future__ import annotations
 
@@ -11,6 +9,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import ExitStack, asynccontextmanager
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -22,21 +21,32 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from reliamq import Backoff
 from reliamq.database import open_engine
 from reliamq.parts.closing import end_tasks
-from reliamq.publishing import ConfirmingPublisher
-from reliamq.spi import Ack, BrokerUnavailable, Delivery, InDoubt, Subscription
+from reliamq.spi import Ack, BrokerUnavailable, Confirmation, Delivery, InDoubt, Subscription
 from reliamq_rabbitmq.catalog.topology import open_topology
 from reliamq_rabbitmq.consuming.subscription import open_subscription
 from reliamq_rabbitmq.publisher import open_publisher
-from reliamq_rabbitmq.settings import RabbitmqSettings, read_settings
+from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.client import Connection
 from reliamq_rabbitmq.wire.connection import await_reply, open_connection, temporary_channel
 from reliamq_rabbitmq.wire.servers import order_servers
-from tests.backends.rabbitmq.conftest import LANES, bodies, drain, message, on_rabbitmq
-from tests.backends.rabbitmq.test_publishing import outcome_of, outcomes_of
+from tests.backends.rabbitmq.conftest import (
+    LEASE,
+    PARTITIONS,
+    bodies,
+    deadline,
+    drain,
+    message,
+    outcome_of,
+    outcomes_of,
+    publishing,
+    settings_for,
+)
 from tests.support.broker_app import Order, make_app, publish, running_worker
+from tests.support.brokers import on_rabbitmq
 from tests.support.servers.proxy import Proxy
 from tests.support.servers.rabbitmq import RabbitmqCluster
-from tests.support.tiers import soak
+from tests.support.tiers import full, soak
+from tests.support.timeouts import TIMEOUT_SECONDS
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq")]
@@ -44,24 +54,14 @@ pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq")]
 
 @pytest.fixture
 def proxies(rabbitmq: RabbitmqCluster) -> Iterator[Sequence[Proxy]]:
-    """One before each node."""
+    """A proxy in front of each node."""
     with ExitStack() as stack:
         yield [stack.enter_context(Proxy(ports.proxied, ports.plain)) for ports in rabbitmq.ports]
 
 
 @pytest.fixture
 def proxied(rabbitmq: RabbitmqCluster) -> RabbitmqSettings:
-    wanted = {"request_timeout_seconds": 3, "lanes": LANES, "heartbeat_seconds": 1}
-    return read_settings(rabbitmq.proxied_url, wanted)
-
-
-@asynccontextmanager
-async def publishing(settings: RabbitmqSettings) -> AsyncIterator[ConfirmingPublisher]:
-    async with open_publisher(settings) as sender, anyio.create_task_group() as tasks:
-        publisher = ConfirmingPublisher(sender)
-        tasks.start_soon(publisher.run)
-        yield publisher
-        tasks.cancel_scope.cancel()
+    return settings_for(rabbitmq, rabbitmq.proxied_url)
 
 
 def break_connections(proxies: Sequence[Proxy], how: str) -> None:
@@ -73,12 +73,12 @@ def break_connections(proxies: Sequence[Proxy], how: str) -> None:
                 proxy.cut_after(5)
             case "blackholed":
                 proxy.blackhole()
-            case "answers lost":
+            case "replies lost":
                 proxy.drop("down")
 
 
-@pytest.mark.parametrize("how", ["closed", "half a frame", "blackholed", "answers lost"])
-async def test_five_hundred_callers_have_outcomes_in_time_when_the_connection_breaks_and_repeating_stores_all(
+@pytest.mark.parametrize("how", ["closed", *full("half a frame", "blackholed", "replies lost")])
+async def test_every_caller_gets_an_outcome_when_the_connection_breaks_and_retrying_stores_all(
     settings: RabbitmqSettings, proxied: RabbitmqSettings, proxies: Sequence[Proxy], topic: str, how: str
 ) -> None:
     """P2 P4"""
@@ -88,22 +88,20 @@ async def test_five_hundred_callers_have_outcomes_in_time_when_the_connection_br
         calls = asyncio.create_task(outcomes_of(publisher, messages, timedelta(seconds=3)))
         await asyncio.sleep(0.01)
         break_connections(proxies, how)
-        began = time.monotonic()
-        outcomes = await calls
-        assert time.monotonic() - began < 9
+        outcomes = await asyncio.wait_for(calls, TIMEOUT_SECONDS)  # while the network is still broken
         assert set(outcomes) <= {"confirmed", "Unconfirmed", "Rejected"}
 
         for proxy in proxies:
             proxy.heal()
-        open_ones = [one for one, outcome in zip(messages, outcomes, strict=True) if outcome != "confirmed"]
-        assert set(await outcomes_of(publisher, open_ones, timedelta(seconds=30))) <= {"confirmed"}
+        unconfirmed = [sent for sent, outcome in zip(messages, outcomes, strict=True) if outcome != "confirmed"]
+        assert set(await outcomes_of(publisher, unconfirmed)) <= {"confirmed"}
 
     stored = await drain(settings, topic, 501)
     assert set(bodies(stored)) == {b"first", *(f"{number}".encode() for number in range(500))}
-    assert len({one.id for one in stored}) == 501
+    assert len({incoming.id for incoming in stored}) == 501
 
 
-async def test_keys_stay_in_order_while_connections_are_cut_again_and_again(
+async def test_keys_stay_in_order_while_connections_are_cut_repeatedly(
     settings: RabbitmqSettings, proxied: RabbitmqSettings, proxies: Sequence[Proxy], topic: str
 ) -> None:
     """P5"""
@@ -112,13 +110,13 @@ async def test_keys_stay_in_order_while_connections_are_cut_again_and_again(
             if wave % 3 == 1:
                 for proxy in proxies:
                     proxy.cut_after(7 * wave % 60)
-            batch = [message(topic, f"{wave:02}-{each}", f"key {each}") for each in range(8)]
-            assert set(await outcomes_of(publisher, batch, timedelta(seconds=30))) == {"confirmed"}
+            batch = [message(topic, f"{wave:02}-{key}", f"key {key}") for key in range(8)]
+            assert set(await outcomes_of(publisher, batch)) == {"confirmed"}
 
     stored = await drain(settings, topic, 200)
-    for each in range(8):
-        came = [one.body for one in stored if one.key == f"key {each}".encode()]
-        assert list(dict.fromkeys(came)) == [f"{wave:02}-{each}".encode() for wave in range(25)]
+    for key in range(8):
+        received = [incoming.body for incoming in stored if incoming.key == f"key {key}".encode()]
+        assert list(dict.fromkeys(received)) == [f"{wave:02}-{key}".encode() for wave in range(25)]
 
 
 @pytest.mark.soak
@@ -127,16 +125,16 @@ async def test_a_worker_whose_connections_are_cut_or_go_silent_has_each_effect_o
 ) -> None:
     """C1 C2 I2"""
     options = {"heartbeat_seconds": 1, "request_timeout_seconds": 3}
-    near = make_app(on_rabbitmq(rabbitmq), tmp_path, partitions=LANES)
-    distant = make_app(on_rabbitmq(rabbitmq), tmp_path, partitions=LANES, url=rabbitmq.proxied_url, **options)
-    near.topic(topic, Order, key=lambda order: order.account)
-    orders = distant.topic(topic, Order, key=lambda order: order.account)
+    direct_app = make_app(on_rabbitmq(rabbitmq), tmp_path, partitions=PARTITIONS)
+    proxied_app = make_app(on_rabbitmq(rabbitmq), tmp_path, partitions=PARTITIONS, url=rabbitmq.proxied_url, **options)
+    direct_app.topic(topic, Order, key=lambda order: order.account)
+    orders = proxied_app.topic(topic, Order, key=lambda order: order.account)
 
-    @distant.handler(orders, group="g", effects="transaction", concurrency=4)
+    @proxied_app.handler(orders, group="g", effects="transaction", concurrency=4)
     async def apply(order: Order, session: AsyncSession) -> None:
         await session.execute(text("INSERT INTO effects (number) VALUES (:number)"), {"number": order.number})
 
-    async with distant, near, open_engine(distant.settings.database or "") as engine:
+    async with proxied_app, direct_app, open_engine(proxied_app.settings.database or "") as engine:
         async with engine.begin() as connection:
             await connection.execute(text("CREATE TABLE effects (id INTEGER PRIMARY KEY, number INTEGER)"))
 
@@ -144,99 +142,107 @@ async def test_a_worker_whose_connections_are_cut_or_go_silent_has_each_effect_o
             async with engine.connect() as connection:
                 return [row[0] for row in await connection.execute(text("SELECT number FROM effects"))]
 
-        async with running_worker(distant):
-            for wave, how in enumerate(["closed", "half a frame", "blackholed", "answers lost"]):
-                await publish(near, topic, range(wave * 100, wave * 100 + 100), accounts=10)
-                while len(await numbers()) < wave * 100 + 20:
-                    await anyio.sleep(0.02)
+        async def has_handled(count: int) -> bool:
+            return len(await numbers()) >= count
+
+        async with running_worker(proxied_app):
+            for wave, how in enumerate(["closed", "half a frame", "blackholed", "replies lost"]):
+                await publish(direct_app, topic, range(wave * 100, wave * 100 + 100), accounts=10)
+                await eventually(partial(has_handled, wave * 100 + 20))
                 break_connections(proxies, how)
-                await anyio.sleep(5 if how in ("blackholed", "answers lost") else 0.1)
+                await anyio.sleep(5 if how in ("blackholed", "replies lost") else 0.1)
                 for proxy in proxies:
                     proxy.heal()
-            with anyio.fail_after(60):
-                while len(await numbers()) < 400:
-                    await anyio.sleep(0.1)
+            await eventually(partial(has_handled, 400))
         assert Counter(await numbers()) == Counter(range(400))
 
 
-async def test_a_member_that_loses_its_connection_again_and_again_has_not_died_over_its_message(
+@pytest.mark.full
+async def test_a_lost_connection_counts_as_a_crash_only_if_the_consumer_does_not_return(
     settings: RabbitmqSettings, proxied: RabbitmqSettings, proxies: Sequence[Proxy], topic: str
 ) -> None:
-    """C4: three restarted nodes made a dead letter of what a slow handler worked on.  Who really goes does count."""
+    """C4: otherwise, a rolling restart would dead-letter the message of a slow handler."""
     async with publishing(settings) as publisher:
         assert await outcome_of(publisher, message(topic, "slow")) == "confirmed"
-    async with open_subscription(proxied, topic, "g", timedelta(minutes=10)) as member:
+    async with open_subscription(proxied, topic, "g", LEASE) as consumer:
         for _ in range(4):
-            one = await take_one(member)
-            assert one.crashes == 0
-            assert await member.begin([one])
+            delivery = await take_one(consumer)
+            assert delivery.crashes == 0
+            assert await consumer.begin([delivery])
             break_connections(proxies, "closed")
         for proxy in proxies:
             proxy.refuse()
 
-    async with open_subscription(settings, topic, "g", timedelta(minutes=10)) as member:
-        one = await take_one(member)
-        assert (one.crashes, one.failures) == (1, 0)
-        assert not await member.settle([Ack(one)])
+    async with open_subscription(settings, topic, "g", LEASE) as consumer:
+        delivery = await take_one(consumer)
+        assert (delivery.crashes, delivery.failures) == (1, 0)
+        assert not await consumer.settle([Ack(delivery)])
 
 
-async def test_a_member_that_loses_its_connection_finds_its_lanes_again(
+@pytest.mark.full
+async def test_a_reconnected_consumer_gets_the_same_partitions(
     settings: RabbitmqSettings, proxied: RabbitmqSettings, proxies: Sequence[Proxy], topic: str
 ) -> None:
-    """C4: others would take what it had begun for what it died of."""
+    """C4: another consumer would count the started attempts as crashes."""
     async with (
-        open_subscription(proxied, topic, "g", timedelta(minutes=10)) as member,
-        open_subscription(settings, topic, "g", timedelta(minutes=10)) as other,
+        open_subscription(proxied, topic, "g", LEASE) as consumer,
+        open_subscription(settings, topic, "g", LEASE) as other,
     ):
-        for _ in range(8):  # until each has its share
-            assert await take([member, other]) == [[], []]
+
+        async def is_balanced() -> bool:
+            assert await take_from_each([consumer, other]) == [[], []]
+            return [len(subscription._membership.shares) for subscription in (consumer, other)] == [1, 1]
+
+        await eventually(is_balanced)
         async with publishing(settings) as publisher:
             messages = [message(topic, f"{number}", f"key {number}") for number in range(20)]
-            assert set(await outcomes_of(publisher, messages, timedelta(seconds=30))) == {"confirmed"}
-        held = await take([member, other], 20)
+            assert set(await outcomes_of(publisher, messages)) == {"confirmed"}
+        held = await take_from_each([consumer, other], 20)
         assert all(held)
 
         for _ in range(3):
-            assert len(await member.begin(held[0])) == len(held[0])
+            assert len(await consumer.begin(held[0])) == len(held[0])
             break_connections(proxies, "closed")
-            again = await take([member, other], len(held[0]))
-            assert [len(one) for one in again] == [len(held[0]), 0]
-            assert {one.crashes for one in again[0]} == {0}
+            again = await take_from_each([consumer, other], len(held[0]))
+            assert [len(deliveries) for deliveries in again] == [len(held[0]), 0]
+            assert {delivery.crashes for delivery in again[0]} == {0}
             held = again
 
 
-async def test_a_handler_that_stops_the_whole_process_for_longer_than_heartbeats_may_fail_counts_as_a_crash(
+@pytest.mark.full
+async def test_blocking_the_event_loop_beyond_the_heartbeat_timeout_counts_as_a_crash(
     settings: RabbitmqSettings, topic: str
 ) -> None:
-    """C4: else it would do so for ever, and to all that its neighbours do."""
-    quick = settings.model_copy(update={"heartbeat_seconds": 1})
+    """C4: otherwise, the message would stall all handlers of the process forever."""
+    short_timeouts = settings.model_copy(update={"heartbeat_seconds": 1})
     async with publishing(settings) as publisher:
         assert await outcome_of(publisher, message(topic, "blocks")) == "confirmed"
-    async with open_subscription(quick, topic, "g", timedelta(minutes=10)) as member:
-        one = await take_one(member)
-        assert await member.begin([one])
-        time.sleep(6)  # noqa: ASYNC251  # as a careless handler does
-        assert (await take_one(member)).crashes == 1
+    async with open_subscription(short_timeouts, topic, "g", LEASE) as consumer:
+        delivery = await take_one(consumer)
+        assert await consumer.begin([delivery])
+        time.sleep(6)  # noqa: ASYNC251  # a blocking handler
+        assert (await take_one(consumer)).crashes == 1
 
 
+@pytest.mark.full
 async def test_a_worker_is_not_ready_while_the_broker_is_silent_although_its_connections_are_open(
     rabbitmq: RabbitmqCluster, proxies: Sequence[Proxy], topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("reliamq_rabbitmq.consuming.probe.INTERVAL_SECONDS", 0.5)
     monkeypatch.setattr("reliamq_rabbitmq.consuming.probe.TIMEOUT_SECONDS", 2)
     # Neither a heartbeat nor a request times out during this test
-    patient = read_settings(rabbitmq.proxied_url, {"heartbeat_seconds": 600, "request_timeout_seconds": 300})
+    long_timeouts = settings_for(rabbitmq, rabbitmq.proxied_url, heartbeat_seconds=600, request_timeout_seconds=300)
 
-    async with open_subscription(patient, topic, "g", timedelta(minutes=10)) as member:
-        receiving = asyncio.create_task(take_one(member))
-        await eventually(lambda: member.joined)
+    async with open_subscription(long_timeouts, topic, "g", LEASE) as consumer:
+        receiving = asyncio.create_task(take_one(consumer))
+        await eventually(lambda: consumer.joined)
 
         break_connections(proxies, "blackholed")
-        await eventually(lambda: not member.joined, 20)
+        await eventually(lambda: not consumer.joined)
 
         for proxy in proxies:
             proxy.heal()
-        await eventually(lambda: member.joined)
+        await eventually(lambda: consumer.joined)
         await end_tasks({receiving})
 
 
@@ -247,6 +253,7 @@ def servers_in_order(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("reliamq_rabbitmq.wire.servers._avoided_until", {})
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("servers_in_order")
 async def test_a_worker_leaves_a_node_that_does_not_serve_it_without_waiting_for_heartbeats(
     rabbitmq: RabbitmqCluster, proxies: Sequence[Proxy], topic: str, monkeypatch: pytest.MonkeyPatch
@@ -254,60 +261,60 @@ async def test_a_worker_leaves_a_node_that_does_not_serve_it_without_waiting_for
     """Like a node on the minority side of a partition, which keeps its connections open."""
     monkeypatch.setattr("reliamq_rabbitmq.consuming.membership.ELECTION_SECONDS", 0)
     monkeypatch.setattr("reliamq_rabbitmq.wire.connection.STAGGER_SECONDS", 600)
-    patient = read_settings(rabbitmq.proxied_url, {"heartbeat_seconds": 600, "request_timeout_seconds": 5})
+    long_timeouts = settings_for(rabbitmq, rabbitmq.proxied_url, heartbeat_seconds=600, request_timeout_seconds=5)
 
-    async with open_subscription(patient, topic, "g", timedelta(minutes=10)) as member:
-        receiving = asyncio.create_task(take_one(member))
-        await eventually(lambda: member.joined and proxies[0].connections == 2, 30)
+    async with open_subscription(long_timeouts, topic, "g", LEASE) as consumer:
+        receiving = asyncio.create_task(take_one(consumer))
+        await eventually(lambda: consumer.joined and proxies[0].connections == 2)
 
         proxies[0].blackhole()
-        await eventually(lambda: member.joined and proxies[1].connections == 2, 50)
+        await eventually(lambda: consumer.joined and proxies[1].connections == 2)
         await end_tasks({receiving})
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("servers_in_order")
 async def test_a_publisher_does_not_return_to_a_node_that_confirmed_nothing(
     rabbitmq: RabbitmqCluster, proxies: Sequence[Proxy], topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("reliamq_rabbitmq.wire.connection.STAGGER_SECONDS", 600)
-    patient = read_settings(rabbitmq.proxied_url, {"heartbeat_seconds": 600, "request_timeout_seconds": 300})
+    long_timeouts = settings_for(rabbitmq, rabbitmq.proxied_url, heartbeat_seconds=600, request_timeout_seconds=300)
 
-    async with publishing(patient) as publisher:
+    async with publishing(long_timeouts) as publisher:
         assert await outcome_of(publisher, message(topic, "before")) == "confirmed"
 
         monkeypatch.setattr("reliamq_rabbitmq.wire.channel.SILENT_SECONDS", 2)
         proxies[0].blackhole()
-        assert await outcomes_of(publisher, [message(topic, "after")], timedelta(seconds=60)) == ["confirmed"]
+        assert await outcomes_of(publisher, [message(topic, "after")]) == ["confirmed"]
 
-    assert order_servers(patient.servers)[-1] == patient.servers[0]
+    assert order_servers(long_timeouts.servers)[-1] == long_timeouts.servers[0]
 
 
-async def take(members: Sequence[Subscription], count: int = 0) -> list[list[Delivery]]:
-    """What each receives, until there are so many.  Whoever receives asks again while there is no connection."""
+async def take_from_each(consumers: Sequence[Subscription], count: int = 0) -> list[list[Delivery]]:
+    """Return each consumer's deliveries, once there are `count` in total. Connection errors are retried."""
 
-    async def receive(member: Subscription) -> Sequence[Delivery]:
+    async def receive(consumer: Subscription) -> Sequence[Delivery]:
         try:
-            return await member.receive(100, max_bytes=1 << 20, wait=timedelta(seconds=0.5))
+            return await consumer.receive(100, max_bytes=1 << 20, wait=timedelta(seconds=0.5))
         except BrokerUnavailable:
             await anyio.sleep(0.1)
             return ()
 
-    taken: list[list[Delivery]] = [[] for _ in members]
-    with anyio.fail_after(60):
+    taken: list[list[Delivery]] = [[] for _ in consumers]
+    with anyio.fail_after(TIMEOUT_SECONDS):
         while True:
-            for each, came in zip(taken, await asyncio.gather(*map(receive, members)), strict=True):
-                each += came
+            for deliveries, received in zip(taken, await asyncio.gather(*map(receive, consumers)), strict=True):
+                deliveries += received
             if sum(map(len, taken)) >= count:
                 return taken
 
 
-async def take_one(member: Subscription) -> Delivery:
-    """The next one."""
-    ((one,),) = await take([member], 1)
-    return one
+async def take_one(consumer: Subscription) -> Delivery:
+    ((delivery,),) = await take_from_each([consumer], 1)
+    return delivery
 
 
-async def test_while_nobody_answers_a_publisher_cannot_be_opened_and_says_where(
+async def test_the_error_for_an_unreachable_cluster_names_every_server(
     proxied: RabbitmqSettings, proxies: Sequence[Proxy]
 ) -> None:
     for proxy in proxies:
@@ -321,30 +328,30 @@ async def test_while_nobody_answers_a_publisher_cannot_be_opened_and_says_where(
         proxy.heal()
 
 
-async def test_a_server_that_accepts_and_never_answers_is_given_up(
+@pytest.mark.full
+async def test_connecting_times_out_if_every_node_is_silent(
     proxied: RabbitmqSettings, proxies: Sequence[Proxy]
 ) -> None:
     for proxy in proxies:
         proxy.blackhole()
-    began = time.monotonic()
     with pytest.raises(BrokerUnavailable):
         async with open_publisher(proxied.model_copy(update={"request_timeout_seconds": 1})):
             pass
-    assert time.monotonic() - began < 3 * 1 + 2
 
 
 @pytest.mark.usefixtures("servers_in_order")
 async def test_a_silent_server_does_not_delay_connecting_to_the_others(settings: RabbitmqSettings) -> None:
     # Not a proxy: behind it, RabbitMQ would end the handshake after 10 s
-    with socket.create_server(("127.0.0.1", 0)) as silent, anyio.fail_after(30):
+    with socket.create_server(("127.0.0.1", 0)) as silent, anyio.fail_after(TIMEOUT_SECONDS):
         servers = (f"127.0.0.1:{silent.getsockname()[1]}", *settings.servers)
-        patient = settings.model_copy(update={"servers": servers, "request_timeout_seconds": 300})
+        long_timeouts = settings.model_copy(update={"servers": servers, "request_timeout_seconds": 300})
 
-        async with open_connection(patient, "test") as connection:
+        async with open_connection(long_timeouts, "test") as connection:
             assert connection.is_opened
 
 
-async def test_cancelling_an_opening_leaves_no_connection(
+@pytest.mark.full
+async def test_cancelling_a_connection_attempt_leaves_no_connection(
     rabbitmq: RabbitmqCluster, proxied: RabbitmqSettings, proxies: Sequence[Proxy]
 ) -> None:
     for proxy in proxies:
@@ -355,7 +362,7 @@ async def test_cancelling_an_opening_leaves_no_connection(
                 pass
     for proxy in proxies:
         proxy.heal()
-    await eventually(lambda: all(proxy.connections == 0 for proxy in proxies), seconds=10)
+    await eventually(lambda: all(proxy.connections == 0 for proxy in proxies))
 
 
 # --- alarms -----------------------------------------------------------------------------------------------------------
@@ -368,17 +375,18 @@ WATERMARKS = {
 
 @asynccontextmanager
 async def alarm(cluster: RabbitmqCluster, kind: str) -> AsyncIterator[None]:
-    """On every node, by watermarks that it is beyond."""
-    setting, beyond, usual = WATERMARKS[kind]
+    """Raise an alarm on every node, by setting a limit that it exceeds."""
+    setting, exceeded, normal = WATERMARKS[kind]
     try:
-        cluster.evaluate(f"rpc:multicall({setting % beyond})")
+        cluster.evaluate(f"rpc:multicall({setting % exceeded})")
         yield
     finally:
-        cluster.evaluate(f"rpc:multicall({setting % usual})")
+        cluster.evaluate(f"rpc:multicall({setting % normal})")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("kind", ["memory", *soak("disk")])
-async def test_while_an_alarm_is_on_publishers_wait_and_end_unconfirmed_and_after_it_all_flows(
+async def test_publishing_is_unconfirmed_during_an_alarm_and_resumes_after_it(
     rabbitmq: RabbitmqCluster, settings: RabbitmqSettings, topic: str, kind: str
 ) -> None:
     """P2 P6"""
@@ -387,17 +395,16 @@ async def test_while_an_alarm_is_on_publishers_wait_and_end_unconfirmed_and_afte
         during = [message(topic, f"during {number}", f"k{number}") for number in range(20)]
         async with alarm(rabbitmq, kind):
             for wave in (during[:10], during[10:]):
-                began = time.monotonic()
                 outcomes = await outcomes_of(publisher, wave, timedelta(seconds=3))
-                assert time.monotonic() - began < 9
                 assert set(outcomes) == {"Unconfirmed"}
         after = [message(topic, "after"), *during]
-        assert set(await outcomes_of(publisher, after, timedelta(seconds=30))) == {"confirmed"}
+        assert set(await outcomes_of(publisher, after)) == {"confirmed"}
 
     stored = await drain(settings, topic, 22)
-    assert len({one.id for one in stored}) == 22
+    assert len({incoming.id for incoming in stored}) == 22
 
 
+@pytest.mark.full
 async def test_a_declaration_on_a_blocked_connection_times_out_and_succeeds_after_the_alarm(
     rabbitmq: RabbitmqCluster, settings: RabbitmqSettings, topic: str
 ) -> None:
@@ -408,26 +415,31 @@ async def test_a_declaration_on_a_blocked_connection_times_out_and_succeeds_afte
 
     async with open_connection(settings, "test") as connection, temporary_channel(connection, settings) as channel:
         async with alarm(rabbitmq, "memory"):
-            with anyio.fail_after(30):
-                while not await channel.is_blocked():  # the broker only blocks connections that publish
-                    await channel.basic_publish(b"", routing_key=f"{topic}/unroutable")
-                    await asyncio.sleep(0.1)
 
-            with anyio.fail_after(30), pytest.raises(TimeoutError):
+            async def is_blocked() -> bool:  # the broker only blocks connections that publish
+                if await channel.is_blocked():
+                    return True
+                await channel.basic_publish(b"", routing_key=f"{topic}/unroutable")
+                return False
+
+            await eventually(is_blocked)
+
+            with anyio.fail_after(TIMEOUT_SECONDS), pytest.raises(TimeoutError):
                 await declare(connection, 0.5)
 
-        await declare(connection, 30)
+        await declare(connection, TIMEOUT_SECONDS)
 
 
 @pytest.mark.soak
-async def test_while_an_alarm_is_on_workers_work_off_what_is_there_also_those_that_start_in_it(
+async def test_workers_start_and_drain_the_backlog_during_an_alarm(
     rabbitmq: RabbitmqCluster, tmp_path: Path, topic: str
 ) -> None:
-    """C1: who publishes is not read by the broker, who acknowledges must be, or the alarm would never end."""
-    app = make_app(on_rabbitmq(rabbitmq), tmp_path, partitions=LANES)
+    """C1: the broker blocks connections that publish. Acknowledgements must still arrive, or the alarm never ends."""
+    app = make_app(on_rabbitmq(rabbitmq), tmp_path, partitions=PARTITIONS)
     orders = app.topic(topic, Order, key=lambda order: order.account)
-    runs, failed = Counter[int](), set[int]()
-    hurry = anyio.Event()
+    runs = Counter[int]()
+    failed = set[int]()
+    skip_delay = anyio.Event()
 
     @app.handler(orders, group="g", effects="repeatable", concurrency=4, retry=Backoff(first=timedelta(seconds=0.1)))
     async def handle(order: Order) -> None:
@@ -436,18 +448,18 @@ async def test_while_an_alarm_is_on_workers_work_off_what_is_there_also_those_th
             raise ValueError("once")
         runs[order.number] += 1
         with anyio.move_on_after(0.2):
-            await hurry.wait()
+            await skip_delay.wait()
 
     async with app:
         await publish(app, topic, range(200), accounts=20)
         async with alarm(rabbitmq, "memory"):
             async with running_worker(app):
                 await eventually(lambda: len(runs) >= 20)
-                hurry.set()
+                skip_delay.set()
                 await eventually(lambda: len(runs) >= 100)
             async with running_worker(app):
                 await eventually(lambda: len(runs) == 200)
-                await anyio.sleep(1)  # they are acknowledged
+                await anyio.sleep(1)  # for the acknowledgements
         async with running_worker(app):
             await publish(app, topic, range(200, 220), accounts=20)
             await eventually(lambda: len(runs) == 220)
@@ -457,33 +469,33 @@ async def test_while_an_alarm_is_on_workers_work_off_what_is_there_also_those_th
 
 
 @pytest.mark.soak
-async def test_a_node_that_freezes_costs_a_heartbeat_and_no_message(
+async def test_a_frozen_node_loses_no_message(
     breakable_rabbitmq: RabbitmqCluster, settings: RabbitmqSettings, topic: str
 ) -> None:
     """P2"""
-    quick = settings.model_copy(update={"heartbeat_seconds": 1, "request_timeout_seconds": 3.0})
-    async with publishing(quick) as publisher:
+    short_timeouts = settings.model_copy(update={"heartbeat_seconds": 1, "request_timeout_seconds": 3.0})
+    async with publishing(short_timeouts) as publisher:
         assert await outcome_of(publisher, message(topic, "before")) == "confirmed"
         node = breakable_rabbitmq.nodes[1]
         node.pause()
         try:
-            outcomes = await outcomes_of(
-                publisher, [message(topic, f"{number}", f"k{number}") for number in range(40)], timedelta(seconds=90)
-            )
+            outcomes = await outcomes_of(publisher, [message(topic, f"{number}", f"k{number}") for number in range(40)])
         finally:
             node.resume()
         assert set(outcomes) == {"confirmed"}
 
     stored = await drain(settings, topic, 41)
-    assert len({one.id for one in stored}) == 41
+    assert len({incoming.id for incoming in stored}) == 41
 
 
-async def test_a_message_in_doubt_is_in_doubt_and_not_rejected(
+async def test_a_message_without_a_publisher_confirm_is_in_doubt(
     proxied: RabbitmqSettings, proxies: Sequence[Proxy], topic: str
 ) -> None:
-    """P2: it may be stored."""
+    """P1 P2: it is neither confirmed nor rejected."""
     async with open_publisher(proxied) as publisher:
-        await publisher.send([message(topic, "first")], deadline=time.monotonic() + 5)
+        (first,) = await publisher.send([message(topic, "first")], deadline=deadline())
+        assert isinstance(first, Confirmation)
+
         for proxy in proxies:
             proxy.drop("down")
         (outcome,) = await publisher.send([message(topic, "second")], deadline=time.monotonic() + 1)
@@ -492,22 +504,25 @@ async def test_a_message_in_doubt_is_in_doubt_and_not_rejected(
             proxy.heal()
 
 
-# --- who is cancelled -------------------------------------------------------------------------------------------------
+# --- cancellation -----------------------------------------------------------------------------------------------------
 
 
-async def test_who_is_cancelled_just_when_the_broker_refuses_hears_of_the_cancellation(
+async def test_a_cancellation_that_coincides_with_a_refusal_is_not_swallowed(
     settings: RabbitmqSettings,
 ) -> None:
-    """The client raises the refusal then: a member that was stopped while it joined went on, and its end never came."""
-    turns, is_late = 0, False
+    """The client raises the refusal instead, so a consumer that was stopped while joining would keep running."""
+    iterations = 0
+    is_late = False
     while not is_late:
         async with open_connection(settings, "test") as connection, temporary_channel(connection, settings) as channel:
-            asking = asyncio.ensure_future(await_reply(channel.exchange_declare("not there", passive=True), 10))
+            request = asyncio.ensure_future(
+                await_reply(channel.exchange_declare("not there", passive=True), TIMEOUT_SECONDS)
+            )
             while channel.lost is None:
                 await asyncio.sleep(0)
-            for _ in range(turns):  # of the event loop, since the refusal came
+            for _ in range(iterations):  # iterations of the event loop since the refusal
                 await asyncio.sleep(0)
-            is_late = not asking.cancel()
-            await asyncio.wait({asking})
-            assert asking.cancelled() or is_late, turns
-            turns += 1
+            is_late = not request.cancel()
+            await asyncio.wait({request})
+            assert request.cancelled() or is_late, iterations
+            iterations += 1

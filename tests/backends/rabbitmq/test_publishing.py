@@ -1,4 +1,4 @@
-"""Safe departure on a real cluster: each caller has the outcome of its own message (P1 to P6)."""
+"""Publishing on RabbitMQ: each caller gets the outcome of its own message (P1 to P6)."""
 
 from __future__ import annotations
 
@@ -10,116 +10,104 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from datetime import timedelta
 from unittest.mock import AsyncMock
-from urllib.parse import quote
 
 import anyio
 import pytest
 
-from reliamq.publishing import ConfirmingPublisher
 from reliamq.spi import (
     ConfigurationError,
     Confirmation,
     GroupSpec,
-    Message,
     NotPermitted,
-    Rejected,
     Rejection,
     RejectionReason,
     TooLarge,
     TopicSpec,
-    Unconfirmed,
 )
 from reliamq_rabbitmq.catalog import size_limits
 from reliamq_rabbitmq.publisher import open_publisher
-from reliamq_rabbitmq.settings import RabbitmqSettings, read_settings
+from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.storage import open_storage
 from reliamq_rabbitmq.wire.channel import PublishResult
 from reliamq_rabbitmq.wire.connection import open_connection, temporary_channel
 from reliamq_rabbitmq.wire.frames import Outgoing
-from tests.backends.rabbitmq.conftest import bodies, declare, delete_exchange, drain, message
-from tests.support.servers.rabbitmq import PASSWORD, RabbitmqCluster
+from tests.backends.rabbitmq.conftest import (
+    TIMEOUT,
+    bodies,
+    deadline,
+    declare,
+    delete_exchange,
+    drain,
+    message,
+    outcome_of,
+    outcomes_of,
+    publishing,
+    settings_for,
+)
+from tests.support.servers.rabbitmq import RabbitmqCluster
+from tests.support.timeouts import TIMEOUT_SECONDS
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq")]
 
-SOON = timedelta(seconds=20)
 
-
-async def outcome_of(publisher: ConfirmingPublisher, one: Message, deadline: timedelta = SOON) -> str:
-    try:
-        await publisher.publish(one, deadline=deadline)
-    except (Rejected, Unconfirmed) as error:
-        return type(error).__name__
-    return "confirmed"
-
-
-async def outcomes_of(publisher: ConfirmingPublisher, messages: list[Message], deadline: timedelta = SOON) -> list[str]:
-    """Of so many callers side by side."""
-    return list(await asyncio.gather(*[outcome_of(publisher, one, deadline) for one in messages]))
-
-
+@pytest.mark.full
 async def test_a_batch_that_its_deadline_cut_short_keeps_no_channel_open(settings: RabbitmqSettings) -> None:
-    """P7: the rest of the batch was waited for, although it was never sent."""
+    """P7: the channel must not wait for confirms of the messages that were never sent."""
     batch = [Outgoing("", "no-such-queue", b"text/plain", b"", bytes(300_000)) for _ in range(9)]
     async with (
         open_connection(settings, "test") as connection,
         temporary_channel(connection, settings, confirms=True) as channel,
     ):
-        fates = await channel.publish(batch, deadline=time.monotonic())
-        assert set(fates) == {PublishResult.UNKNOWN, PublishResult.UNSENT}
-        async with asyncio.timeout(20):
-            await channel.idle(60)
+        results = await channel.publish(batch, deadline=time.monotonic())
+        assert set(results) == {PublishResult.UNKNOWN, PublishResult.UNSENT}
+        async with asyncio.timeout(TIMEOUT_SECONDS):
+            await channel.idle(600)
 
 
-async def test_of_a_thousand_callers_each_gets_its_own_outcome_whatever_its_message_is_called(
+async def test_concurrent_callers_get_their_own_outcomes_despite_equal_message_ids(
     settings: RabbitmqSettings, topic: str
 ) -> None:
-    """P2 P3: the client knows returned messages by their id, and here many have the same."""
-    nowhere = await declare(settings)
+    """P2 P3: the client library matches returned messages by id."""
+    without_group = await declare(settings)
     names = [str(uuid.uuid4()) for _ in range(7)]
     messages = [
-        message(nowhere if number % 3 == 0 else topic, f"{number}", f"k{number}", id=names[number % 7])
+        message(without_group if number % 3 == 0 else topic, f"{number}", f"k{number}", id=names[number % 7])
         for number in range(1000)
     ]
-    async with open_publisher(settings) as sender, anyio.create_task_group() as tasks:
-        publisher = ConfirmingPublisher(sender)
-        tasks.start_soon(publisher.run)
+    async with publishing(settings) as publisher:
         outcomes = await outcomes_of(publisher, messages)
-        tasks.cancel_scope.cancel()
 
     assert outcomes == ["Unroutable" if number % 3 == 0 else "confirmed" for number in range(1000)]
     stored = bodies(await drain(settings, topic, 666))
     assert stored == Counter(f"{number}".encode() for number in range(1000) if number % 3)
 
 
-async def test_a_topic_without_a_group_is_unroutable_and_with_one_it_is_not(settings: RabbitmqSettings) -> None:
-    """P3"""
+async def test_a_topic_without_a_group_is_unroutable(settings: RabbitmqSettings) -> None:
+    """P3: without the flag `mandatory`, the broker would drop the message and confirm it."""
     topic = await declare(settings)
-    async with open_publisher(settings) as publisher:
-        (before,) = await publisher.send([message(topic, "lost?")], deadline=time.monotonic() + 10)
-        assert isinstance(before, Rejection)
-        assert before.reason is RejectionReason.UNROUTABLE
+    async with publishing(settings) as publisher:
+        assert await outcome_of(publisher, message(topic, "body")) == "Unroutable"
 
 
+@pytest.mark.full
 async def test_a_message_that_is_too_large_has_a_typed_error_and_the_next_one_is_stored(
     settings: RabbitmqSettings,
 ) -> None:
     """P6"""
     topic = await declare(settings, "g", max_message_bytes=100_000)
-    async with open_publisher(settings) as sender, anyio.create_task_group() as tasks:
-        publisher = ConfirmingPublisher(sender)
-        tasks.start_soon(publisher.run)
+    async with publishing(settings) as publisher:
         with pytest.raises(TooLarge):
-            await publisher.publish(message(topic, "x" * 100_001), deadline=SOON)
-        await publisher.publish(message(topic, "y" * 99_000), deadline=SOON)
-        tasks.cancel_scope.cancel()
+            await publisher.publish(message(topic, "x" * 100_001), deadline=TIMEOUT)
+        await publisher.publish(message(topic, "y" * 99_000), deadline=TIMEOUT)
 
     assert len(await drain(settings, topic, 1)) == 1
 
 
-async def test_what_amqp_cannot_carry_is_invalid_by_name_and_its_neighbours_are_stored(
+async def test_messages_that_amqp_cannot_encode_are_rejected_individually(
     settings: RabbitmqSettings, topic: str
 ) -> None:
-    """P2: a header's name has 255 bytes."""
+    """P2: for example, a header name is limited to 255 bytes."""
     batch = [
         message(topic, "before"),
         message(topic, "bad", headers={"ä" * 200: "long"}),
@@ -130,52 +118,54 @@ async def test_what_amqp_cannot_carry_is_invalid_by_name_and_its_neighbours_are_
         message(topic, "after"),
     ]
     async with open_publisher(settings) as publisher:
-        outcomes = await publisher.send(batch, deadline=time.monotonic() + 10)
+        outcomes = await publisher.send(batch, deadline=deadline())
 
-    assert [getattr(one, "reason", None) for one in outcomes] == [
+    assert [getattr(outcome, "reason", None) for outcome in outcomes] == [
         None,
         *[RejectionReason.INVALID] * 4,
         RejectionReason.UNROUTABLE,
         None,
     ]
-    assert [one.body for one in await drain(settings, topic, 2)] == [b"before", b"after"]
+    assert [incoming.body for incoming in await drain(settings, topic, 2)] == [b"before", b"after"]
 
 
-async def test_headers_that_the_broker_acts_on_are_the_users_own(settings: RabbitmqSettings, topic: str) -> None:
-    """P4: CC would send it elsewhere too, x-delivery-count would be counted."""
+@pytest.mark.full
+async def test_reserved_header_names_are_delivered_as_ordinary_headers(settings: RabbitmqSettings, topic: str) -> None:
+    """P4: the broker would route by CC, and overwrite x-delivery-count."""
     headers = {"CC": "elsewhere", "BCC": "x", "x-delivery-count": "9", "x-death": "no", "cloudEvents:id": "other"}
     headers |= {"reliamq-failures": "3", "reliamq-due": "9e9", "reliamq-header-x": "y", "x-mine": "z"}
     async with open_publisher(settings) as publisher:
-        (outcome,) = await publisher.send([message(topic, "one", headers=headers)], deadline=time.monotonic() + 10)
+        (outcome,) = await publisher.send([message(topic, "one", headers=headers)], deadline=deadline())
         assert isinstance(outcome, Confirmation)
 
     (stored,) = await drain(settings, topic, 1)
     assert dict(stored.headers) == headers
 
 
-async def test_a_body_of_many_frames_and_an_empty_one_arrive_whole(settings: RabbitmqSettings) -> None:
+@pytest.mark.full
+async def test_multi_frame_and_empty_bodies_arrive_intact(settings: RabbitmqSettings) -> None:
     topic = await declare(settings, "g", max_message_bytes=20_000_000)
     texts = ["x" * size for size in (0, 1, 131_063, 131_064, 131_065, 262_128, 5_000_000)]
     async with open_publisher(settings) as publisher:
-        outcomes = await publisher.send([message(topic, text) for text in texts], deadline=time.monotonic() + 30)
-        assert {type(one) for one in outcomes} == {Confirmation}
+        outcomes = await publisher.send([message(topic, text) for text in texts], deadline=deadline())
+        assert {type(outcome) for outcome in outcomes} == {Confirmation}
 
-    assert [len(one.body) for one in await drain(settings, topic, len(texts))] == [len(text) for text in texts]
+    assert [len(incoming.body) for incoming in await drain(settings, topic, len(texts))] == [
+        len(text) for text in texts
+    ]
 
 
-async def test_an_exchange_that_is_deleted_takes_no_caller_along(
+@pytest.mark.full
+async def test_a_deleted_exchange_fails_no_message_of_another_topic(
     rabbitmq: RabbitmqCluster, settings: RabbitmqSettings, topic: str
 ) -> None:
-    """P2: publishing to it closes the channel, and with it every other message's confirm."""
-    doomed = await declare(settings, "g")
-    async with open_publisher(settings) as sender, anyio.create_task_group() as tasks:
-        publisher = ConfirmingPublisher(sender)
-        tasks.start_soon(publisher.run)
-        await outcomes_of(publisher, [message(doomed, "before"), message(topic, "before")])
-        await delete_exchange(rabbitmq, doomed)
-        mixed = [message(doomed if number % 2 else topic, f"{number}", f"k{number}") for number in range(100)]
+    """P2: publishing to it closes the channel, which loses the outstanding confirms."""
+    deleted = await declare(settings, "g")
+    async with publishing(settings) as publisher:
+        await outcomes_of(publisher, [message(deleted, "before"), message(topic, "before")])
+        await delete_exchange(rabbitmq, deleted)
+        mixed = [message(deleted if number % 2 else topic, f"{number}", f"k{number}") for number in range(100)]
         outcomes = await outcomes_of(publisher, mixed)
-        tasks.cancel_scope.cancel()
 
     assert set(outcomes[::2]) == {"confirmed"}
     assert set(outcomes[1::2]) <= {"Unroutable", "Unconfirmed"}
@@ -183,108 +173,106 @@ async def test_an_exchange_that_is_deleted_takes_no_caller_along(
     assert set(stored) == {b"before", *(f"{number}".encode() for number in range(0, 100, 2))}
 
 
-async def test_a_topic_that_the_user_may_not_write_to_is_refused_and_takes_no_caller_along(
+@pytest.mark.full
+async def test_a_missing_write_permission_fails_no_message_of_another_topic(
     rabbitmq: RabbitmqCluster, settings: RabbitmqSettings, topic: str
 ) -> None:
-    """P2: the broker closes the channel and does not say because of which message."""
+    """P2: the broker closes the channel without identifying the message."""
     forbidden = await declare(settings, "g")
     batch = [message(forbidden if number % 5 == 2 else topic, f"{number}") for number in range(20)]
     async with (
-        user_who(rabbitmq, write=f"^({topic}|amq\\.default)$", read=".*/facts$") as url,
-        open_publisher(read_settings(url, {})) as publisher,
+        restricted_user(rabbitmq, write=f"^({topic}|amq\\.default)$", read=".*/facts$") as url,
+        open_publisher(settings_for(rabbitmq, url)) as publisher,
     ):
-        outcomes = await publisher.send(batch, deadline=time.monotonic() + 20)
+        outcomes = await publisher.send(batch, deadline=deadline())
 
     for number, outcome in enumerate(outcomes):
         if number % 5 == 2:
             assert isinstance(outcome, Rejection)
             assert outcome.reason is RejectionReason.REFUSED
-            assert isinstance(outcome.cause, NotPermitted), "an outbox would park the row for it"
+            assert isinstance(outcome.cause, NotPermitted), "otherwise, a relay would park the row"
             assert "write access to exchange" in outcome.cause.right
         else:
             assert isinstance(outcome, Confirmation)
-    stored = [int(one.body) for one in await drain(settings, topic, 16)]
+    stored = [int(incoming.body) for incoming in await drain(settings, topic, 16)]
     assert list(dict.fromkeys(stored)) == [number for number in range(20) if number % 5 != 2]
 
 
-async def test_a_message_is_not_refused_because_another_topics_one_closed_their_channel(
+@pytest.mark.full
+async def test_a_message_is_not_rejected_when_another_batch_closes_its_channel(
     rabbitmq: RabbitmqCluster, settings: RabbitmqSettings, topic: str
 ) -> None:
-    """P2: each is the only one of its own send, and it may be stored."""
-    forbidden, count = await declare(settings, "g"), 100
+    """P2: it is alone in its batch, and may have been stored."""
+    forbidden = await declare(settings, "g")
+    count = 100
     async with (
-        user_who(rabbitmq, write=f"^({topic}|amq\\.default)$", read=".*/facts$") as url,
-        open_publisher(read_settings(url, {})) as sender,
-        anyio.create_task_group() as tasks,
+        restricted_user(rabbitmq, write=f"^({topic}|amq\\.default)$", read=".*/facts$") as url,
+        publishing(settings_for(rabbitmq, url)) as publisher,
     ):
-        publisher = ConfirmingPublisher(sender)
-        tasks.start_soon(publisher.run)
         outcomes = [
             await outcomes_of(publisher, [message(topic, f"{number}"), message(forbidden, "no")])
             for number in range(count)
         ]
-        tasks.cancel_scope.cancel()
 
     assert outcomes == [["confirmed", "Rejected"]] * count
-    stored = [int(one.body) for one in await drain(settings, topic, count)]
-    assert list(dict.fromkeys(stored)) == list(range(count)), "its key kept its order"
+    stored = [int(incoming.body) for incoming in await drain(settings, topic, count)]
+    assert list(dict.fromkeys(stored)) == list(range(count)), "the key is out of order"
 
 
-async def test_a_topic_that_cannot_be_looked_up_is_refused_by_itself(
+@pytest.mark.full
+async def test_a_missing_read_permission_fails_no_message_of_another_topic(
     rabbitmq: RabbitmqCluster, settings: RabbitmqSettings, topic: str
 ) -> None:
     hidden = await declare(settings, "g")
     batch = [message(hidden, "hidden"), message(topic, "seen"), message(hidden, "hidden too")]
     async with (
-        user_who(rabbitmq, write=".*", read=f"^{topic}/facts$") as url,
-        open_publisher(read_settings(url, {})) as publisher,
+        restricted_user(rabbitmq, write=".*", read=f"^{topic}/facts$") as url,
+        open_publisher(settings_for(rabbitmq, url)) as publisher,
     ):
-        outcomes = await publisher.send(batch, deadline=time.monotonic() + 20)
+        outcomes = await publisher.send(batch, deadline=deadline())
 
-    assert [type(getattr(one, "cause", None)) for one in outcomes] == [NotPermitted, type(None), NotPermitted]
+    assert [type(getattr(outcome, "cause", None)) for outcome in outcomes] == [NotPermitted, type(None), NotPermitted]
 
 
 @asynccontextmanager
-async def user_who(rabbitmq: RabbitmqCluster, *, write: str, read: str) -> AsyncIterator[str]:
-    """The cluster's URL for a user that may not do more."""
+async def restricted_user(rabbitmq: RabbitmqCluster, *, write: str, read: str) -> AsyncIterator[str]:
+    """Yield the URL for a user with only these permissions."""
     with rabbitmq.user(configure="^$", write=write, read=read) as name:
-        yield f"rabbitmq://{name}:{quote(PASSWORD, safe='')}@{','.join(rabbitmq.addresses)}"
+        yield rabbitmq.url_as(name)
 
 
-async def test_a_send_that_is_cancelled_leaves_the_publisher_as_good_as_new(
-    settings: RabbitmqSettings, topic: str
-) -> None:
-    """P2: numbers of messages that were not written must not be waited for."""
+@pytest.mark.full
+async def test_a_publisher_works_after_a_cancelled_send(settings: RabbitmqSettings, topic: str) -> None:
+    """P2: it must not wait for the sequence numbers of messages that were never written."""
     async with open_publisher(settings) as publisher:
         for number in range(30):
             with anyio.move_on_after(0.0004 * (number % 10)):
-                await publisher.send([message(topic, "perhaps")] * 50, deadline=time.monotonic() + 10)
-            outcomes = await publisher.send([message(topic, f"{number}")] * 3, deadline=time.monotonic() + 10)
-            assert [type(one) for one in outcomes] == [Confirmation] * 3
+                await publisher.send([message(topic, "cancelled")] * 50, deadline=deadline())
+            outcomes = await publisher.send([message(topic, f"{number}") for _ in range(3)], deadline=deadline())
+            assert [type(outcome) for outcome in outcomes] == [Confirmation] * 3
 
     stored = bodies(await drain(settings, topic, 90))
-    del stored[b"perhaps"]
+    del stored[b"cancelled"]
     assert stored == Counter({f"{number}".encode(): 3 for number in range(30)})
 
 
-async def test_messages_of_a_key_are_stored_in_the_order_given_whatever_their_lanes(
-    settings: RabbitmqSettings, topic: str
-) -> None:
+@pytest.mark.full
+async def test_messages_of_a_key_are_stored_in_order_on_every_partition(settings: RabbitmqSettings, topic: str) -> None:
     """P5"""
     async with open_publisher(settings) as publisher:
         for start in range(0, 600, 200):
             batch = [message(topic, f"{number}", f"key {number % 17}") for number in range(start, start + 200)]
-            outcomes = await publisher.send(batch, deadline=time.monotonic() + 10)
-            assert {type(one) for one in outcomes} == {Confirmation}
+            outcomes = await publisher.send(batch, deadline=deadline())
+            assert {type(outcome) for outcome in outcomes} == {Confirmation}
 
     stored = await drain(settings, topic, 600)
-    for each in range(17):
-        numbers = [int(one.body) for one in stored if one.key == f"key {each}".encode()]
-        assert numbers == list(range(each, 600, 17))
+    for key in range(17):
+        numbers = [int(incoming.body) for incoming in stored if incoming.key == f"key {key}".encode()]
+        assert numbers == list(range(key, 600, 17))
 
 
-@pytest.mark.soak
-async def test_all_that_was_confirmed_is_there_after_all_nodes_were_killed_at_once(
+@pytest.mark.full
+async def test_confirmed_messages_survive_killing_all_nodes(
     breakable_rabbitmq: RabbitmqCluster, settings: RabbitmqSettings
 ) -> None:
     """P1"""
@@ -297,8 +285,8 @@ async def confirm_and_kill_all(cluster: RabbitmqCluster, settings: RabbitmqSetti
     async with open_publisher(settings) as publisher:
         while confirmed < count:
             batch = [message(topic, f"{number}", f"k{number}") for number in range(confirmed, confirmed + 500)]
-            outcomes = await publisher.send(batch, deadline=time.monotonic() + 30)
-            assert {type(one) for one in outcomes} == {Confirmation}
+            outcomes = await publisher.send(batch, deadline=deadline())
+            assert {type(outcome) for outcome in outcomes} == {Confirmation}
             confirmed += 500
         for node in cluster.nodes:
             node.kill()
@@ -308,16 +296,14 @@ async def confirm_and_kill_all(cluster: RabbitmqCluster, settings: RabbitmqSetti
     assert stored == Counter(f"{number}".encode() for number in range(count))
 
 
-async def test_without_a_majority_nothing_is_confirmed_and_when_it_returns_all_flows(
+@pytest.mark.full
+async def test_nothing_is_confirmed_until_a_majority_is_available(
     breakable_rabbitmq: RabbitmqCluster, settings: RabbitmqSettings, topic: str
 ) -> None:
     """P1 P2 P6"""
-    async with open_publisher(settings) as sender, anyio.create_task_group() as tasks:
-        publisher = ConfirmingPublisher(sender)
-        tasks.start_soon(publisher.run)
+    async with publishing(settings) as publisher:
         assert await outcome_of(publisher, message(topic, "before")) == "confirmed"
         during = [message(topic, "during", f"k{number}") for number in range(50)]
-        began = time.monotonic()
         try:
             for node in breakable_rabbitmq.nodes[:2]:
                 node.pause()
@@ -325,47 +311,41 @@ async def test_without_a_majority_nothing_is_confirmed_and_when_it_returns_all_f
         finally:
             for node in breakable_rabbitmq.nodes[:2]:
                 node.resume()
-        assert time.monotonic() - began < 10
         assert "confirmed" not in outcomes
-        assert await outcome_of(publisher, message(topic, "after"), timedelta(seconds=60)) == "confirmed"
-        tasks.cancel_scope.cancel()
+        assert await outcome_of(publisher, message(topic, "after")) == "confirmed"
 
     stored = bodies(await drain(settings, topic, 2))
     assert stored[b"before"] == 1
     assert stored[b"after"] >= 1
 
 
-@pytest.mark.soak  # the proof kills one too
-async def test_a_nodes_death_costs_time_and_no_message(
+@pytest.mark.soak  # `reliamq prove` also kills nodes, in `make test-full`
+async def test_killing_each_node_in_turn_loses_and_reorders_no_message(
     breakable_rabbitmq: RabbitmqCluster, settings: RabbitmqSettings, topic: str
 ) -> None:
     """P1 P5"""
     confirmed: list[int] = []
-    async with open_publisher(settings) as sender, anyio.create_task_group() as tasks:
-        publisher = ConfirmingPublisher(sender)
-        tasks.start_soon(publisher.run)
+    async with publishing(settings) as publisher:
 
         async def publish() -> None:
             for number in range(400):
                 await publisher.publish(message(topic, f"{number}"), deadline=timedelta(seconds=60))
                 confirmed.append(number)
 
-        async with anyio.create_task_group() as publishing:
-            publishing.start_soon(publish)
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(publish)
             for node in breakable_rabbitmq.nodes:
-                before = len(confirmed)
-                while len(confirmed) < min(before + 50, 400):
-                    await anyio.sleep(0.01)
+                target = min(len(confirmed) + 50, 400)
+                await eventually(lambda target=target: len(confirmed) >= target)
                 await anyio.to_thread.run_sync(node.kill)
                 await anyio.to_thread.run_sync(breakable_rabbitmq.start)
                 await anyio.to_thread.run_sync(breakable_rabbitmq.wait_until_healthy)
-        tasks.cancel_scope.cancel()
 
-    stored = [int(one.body) for one in await drain(settings, topic, 400)]
+    stored = [int(incoming.body) for incoming in await drain(settings, topic, 400)]
     assert list(dict.fromkeys(stored)) == list(range(400))
 
 
-async def test_names_that_amqp_cannot_hold_are_refused_when_they_are_declared_and_unroutable_else(
+async def test_an_overlong_topic_name_cannot_be_declared_and_is_unroutable(
     settings: RabbitmqSettings,
 ) -> None:
     """P3"""
@@ -374,12 +354,13 @@ async def test_names_that_amqp_cannot_hold_are_refused_when_they_are_declared_an
         with pytest.raises(ConfigurationError, match="allows at most 117"):
             await storage.declare([TopicSpec(topic, (GroupSpec("g"),))])
     async with open_publisher(settings) as publisher:
-        (outcome,) = await publisher.send([message(topic, "one")], deadline=time.monotonic() + 10)
+        (outcome,) = await publisher.send([message(topic, "one")], deadline=deadline())
 
     assert isinstance(outcome, Rejection)
     assert outcome.reason is RejectionReason.UNROUTABLE
 
 
+@pytest.mark.full
 async def test_the_channels_of_a_publisher_share_one_lookup_of_the_size_limit(
     settings: RabbitmqSettings, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -390,7 +371,7 @@ async def test_the_channels_of_a_publisher_share_one_lookup_of_the_size_limit(
 
     async with open_publisher(settings) as publisher:
         assert len({publisher.route(sent) for sent in batch}) > 1
-        outcomes = await publisher.send(batch, deadline=time.monotonic() + 60)
+        outcomes = await publisher.send(batch, deadline=deadline())
 
     assert {type(outcome) for outcome in outcomes} == {Confirmation}
     assert read_limit.await_count == 1

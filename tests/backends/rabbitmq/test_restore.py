@@ -17,11 +17,11 @@ from reliamq_rabbitmq.backend import RabbitmqBackend
 from reliamq_rabbitmq.catalog.topology import count_shares
 from reliamq_rabbitmq.storage import RabbitmqStorage
 from reliamq_rabbitmq.wire.connection import open_connection
-from tests.backends.rabbitmq.conftest import drain, message
+from tests.backends.rabbitmq.conftest import LEASE, deadline, drain, message
 from tests.support.servers.restorable_rabbitmq import RestorableRabbitmq, run_restorable_rabbitmq
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq-restore")]
+pytestmark = [pytest.mark.anyio, pytest.mark.full, pytest.mark.xdist_group("rabbitmq-restore")]
 
 
 @pytest.fixture(scope="module")
@@ -32,7 +32,7 @@ def broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RestorableRabbi
 
 @pytest.fixture
 def backend(broker: RestorableRabbitmq) -> RabbitmqBackend:
-    return RabbitmqBackend(broker.url, {"lanes": 1})
+    return RabbitmqBackend(broker.url, {"partitions": 1, "request_timeout_seconds": 60})
 
 
 async def declare(backend: RabbitmqBackend, *groups: str, durability: Durability = Durability.FSYNCED) -> str:
@@ -43,13 +43,14 @@ async def declare(backend: RabbitmqBackend, *groups: str, durability: Durability
 
 
 async def publish_until_confirmed(publisher: Publisher, topic: str, text: str, seconds: float = 30) -> None:
-    with anyio.fail_after(60):
-        while True:
-            with suppress(BrokerUnavailable):
-                (outcome,) = await publisher.send([message(topic, text)], deadline=time.monotonic() + seconds)
-                if isinstance(outcome, Confirmation):
-                    return
-            await anyio.sleep(0.2)
+    async def is_confirmed() -> bool:
+        try:
+            (outcome,) = await publisher.send([message(topic, text)], deadline=time.monotonic() + seconds)
+        except BrokerUnavailable:
+            return False
+        return isinstance(outcome, Confirmation)
+
+    await eventually(is_confirmed)
 
 
 def loss_reports(caplog: pytest.LogCaptureFixture, topic: str) -> list[str]:
@@ -66,12 +67,12 @@ async def test_a_worker_declares_a_wiped_broker_again(
     async def work() -> None:
         while True:
             with suppress(BrokerUnavailable):
-                deliveries = await member.receive(10, max_bytes=1 << 20, wait=timedelta(seconds=1))
-                await member.settle([Ack(delivery) for delivery in deliveries])
+                deliveries = await consumer.receive(10, max_bytes=1 << 20, wait=timedelta(seconds=1))
+                await consumer.settle([Ack(delivery) for delivery in deliveries])
                 bodies.extend(delivery.message.body for delivery in deliveries)
 
     async with (
-        backend.subscription(topic, "g", lease=timedelta(seconds=30)) as member,
+        backend.subscription(topic, "g", lease=LEASE) as consumer,
         RabbitmqBackend(broker.url).publisher() as other_process,
         anyio.create_task_group() as tasks,
     ):
@@ -125,7 +126,7 @@ async def test_a_replicated_topic_is_not_declared_again_on_a_single_node(
     await anyio.to_thread.run_sync(broker.wipe)
 
     async with backend.publisher() as publisher:
-        (outcome,) = await publisher.send([message(topic, "refused")], deadline=time.monotonic() + 60)
+        (outcome,) = await publisher.send([message(topic, "refused")], deadline=deadline())
 
     assert isinstance(outcome, Rejection)
     assert not outcome.reason.judges_message, "a relay keeps the row"

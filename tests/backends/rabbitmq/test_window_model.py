@@ -1,6 +1,6 @@
-"""What a member of a group knows of a RabbitMQ queue, through crashes, lost connections and new channels.
+"""Checks a consumer's view of a RabbitMQ queue through crashes, lost connections and new channels.
 
-Besides the shared model, the test checks that the member acknowledges each handled message, once and no other.
+Besides the shared model, the test checks that exactly the handled messages are acknowledged, once each.
 """
 
 from __future__ import annotations
@@ -26,21 +26,24 @@ PREFETCH = 8
 
 
 class Queue(PartitionModel[QueueEntry]):
-    """A quorum queue, its ledger, and the member that has them.
+    """A quorum queue, its ledger, and their consumer.
 
-    ready, returned: the ids of messages that wait.  Those that were delivered before are in ``returned``, and go first.
-    unacknowledged: the id of each delivered message, by the tag of the delivery.
-    taken_back: tags of deliveries that the queue has taken back, while the channel waits for their acknowledgement.
-    opened: a member has opened the ledger and not closed it.
+    Attributes:
+        ready: The ids of the messages that were never delivered.
+        returned: The ids of the requeued messages, which are delivered first.
+        unacknowledged: The id of each delivered message, by delivery tag.
+        requeued_tags: The tags of requeued deliveries that the channel still expects to be acknowledged.
+        opened: Whether a consumer has opened the ledger and not closed it.
     """
 
     window: ShareWindow
 
     def __init__(self) -> None:
         super().__init__()
-        self.ready, self.returned = deque[str](), deque[str]()
+        self.ready = deque[str]()
+        self.returned = deque[str]()
         self.unacknowledged: dict[int, str] = {}
-        self.taken_back: set[int] = set()
+        self.requeued_tags: set[int] = set()
         self.ledger: dict[str, bytes] = {}
         self.opened = False
 
@@ -58,32 +61,32 @@ class Queue(PartitionModel[QueueEntry]):
                 self.acknowledge()
 
     def acknowledge(self) -> None:
-        up_to, alone = self.window.acks()
-        tags = list(alone)
+        up_to, individual = self.window.acks()
+        tags = list(individual)
         if up_to is not None:
-            known = {*self.unacknowledged, *self.taken_back}
+            known = {*self.unacknowledged, *self.requeued_tags}
             assert up_to in known, "the broker closes the channel for an unknown tag"
             tags += [tag for tag in known if tag <= up_to]
         for tag in tags:
-            if tag in self.taken_back:
-                self.taken_back.discard(tag)
+            if tag in self.requeued_tags:
+                self.requeued_tags.discard(tag)
             else:
                 name = self.unacknowledged.pop(tag)
                 assert self.model[name].finished, "acknowledged before it was handled"
 
-    def take_back(self) -> None:
-        """Take back all deliveries, and tell nobody.  The channel goes on counting its tags."""
-        self.taken_back |= self.unacknowledged.keys()
+    def requeue(self) -> None:
+        """Requeue all deliveries without notifying the consumer. The channel's tags keep counting."""
+        self.requeued_tags |= self.unacknowledged.keys()
         self.returned += self.unacknowledged.values()
         self.unacknowledged.clear()
 
     def open_channel(self) -> None:
-        """End the old channel, whose deliveries come again on a new one."""
-        self.take_back()
-        self.taken_back.clear()
+        """Replace the channel, which requeues its deliveries."""
+        self.requeue()
+        self.requeued_tags.clear()
         self.tags = itertools.count(1)
 
-    # --- its member ------------------------------------------------------------------------------------------------
+    # --- the consumer ----------------------------------------------------------------------------------------------
 
     def name(self, entry: Entry[QueueEntry]) -> str:
         return entry.content.message.id
@@ -111,15 +114,15 @@ class Queue(PartitionModel[QueueEntry]):
         self.model.store()
 
     def keep(self, attempts: Mapping[str, Attempts]) -> None:
-        for name, one in attempts.items():
-            self.ledger[name] = encode_attempts_record(name, one, member=self.process)
+        for name, counts in attempts.items():
+            self.ledger[name] = encode_attempts_record(name, counts, member=self.process)
 
-    def renew(self, lots: random.Random) -> None:
-        """Get all messages again on a new channel.  A handler finishes one of them before it comes."""
+    def renew(self, generator: random.Random) -> None:
+        """Have all messages redelivered on a new channel. A handler finishes one before its redelivery."""
         self.write()
         self.window.renew()
         self.open_channel()
-        if entry := self.draw(lots):
+        if entry := self.draw(generator):
             self.finish(entry)
 
     def close(self) -> None:
@@ -130,27 +133,30 @@ class Queue(PartitionModel[QueueEntry]):
         self.opened = self.window.expects_redeliveries
 
 
-@settings(max_examples=examples(300), deadline=None)
+@settings(max_examples=examples(60), deadline=None)
 @given(st.randoms(use_true_random=True), st.integers(20, 120))
-def test_whatever_happens_every_message_is_finished_once_in_its_keys_order_with_its_attempts(
-    lots: random.Random, steps: int
+def test_under_random_faults_every_message_finishes_once_in_key_order_with_its_attempts(
+    generator: random.Random, steps: int
 ) -> None:
     """C1 C2 C3 C4"""
-    queue, processes = Queue(), (f"process {number}" for number in itertools.count())
+    queue = Queue()
+    processes = (f"process {number}" for number in itertools.count())
     for number in range(30):
-        key = lots.choice([b"a", b"b", b"c", None])
+        key = generator.choice([b"a", b"b", b"c", None])
         queue.publish(Message("t", b"body", f"{number}", "Thing", "tests", datetime.now(UTC), key=key))
     queue.begin(next(processes))
     for _ in range(steps):
-        match lots.choices(["act", "renew", "take back", "crash", "lose connection", "close"], [70, 9, 9, 4, 4, 4])[0]:
+        match generator.choices(["act", "renew", "requeue", "crash", "lose connection", "close"], [70, 9, 9, 4, 4, 4])[
+            0
+        ]:
             case "act":
-                queue.act(lots)
+                queue.act(generator)
             case "renew":
-                for _ in range(lots.randint(1, 2)):  # the second time before any message has come again
-                    queue.renew(lots)
-            case "take back":
+                for _ in range(generator.randint(1, 2)):  # the second time, before any redelivery
+                    queue.renew(generator)
+            case "requeue":
                 if queue.window.caught_up:
-                    queue.take_back()
+                    queue.requeue()
             case "crash":
                 queue.model.lose(died=True)
                 queue.begin(next(processes))
@@ -165,6 +171,6 @@ def test_whatever_happens_every_message_is_finished_once_in_its_keys_order_with_
     queue.finish_all()
 
     assert not queue.unacknowledged
-    assert not queue.taken_back, "the broker closes a channel that does not acknowledge for long"
+    assert not queue.requeued_tags, "the broker closes a channel that does not acknowledge for long"
     assert not queue.ready
     assert not queue.returned

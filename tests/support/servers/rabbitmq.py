@@ -64,7 +64,7 @@ disk_free_limit.absolute = 50MB
 raft.wal_max_size_bytes = 67108864
 log.file = false
 log.console = true
-log.console.level = info
+log.console.level = warning
 """
 
 # A node of 3.10 that was frozen for over a minute rejoins with autoheal, but never with pause_minority.
@@ -178,6 +178,10 @@ class RabbitmqCluster(Cluster):
         """Without `management_url`, the audit would connect to the default port, which is not the tests'."""
         return {"management_url": self.management_url}
 
+    def url_as(self, user: str, password: str = PASSWORD) -> str:
+        """Return the URL with other credentials."""
+        return f"rabbitmq://{user}:{quote(password, safe='')}@{self.url.partition('@')[2]}"
+
     def amqp_url(self, node: int = 0) -> str:
         """Return the URL of one node, for a plain AMQP client."""
         return self._url("amqp", [self.ports[node].plain])
@@ -202,6 +206,12 @@ class RabbitmqCluster(Cluster):
         command = [self._installation.erlang / "erl_call", "-name", node.environment["RABBITMQ_NODENAME"], "-e"]
         output = _run(command, node, stdin=f"{expression}.\n")
         assert output.startswith("{ok"), f"{expression}: {output}"
+
+    def synchronize(self) -> None:
+        """Wait until every node has applied the changes to users, policies and topology so far."""
+        if self.size > 1:
+            # Only Khepri, the default since 4.2, is asynchronous. Without it, the calls fail, which is ignored.
+            self.evaluate("rpc:multicall(rabbit_khepri, fence, [60000])")
 
     def call(self, path: str, method: str = "GET", body: object = None) -> Any:
         """Send a request to the management API of the first node that responds, and return the decoded response.
@@ -228,6 +238,7 @@ class RabbitmqCluster(Cluster):
 
         self.call(f"vhosts/{view.virtual_host}", "PUT")  # its creator gets all permissions
         try:
+            self.synchronize()
             yield view
         finally:
             self.call(f"vhosts/{view.virtual_host}", "DELETE")
@@ -240,6 +251,7 @@ class RabbitmqCluster(Cluster):
         try:
             permissions = {"configure": configure, "write": write, "read": read}
             self.call(f"permissions/{quote(self.virtual_host, safe='')}/{name}", "PUT", permissions)
+            self.synchronize()
             yield name
         finally:
             self.call(f"users/{name}", "DELETE")

@@ -6,6 +6,7 @@ import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from unittest.mock import patch
 
 from tests.support.servers.rabbitmq import RabbitmqNode
 
@@ -54,7 +55,8 @@ def run_restorable_rabbitmq(folder: Path) -> Iterator[RestorableRabbitmq]:
     broker = RestorableRabbitmq(folder)
     try:
         broker.cluster.start()
-        yield broker
+        with patch("reliamq_rabbitmq.storage.BINDING_PROPAGATION_SECONDS", 0):  # there is no other node to wait for
+            yield broker
     finally:
         broker.cluster.nodes[0].kill()
         broker.cluster.stop()

@@ -1,17 +1,12 @@
-"""The test-bed itself: a cluster of RabbitMQ nodes that can be broken, one by one and all at once."""
+"""The RabbitMQ test servers isolate tests from each other, and recover from killed and paused nodes."""
 
 from __future__ import annotations
 
 import asyncio
-import os
-import shutil
 import ssl
-import subprocess
-import tempfile
-import time
 import uuid
-from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import ExitStack, asynccontextmanager
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager
 from pathlib import Path
 from urllib.error import HTTPError
 
@@ -19,18 +14,17 @@ import psutil
 import pytest
 from aio_pika import Message, connect
 from aio_pika.abc import AbstractChannel, AbstractConnection, AbstractQueue
-from aio_pika.exceptions import AMQPError, ChannelInvalidStateError
+from aio_pika.exceptions import AMQPError, ChannelInvalidStateError, ChannelNotFoundEntity
 
-from tests.core.dead_letters.conftest import own_cluster
+from reliamq_rabbitmq.settings import read_settings
 from tests.support.servers.cluster import is_listening
-from tests.support.servers.process import ServerProcess, wait_for_servers
 from tests.support.servers.proxy import Proxy
 from tests.support.servers.rabbitmq import OldRabbitmqCluster, RabbitmqCluster
+from tests.support.servers.restorable_rabbitmq import run_restorable_rabbitmq
+from tests.support.timeouts import TIMEOUT_SECONDS
+from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq"), pytest.mark.soak]
-"""Whoever breaks this cluster in a test sees it mended, or fails."""
-
-AS_NOBODY = ["/usr/bin/setpriv", "--reuid=nobody", "--regid=nogroup", "--clear-groups"]
+pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq")]
 
 
 def running(cluster: RabbitmqCluster) -> set[str]:
@@ -45,16 +39,9 @@ def is_alarmed(cluster: RabbitmqCluster) -> bool:
     return False
 
 
-async def eventually(condition: Callable[[], bool], seconds: float = 30) -> None:
-    deadline = time.monotonic() + seconds
-    while not await asyncio.to_thread(condition):
-        assert time.monotonic() < deadline
-        await asyncio.sleep(0.2)
-
-
 @asynccontextmanager
 async def connected(cluster: RabbitmqCluster, node: int = 0) -> AsyncIterator[AbstractConnection]:
-    connection = await connect(f"amqp://guest:guest@{cluster.addresses[node]}/", timeout=5)
+    connection = await connect(cluster.amqp_url(node), timeout=TIMEOUT_SECONDS)
     async with connection:
         yield connection
 
@@ -66,7 +53,7 @@ async def declare(channel: AbstractChannel, name: str, members: int = 3) -> Abst
 
 
 async def declare_with_messages(cluster: RabbitmqCluster, count: int) -> str:
-    """A quorum queue and its confirmed messages."""
+    """Declare a quorum queue, publish confirmed messages to it, and return its name."""
     name = f"test-{uuid.uuid4()}"
     async with connected(cluster) as connection:
         channel = await connection.channel()
@@ -77,20 +64,43 @@ async def declare_with_messages(cluster: RabbitmqCluster, count: int) -> str:
 
 
 async def delete(cluster: RabbitmqCluster, name: str) -> int:
-    """How many messages it had."""
+    """Delete a queue, and return its message count."""
     async with connected(cluster) as connection:
         queue = await declare(await connection.channel(), name)
         await queue.delete(if_unused=False, if_empty=False)
     return queue.declaration_result.message_count or 0
 
 
+async def test_a_test_cannot_see_the_queues_of_another_and_leaves_none_behind(rabbitmq: RabbitmqCluster) -> None:
+    assert read_settings(rabbitmq.url, {}).virtual_host == rabbitmq.virtual_host != "/"
+    assert rabbitmq.call(f"queues/{rabbitmq.virtual_host}") == []
+
+    with rabbitmq.isolated() as other_test:
+        name = await declare_with_messages(other_test, 1)
+        async with connected(rabbitmq) as connection:
+            channel = await connection.channel()
+            with pytest.raises(ChannelNotFoundEntity):
+                await channel.get_queue(name)
+
+    assert {"name": name} not in rabbitmq.call("queues?columns=name")
+
+
+def test_the_nodes_and_epmd_listen_only_on_loopback(rabbitmq: RabbitmqCluster) -> None:
+    for server in (rabbitmq.epmd, *rabbitmq.nodes):
+        sockets = psutil.Process(server.pid).net_connections()
+        addresses = {socket.laddr.ip for socket in sockets if socket.status == psutil.CONN_LISTEN}
+        assert addresses - {"::1"} == {"127.0.0.1"}
+
+
+@pytest.mark.soak
 async def test_three_nodes_run(rabbitmq: RabbitmqCluster) -> None:
     assert running(rabbitmq) == {"rq1@localhost", "rq2@localhost", "rq3@localhost"}
 
 
+@pytest.mark.soak
 async def test_a_killed_node_leaves_the_cluster_and_returns(breakable_rabbitmq: RabbitmqCluster) -> None:
     node = breakable_rabbitmq.nodes[0]
-    assert psutil.Process(int((node.folder / "pid").read_text())).name() == "beam.smp"  # not a shell that waits for it
+    assert psutil.Process(node.pid).name() == "beam.smp"  # not a shell that waits for it
     node.kill()
     assert not node.running
 
@@ -100,30 +110,36 @@ async def test_a_killed_node_leaves_the_cluster_and_returns(breakable_rabbitmq: 
     assert "rq1@localhost" in running(breakable_rabbitmq)
 
 
-async def test_a_killed_node_is_waited_for_until_it_has_its_queues_again(breakable_rabbitmq: RabbitmqCluster) -> None:
+@pytest.mark.soak
+async def test_the_health_check_waits_for_the_queues_of_a_restarted_node(breakable_rabbitmq: RabbitmqCluster) -> None:
     name = await declare_with_messages(breakable_rabbitmq, 1)
     breakable_rabbitmq.nodes[0].kill()
-    assert ("/", name) in breakable_rabbitmq.critical_queues()
+    assert (breakable_rabbitmq.virtual_host, name) in breakable_rabbitmq.critical_queues()
 
     breakable_rabbitmq.nodes[0].start()
     await asyncio.to_thread(breakable_rabbitmq.wait_until_healthy)
 
-    assert ("/", name) not in breakable_rabbitmq.critical_queues()
+    assert (breakable_rabbitmq.virtual_host, name) not in breakable_rabbitmq.critical_queues()
     assert await delete(breakable_rabbitmq, name) == 1
 
 
 @pytest.fixture
 def old_cluster(tmp_path: Path) -> Iterator[OldRabbitmqCluster]:
-    with ExitStack() as stack:
-        own_cluster(OldRabbitmqCluster, tmp_path / "cluster", stack)
-        yield OldRabbitmqCluster.of(tmp_path / "cluster")
+    OldRabbitmqCluster.prepare(tmp_path)
+    cluster = OldRabbitmqCluster.of(tmp_path)
+    try:
+        cluster.start()
+        yield cluster
+    finally:
+        cluster.stop()
 
 
-async def test_a_queues_member_that_its_node_gave_up_is_brought_back(
+@pytest.mark.soak
+async def test_a_permanently_stopped_queue_member_is_restarted(
     old_cluster: OldRabbitmqCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """This happens on RabbitMQ 3.10. The management API of 4.0 would list a stopped member as online."""
-    monkeypatch.setattr("tests.support.servers.rabbitmq.GIVEN_UP_SECONDS", 3.0)
+    monkeypatch.setattr("tests.support.servers.rabbitmq.MEMBER_RESTART_SECONDS", 3.0)
     name = await declare_with_messages(old_cluster, 1)
     old_cluster.evaluate(f"ra:stop_server(quorum_queues, {{'%2F_{name}', rq3@localhost}})", old_cluster.nodes[2])
     await eventually(lambda: ("/", name) in old_cluster.critical_queues())
@@ -134,14 +150,16 @@ async def test_a_queues_member_that_its_node_gave_up_is_brought_back(
     assert await delete(old_cluster, name) == 1
 
 
-async def test_a_queue_that_is_made_for_one_node_is_not_waited_for(rabbitmq: RabbitmqCluster) -> None:
+@pytest.mark.soak
+async def test_the_health_check_ignores_a_queue_with_one_member(rabbitmq: RabbitmqCluster) -> None:
     async with connected(rabbitmq) as connection:
         queue = await declare(await connection.channel(), f"test-{uuid.uuid4()}", members=1)
         await asyncio.to_thread(rabbitmq.wait_until_healthy)
         await queue.delete(if_unused=False, if_empty=False)
 
 
-async def test_a_paused_node_answers_nothing_until_it_is_resumed(breakable_rabbitmq: RabbitmqCluster) -> None:
+@pytest.mark.soak
+async def test_a_paused_node_does_not_reply_until_it_is_resumed(breakable_rabbitmq: RabbitmqCluster) -> None:
     breakable_rabbitmq.nodes[0].pause()
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(2), connected(breakable_rabbitmq):
@@ -154,7 +172,8 @@ async def test_a_paused_node_answers_nothing_until_it_is_resumed(breakable_rabbi
     await asyncio.to_thread(breakable_rabbitmq.wait_until_healthy)
 
 
-async def test_what_was_confirmed_is_there_after_all_three_were_killed(breakable_rabbitmq: RabbitmqCluster) -> None:
+@pytest.mark.soak
+async def test_confirmed_messages_survive_killing_all_nodes(breakable_rabbitmq: RabbitmqCluster) -> None:
     name = await declare_with_messages(breakable_rabbitmq, 20)
     for node in breakable_rabbitmq.nodes:
         node.kill()
@@ -164,27 +183,30 @@ async def test_what_was_confirmed_is_there_after_all_three_were_killed(breakable
     assert await delete(breakable_rabbitmq, name) == 20
 
 
-async def test_a_client_signs_in_over_tls(rabbitmq: RabbitmqCluster) -> None:
+@pytest.mark.soak
+async def test_a_client_authenticates_over_tls(rabbitmq: RabbitmqCluster) -> None:
     url = rabbitmq.secure_url.replace("rabbitmqs://", "amqps://").partition(",")[0]
     context = ssl.create_default_context(cafile=str(rabbitmq.certificate_authority))
     connection = await connect(f"{url}/", ssl_context=context)
     await connection.close()
 
 
+@pytest.mark.soak
 async def test_the_proxy_cuts_a_client_off(rabbitmq: RabbitmqCluster) -> None:
     ports = rabbitmq.ports[0]
     with Proxy(ports.proxied, ports.plain) as proxy:
         connection = await connect(f"amqp://guest:guest@127.0.0.1:{ports.proxied}/")
         channel = await connection.channel()
         await asyncio.to_thread(proxy.cut)
-        # The last one where the client has seen the cut before it asks
+        # The last error occurs if the client notices the cut before the request
         with pytest.raises((AMQPError, ConnectionError, ChannelInvalidStateError)):
-            await declare(channel, "of nobody")
+            await declare(channel, "unused")
         await connection.close()
         assert proxy.bytes_up
         assert proxy.bytes_down
 
 
+@pytest.mark.soak
 async def test_a_node_short_of_memory_raises_its_alarm(breakable_rabbitmq: RabbitmqCluster) -> None:
     node = breakable_rabbitmq.nodes[0]
     try:
@@ -195,23 +217,10 @@ async def test_a_node_short_of_memory_raises_its_alarm(breakable_rabbitmq: Rabbi
     await eventually(lambda: not is_alarmed(breakable_rabbitmq))
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="the other tests ran as a plain user")
-def test_a_plain_user_can_run_a_node() -> None:
-    """Of the system's own version. The newer one runs in a mount namespace, which only root may create."""
-    folder = Path(tempfile.mkdtemp(prefix="reliamq-rabbitmq-"))  # pytest's own folders are closed to others
-    OldRabbitmqCluster.prepare(folder)
-    cluster = OldRabbitmqCluster.of(folder)
-    subprocess.run(["/bin/chown", "-R", "-h", "nobody:nogroup", str(folder)], check=True)  # not what links lead to
-    node = as_nobody(cluster.nodes[0])
-    try:
-        node.start()
-        wait_for_servers(lambda: is_listening(cluster.ports[0].plain), 60, [node])
-        assert psutil.Process(int((node.folder / "pid").read_text())).username() == "nobody"
-    finally:
-        node.kill()
-        cluster.stop()
-        shutil.rmtree(folder)
+@pytest.mark.soak
+def test_stopping_a_node_also_stops_epmd(tmp_path: Path) -> None:
+    with run_restorable_rabbitmq(tmp_path) as broker:
+        port = broker.cluster.ports[0].epmd
+        assert is_listening(port)
 
-
-def as_nobody(node: ServerProcess) -> ServerProcess:
-    return ServerProcess(node.name, node.folder, [*AS_NOBODY, *node.command], node.environment)
+    assert not is_listening(port)

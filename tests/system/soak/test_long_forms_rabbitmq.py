@@ -1,4 +1,4 @@
-"""The long forms on RabbitMQ: many seeds, many messages, and nodes that die.  ``make soak`` runs them."""
+"""Soak tests on RabbitMQ, with many seeds, many messages and killed nodes."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from reliamq_rabbitmq.settings import read_settings
-from tests.backends.all.test_consuming import handle_slowly, stop_cleanly, storm
+from tests.backends.all.test_consuming import handle_slowly, rebalance_repeatedly, stop_cleanly
 from tests.backends.rabbitmq.test_publishing import confirm_and_kill_all
 from tests.integrations.proving.test_prove import BROKEN, prove
-from tests.integrations.proving.test_prove_cluster import NONE_WRONG, kill_broker, url
+from tests.integrations.proving.test_prove_cluster import NO_VIOLATIONS, kill_broker, url
 from tests.support.brokers import on_rabbitmq
 from tests.support.servers.rabbitmq import RabbitmqCluster
 from tests.system.soak.test_long_forms import Note, note
@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.soak, pytest.mark.anyio, pytest.mark.xdist_group("rabb
 def test_twenty_thousand_messages_while_everything_is_killed(
     breakable_rabbitmq: RabbitmqCluster, seed: int, record_property: Note
 ) -> None:
-    """A process every five seconds and a node every eight; never two nodes at once."""
+    """Kills a process every five seconds and a node every eight, but never two nodes at once."""
     code, counters = prove(
         *("--broker", url(breakable_rabbitmq), "--messages", "20000", "--seed", str(seed), "--kill-every", "5"),
         *("--kill-broker", kill_broker(breakable_rabbitmq), "--kill-broker-every", "8", "--deadline", "600"),
@@ -31,7 +31,7 @@ def test_twenty_thousand_messages_while_everything_is_killed(
     )
     note(record_property, counters)
 
-    assert {name: counters[name] for name in NONE_WRONG} == NONE_WRONG, counters
+    assert {name: counters[name] for name in NO_VIOLATIONS} == NO_VIOLATIONS, counters
     assert code == 0, counters
     assert counters["confirmed"] == counters["committed"] == counters["effects"] == 19_000
     assert counters["broker_kills"] >= 3
@@ -40,7 +40,7 @@ def test_twenty_thousand_messages_while_everything_is_killed(
 
 @pytest.mark.parametrize("seed", range(1, 4))
 @pytest.mark.parametrize(("rule", "counter"), BROKEN)
-def test_a_broken_rule_is_caught_whatever_the_seed(
+def test_a_broken_rule_is_detected_with_every_seed(
     breakable_rabbitmq: RabbitmqCluster, rule: str, counter: str, seed: int, record_property: Note
 ) -> None:
     code, counters = prove(
@@ -55,7 +55,7 @@ def test_a_broken_rule_is_caught_whatever_the_seed(
 
 
 async def test_twenty_thousand_confirmed_messages_and_all_nodes_killed(breakable_rabbitmq: RabbitmqCluster) -> None:
-    settings = read_settings(breakable_rabbitmq.url, {"lanes": 4})
+    settings = read_settings(breakable_rabbitmq.url, {**breakable_rabbitmq.options, "partitions": 4})
     await confirm_and_kill_all(breakable_rabbitmq, settings, count=20_000)
 
 
@@ -67,5 +67,5 @@ async def test_a_hundred_clean_stops_under_load(rabbitmq: RabbitmqCluster, tmp_p
     await stop_cleanly(on_rabbitmq(rabbitmq), tmp_path, f"soak-{time.time_ns()}", stops=100)
 
 
-async def test_a_storm_of_a_minute(rabbitmq: RabbitmqCluster, tmp_path: Path) -> None:
-    await storm(on_rabbitmq(rabbitmq), tmp_path, f"soak-{time.time_ns()}", seconds=60, messages=6_000)
+async def test_a_minute_of_continuous_rebalances(rabbitmq: RabbitmqCluster, tmp_path: Path) -> None:
+    await rebalance_repeatedly(on_rabbitmq(rabbitmq), tmp_path, f"soak-{time.time_ns()}", seconds=60, messages=6_000)

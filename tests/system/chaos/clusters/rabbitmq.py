@@ -6,7 +6,8 @@ from collections import Counter
 from contextlib import ExitStack, contextmanager
 from http.client import HTTPConnection, HTTPException
 
-from tests.support.servers.rabbitmq import RabbitmqCluster, link_installation
+from tests.support.installing import program
+from tests.support.servers.rabbitmq_installation import Installation, write_home
 from tests.system.chaos.clusters.base import Cluster, DamagedData
 from tests.system.chaos.infrastructure.commands import SetupError, execute, wait_for
 from tests.system.chaos.infrastructure.sandbox import SCRATCH
@@ -14,7 +15,7 @@ from tests.system.chaos.infrastructure.sandbox import SCRATCH
 AMQP_PORT = 5672
 MANAGEMENT_PORT = 15672
 CREDENTIALS = "chaos:chaos"
-INSTALLATION = SCRATCH / "rabbitmq"
+INSTALLATION = Installation(SCRATCH / "rabbitmq")
 ERLANG_OPTIONS = "+S 1:1 +SDcpu 1:1 +sbwt none +sbwtdcpu none +sbwtdio none"
 
 DAMAGED_SEGMENT = b"exit:{missing_key"
@@ -28,6 +29,7 @@ cluster_formation.peer_discovery_backend = classic_config
 cluster_formation.classic_config.nodes.1 = rabbit@rabbitmq-1
 cluster_formation.classic_config.nodes.2 = rabbit@rabbitmq-2
 cluster_formation.classic_config.nodes.3 = rabbit@rabbitmq-3
+cluster_formation.discovery_retry_limit = 180
 log.file = false
 log.console = true
 """
@@ -35,6 +37,7 @@ log.console = true
 
 class Rabbitmq(Cluster):
     title = "RabbitMQ"
+    # This names the version of the published results, not the installed one. Update it when they are replaced.
     description = (
         "RabbitMQ 4.0, three nodes with `cluster_partition_handling = pause_minority` and `net_ticktime = 15`, "
         "and `heartbeat_seconds=5` in reliamq's URL. The operator restarts a node that reports a partition after it "
@@ -48,19 +51,15 @@ class Rabbitmq(Cluster):
 
         self._victim = None
         self._is_rebuilding = False
-        self._debian = RabbitmqCluster.debian()
-        link_installation(INSTALLATION, self._debian)
+        INSTALLATION.link("rabbitmq")
 
         for host in hosts:
             (host.folder / "rabbitmq.conf").write_text(SETTINGS)
-            (host.folder / "enabled_plugins").write_text("[rabbitmq_management].\n")
-            cookie = host.folder / ".erlang.cookie"
-            cookie.write_text("chaos")
-            cookie.chmod(0o400)
+            write_home(host.folder, cookie="chaos")
 
     @classmethod
     def install(cls):
-        RabbitmqCluster.debian()
+        program("rabbitmq-server", "rabbitmq")
 
     @property
     def url(self):
@@ -70,19 +69,11 @@ class Rabbitmq(Cluster):
 
     def launch(self, host):
         environment = {
-            "PATH": "/usr/sbin:/usr/bin:/sbin:/bin",
-            "HOME": str(host.folder),
-            "RUNNING_UNDER_SYSTEMD": "true",  # the script is replaced by the Erlang VM, which then gets the signals
-            "RABBITMQ_SCRIPTS_DIR": str(INSTALLATION / "sbin"),
+            **INSTALLATION.environment(home=host.folder, folder=host.folder, data=host.disk.path),
             "RABBITMQ_NODENAME": _node_name(host),
-            "RABBITMQ_CONF_ENV_FILE": "/dev/null",
-            "RABBITMQ_CONFIG_FILE": str(host.folder / "rabbitmq"),
-            "RABBITMQ_ENABLED_PLUGINS_FILE": str(host.folder / "enabled_plugins"),
-            "RABBITMQ_MNESIA_BASE": str(host.disk.path),
-            "RABBITMQ_LOG_BASE": str(host.folder),
             "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": ERLANG_OPTIONS,
         }
-        return host.start(*in_debian(self._debian), INSTALLATION / "sbin" / "rabbitmq-server", environment=environment)
+        return host.start(INSTALLATION.scripts / "rabbitmq-server", environment=environment)
 
     def wipe(self):
         super().wipe()
@@ -92,7 +83,7 @@ class Rabbitmq(Cluster):
         super().start()
         self._is_rebuilding = False
 
-        # A new node does not fsync its feature flags or its Mnesia schema, without which it cannot start again.
+        # A new node does not fsync its feature flags or its initial metadata, without which it cannot start again.
         for host in self.hosts:
             execute("sync", "--file-system", host.disk.path)
 
@@ -107,7 +98,7 @@ class Rabbitmq(Cluster):
 
     @contextmanager
     def full_disks(self):
-        """Restart all nodes at the end: one that survives a full disk may have stopped Mnesia or some replicas."""
+        """Restart all nodes at the end, because a surviving node may have stopped its metadata store or replicas."""
         with ExitStack() as stack:
             for host in self.hosts:
                 stack.enter_context(host.disk.full())

@@ -6,9 +6,8 @@ import os
 import uuid
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
-from urllib.parse import quote
 
 import anyio
 import pytest
@@ -21,13 +20,15 @@ from reliamq.database import open_engine
 from reliamq.settings import Settings
 from reliamq.spi import NotPermitted
 from tests.support.broker_app import running_worker
+from tests.support.brokers import on_rabbitmq
 from tests.support.forked_cli import run_forked
-from tests.support.servers.rabbitmq import PASSWORD, RabbitmqCluster
+from tests.support.servers.rabbitmq import RabbitmqCluster
+from tests.support.timeouts import TIMEOUT_SECONDS
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq")]
+pytestmark = [pytest.mark.anyio, pytest.mark.full, pytest.mark.xdist_group("rabbitmq")]
 
-Rights = Mapping[str, str]
+Permissions = Mapping[str, str]
 NOTHING = dict.fromkeys(("configure", "write", "read"), "^$")
 DECLARES = dict.fromkeys(NOTHING, r"^(TOPIC|TOPIC/facts|GROUP@TOPIC.*|reliamq\..*|amq\.default)$")
 PUBLISHES = NOTHING | {"write": r"^(TOPIC|amq\.default)$", "read": "^TOPIC/facts$"}
@@ -36,7 +37,7 @@ WORKS = {
     "write": r"^(GROUP@TOPIC.*|reliamq\..*|amq\.default)$",
     "read": r"^(GROUP@TOPIC.*|reliamq\..*|TOPIC/facts)$",
 }
-"""As the documentation has them."""
+"""The permissions in the manual."""
 APPLICATION = """
 from pydantic import BaseModel
 from reliamq import Reliamq
@@ -58,27 +59,27 @@ class OrderPlaced(BaseModel):
 
 
 @dataclass
-class Place:
-    """A cluster, and a topic of it.  handled: numbers of orders."""
+class Deployment:
+    """A topic on the cluster. `handled` has the numbers of the handled orders."""
 
     rabbitmq: RabbitmqCluster
     folder: Path
     topic: str = field(default_factory=lambda: f"orders-{uuid.uuid4()}")
     handled: list[int] = field(default_factory=list)
 
-    def named(self, text: str) -> str:
-        """With the names of this topic and its group."""
+    def substitute(self, text: str) -> str:
+        """Replace the placeholders for the topic and its group."""
         return text.replace("GROUP", "accounting").replace("TOPIC", self.topic)
 
     @contextmanager
-    def user(self, rights: Rights) -> Iterator[str]:
-        """The cluster's URL for a user with these rights."""
-        with self.rabbitmq.user(**{right: self.named(names) for right, names in rights.items()}) as name:
-            query = f"lanes=1&management_url={self.rabbitmq.management_url}"
-            yield f"rabbitmq://{name}:{quote(PASSWORD, safe='')}@{','.join(self.rabbitmq.addresses)}?{query}"
+    def user(self, permissions: Permissions) -> Iterator[str]:
+        """Yield the URL for a user with these permissions."""
+        with self.rabbitmq.user(**{kind: self.substitute(names) for kind, names in permissions.items()}) as name:
+            broker = replace(on_rabbitmq(self.rabbitmq), url=self.rabbitmq.url_as(name))
+            yield broker.url_with(partitions=1, request_timeout_seconds=60)
 
     def app(self, url: str) -> Reliamq:
-        """As in the README."""
+        """Create the README's application."""
         app = Reliamq(Settings(broker=url, database=f"sqlite:///{self.folder}/orders.db"))
         orders = app.topic(self.topic, OrderPlaced, key=lambda order: order.account)
 
@@ -90,77 +91,78 @@ class Place:
 
 
 @pytest.fixture
-async def place(rabbitmq: RabbitmqCluster, tmp_path: Path) -> Place:
-    """Declared by a user who may do that."""
-    place = Place(rabbitmq, tmp_path)
-    with place.user(DECLARES) as url:
-        async with place.app(url):
+async def deployment(rabbitmq: RabbitmqCluster, tmp_path: Path) -> Deployment:
+    """A topic that a user with the documented permissions has declared."""
+    deployment = Deployment(rabbitmq, tmp_path)
+    with deployment.user(DECLARES) as url:
+        async with deployment.app(url):
             pass
-    return place
+    return deployment
 
 
-async def test_with_the_documented_rights_an_application_publishes_relays_works_and_is_audited(place: Place) -> None:
-    """Where all is declared, nobody needs the right to configure it."""
-    with place.user(PUBLISHES) as url:
-        app = place.app(url)
+async def test_the_documented_permissions_suffice_to_publish_relay_consume_and_audit(deployment: Deployment) -> None:
+    """A declared topic needs no configure permission."""
+    with deployment.user(PUBLISHES) as url:
+        app = deployment.app(url)
         async with app, open_engine(str(app.settings.database)) as engine:
-            orders = app.topics[place.topic]
+            orders = app.topics[deployment.topic]
             await orders.publish(OrderPlaced(order=1, account="a"))
             async with AsyncSession(engine) as session, session.begin():
                 outbox.add(session, orders, OrderPlaced(order=2, account="b"))
             await relay_all(app, engine)
-    with place.user(WORKS) as url:
-        app = place.app(url)
+    with deployment.user(WORKS) as url:
+        app = deployment.app(url)
         async with app, running_worker(app):
-            await eventually(lambda: sorted(place.handled) == [1, 2])
+            await eventually(lambda: sorted(deployment.handled) == [1, 2])
             assert [status.dead_letters for status in (await app.status()).groups] == [0]
-    with place.user(NOTHING) as url:
-        assert await place.app(url).audit()
+    with deployment.user(NOTHING) as url:
+        assert await deployment.app(url).audit()
 
 
 async def relay_all(app: Reliamq, engine: AsyncEngine) -> None:
+    async def is_outbox_empty() -> bool:
+        async with engine.connect() as connection:
+            return not await connection.scalar(text("SELECT count(*) FROM reliamq_outbox"))
+
     stop = anyio.Event()
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(app.run_relay, stop)
-        with anyio.fail_after(60):
-            while True:
-                async with engine.connect() as connection:
-                    if not await connection.scalar(text("SELECT count(*) FROM reliamq_outbox")):
-                        break
-                await anyio.sleep(0.1)
+        await eventually(is_outbox_empty)
         stop.set()
 
 
-async def test_each_right_that_lacks_ends_the_start_and_is_named(place: Place) -> None:
-    lanes, own, default = "GROUP@TOPIC.*", r"reliamq\..*", r"amq\.default"
-    lacking = {
+async def test_each_missing_permission_fails_startup_and_is_named(deployment: Deployment) -> None:
+    queues = "GROUP@TOPIC.*"
+    own = r"reliamq\..*"
+    default = r"amq\.default"
+    missing = {
         "exchange 'TOPIC'": PUBLISHES | {"write": f"^{default}$"},
         "exchange 'amq.default'": PUBLISHES | {"write": "^TOPIC$"},
         "queue 'TOPIC/facts'": PUBLISHES | {"read": "^$"},
         "configure access to queue 'reliamq.dead-letters'": WORKS | {"configure": "^$"},
         "write access to exchange 'GROUP@TOPIC/members'": WORKS | {"write": f"^({own}|{default})$"},
-        "write access to queue 'reliamq.member-": WORKS | {"write": f"^({lanes}|{default})$"},
-        "read access to queue 'reliamq.member-": WORKS | {"read": f"^({lanes}|TOPIC/facts)$"},
+        "write access to queue 'reliamq.member-": WORKS | {"write": f"^({queues}|{default})$"},
+        "read access to queue 'reliamq.member-": WORKS | {"read": f"^({queues}|TOPIC/facts)$"},
         "read access to queue 'GROUP@TOPIC/0'": WORKS | {"read": f"^({own}|TOPIC/facts)$"},
     }
-    for name, rights in lacking.items():
-        with place.user(rights) as url, anyio.fail_after(30):
-            assert place.named(name) in await refusal(place.app(url))
+    for name, permissions in missing.items():
+        with deployment.user(permissions) as url, anyio.fail_after(TIMEOUT_SECONDS):
+            assert deployment.substitute(name) in await startup_errors(deployment.app(url))
 
 
-async def refusal(app: Reliamq) -> str:
-    """What a worker says that ends with its start."""
-    said = ""
+async def startup_errors(app: Reliamq) -> str:
+    """Start a worker, and return its permission errors."""
+    errors = ""
     try:
         async with app:
             await app.run_worker(anyio.Event())
     except* NotPermitted as group:
-        said = str(group.exceptions)
-    return said
+        errors = str(group.exceptions)
+    return errors
 
 
 @pytest.mark.parametrize(
-    ("command", "rights", "name"),
+    ("command", "permissions", "name"),
     [
         (
             ["run", "orders:app"],
@@ -177,16 +179,19 @@ async def refusal(app: Reliamq) -> str:
     ],
     ids=["run", "relay", "publish", "audit"],
 )
-async def test_commands_end_with_code_2_and_one_line_that_names_the_right(
-    place: Place, command: list[str], rights: Rights | None, name: str
+async def test_commands_exit_with_code_2_and_name_the_missing_permission(
+    deployment: Deployment, command: list[str], permissions: Permissions | None, name: str
 ) -> None:
-    (place.folder / "orders.py").write_text(APPLICATION.replace("TOPIC", place.topic))
-    (place.folder / "orders.ndjson").write_text('{"order": 1}')
-    with place.user(rights or NOTHING) as url:
-        broker = url if rights is not None else url.replace("?", "/closed?")
+    (deployment.folder / "orders.py").write_text(APPLICATION.replace("TOPIC", deployment.topic))
+    (deployment.folder / "orders.ndjson").write_text('{"order": 1}')
+    with deployment.user(permissions or NOTHING) as url:
+        broker = url if permissions is not None else url.replace(deployment.rabbitmq.virtual_host, "closed")
         environment = {**os.environ, "RELIAMQ_BROKER": broker, "RELIAMQ_DATABASE": "sqlite:///orders.db"}
-        done = run_forked(
-            [place.named(part) for part in command], folder=place.folder, files=place.folder, environment=environment
+        result = run_forked(
+            [deployment.substitute(part) for part in command],
+            folder=deployment.folder,
+            files=deployment.folder,
+            environment=environment,
         )
-    assert done.returncode == 2, done.stderr
-    assert place.named(name) in done.stderr.splitlines()[-1]
+    assert result.returncode == 2, result.stderr
+    assert deployment.substitute(name) in result.stderr.splitlines()[-1]
