@@ -29,7 +29,7 @@ COMMAND = re.compile(r"^\$ ((?:.*\\\n)*.*)$", re.M)
 
 @dataclass(frozen=True)
 class Block:
-    """One block of code.  title: the name of its file, or empty."""
+    """A code block. Its title is a file name, or empty."""
 
     page: str
     language: str
@@ -59,7 +59,7 @@ def untitled(page: str, language: str, beginning: str) -> str:
 
 
 def commands(page: str, program: str = "") -> list[list[str]]:
-    """The commands of a page, in order, as a shell splits them.  program: only this one's, without its name."""
+    """Return the commands of a page, split into words. With `program`, return only the arguments of that program."""
     consoles = [block.text for block in BLOCKS if (block.page, block.language) == (page, "console")]
     lines = [line for console in consoles for line in COMMAND.findall(console)]
     split = [shlex.split(line.replace("\\\n", " "), comments=True) for line in lines]
@@ -70,7 +70,7 @@ def commands(page: str, program: str = "") -> list[list[str]]:
 
 
 def python(folder: Path, *arguments: str, **variables: str) -> str:
-    """What a program prints; it must end well."""
+    """Run Python, require success, and return the output."""
     done = subprocess.run(
         [sys.executable, *arguments],
         cwd=folder,
@@ -84,13 +84,13 @@ def python(folder: Path, *arguments: str, **variables: str) -> str:
 
 
 def reliamq(folder: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
-    """``reliamq`` in a folder, until it ends."""
+    """Run `reliamq` in a folder."""
     return run_forked(arguments, folder=folder, files=Path(mkdtemp(dir=folder)), timeout=PROGRAM_TIMEOUT_SECONDS)
 
 
 @contextmanager
 def running(folder: Path, *arguments: str) -> Iterator[Path]:
-    """``reliamq`` beside the test, until the end of the block.  Gives the file that it prints to."""
+    """Run `reliamq` until the block ends, and yield its log file."""
     log = folder / f"{arguments[0]}.log"
     log.touch()
     command_line = RunningCommand(arguments, folder=folder, log=log)

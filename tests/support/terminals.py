@@ -6,13 +6,13 @@ import os
 import re
 import signal
 import subprocess
-import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
+from tests.support.waiting import wait_until
 
 INSTALL_TIMEOUT_SECONDS = 1500
 INTERRUPT = "^C"
@@ -79,7 +79,7 @@ class Terminal:
         self._lines_seen = 0
         with self._log.open("wb") as log:
             self._process = subprocess.Popen(
-                ["/bin/bash", "-c", "\n".join([*self._setup, f"exec {command}"])],
+                ["/bin/sh", "-c", "\n".join([*self._setup, f"exec {command}"])],
                 cwd=self.folder,
                 env=self._environment,
                 stdin=subprocess.DEVNULL,
@@ -95,27 +95,34 @@ class Terminal:
             step: The command and its output.
             repeat_while: Whether to run it again if the output differs, because another process may still change it.
         """
-        deadline = time.monotonic() + PROGRAM_TIMEOUT_SECONDS
-        while True:
+
+        def succeeds() -> bool:
             self._process = None
             self.start(step.command)
             if self._process is None:
-                return
+                return True
 
             code = self._process.wait(INSTALL_TIMEOUT_SECONDS if "install" in step.command else PROGRAM_TIMEOUT_SECONDS)
             if (match_lines(step.output, self._lines()) is not None) if step.output else code == 0:
-                return
+                return True
             assert repeat_while(), self._describe(step.output)
-            assert time.monotonic() < deadline, self._describe(step.output)
-            time.sleep(0.2)
+            return False
+
+        wait_until(succeeds, PROGRAM_TIMEOUT_SECONDS, describe=lambda: self._describe(step.output))
 
     def expect(self, output: Sequence[str]) -> None:
         """Wait until the running command prints these lines, after those that were expected before."""
-        deadline = time.monotonic() + PROGRAM_TIMEOUT_SECONDS
-        while (count := match_lines(output, self._lines()[self._lines_seen :])) is None:
-            assert self._is_running(), self._describe(output)
-            assert time.monotonic() < deadline, self._describe(output)
-            time.sleep(0.1)
+
+        def match() -> int | None:
+            return match_lines(output, self._lines()[self._lines_seen :])
+
+        wait_until(
+            lambda: match() is not None or not self._is_running(),
+            PROGRAM_TIMEOUT_SECONDS,
+            describe=lambda: self._describe(output),
+        )
+        count = match()
+        assert count is not None, self._describe(output)
         self._lines_seen += count
 
     def interrupt(self) -> None:

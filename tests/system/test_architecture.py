@@ -25,13 +25,14 @@ def copy(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_imports_only_go_down(copy: Path) -> None:
+@pytest.mark.full
+def test_the_import_contracts_hold(copy: Path) -> None:
     done = lint_imports(copy)
 
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-BREACHES = [
+VIOLATIONS = [
     ("reliamq.app.application", "aiokafka"),
     ("reliamq.consuming.consumer", "redis"),
     ("reliamq.publishing.publisher", "reliamq.outbox"),  # capability to capability
@@ -49,8 +50,9 @@ BREACHES = [
 ]
 
 
-def test_every_planted_breach_is_caught(copy: Path) -> None:
-    for module, imported in BREACHES:
+@pytest.mark.full
+def test_every_planted_violation_is_caught(copy: Path) -> None:
+    for module, imported in VIOLATIONS:
         plant(copy, module, f"import {imported}")
     plant(
         copy, "reliamq.handlers.handler", "from typing import TYPE_CHECKING\nif TYPE_CHECKING:\n    import reliamq.app"
@@ -59,10 +61,11 @@ def test_every_planted_breach_is_caught(copy: Path) -> None:
     done = lint_imports(copy)
 
     assert done.returncode == 1
-    for module, imported in [*BREACHES, ("reliamq.handlers.handler", "reliamq.app")]:
+    for module, imported in [*VIOLATIONS, ("reliamq.handlers.handler", "reliamq.app")]:
         assert f"{module} -> {imported} (l." in done.stdout
 
 
+@pytest.mark.full
 def test_a_module_that_no_layer_lists_is_caught(copy: Path) -> None:
     (copy / "src" / "reliamq" / "utils.py").write_text('"""Planted."""\n')
 
@@ -94,7 +97,7 @@ def test_importing_reliamq_loads_no_client_and_nothing_heavy() -> None:
     assert loaded_by("import reliamq", clients) == []
 
 
-def test_every_public_name_can_be_had() -> None:
+def test_every_public_name_can_be_imported() -> None:
     import reliamq
 
     assert sorted(reliamq.__all__) == list(reliamq.__all__)

@@ -6,6 +6,7 @@ import ast
 import re
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
+from functools import cache
 
 from tests import ROOT
 
@@ -25,16 +26,23 @@ def numbers_in(text: str) -> Iterator[str]:
             yield f"{letter}{number}"
 
 
+@cache
 def checks_by_promise() -> Mapping[str, set[str]]:
     """The names of the tests that name a promise: in their docstring or marker, or in their module's docstring."""
     named = defaultdict[str, set[str]](set)
     for path in [*(ROOT / "tests").rglob("test_*.py"), *(KIT / "conformance").glob("*.py")]:
-        tree = ast.parse(path.read_text("utf-8"))
-        of_all = ast.get_docstring(tree) or ""
+        source = path.read_text("utf-8")
+        if not NUMBERS.search(source):
+            continue
+
+        tree = ast.parse(source)
+        module_docstring = ast.get_docstring(tree) or ""
         for node in ast.walk(tree):
             if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and node.name.startswith("test_"):
-                says = " ".join([of_all, ast.get_docstring(node) or "", *map(ast.unparse, node.decorator_list)])
-                for promise in numbers_in(says):
+                text = " ".join(
+                    [module_docstring, ast.get_docstring(node) or "", *map(ast.unparse, node.decorator_list)]
+                )
+                for promise in numbers_in(text):
                     named[promise].add(node.name)
     return named
 
@@ -46,7 +54,7 @@ def test_the_page_has_every_promise_that_source_and_tests_name() -> None:
     assert set(checks_by_promise()) == set(PROMISES)
 
 
-def test_the_test_that_a_promise_names_is_there_and_checks_it() -> None:
+def test_the_test_that_a_promise_names_exists_and_checks_it() -> None:
     checks = checks_by_promise()
 
     lost = {promise: name for promise, name in PROMISES.items() if name not in checks[promise]}

@@ -1,13 +1,13 @@
-"""The servers that the tests run on: ``kafka``, ``nats``, ``rabbitmq``, ``redis``, ``valkey`` and ``apicurio``.
+"""Controls the clusters `kafka`, `nats`, `rabbitmq`, `redis`, `valkey` and `apicurio`.
 
-python -m tests.support.servers start [CLUSTER …]    start those that do not run; they stay up until they are stopped
+python -m tests.support.servers start [CLUSTER …]    start them; they run until they are stopped
 python -m tests.support.servers stop [CLUSTER …]     stop them
 python -m tests.support.servers run [--only CLUSTER] COMMAND …
-                                                     start them, run the command, stop those that did not run before
+                                                     run the command, with clusters that are started for it
 
 python -m tests.support.servers CLUSTER list         list the servers that reliamq prove --kill-broker may kill
-python -m tests.support.servers CLUSTER kill NAME    SIGKILL
-python -m tests.support.servers CLUSTER start NAME   start it, and return when it lacks nothing any more
+python -m tests.support.servers CLUSTER kill NAME    send SIGKILL
+python -m tests.support.servers CLUSTER start NAME   start the server, and wait until its replicas are in sync
 """
 
 from __future__ import annotations
@@ -32,7 +32,6 @@ KINDS: dict[str, Kind] = {
 
 
 def main() -> None:
-    """Do what the arguments say."""
     match sys.argv[1:]:
         case ["start", *names] if KINDS.keys() >= set(names):
             _start(_kinds(names))
@@ -43,7 +42,7 @@ def main() -> None:
         case ["run", *command] if command and command[0] != "--only":
             sys.exit(_run(KINDS.values(), command))
         case [name, *command] if name in KINDS:
-            _do_to(KINDS[name], command)
+            _control_server(KINDS[name], command)
         case _:
             sys.exit(__doc__)
 
@@ -78,7 +77,7 @@ def _run(kinds: Collection[Kind], command: list[str]) -> int:
         _stop(ours)
 
 
-def _do_to(kind: Kind, command: list[str]) -> None:
+def _control_server(kind: Kind, command: list[str]) -> None:
     cluster = kind.prepared()
     servers = {str(number): server for number, server in enumerate(cluster.breakable, 1)}
     match command:
@@ -90,7 +89,7 @@ def _do_to(kind: Kind, command: list[str]) -> None:
             servers[name].start()
             cluster.wait_until_healthy()
         case _:
-            sys.exit(f"not list, kill or start of one of {', '.join(servers)}: {' '.join(command)}")
+            sys.exit(f"expected list, or kill or start with one of {', '.join(servers)}, but got: {' '.join(command)}")
 
 
 if __name__ == "__main__":

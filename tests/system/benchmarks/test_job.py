@@ -25,7 +25,7 @@ from benchmarks.orders import Order
 from tests.support.servers.cluster import free_ports
 from tests.support.servers.postgresql import PORTS, PostgresqlServer, run_postgresql
 
-pytestmark = [pytest.mark.anyio, pytest.mark.server]
+pytestmark = [pytest.mark.anyio, pytest.mark.full]
 
 SMALLEST_LOAD = Load(warmup_orders=3, seconds=0, idle_orders=1)
 

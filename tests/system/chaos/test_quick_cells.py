@@ -1,4 +1,4 @@
-"""A few cells of the matrix that are quick enough for every test run."""
+"""A few cells of the matrix that are quick enough for `make test-full`."""
 
 import pytest
 
@@ -14,6 +14,7 @@ CELLS = {
 @pytest.mark.timeout(900)
 @pytest.mark.xdist_group("chaos")
 @pytest.mark.parametrize("broker", CELLS)
+@pytest.mark.full
 def test_the_guarantees_hold_under_faults(broker, tmp_path):
     if reason := sandbox.missing_requirement():
         pytest.skip(reason)

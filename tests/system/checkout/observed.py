@@ -43,15 +43,15 @@ def record(delivery: Delivery, event: str, error: str = "") -> None:
 @shop_app.middleware
 @payments_app.middleware
 async def observe(delivery: Delivery, call_next: Callable[[], Awaitable[None]]) -> None:
-    lots = random.Random(f"{SEED} {delivery.message.type} {delivery.message.key!r}")
+    generator = random.Random(f"{SEED} {delivery.message.type} {delivery.message.key!r}")
     record(delivery, "started")
-    await anyio.sleep(lots.uniform(0, LONGEST_DELAY_SECONDS))
+    await anyio.sleep(generator.uniform(0, LONGEST_DELAY_SECONDS))
     try:
         await call_next()
     except Exception as error:
         record(delivery, "failed", f"{type(error).__name__}: {error}")
         raise
-    await anyio.sleep(lots.uniform(0, LONGEST_DELAY_SECONDS))  # a kill now falls between the commit and the ack
+    await anyio.sleep(generator.uniform(0, LONGEST_DELAY_SECONDS))  # a kill now falls between the commit and the ack
     record(delivery, "handled")
 
 

@@ -20,7 +20,7 @@ import anyio
 
 from reliamq import outbox
 from reliamq.cli.runner import EXIT_TEMPFAIL
-from tests.support.forked import ASKING, PRELOADED, exit_code_of
+from tests.support.forked import EXIT_CODE_LOCK, PRELOADED, exit_code_of
 from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 
 SERVICES = ("shop", "payments")
@@ -68,14 +68,14 @@ class Deployment:
             self._start(Role(service, number=number))
 
     def kill(self, role: Role) -> None:
-        with ASKING:
+        with EXIT_CODE_LOCK:
             self._processes[role].kill()
         wait([self._processes[role].sentinel])
         self.restart_ended()
 
     def restart_ended(self) -> None:
         for role, process in self._processes.items():
-            with ASKING:
+            with EXIT_CODE_LOCK:
                 code = process.exitcode
             if code is not None:
                 assert code in (-signal.SIGKILL, EXIT_TEMPFAIL), f"{role} ended with code {code}:\n{self.log()}"
@@ -84,7 +84,7 @@ class Deployment:
 
     def close(self) -> None:
         for process in self._processes.values():
-            with ASKING:
+            with EXIT_CODE_LOCK:
                 process.kill()
             wait([process.sentinel])
 
@@ -110,7 +110,7 @@ class Deployment:
         context = multiprocessing.get_context("forkserver")
         context.set_forkserver_preload(PRELOADED)
         process = context.Process(target=_enter, args=(self._folder, self._environment, _serve, role))
-        with ASKING:
+        with EXIT_CODE_LOCK:
             process.start()
         self._processes[role] = process
 

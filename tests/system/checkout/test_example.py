@@ -28,16 +28,19 @@ def folder(tmp_path: Path) -> Path:
     return copy_example(tmp_path)
 
 
+@pytest.mark.full
 def test_each_order_is_shipped_and_charged_once_or_cancelled_and_refunded(tmp_path: Path) -> None:
     counts = Trial(tmp_path, Size(orders=20, wave=20, workers=1), seed=1, broker="embedded:///broker.db").run()
 
     assert [name for name, count in counts.items() if count == 0] == []
 
 
+@pytest.mark.full
 def test_the_tests_of_the_example_pass(folder: Path) -> None:
     assert "6 passed" in python(folder, "-m", "pytest", "-q")
 
 
+@pytest.mark.full
 def test_the_harness_finds_an_ignored_late_payment_and_names_the_arrival_order(folder: Path) -> None:
     saga = folder / "checkout.py"
     faulty, changes = re.subn(r"saga\.send\(charges, Refund.*", "pass", saga.read_text())
@@ -64,6 +67,7 @@ def test_the_saga_has_about_sixty_lines() -> None:
     assert len(lines) <= 60
 
 
+@pytest.mark.full
 def test_the_example_passes_mypy_strict(folder: Path) -> None:
     assert [file.name for file in folder.glob("*.py") if "type: ignore" in file.read_text()] == []
 

@@ -24,6 +24,7 @@ from sqlalchemy import text
 from reliamq.database import open_sync_engine
 from tests import ROOT
 from tests.support.forked_cli import run_forked
+from tests.support.waiting import wait_until
 from tests.system.checkout.processes import SERVICES, Action, Deployment
 
 EXAMPLE = ROOT / "examples" / "checkout"
@@ -55,7 +56,7 @@ class Trial:
         self._folder = copy_example(folder)
         shutil.copy(Path(__file__).with_name("observed.py"), self._folder)
         self._size = size
-        self._lots = random.Random(seed)
+        self._random = random.Random(seed)
         self._databases = databases or {service: f"sqlite:///{self._folder}/{service}.db" for service in SERVICES}
         self._environment = {
             **os.environ,
@@ -93,33 +94,33 @@ class Trial:
         """Cause each hazard once, so that even a small run contains all of them."""
         self._deployment.start("shop")
         self._act([Action(0)])
-        self._wait_until(lambda: bool(self._ids("failed", "Cancel")))
+        self._run_until(lambda: bool(self._ids("failed", "Cancel")))
 
         self._act([_order(0), _order(1, pay_within=0.001), _order(2, card="flaky")])
-        self._wait_until(lambda: bool(self._ids("handled", "SagaTimeout")))
+        self._run_until(lambda: bool(self._ids("handled", "SagaTimeout")))
         self._deployment.start("payments")
 
     def _run_wave(self, numbers: range) -> None:
         actions = [action for number in numbers for action in self._draw(number)]
-        self._lots.shuffle(actions)
+        self._random.shuffle(actions)
         earlier = len(self._placed())
         self._act(actions)
 
-        self._wait_until(lambda: len(self._ids("handled", "OrderPlaced")) >= earlier + len(numbers) // 2)
-        time.sleep(self._lots.uniform(0, 1))
-        self._deployment.kill(self._lots.choice(self._deployment.roles))
+        self._run_until(lambda: len(self._ids("handled", "OrderPlaced")) >= earlier + len(numbers) // 2)
+        time.sleep(self._random.uniform(0, 1))
+        self._deployment.kill(self._random.choice(self._deployment.roles))
 
     def _draw(self, number: int) -> list[Action]:
-        lots = self._lots
+        generator = self._random
         placing = _order(
             number,
-            article="teapot" if lots.random() < 0.05 else "kettle",  # teapots are sold out
-            card=lots.choices(["good", "flaky", "declined"], [6, 3, 1])[0],
-            pay_within=lots.uniform(0.001, 2) if lots.random() < 0.3 else 86_400,
-            delay_seconds=lots.uniform(0, LONGEST_DELAY_SECONDS),
+            article="teapot" if generator.random() < 0.05 else "kettle",  # teapots are sold out
+            card=generator.choices(["good", "flaky", "declined"], [6, 3, 1])[0],
+            pay_within=generator.uniform(0.001, 2) if generator.random() < 0.3 else 86_400,
+            delay_seconds=generator.uniform(0, LONGEST_DELAY_SECONDS),
         )
-        cancelling = Action(number, delay_seconds=lots.uniform(0, 2 * LONGEST_DELAY_SECONDS))
-        return [placing, cancelling] if lots.random() < 0.25 else [placing]
+        cancelling = Action(number, delay_seconds=generator.uniform(0, 2 * LONGEST_DELAY_SECONDS))
+        return [placing, cancelling] if generator.random() < 0.25 else [placing]
 
     def _act(self, actions: Sequence[Action]) -> None:
         self._deployment.act(actions)
@@ -141,16 +142,20 @@ class Trial:
 
     # --- waiting -----------------------------------------------------------------------------------------------------
 
-    def _wait_until(self, condition: Callable[[], bool], pause_seconds: float = 0.3) -> None:
-        deadline = time.monotonic() + WAIT_SECONDS
-        while not condition():
-            assert time.monotonic() < deadline, self._deployment.log()
+    def _run_until(self, condition: Callable[[], bool]) -> None:
+        """Keep restarting the processes that exit, until the condition is true."""
+
+        def supervise() -> bool:
+            if condition():
+                return True
             self._deployment.restart_ended()
-            time.sleep(pause_seconds)
+            return False
+
+        wait_until(supervise, WAIT_SECONDS, describe=self._deployment.log)
 
     def _wait_until_finished(self) -> None:
-        self._wait_until(lambda: len(self._ids("handled", *CUSTOMER_MESSAGES)) == len(self._actions), 1)
-        self._wait_until(self._is_idle, 2)
+        self._run_until(lambda: len(self._ids("handled", *CUSTOMER_MESSAGES)) == len(self._actions))
+        self._run_until(self._is_idle)
 
     def _is_idle(self) -> bool:
         """Return whether no message is pending.

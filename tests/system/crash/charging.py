@@ -17,7 +17,8 @@ from reliamq.idempotency import SqlLeaseStore
 from reliamq.settings import WorkerSettings
 from reliamq.spi import LeaseGrant, LeaseState, ProcessedId
 from tests.core.calls.payments import Charge, Payments, Receipt, store
-from tests.system.crash.pipeline import LEASE, TIMEOUT_SECONDS, Bomb
+from tests.support.timeouts import TIMEOUT_SECONDS
+from tests.system.crash.pipeline import LEASE, CrashPoint
 
 STEPS = (
     "before the lease",
@@ -46,16 +47,16 @@ class Worker:
     def __init__(self, folder: Path, database: str, number: int) -> None:
         self._folder = folder
         self._database = database
-        self._bomb = Bomb(f"{number} {STEPS[number]}" if number < len(STEPS) else "")
+        self._crash = CrashPoint(f"{number} {STEPS[number]}" if number < len(STEPS) else "")
         self._stop = anyio.Event()
         self.called: set[str] = set()
 
     def at(self, message_id: str, step: str) -> None:
-        self._bomb.at(f"{message_id} {step}")
+        self._crash.at(f"{message_id} {step}")
 
     async def run(self) -> None:
         async with open_engine(self._database) as engine:
-            leases = BombedLeases(engine)
+            leases = CrashingLeases(engine)
             leases.worker = self
 
             payments = Payments(settings_of(self._folder, self._database), lease_store=leases)
@@ -94,7 +95,7 @@ class Worker:
         self.at(message_id, "before the commit")
 
 
-class BombedLeases(SqlLeaseStore):
+class CrashingLeases(SqlLeaseStore):
     worker: Worker
 
     async def acquire(self, identity: ProcessedId, *, lease: timedelta) -> LeaseGrant | LeaseState:

@@ -17,10 +17,11 @@ from tests.support.waiting import eventually
 from tests.system.crash.charging import STEPS, settings_of, work
 
 pytestmark = pytest.mark.anyio
-SLOW_MARIADB = pytest.param(*MYSQL.values, marks=[*MYSQL.marks, pytest.mark.soak], id=MYSQL.id)
+SOAK_MYSQL = pytest.param(*MYSQL.values, marks=[*MYSQL.marks, pytest.mark.soak], id=MYSQL.id)
 
 
-@pytest.mark.parametrize("driver", ["sqlite", pytest.param("psycopg", marks=pytest.mark.soak), SLOW_MARIADB])
+@pytest.mark.parametrize("driver", ["sqlite", pytest.param("psycopg", marks=pytest.mark.soak), SOAK_MYSQL])
+@pytest.mark.full
 async def test_a_worker_killed_at_any_step_stores_and_publishes_once_with_one_key(
     driver: str, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:

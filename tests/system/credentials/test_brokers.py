@@ -103,6 +103,7 @@ async def test_the_password_of_redis_rotates(
 
 
 @ON_REDIS
+@pytest.mark.full
 async def test_the_password_of_the_lease_store_rotates(
     redis: RedisServers, password_file: Path, local_broker: str, local_database: str, caplog: Log
 ) -> None:
@@ -124,6 +125,7 @@ async def test_the_password_of_the_lease_store_rotates(
 
 @ON_REDIS
 @pytest.mark.parametrize("kind", ["standalone", "sentinel", "cluster"])
+@pytest.mark.full
 async def test_credentials_that_have_never_worked_on_redis_stop_the_start(
     redis: RedisServers, kind: str, password_file: Path
 ) -> None:
@@ -139,7 +141,7 @@ async def test_credentials_that_have_never_worked_on_redis_stop_the_start(
         await open_app(broker)
 
 
-@pytest.mark.server
+@pytest.mark.full("redis")
 async def test_a_client_certificate_is_renewed(tmp_path: Path, local_database: str, caplog: Log) -> None:
     authorities = {name: trustme.CA() for name in ("server", "old", "new")}
     for name, authority in authorities.items():
@@ -188,6 +190,7 @@ async def test_a_client_certificate_is_renewed(tmp_path: Path, local_database: s
 
 
 @pytest.mark.xdist_group("rabbitmq")
+@pytest.mark.full
 async def test_the_password_of_rabbitmq_rotates(
     rabbitmq: RabbitmqCluster, password_file: Path, local_database: str, caplog: Log
 ) -> None:
@@ -226,7 +229,7 @@ def nats_account(server: OwnNats, folder: Path) -> Account:
     )
 
 
-@pytest.mark.server
+@pytest.mark.full("nats")
 @pytest.mark.parametrize(
     ("user", "authorization"),
     [

@@ -22,7 +22,7 @@ from reliamq.monitoring.reachability import UNREACHABLE_AFTER_TICKS, DatabaseMon
 from tests.support.broker_app import Order
 from tests.support.servers.cluster import certificate_with_key, free_ports
 from tests.support.servers.mysql import MysqlServer
-from tests.support.servers.postgresql import PORTS, PostgresqlServer, postgresql_15, run_postgresql
+from tests.support.servers.postgresql import PORTS, PostgresqlServer, run_postgresql
 from tests.support.waiting import eventually
 from tests.system.credentials.shop import NEW_PASSWORD, OLD_PASSWORD, Account, Shop, replace_file
 
@@ -44,8 +44,7 @@ def server() -> Iterator[PostgresqlServer]:
     (port,) = free_ports(1, PORTS)
     access = "host all postgres 127.0.0.1/32 trust\nhost all all 127.0.0.1/32 scram-sha-256"
     certificate = certificate_with_key(trustme.CA())
-    # The newer build has no TLS
-    with run_postgresql(postgresql_15, port=port, access=access, certificate=certificate, fsync="on") as running:
+    with run_postgresql(port=port, access=access, certificate=certificate, fsync="on") as running:
         yield running
 
 
@@ -119,6 +118,7 @@ HANDLERS = {
         pytest.param("psycopg", "lease", marks=pytest.mark.soak),
     ],
 )
+@pytest.mark.full
 async def test_the_password_of_the_database_rotates(
     role: Role, driver: str, handler: str, password_file: Path, local_broker: str, caplog: Log
 ) -> None:
@@ -130,6 +130,7 @@ async def test_the_password_of_the_database_rotates(
 
 
 @ON_POSTGRESQL
+@pytest.mark.full
 async def test_the_password_of_postgresql_as_the_broker_rotates(
     role: Role, password_file: Path, local_database: str, caplog: Log
 ) -> None:
@@ -205,7 +206,7 @@ async def current_user(url: str) -> object:
 
 @ON_POSTGRESQL
 @pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
-async def test_a_rejected_login_is_a_mistake_only_until_one_has_succeeded(role: Role, driver: str) -> None:
+async def test_a_rejected_login_is_a_configuration_error_only_until_one_has_succeeded(role: Role, driver: str) -> None:
     url = with_driver(role.url, driver) + f"?credentials={__name__}:provide"
     current_credentials.clear()
     with pytest.raises(ConnectionError, match="provide failed: IndexError"):
@@ -243,6 +244,7 @@ async def test_credentials_that_have_never_worked_stop_the_start(
 
 @ON_POSTGRESQL
 @pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
+@pytest.mark.full
 async def test_a_half_renewed_client_certificate_is_an_outage(role: Role, driver: str, tmp_path: Path) -> None:
     authority = trustme.CA()
     old = authority.issue_cert("shop")
@@ -270,7 +272,7 @@ async def test_a_half_renewed_client_certificate_is_an_outage(role: Role, driver
 
 
 @pytest.mark.xdist_group("mysql")
-async def test_the_password_of_mariadb_rotates(
+async def test_the_password_of_mysql_rotates(
     mysql_server: MysqlServer, mysql_url: str, password_file: Path, local_broker: str, caplog: Log
 ) -> None:
     name = f"shop_{secrets.token_hex(4)}"
@@ -278,7 +280,7 @@ async def test_the_password_of_mariadb_rotates(
     mysql_server.execute(f"GRANT ALL ON {make_url(mysql_url).database}.* TO {name}@localhost")
     account = Account(
         set_password=lambda password: mysql_server.execute(f"ALTER USER {name}@localhost IDENTIFIED BY '{password}'"),
-        disconnect=lambda: mysql_server.execute(f"KILL USER {name}"),
+        disconnect=lambda: mysql_server.disconnect(name),
     )
     database = f"{mysql_url.replace('root@', f'{name}@')}&password_file={password_file}"
     shop = Shop(broker=local_broker, database=database).handle_with("transaction")

@@ -19,7 +19,8 @@ from tests.support.docs import (
 )
 
 
-def test_the_log_on_the_authors_page_is_found_by_its_entry_point_and_passes_the_whole_kit(tmp_path: Path) -> None:
+@pytest.mark.full("tutorial")
+def test_the_example_backend_is_found_by_its_entry_point_and_passes_the_conformance_suite(tmp_path: Path) -> None:
     (tmp_path / "my_package").mkdir()
     for title in ("my_package/log.py", "my_package/plugin.py", "test_conformance.py"):
         (tmp_path / title).write_text(titled("internals/writing-a-backend.md", title))
@@ -29,15 +30,17 @@ def test_the_log_on_the_authors_page_is_found_by_its_entry_point_and_passes_the_
     module = entry_points["reliamq.backends"]["mybroker"]
     (installed / "entry_points.txt").write_text(f"[reliamq.backends]\nmybroker = {module}\n")
 
-    said = python(tmp_path, "-m", "pytest", "test_conformance.py", "-rs", "-p", "no:cacheprovider", "--strict-markers")
+    output = python(
+        tmp_path, "-m", "pytest", "test_conformance.py", "-rs", "-p", "no:cacheprovider", "--strict-markers"
+    )
 
-    assert int(re.search(r"(\d+) passed", said)[1]) > 50
-    skipped = [line for line in said.splitlines() if line.startswith("SKIPPED")]
+    assert int(re.search(r"(\d+) passed", output)[1]) > 50
+    skipped = [line for line in output.splitlines() if line.startswith("SKIPPED")]
     assert all("has no capability" in line or "restorable_broker" in line for line in skipped)
 
 
 @pytest.mark.anyio
-async def test_the_subscription_on_the_authors_page_tells_its_client_each_settlement() -> None:
+async def test_the_example_subscription_forwards_each_settlement() -> None:
     names: dict = {}
     exec(titled("internals/writing-a-backend.md", "my_package/subscription.py"), names)  # noqa: S102  # the manual's own example
     client = AsyncMock(**{"release.return_value": False})
@@ -51,9 +54,9 @@ async def test_the_subscription_on_the_authors_page_tells_its_client_each_settle
     assert not subscription.may_start(lost)
 
 
-def test_the_authors_page_has_a_row_for_every_promise_that_the_kit_tests() -> None:
+def test_the_guide_has_a_row_for_every_promise_that_the_conformance_suite_tests() -> None:
     tests = [one for name, one in vars(conformance).items() if name.startswith("test_")]
-    tested = {number for one in tests for mark in one.pytestmark if mark.name == "promise" for number in mark.args}
+    tested = {number for test in tests for mark in test.pytestmark if mark.name == "promise" for number in mark.args}
     table = (DOCS / "internals/writing-a-backend.md").read_text("utf-8").partition("| Promise |")[2]
 
     assert set(re.findall(r"\[([PSC]\d+)\]", table)) == tested

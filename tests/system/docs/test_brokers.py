@@ -80,20 +80,20 @@ def test_a_brokers_page_has_its_settings_with_their_defaults_and_urls_that_are_a
         assert open_backend(re.sub(r"ca_file=[^&]+", "", url).rstrip("?")).url.startswith(url.partition("://")[0])
 
 
-def test_the_rights_that_the_pages_name_are_those_that_are_tried_on_the_brokers() -> None:
+def test_the_pages_list_the_permissions_that_the_broker_tests_grant() -> None:
     from tests.backends.kafka.test_permissions import ROLES
-    from tests.backends.rabbitmq.test_rights import DECLARES, PUBLISHES, WORKS
+    from tests.backends.rabbitmq.test_permissions import DECLARES, PUBLISHES, WORKS
 
     rows = re.findall(
         r"^\|[^|]*\| (.+?) \| ((?:`[A-Z]\w+`(?:, )?)+) \|$", (DOCS / "brokers/kafka.md").read_text("utf-8"), re.M
     )
     named = {
-        (right, f"{'group' if 'group' in kind else 'topic'} {name or 'TOPIC'}".replace("GROUP@", "mail@"))
-        for places, rights in rows
+        (permission, f"{'group' if 'group' in kind else 'topic'} {name or 'TOPIC'}".replace("GROUP@", "mail@"))
+        for places, permissions in rows
         for kind, name in re.findall(r"(Your topics|topics?|groups?|(?<=,)) ?(?:`([^`]+)`)?", places)
-        for right in re.findall(r"\w+", rights)
+        for permission in re.findall(r"\w+", permissions)
     }
-    assert {right for role in ROLES.values() for right in role} <= named
+    assert {permission for role in ROLES.values() for permission in role} <= named
 
     patterns = re.findall(r"(configure|write|read) +(.+)", titled("brokers/rabbitmq.md", "permissions"))
     shown = [dict(patterns[first : first + 3]) for first in (0, 3, 6)]
@@ -101,7 +101,7 @@ def test_the_rights_that_the_pages_name_are_those_that_are_tried_on_the_brokers(
 
 
 @pytest.mark.xdist_group("redis")
-def test_redis_takes_the_commands_of_its_page(redis: RedisServers) -> None:
+def test_redis_accepts_the_commands_of_its_page(redis: RedisServers) -> None:
     with redis.client(redis.primary) as client:
         client.xgroup_create("reliamq:{orders/0}", "accounting", mkstream=True)
         try:
@@ -114,7 +114,7 @@ def test_redis_takes_the_commands_of_its_page(redis: RedisServers) -> None:
 
 @pytest.mark.soak
 @pytest.mark.xdist_group("rabbitmq")
-def test_rabbitmq_takes_the_commands_of_its_page(rabbitmq: RabbitmqCluster) -> None:
+def test_rabbitmq_accepts_the_commands_of_its_page(rabbitmq: RabbitmqCluster) -> None:
     node = rabbitmq.nodes[0]
     for arguments in (["add_vhost", "shop"], ["add_user", "orders", "secret"]):
         rabbitmq.control(node, *arguments)
@@ -128,16 +128,16 @@ def test_rabbitmq_takes_the_commands_of_its_page(rabbitmq: RabbitmqCluster) -> N
 
 @pytest.mark.soak
 @pytest.mark.xdist_group("kafka")
-def test_kafka_takes_the_command_of_its_page(kafka: KafkaCluster) -> None:
+def test_kafka_accepts_the_command_of_its_page(kafka: KafkaCluster) -> None:
     (arguments,) = commands("brokers/kafka.md", "kafka-acls.sh")
-    here = [kafka.addresses[0] if one == "b1:9092" else one for one in arguments]
+    here = [kafka.addresses[0] if argument == "b1:9092" else argument for argument in arguments]
     tool = [
         program("java", "java"),
         "-cp",
         f"{kafka_jars()}/*",
         "org.apache.kafka.tools.AclCommand",
     ]
-    undo = ["--remove" if one == "--add" else one for one in here]
+    undo = ["--remove" if argument == "--add" else argument for argument in here]
     for command_line in ([*tool, *here], [*tool, *undo, "--force"]):
         done = subprocess.run(command_line, capture_output=True, text=True, timeout=60)
         assert done.returncode == 0, done.stdout + done.stderr

@@ -114,6 +114,7 @@ anyio.run(main)
 """
 
 
+@pytest.mark.full("tutorial")
 def test_both_ways_to_publish_reach_the_first_handler(folder: Path) -> None:
     python(folder, "publish_order.py")
     assert python(folder, "publish_directly.py") == "stored\n"
@@ -236,6 +237,7 @@ async def test_a_message_with_a_derived_id_takes_effect_once(load: Load, beginni
         assert await column(app, "SELECT balance FROM accounts") == [5]
 
 
+@pytest.mark.full("tutorial")
 def test_the_lock_is_taken(folder: Path) -> None:
     assert python(folder, "locked_report.py") == "writing the report\n"
 

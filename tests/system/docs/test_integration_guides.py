@@ -35,6 +35,7 @@ def query(database: Path, statement: str) -> list[tuple[Any, ...]]:
         return connection.execute(statement).fetchall()
 
 
+@pytest.mark.full("tutorial")
 def test_the_test_of_two_services_passes(tmp_path: Path) -> None:
     write_programs("guides/sharing-topics.md", tmp_path)
 
@@ -50,6 +51,7 @@ place_order(5)
 """
 
 
+@pytest.mark.full("tutorial")
 def test_the_migrated_celery_task_creates_an_invoice(tmp_path: Path) -> None:
     write_programs("guides/celery.md", tmp_path)
     (tmp_path / "reliamq.toml").write_text('broker = "embedded:///broker.db"\ndatabase = "sqlite:///shop.db"\n')
@@ -87,6 +89,7 @@ class Base(DeclarativeBase): ...
 """
 
 
+@pytest.mark.full("tutorial")
 def test_the_application_accepts_the_tables_that_alembic_creates(tmp_path: Path) -> None:
     python(tmp_path, "-m", "alembic", "init", "migrations")
     ini = tmp_path / "alembic.ini"

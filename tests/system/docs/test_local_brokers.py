@@ -119,7 +119,7 @@ async def test_an_application_runs_on_the_nats_server(tmp_path: Path) -> None:
     port, monitoring_port = free_ports(2, nats.PORTS)
     ports = {4222: port, 8222: monitoring_port}
     (tmp_path / "nats.conf").write_text(titled(PAGE, "nats.conf"))
-    command = [nats.PROGRAM, *arguments_of("nats-server", ports)]
+    command = [program("nats-server", "nats"), *arguments_of("nats-server", ports)]
 
     with serve("NATS", command, tmp_path, None, lambda: is_listening(port), signal.SIGTERM):
         assert nats.page(monitoring_port, "/varz")["http_host"] == "127.0.0.1"

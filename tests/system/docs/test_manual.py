@@ -7,6 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 import typer
 
 from reliamq.cli.commands import command
@@ -24,7 +25,7 @@ LINK_TARGET = re.compile(r"\]\(\S+?\)")
 UNTYPED_PAGES = ("internals/writing-a-backend.md", "guides/django.md")
 
 
-def test_every_reliamq_command_of_the_manual_is_one() -> None:
+def test_every_reliamq_command_of_the_manual_parses() -> None:
     """Also those that need a cluster: their arguments are read, and nothing is run."""
     found = [words for page in sorted({block.page for block in BLOCKS}) for words in commands(page, "reliamq")]
 
@@ -36,11 +37,12 @@ def test_every_reliamq_command_of_the_manual_is_one() -> None:
         command_line.make_context(name, rest[: rest.index(">")] if ">" in rest else rest)  # the shell takes the rest
 
 
+@pytest.mark.full("tutorial")
 def test_every_program_of_the_manual_passes_mypy_strict(tmp_path: Path) -> None:
     # The author's page leaves out the broker's client, and Django has no types. The tutorial has several versions of a
     # file, and a test of its own.
     excluded = (*UNTYPED_PAGES, "tutorial/")
-    programs = [one for one in BLOCKS if one.title.endswith(".py") and not one.page.startswith(excluded)]
+    programs = [block for block in BLOCKS if block.title.endswith(".py") and not block.page.startswith(excluded)]
     for block in programs:
         (tmp_path / block.title).write_text(block.text)
     assert len(list(tmp_path.iterdir())) == len(programs) > 15

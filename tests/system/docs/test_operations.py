@@ -130,6 +130,7 @@ def outbox_counts(folder: Path) -> tuple[int, int]:
     return status["waiting"], status["parked"]
 
 
+@pytest.mark.full("tutorial")
 def test_the_commands_for_dead_letters_and_recovery_send_messages_again(shop: Path) -> None:
     python(shop, "-c", CREATE_FAILURES)
 
@@ -141,6 +142,7 @@ def test_the_commands_for_dead_letters_and_recovery_send_messages_again(shop: Pa
     assert outbox_counts(shop) == (6, 0)
 
 
+@pytest.mark.full("tutorial")
 def test_the_programs_replay_and_erase_only_the_selected_dead_letters(shop: Path) -> None:
     (shop / "orders.py").write_text("from shop import app")
     python(shop, "-c", CREATE_FAILURES)
@@ -150,6 +152,7 @@ def test_the_programs_replay_and_erase_only_the_selected_dead_letters(shop: Path
     assert dead_letter_ids(shop) == {"order-2"}
 
 
+@pytest.mark.full("tutorial")
 def test_workers_and_relays_serve_metrics_and_the_status_has_the_documented_columns(shop: Path) -> None:
     ports = dict(zip(("9100", "9101"), map(str, free_ports(2, range(11_000, 12_000))), strict=True))
     documented = commands("operations/monitoring.md", "reliamq")
@@ -168,6 +171,7 @@ def test_workers_and_relays_serve_metrics_and_the_status_has_the_documented_colu
     assert json.loads(as_json)["groups"][0]["unfinished"] == 0
 
 
+@pytest.mark.full("tutorial")
 def test_the_health_file_answers_both_probes(shop: Path) -> None:
     _, run, *probes = commands("operations/health-checks.md", "reliamq")
 
@@ -175,6 +179,7 @@ def test_the_health_file_answers_both_probes(shop: Path) -> None:
         wait_until(lambda: all(reliamq(shop, *probe).returncode == 0 for probe in probes))
 
 
+@pytest.mark.full("tutorial")
 def test_a_group_is_paused_and_resumed(shop: Path) -> None:
     python(shop, "-c", "import anyio, shop; anyio.run(shop.app.create_tables); anyio.run(shop.app.declare)")
 
@@ -184,6 +189,7 @@ def test_a_group_is_paused_and_resumed(shop: Path) -> None:
     assert "paused" not in output_of(shop, "status", "shop:app")
 
 
+@pytest.mark.full("tutorial")
 def test_the_tracing_setup_exports_spans(shop: Path) -> None:
     (shop / "tracing.py").write_text(titled("operations/tracing.md", "tracing.py"))
 

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.support.docs import commands, reliamq, running, titled
 from tests.support.waiting import wait_until
 
 PAGE = "guides/routers.md"
 
 
+@pytest.mark.full("tutorial")
 def test_a_worker_runs_the_selected_group_of_an_included_router(tmp_path):
     for title in ("store_topics.py", "store_billing.py", "store.py"):
         (tmp_path / title).write_text(titled(PAGE, title))

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.support.docs import python, titled
 
 PAGE = "guides/sentry.md"
@@ -20,6 +22,7 @@ anyio.run(main)
 """
 
 
+@pytest.mark.full("tutorial")
 def test_the_hook_publishes_the_redacted_reason_and_the_last_attempt_falls_back(tmp_path):
     for title in ("sentry_shop.py", "sentry_hooks.py", "sentry_receipts.py", "sentry_redaction.py"):
         (tmp_path / title).write_text(titled(PAGE, title))

@@ -17,7 +17,7 @@ from tests import ROOT
 from tests.integrations.ui.conftest import browser as browser
 from tests.support.docs import DOCS
 
-pytestmark = [pytest.mark.anyio, pytest.mark.server]
+pytestmark = pytest.mark.anyio
 
 FIRST_RESULTS = {
     "at-least-once": "concepts/delivery-guarantees",
@@ -71,6 +71,7 @@ async def first_result(tab, site, term):
     return re.split(r"/?[?#]", link.removeprefix(site))[0]
 
 
+@pytest.mark.full("browser")
 async def test_search_finds_the_right_page_first_and_the_api_reference_is_resolved(site, browser, tmp_path):
     """One test, because the site takes a while to build."""
     tab = await browser.new_page(viewport={"width": 1400, "height": 900})

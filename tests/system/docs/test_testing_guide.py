@@ -12,6 +12,7 @@ from tests.support.docs import commands, python, titled, untitled
 PAGE = "guides/testing.md"
 
 
+@pytest.mark.full("tutorial")
 def test_the_tests_of_the_guide_pass(tmp_path: Path) -> None:
     for title in ("wallet.py", "test_wallet.py"):
         (tmp_path / title).write_text(titled(PAGE, title))
@@ -26,6 +27,7 @@ def test_the_guide_exports_the_variables_that_the_harness_reads() -> None:
     assert names == [opening.BROKER, opening.DATABASE]
 
 
+@pytest.mark.full("tutorial")
 def test_the_faulty_saga_fails_as_shown_and_passes_after_the_fix(tmp_path: Path) -> None:
     saga = titled(PAGE, "booking.py")
     (tmp_path / "booking.py").write_text(saga)

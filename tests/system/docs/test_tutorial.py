@@ -102,7 +102,7 @@ def reader(tmp_path: Path) -> Iterator[Reader]:
         yield Reader(tmp_path, stack)
 
 
-@pytest.mark.server
+@pytest.mark.full("tutorial")
 @pytest.mark.timeout(3600)
 def test_every_step_works_as_written(reader: Reader) -> None:
     for block in TUTORIAL:

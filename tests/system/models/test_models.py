@@ -11,7 +11,7 @@ from tests.system.models.spin import Model, Result, verify
 MODELS = {path.stem: Model(path) for path in sorted(Path(__file__).parent.glob("*.pml"))}
 LARGER_BOUNDS = [("inbox", "WORKERS=3")]
 
-pytestmark = [pytest.mark.timeout(1200), pytest.mark.server]  # the first test may have to install spin and gcc
+pytestmark = pytest.mark.timeout(1200)
 
 
 def assert_verified(result: Result) -> None:
@@ -24,6 +24,7 @@ def assert_verified(result: Result) -> None:
     ("name", "configuration"),
     [(name, macro) for name, model in MODELS.items() for macro in ("DEFAULT", *model.section("Configurations"))],
 )
+@pytest.mark.full
 def test_the_properties_hold_in_every_state(name, configuration, tmp_path):
     assert_verified(verify(MODELS[name], [configuration], tmp_path))
 
@@ -37,6 +38,7 @@ def test_the_properties_hold_with_larger_bounds(name, macros, tmp_path):
 @pytest.mark.parametrize(
     ("name", "variant"), [(name, macro) for name, model in MODELS.items() for macro in model.failing_variants]
 )
+@pytest.mark.full
 def test_a_variant_violates_the_expected_property(name, variant, tmp_path):
     model = MODELS[name]
 
@@ -45,6 +47,7 @@ def test_a_variant_violates_the_expected_property(name, variant, tmp_path):
     assert result.violated_properties == [model.failing_variants[variant]], result.output
 
 
+@pytest.mark.full
 def test_a_truncated_search_is_not_taken_for_a_proof(tmp_path):
     result = verify(MODELS["inbox"], [], tmp_path, max_depth=10)
 

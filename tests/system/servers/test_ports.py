@@ -28,7 +28,7 @@ def test_a_port_is_not_allocated_to_a_second_process() -> None:
 
 
 def test_the_ports_of_a_stopped_shared_cluster_are_skipped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tests.support.servers.cluster.HOME", tmp_path)
+    monkeypatch.setattr("tests.support.servers.cluster.clusters_folder", lambda: tmp_path)
     (tmp_path / "nats").mkdir()
     (tmp_path / "nats" / PORTS_FILE).write_text(str(list(PORTS)))
 

@@ -101,7 +101,7 @@ async def nightly() -> int:
 
 
 def change(delivery: Delivery) -> None:
-    delivery.failures = 0  # type: ignore[misc]  # nobody may change what others have, too
+    delivery.failures = 0  # type: ignore[misc]  # a delivery is immutable
     delivery.message.topic = "elsewhere"  # type: ignore[misc]
 
 

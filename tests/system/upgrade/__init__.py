@@ -1,1 +1,1 @@
-"""The released version beside today's: what it offered, what it stored, and both at work together."""
+"""Compatibility with the released versions: their interfaces, their stored data, and rolling upgrades."""

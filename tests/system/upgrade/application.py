@@ -1,7 +1,6 @@
 """An application that runs unchanged on the released version and on today's; the environment configures it.
 
-It uses public names alone.  Who placed an order, and whose handler took it, is written into the database, so that a
-test can account for every order by account and number.
+It uses only public names. The database records each order and each effect, so that a test can compare them.
 """
 
 from __future__ import annotations
@@ -25,16 +24,16 @@ from tests.system.upgrade.released import TODAY
 __all__ = ["GROUPS", "LATE", "SHARED", "VERSION", "Order", "Shop", "accounts", "effect_of", "effects", "tables"]
 
 GROUPS = ("books", "mail", "archive")
-"""Their effects are in the database, elsewhere, and in the database."""
+"""`mail` has external effects, and the others have transactional effects."""
 SHARED = tuple(f"shared {number}" for number in range(12))
-"""Accounts for which every process places orders. On each broker they cover all four partitions, so nobody is idle."""
+"""Accounts for which every process places orders. They cover all four partitions on each broker."""
 PACKAGE = Path(reliamq.__file__).parent
 VERSION = "today" if PACKAGE.is_relative_to(TODAY) else PACKAGE.parents[1].name
 """``today``, or the commit after which the folder of a released source is named."""
 LATE = timedelta(seconds=float(os.environ.get("UPGRADE_LATE", 31)))
-"""What waits for longer than 30 s leaves its place in the topic."""
+"""A retry with a delay above 30 s moves out of its partition."""
 SOON = timedelta(seconds=3)
-PATIENT = Backoff(attempts=1000)
+MANY_ATTEMPTS = Backoff(attempts=1000)
 
 tables = MetaData()
 accounts = Table(
@@ -59,7 +58,7 @@ effects = Table(
 
 
 class Order(BaseModel):
-    """fails_in: the process of that name does not get it done, as the account's name says."""
+    """The handlers of the process `fails_in` fail, in the way that the account's name selects."""
 
     account: str
     number: int
@@ -67,10 +66,13 @@ class Order(BaseModel):
 
 
 class Shop:
-    """The application in one process.  process: its name.  groups: those for which it has handlers."""
+    """The application in the process with this name, with handlers for these groups."""
 
     def __init__(self, topic: str, engine: AsyncEngine, process: str, groups: Sequence[str] = GROUPS) -> None:
-        self.app, self._engine, self.process, self.groups = Reliamq(), engine, process, groups
+        self.app = Reliamq()
+        self.process = process
+        self.groups = groups
+        self._engine = engine
         self.failed = set[tuple[str, str]]()
         self.orders = self.topic(topic)
         self.handle(self.orders)
@@ -83,34 +85,34 @@ class Shop:
         """Register a handler for each group, which writes down its effect."""
 
         async def mail(order: Order, token: FencingToken, delivery: Delivery) -> None:
-            self._fail_as_told(order, delivery)
+            self._fail_if_requested(order, delivery)
             effect = {**effect_of(order, delivery), "message": delivery.message.id}
             async with self._engine.begin() as elsewhere:
                 await elsewhere.execute(insert(effects).values(effect))
 
         for group in self.groups:
             if group == "mail":
-                self.app.handler(topic, group=group, effects="lease", retry=PATIENT)(mail)
+                self.app.handler(topic, group=group, effects="lease", retry=MANY_ATTEMPTS)(mail)
             else:
-                self.app.handler(topic, group=group, effects="transaction", retry=PATIENT)(self._bookkeeper())
+                self.app.handler(topic, group=group, effects="transaction", retry=MANY_ATTEMPTS)(self._bookkeeper())
 
     def _bookkeeper(self) -> Callable[..., object]:
         """Return the handler of the transactional groups."""
 
         async def book(order: Order, session: AsyncSession, delivery: Delivery) -> None:
-            self._fail_as_told(order, delivery)
+            self._fail_if_requested(order, delivery)
             await session.execute(insert(effects).values(effect_of(order, delivery)))
 
         return book
 
-    def _fail_as_told(self, order: Order, delivery: Delivery) -> None:
+    def _fail_if_requested(self, order: Order, delivery: Delivery) -> None:
         if order.fails_in != self.process:
             return
         self.failed.add((delivery.group, order.account))
         if order.account == "dead":
             raise DeadLetter("not by this version")
-        gives_way = order.account == "late"
-        raise RetryAfter(LATE if gives_way else SOON, keep_order=not gives_way)
+        is_non_blocking = order.account == "late"
+        raise RetryAfter(LATE if is_non_blocking else SOON, keep_order=not is_non_blocking)
 
     async def place(self, account: str, fails_in: str = "", topic: Topic[Order] | None = None) -> None:
         """Add an order to the outbox, in the transaction that counts it."""
@@ -119,7 +121,7 @@ class Shop:
             outbox.add(session, topic or self.orders, Order(account=account, number=number, fails_in=fails_in))
 
     async def publish(self, account: str) -> None:
-        """Publish an order, again until it is confirmed, and count it then.  Nobody else publishes for the account."""
+        """Publish an order until it is confirmed, and then count it. The account has no other publisher."""
         async with self._engine.connect() as connection:
             last = await connection.scalar(select(accounts.c.last).where(accounts.c.name == account))
         order, message_id = Order(account=account, number=(last or 0) + 1), None
@@ -135,7 +137,7 @@ class Shop:
 
     @asynccontextmanager
     async def working(self) -> AsyncIterator[None]:
-        """Work and relay meanwhile; stopped cleanly at the end."""
+        """Run a worker and a relay until the block ends."""
         stop = anyio.Event()
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(self.app.run_worker, stop)
@@ -145,7 +147,7 @@ class Shop:
 
 
 async def _next(connection: AsyncConnection, account: str) -> int:
-    """Count an order of the account; whoever counts another one waits for this transaction."""
+    """Return the account's next order number, and lock the account until the transaction ends."""
     mine = accounts.c.name == account
     last = select(accounts.c.last).where(mine)
     # An UPDATE that finds no row locks a gap on MariaDB, and two processes with new accounts would deadlock

@@ -222,12 +222,12 @@ MODELS: tuple[BaseModel, ...] = (
 
 def write_all() -> dict[str, str]:
     """By the name of a model's class, the body of its message."""
-    return {type(one).__name__: Topic("t", type(one)).message(one).body.decode() for one in MODELS}
+    return {type(model).__name__: Topic("t", type(model)).message(model).body.decode() for model in MODELS}
 
 
 def read_all(bodies: Mapping[str, str]) -> dict[str, str]:
     """What is found in them, as ``repr`` shows it."""
-    kinds = {type(one).__name__: type(one) for one in MODELS}
+    kinds = {type(model).__name__: type(model) for model in MODELS}
     return {name: repr(Topic("t", kinds[name]).parse(body.encode())) for name, body in bodies.items()}
 
 

@@ -1,11 +1,10 @@
-"""Brokers and databases on which both versions run, and processes there."""
+"""Runs processes of several versions on one broker and database."""
 
 from __future__ import annotations
 
 import re
 import subprocess
 import sys
-import time
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
@@ -18,18 +17,20 @@ from sqlalchemy import insert, select
 
 from reliamq.database import open_sync_engine
 from tests.support.databases import MYSQL, database_url
+from tests.support.servers.cluster import Cluster
+from tests.support.waiting import wait_until
 from tests.system.upgrade.application import SHARED, accounts, effects, tables
-from tests.system.upgrade.process import HAS_LEFT
+from tests.system.upgrade.process import BACKLOG_STORED
 from tests.system.upgrade.released import FIRST_RELEASE, LATEST_RELEASE, RELEASES, environment
 
 LEASE_SECONDS = 6
-"""Others take over from a killed process after it; a busy machine needs some of it for every step."""
+"""How long it takes until another process takes over from a killed process."""
 TIMEOUT_SECONDS = 600
 
 
 @dataclass(frozen=True)
 class Effect:
-    """One row of what handlers did."""
+    """A row that a handler wrote."""
 
     group: str
     account: str
@@ -41,53 +42,57 @@ class Effect:
     message: str | None
 
 
-class Running:
+class Process:
     """One process."""
 
-    def __init__(self, log: Path, process: subprocess.Popen[bytes], surroundings: Surroundings) -> None:
-        self.name, self.pid = log.stem, process.pid
-        self._log, self._process, self._surroundings = log, process, surroundings
+    def __init__(self, log: Path, process: subprocess.Popen[bytes], deployment: Deployment) -> None:
+        self.name = log.stem
+        self.pid = process.pid
+        self._log = log
+        self._process = process
+        self._deployment = deployment
 
     def wait_until(self, condition: Callable[[], object]) -> None:
-        """Wait until it is true.  Fails at once when the process has ended."""
+        """Wait for a condition, and fail at once if the process exits."""
 
         def is_true() -> bool:
-            assert self._process.poll() is None, self._surroundings.logs()
+            assert self._process.poll() is None, self._deployment.logs()
             return bool(condition())
 
-        self._surroundings.wait_until(is_true)
+        wait_until(is_true, TIMEOUT_SECONDS, describe=self._deployment.logs)
 
-    def wait_until_it_has_left_its_work(self) -> None:
-        """Retries, dead letters, a parked order are in their places."""
-        self.wait_until(lambda: HAS_LEFT in self._log.read_text(errors="replace"))
+    def wait_for_backlog(self) -> None:
+        """Wait until the process has stored retries, dead letters and a parked outbox row."""
+        self.wait_until(lambda: BACKLOG_STORED in self._log.read_text(errors="replace"))
 
-    def wait_until_it_works(self) -> None:
-        """Some effect was its own."""
-        self.wait_until(lambda: any(one.process == self.pid for one in self._surroundings.effects()))
+    def wait_for_first_effect(self) -> None:
+        """Wait until the process has handled a message."""
+        self.wait_until(lambda: any(effect.process == self.pid for effect in self._deployment.effects()))
 
     def stop(self) -> None:
-        """As a deployment does."""
+        """Shut down gracefully."""
         self._process.terminate()
-        assert self._process.wait(TIMEOUT_SECONDS) == 0, self._surroundings.logs()
+        assert self._process.wait(TIMEOUT_SECONDS) == 0, self._deployment.logs()
 
     def kill(self) -> None:
-        """As a power cut does."""
         self._process.kill()
         self._process.wait()
 
 
-class Surroundings:
+class Deployment:
     """A broker, a database and a folder that processes of both versions share.
 
-    late_seconds: how long a retry waits that gives way to others.
-    connection: the class of native connections that today's processes use instead of sessions, if any.
+    Attributes:
+        late_seconds: The delay of a non-blocking retry.
+        connection: The class of native connections that today's processes use instead of sessions, if any.
     """
 
     late_seconds = 4.0
     connection = ""
 
-    def __init__(self, folder: Path, broker: str, database: str, leases: str | None) -> None:
-        self.folder, self.database = folder, database
+    def __init__(self, folder: Path, broker: str, database: str, leases: str | None, durability: str | None) -> None:
+        self.folder = folder
+        self.database = database
         self.topic = f"test-{uuid.uuid4()}"
         self._processes = ExitStack()
         self._logs: dict[int, Path] = {}
@@ -100,17 +105,22 @@ class Surroundings:
             "RELIAMQ_RELAY__ATTEMPTS": "1",
             "RELIAMQ_OUTBOX__KEEP": "1h",
             **({} if leases is None else {"RELIAMQ_LEASES": leases}),
+            **({} if durability is None else {"RELIAMQ_DURABILITY": durability}),
         }
         with open_sync_engine(database) as engine, engine.begin() as connection:
             tables.create_all(connection)
             connection.execute(insert(accounts), [{"name": name, "last": 0} for name in (*SHARED, "soon")])
 
-    def start(self, version: str, name: str, role: str, *before: Running) -> Running:
-        """Start a process of that version; killed at the end.
+    def start(self, version: str, name: str, role: str, *before: Process) -> Process:
+        """Start a process of a version. It is killed when the test ends.
 
-        role: ``leaves`` or ``serves``.  before: the one that it takes over from.
+        Args:
+            version: See `environment`.
+            name: Names the process and its log.
+            role: `leaves` to store a backlog for a successor, or else `serves`.
+            before: The process whose backlog it takes over.
         """
-        arguments = [self.topic, name, role, *(one.name for one in before)]
+        arguments = [self.topic, name, role, *(process.name for process in before)]
         path = self.folder / f"{name}.log"
         with path.open("wb") as log:
             process = subprocess.Popen(
@@ -129,10 +139,10 @@ class Surroundings:
         self._logs[process.pid] = path
         self._processes.callback(process.wait)
         self._processes.callback(process.kill)
-        return Running(path, process, self)
+        return Process(path, process, self)
 
     def logs(self) -> str:
-        """What the processes said last."""
+        """Return the end of each log."""
         last = {file.stem: file.read_text(errors="replace").splitlines()[-50:] for file in self.folder.glob("*.log")}
         return "\n".join(f"--- {name}\n" + "\n".join(lines) for name, lines in last.items())
 
@@ -148,21 +158,14 @@ class Surroundings:
         return bool(re.search(f"{cancelled}|{failed}", self._logs[effect.process].read_text(errors="replace")))
 
     def effects(self) -> list[Effect]:
-        """In the order in which they happened."""
+        """Return the effects in chronological order."""
         with open_sync_engine(self.database) as engine, engine.connect() as connection:
             return [Effect(*row[1:]) for row in connection.execute(select(effects).order_by(effects.c.place))]
 
     def placed(self) -> dict[str, int]:
-        """By account, how many orders were placed."""
+        """Return the number of orders of each account."""
         with open_sync_engine(self.database) as engine, engine.connect() as connection:
-            return {one.name: one.last for one in connection.execute(select(accounts))}
-
-    def wait_until(self, condition: Callable[[], object]) -> None:
-        """Wait until it is true, while all processes run that were not ended."""
-        deadline = time.monotonic() + TIMEOUT_SECONDS
-        while not condition():
-            assert time.monotonic() < deadline, self.logs()
-            time.sleep(0.5)
+            return {account.name: account.last for account in connection.execute(select(accounts))}
 
     def close(self) -> None:
         """End the processes that still run."""
@@ -176,14 +179,14 @@ BROKERS = {
     "nats": "?shares=4&member_timeout_seconds=3",
     "postgresql": "?shares=4&member_timeout_seconds=3",
 }
-"""The settings of each: a share for each of the four processes that may run, and killed members are known soon."""
+"""One partition for each of up to four processes, and quick detection of killed consumers, in the released spelling."""
 LATER_BROKERS = ("nats", "postgresql")
 """The brokers that the first release does not have."""
 
 
-def case(release: str, broker: str, driver: str = "sqlite", *, slow: bool = False) -> ParameterSet:
-    """Return the parameters ``release`` and ``surroundings`` of one test."""
-    marks = [pytest.mark.soak] if slow else []
+def case(release: str, broker: str, driver: str = "sqlite", *, soak: bool = False) -> ParameterSet:
+    """Return the parameters ``release`` and ``deployment`` of one test."""
+    marks = [pytest.mark.soak] if soak else [pytest.mark.full("upgrade")]
     if broker in BROKERS:
         marks.append(pytest.mark.xdist_group(broker))
     if driver in MYSQL.values:
@@ -198,25 +201,31 @@ def brokers_of(release: str) -> list[str]:
 
 
 CASES = [
-    # Each broker runs against the release that introduced its format; ``make soak`` runs all other pairs
+    # Each broker runs against the release that introduced its format, and the latest; `make soak` runs all other pairs
     *[case(FIRST_RELEASE, broker) for broker in brokers_of(FIRST_RELEASE)],
-    *[case(LATEST_RELEASE, broker, slow=broker not in LATER_BROKERS) for broker in BROKERS],
+    *[case(RELEASES[1], broker, soak=broker not in LATER_BROKERS) for broker in BROKERS],
+    *[case(release, broker, soak=release != LATEST_RELEASE) for release in RELEASES[2:] for broker in BROKERS],
     *[case(release, "embedded", "psycopg") for release in RELEASES],
-    *[case(release, "embedded", driver, slow=True) for release in RELEASES for driver in ("sqlite", "aiomysql")],
+    *[case(release, "embedded", driver, soak=True) for release in RELEASES for driver in ("sqlite", "aiomysql")],
 ]
 
 
+def url_of(broker: str, cluster: Cluster) -> str:
+    """Return the URL of a broker with all its settings."""
+    return cluster.url + BROKERS[broker] + "".join(f"&{name}={value}" for name, value in cluster.options.items())
+
+
 @pytest.fixture
-def surroundings(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Surroundings]:
+def deployment(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Deployment]:
     broker, driver = request.param
     url = f"embedded:///{tmp_path}/broker.db"
+    durability = None
     if broker in BROKERS:
         cluster = request.getfixturevalue(broker)
-        url = cluster.url + BROKERS[broker]
-        if broker == "rabbitmq":  # else the audit of each start asks the port that RabbitMQ usually has
-            url += f"&management_url={cluster.management_url}"
-    shared = Surroundings(
-        tmp_path, url, database_url(request, driver, tmp_path), leases=url if broker == "redis" else None
-    )
+        url = url_of(broker, cluster)
+        durability = cluster.durability
+
+    leases = url if broker == "redis" else None
+    shared = Deployment(tmp_path, url, database_url(request, driver, tmp_path), leases, durability)
     yield shared
     shared.close()

@@ -1,4 +1,4 @@
-"""What a version offers, printed as JSON by a process of its own: ``python -m tests.system.upgrade.interface``.
+"""Prints the public interface of a version as JSON: ``python -m tests.system.upgrade.interface``.
 
 Names map to a description: of functions and classes their parameters, of classes their public members and bases, of
 settings and flags their defaults.
@@ -14,7 +14,7 @@ import re
 import sys
 from collections.abc import Iterator, Sequence
 from datetime import timedelta
-from enum import Enum
+from enum import Enum, EnumType
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
@@ -31,7 +31,7 @@ from reliamq.cli.main import main
 CORE_MODULES = """
     app asgi asyncapi backends database django django.application django.outbox django.task_backend fastapi handlers
     history idempotency litestar logkit outbox schedules settings spi starlette sync telemetry testing topics ui web
-    claim_check encryption serializers serializers
+    claim_check encryption serializers
     parts.attempts parts.backend parts.chains parts.closing parts.connecting parts.dead_letters parts.holding
     parts.paging parts.pause parts.presence parts.rules parts.settings parts.shares parts.watermark parts.window
 """
@@ -49,7 +49,7 @@ BACKENDS = {
     "redis": ("reliamq_redis.settings", "RedisSettings"),
 }
 ADDRESS = re.compile(r" at 0x[0-9a-f]+|\b[\w.]+\.(?=[A-Z])")
-"""What says nothing about a default: where it is in memory, and in which module its class is."""
+"""The irrelevant parts of a default: its memory address, and the module of its class."""
 Described = dict[str, Any]
 
 
@@ -58,7 +58,7 @@ def names() -> Iterator[tuple[str, Described]]:
     if has_module("reliamq.django"):
         _configure_django()
     for name in filter(has_module, MODULES):
-        if name == "reliamq.django.task_backend" and find_spec("django.tasks") is None:
+        if name == "reliamq.django.task_backend":
             yield from _names_in_source(name)
         else:
             yield from _names_of(import_module(name))
@@ -83,7 +83,7 @@ def _configure_django() -> None:
 
 
 def _names_in_source(name: str) -> Iterator[tuple[str, Described]]:
-    """The exported names of a module that needs a newer Django than this Python has."""
+    """The exported names of a module that needs a newer Django than Python 3.11 has."""
     source = Path(find_spec(name).origin).read_text("utf-8")
     for exported in ast.literal_eval(re.search(r"^__all__ = (.+)$", source, re.MULTILINE)[1]):
         yield f"{name}.{exported}", {"kind": "value"}
@@ -121,19 +121,19 @@ def _own_names(module: ModuleType) -> Iterator[str]:
 
 def _described(name: str, value: Any) -> Iterator[tuple[str, Described]]:
     if isinstance(value, type):
-        bases = [one.__name__ for one in value.__mro__[1:] if one.__module__.startswith(("reliamq", "builtins"))]
+        bases = [base.__name__ for base in value.__mro__[1:] if base.__module__.startswith(("reliamq", "builtins"))]
         yield name, {"kind": "class", "bases": bases, "parameters": _parameters(value)}
         for member in sorted(_members(value)):
             yield from _member(f"{name}.{member}", inspect.getattr_static(value, member, None))
-    elif callable(value) and not isinstance(value, type(Any)):
+    elif callable(value) and not isinstance(value, type(Any)) and get_origin(value) is None:
         yield name, {"kind": "function", "parameters": _parameters(value)}
     else:
         yield name, {"kind": "value"}
 
 
 def _members(kind: type) -> set[str]:
-    ours = [one for one in kind.__mro__ if one.__module__.startswith("reliamq")]
-    found = {name for one in ours for name in (*vars(one), *vars(one).get("__annotations__", ()))}
+    ours = [base for base in kind.__mro__ if base.__module__.startswith("reliamq")]
+    found = {name for base in ours for name in (*vars(base), *vars(base).get("__annotations__", ()))}
     return {name for name in found if not name.startswith("_") and name != "model_config"}
 
 
@@ -146,17 +146,20 @@ def _member(name: str, value: Any) -> Iterator[tuple[str, Described]]:
 
 
 def _parameters(called: Any) -> list[Described] | None:
+    if isinstance(called, EnumType):  # this signature depends on the version of Python
+        return None
+
     try:
         found = inspect.signature(called).parameters.values()
     except ValueError:  # of something built in
         return None
     return [
         {
-            "name": one.name,
-            "kind": one.kind.name,
-            **({} if one.default is one.empty else {"default": _plain(one.default)}),
+            "name": parameter.name,
+            "kind": parameter.kind.name,
+            **({} if parameter.default is parameter.empty else {"default": _plain(parameter.default)}),
         }
-        for one in found
+        for parameter in found
     ]
 
 
@@ -214,12 +217,14 @@ def commands(*path: str) -> Iterator[tuple[str, Described]]:
     context = _asked_for_help(path)
     name = " ".join(("reliamq", *path))
     yield name, {"kind": "command"}
-    for number, argument in enumerate(one for one in context.command.params if one.param_type_name == "argument"):
+    for number, argument in enumerate(
+        parameter for parameter in context.command.params if parameter.param_type_name == "argument"
+    ):
         yield (
             f"{name}, argument {number + 1}",
             {"kind": "argument", "required": argument.required, "takes": argument.nargs},
         )
-    for option in (one for one in context.command.params if one.param_type_name == "option"):
+    for option in (parameter for parameter in context.command.params if parameter.param_type_name == "option"):
         default = None if option.required else _plain(option.default)
         shape = {"takes": 0 if option.is_flag else option.nargs, "required": option.required}
         for flag in (*option.opts, *option.secondary_opts):
@@ -244,5 +249,5 @@ def _asked_for_help(path: tuple[str, ...]) -> Any:
 
 
 if __name__ == "__main__":
-    printed, sys.stdout = sys.stdout, sys.stderr  # what help prints does not belong to it
+    printed, sys.stdout = sys.stdout, sys.stderr  # keeps the help texts out of the result
     json.dump(dict([*names(), *settings(), *metrics(), *routes(), *commands()]), printed, indent=1)

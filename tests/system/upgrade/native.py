@@ -31,7 +31,7 @@ class NativeShop(Shop):
 
     def _bookkeeper(self) -> Callable[..., object]:
         def row(order: Order, delivery: Delivery) -> list[object]:
-            self._fail_as_told(order, delivery)
+            self._fail_if_requested(order, delivery)
             return [*effect_of(order, delivery).values(), CONNECTION]
 
         async def with_asyncpg(order: Order, connection: asyncpg.Connection, delivery: Delivery) -> None:

@@ -1,9 +1,9 @@
 """One process of the application, of the version that Python finds first in its path.
 
-python -m tests.system.upgrade.process TOPIC NAME leaves|serves [THE ONE BEFORE]
+python -m tests.system.upgrade.process TOPIC NAME leaves|serves [PREDECESSOR]
 
-It takes over what the one before has left, may leave work for the next one, and then places orders, relays and works
-until it is stopped or killed.
+It takes over the backlog of its predecessor, and may leave a backlog for its successor. It then places, relays and
+handles orders until it is stopped or killed.
 """
 
 from __future__ import annotations
@@ -21,23 +21,25 @@ import anyio
 
 from reliamq.database import open_engine
 from reliamq.topics import Topic
+from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
+from tests.support.waiting import eventually
 from tests.system.upgrade.application import GROUPS, LATE, SHARED, VERSION, Order, Shop
 from tests.system.upgrade.released import FIRST_RELEASE
 
-__all__ = ["ENOUGH", "HAS_LEFT"]
+__all__ = ["BACKLOG_STORED", "STOP_FILE"]
 
-HAS_LEFT = "has left its work"
-"""What it says when its retries, dead letters and parked order are in their places."""
-ENOUGH = "enough"
-"""A file by which a test lets all processes place no more orders.  Each answers by one with its id behind that name."""
+BACKLOG_STORED = "the backlog is stored"
+"""Logged when the retries, the dead letters and the parked order are stored."""
+STOP_FILE = "enough"
+"""This file makes all processes stop placing orders. Each confirms with a file that has its id after this name."""
 FAILING = ("soon", "late", "dead")
 LONG_FROM = timedelta(seconds=30)
 
 
 async def live(shop: Shop, *, takes_over: bool, returns: Topic[Order] | None) -> None:
-    """Until SIGTERM.  Orders that it places after its work has stopped wait for whoever comes next.
+    """Run until SIGTERM, and then place a few more orders for the successor.
 
-    returns: a topic that nobody receives yet; None: it leaves nothing.
+    `returns` is a topic without a consumer group, whose order gets parked. If it is None, no backlog is stored.
     """
     with anyio.open_signal_receiver(signal.SIGTERM) as signals:
         async with shop.app:
@@ -46,22 +48,22 @@ async def live(shop: Shop, *, takes_over: bool, returns: Topic[Order] | None) ->
                     await take_over(shop)
                 if returns is not None:
                     await leave(shop, returns)
-                tasks.start_soon(place_until_enough, shop)
+                tasks.start_soon(place_until_stopped, shop)
                 await anext(signals)
                 tasks.cancel_scope.cancel()
-            if not Path(ENOUGH).exists():
+            if not Path(STOP_FILE).exists():
                 await place(shop, 5)
 
 
 async def take_over(shop: Shop) -> None:
-    """Requeue the parked order, replay the dead letters, and send again what was kept."""
+    """Requeue the parked order, replay the dead letters, and replay the kept outbox rows."""
     async with shop.app.outbox_store() as store:
         assert await store.requeue(None) == 1
         assert await store.replay(since=timedelta(hours=1)) > 0
-    async with shop.app.dead_letters() as desk:
-        dead = await desk.list(topic=shop.orders.name)
-        assert {one.message.key for one in dead} == {b"dead"}
-        assert await desk.replay(dead) >= 2
+    async with shop.app.dead_letters() as queue:
+        dead = await queue.list(topic=shop.orders.name)
+        assert {record.message.key for record in dead} == {b"dead"}
+        assert await queue.replay(dead) >= 2
 
 
 async def leave(shop: Shop, returns: Topic[Order]) -> None:
@@ -70,40 +72,37 @@ async def leave(shop: Shop, returns: Topic[Order]) -> None:
         await shop.place(account, fails_in=shop.process)
     await shop.place(returns.name, topic=returns)
     await place(shop, 5)
-    while not await is_left(shop):
-        await anyio.sleep(0.5)
-    logging.info(HAS_LEFT)
+    await eventually(lambda: is_backlog_stored(shop), PROGRAM_TIMEOUT_SECONDS)
+    logging.info(BACKLOG_STORED)
 
 
-async def is_left(shop: Shop) -> bool:
-    """Whether all of it is in its place."""
+async def is_backlog_stored(shop: Shop) -> bool:
     async with shop.app.outbox_store() as store:
         status = await store.status()
     if (status.waiting, status.parked) != (0, 1) or len(shop.failed) < len(FAILING) * len(shop.groups):
         return False
-    async with shop.app.dead_letters() as desk:
-        return len(await desk.list(topic=shop.orders.name)) == len(shop.groups)
+    async with shop.app.dead_letters() as queue:
+        return len(await queue.list(topic=shop.orders.name)) == len(shop.groups)
 
 
 async def place(shop: Shop, count: int) -> None:
-    """Place orders in both ways, some of them behind one that waits."""
+    """Place orders in both ways, some of them behind a blocking retry."""
     for _ in range(count):
         await shop.publish(shop.process)
         await shop.place("soon")
         await shop.place(random.choice(SHARED))
 
 
-async def place_until_enough(shop: Shop) -> None:
-    """Go on placing orders."""
-    while not Path(ENOUGH).exists():
-        with anyio.CancelScope(shield=True):  # what was published is counted
+async def place_until_stopped(shop: Shop) -> None:
+    while not Path(STOP_FILE).exists():
+        with anyio.CancelScope(shield=True):  # every published order must be counted
             await place(shop, 1)
         await anyio.sleep(0.3)
-    Path(f"{ENOUGH} {os.getpid()}").touch()
+    Path(f"{STOP_FILE} {os.getpid()}").touch()
 
 
-def leave_early() -> None:
-    """Let retries of more than a second leave their place in the topic, as those of more than half a minute do.
+def lower_long_retry_threshold() -> None:
+    """Let retries of more than a second move out of their partition, as those of more than half a minute do.
 
     For the first release, whose source does not change any more.
     """
@@ -122,7 +121,7 @@ def shop_class() -> type[Shop]:
 
 
 async def main(topic: str, process: str, role: str, before: str = "") -> None:
-    """The surroundings are in the environment."""
+    """Run the process with the settings from the environment."""
     is_first = role == "leaves" and not before  # it declares a group whose first worker comes later
     async with open_engine(os.environ["RELIAMQ_DATABASE"]) as engine:
         shop = shop_class()(topic, engine, process, GROUPS[:2] if is_first else GROUPS)
@@ -136,5 +135,5 @@ if __name__ == "__main__":
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(name)s %(message)s")
     logging.getLogger("aiokafka").setLevel(logging.WARNING)
     if VERSION == FIRST_RELEASE and LATE < LONG_FROM:
-        leave_early()
+        lower_long_retry_threshold()
     anyio.run(main, *sys.argv[1:])

@@ -18,11 +18,12 @@ from pathlib import Path
 from filelock import FileLock
 
 from tests import ROOT
+from tests.support.selection import require_tier
 from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 
 __all__ = ["FIRST_RELEASE", "LATEST_RELEASE", "RELEASES", "TODAY", "environment", "run_module"]
 
-RELEASES = ("fd2880c", "7c8bdf0")
+RELEASES = ("fd2880c", "7c8bdf0", "ff1d62d0")
 """The released commits, oldest first. Today's version must keep their interfaces and read their data."""
 FIRST_RELEASE = RELEASES[0]
 LATEST_RELEASE = RELEASES[-1]
@@ -46,7 +47,9 @@ def environment(version: str) -> dict[str, str]:
 
 
 def _released_source(commit: str) -> Path:
-    """The folder of the released version, taken from git when it is asked for first."""
+    """Return the folder of a release, which is extracted from Git on first use."""
+    require_tier("full", "the Git history")
+
     folder = ROOT / "build" / "released" / commit
     folder.parent.mkdir(parents=True, exist_ok=True)
     with FileLock(f"{folder}.lock"):  # several test processes may want it at once
@@ -64,8 +67,8 @@ def _unpack(commit: str, folder: Path) -> None:
     if archive.returncode:
         reason = archive.stderr.decode(errors="replace").strip()
         raise RuntimeError(
-            f"git cannot give the released source, commit {commit}, which tests/system/upgrade runs beside today's "
-            f"({reason}); a clone without its history gets it by: git fetch --unshallow"
+            f"the upgrade tests cannot read the released commit {commit} from Git "
+            f"({reason}); in a shallow clone, run: git fetch --unshallow"
         )
     with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
         files.extractall(folder, filter="data")
@@ -87,7 +90,7 @@ def _install(folder: Path) -> None:
 
 
 def run_module(version: str, module: str, *, input: str = "") -> str:
-    """What a module of the tests prints in a process of that version."""
+    """Run a module of the tests under a version, and return its output."""
     command = [sys.executable, "-m", module]
     done = subprocess.run(
         command, env=environment(version), input=input, capture_output=True, text=True, timeout=PROGRAM_TIMEOUT_SECONDS

@@ -11,7 +11,7 @@ import anyio.to_thread
 import pytest
 
 from tests.system.upgrade.attributes import Ping, make_app, receive
-from tests.system.upgrade.conftest import BROKERS, brokers_of
+from tests.system.upgrade.conftest import brokers_of, url_of
 from tests.system.upgrade.released import FIRST_RELEASE, RELEASES, run_module
 
 HEADERS = {"traceparent": f"00-{'1' * 32}-{'2' * 16}-01", "tenant": "acme", "Ü b": '"quoted" 100%'}
@@ -24,14 +24,15 @@ CASES = [
 
 
 @pytest.fixture
-def url(request: pytest.FixtureRequest, broker: str) -> str:
+def url(request: pytest.FixtureRequest, broker: str, monkeypatch: pytest.MonkeyPatch) -> str:
     cluster = request.getfixturevalue(broker)
-    management = f"&management_url={cluster.management_url}" if broker == "rabbitmq" else ""
-    return cluster.url + BROKERS[broker] + management
+    monkeypatch.setenv("RELIAMQ_DURABILITY", cluster.durability)
+    return url_of(broker, cluster)
 
 
 @pytest.mark.anyio
 @pytest.mark.parametrize(("release", "broker"), CASES)
+@pytest.mark.full("upgrade")
 async def test_each_version_reads_the_attributes_of_the_other(release: str, url: str) -> None:
     topic = f"test-{uuid4()}"
 

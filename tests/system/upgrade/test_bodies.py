@@ -1,4 +1,4 @@
-"""What one version writes into a message, the other finds there."""
+"""Each version decodes the message bodies of the other."""
 
 from __future__ import annotations
 
@@ -11,8 +11,9 @@ from tests.system.upgrade.released import RELEASES, run_module
 
 
 @pytest.mark.parametrize("release", RELEASES)
-def test_models_arrive_whole_from_one_version_to_the_other(release: str) -> None:
-    sent = {type(one).__name__: repr(one) for one in MODELS}
+@pytest.mark.full("upgrade")
+def test_models_survive_a_round_trip_between_versions(release: str) -> None:
+    sent = {type(model).__name__: repr(model) for model in MODELS}
 
     released = json.loads(run_module(release, "tests.system.upgrade.bodies", input=json.dumps(write_all())))
 

@@ -1,38 +1,37 @@
-"""Whatever a program, a command or a settings file took from the released version is there, and means the same."""
+"""Every released name, command, setting, metric and route still exists, with the same meaning."""
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from functools import cache
 from typing import Any
 
 import pytest
 
 from tests import ROOT
 from tests.system.upgrade.interface import MODULES, WITH_THEIR_MODULES, has_module
-from tests.system.upgrade.released import RELEASES, run_module
+from tests.system.upgrade.released import RELEASES
+from tests.system.upgrade.snapshots import interface_of, stored_interface
 
 Described = Mapping[str, Any]
 BY_POSITION = ("POSITIONAL_ONLY", "POSITIONAL_OR_KEYWORD")
 BY_NAME = ("KEYWORD_ONLY", "POSITIONAL_OR_KEYWORD")
 MANY = ("VAR_POSITIONAL", "VAR_KEYWORD")
 CHANGED = {"reliamq prove --deadline": "still 60, but 10 where a rule is broken on purpose and the broker is a file"}
-"""Defaults that look otherwise or are others on purpose, by name, with the reason."""
+"""Defaults that differ on purpose, with the reason."""
 RENAMED_BASES = {"Surroundings", "_Section"}
 """Base classes that were defined in private modules, and have other names now."""
 
 
-@cache
-def interface_of(version: str) -> Mapping[str, Described]:
-    return json.loads(run_module(version, "tests.system.upgrade.interface"))
+@pytest.mark.full("upgrade")
+@pytest.mark.parametrize("release", RELEASES)
+def test_the_stored_interface_matches_the_released_source(release: str) -> None:
+    assert stored_interface(release) == interface_of(release)
 
 
-@pytest.mark.timeout(700)
 @pytest.mark.parametrize("release", RELEASES)
 def test_everything_that_was_released_is_still_offered(release: str) -> None:
-    assert list(breaks(interface_of(release), interface_of("today"))) == []
+    assert list(breaks(stored_interface(release), interface_of("today"))) == []
 
 
 def test_the_comparison_covers_every_module_that_the_docs_promise() -> None:
@@ -49,7 +48,7 @@ def test_the_comparison_covers_every_module_that_the_docs_promise() -> None:
 
 
 def breaks(released: Mapping[str, Described], today: Mapping[str, Described]) -> Iterator[str]:
-    """What a user of the released version would miss, each named."""
+    """Yield a description of each breaking change."""
     for name, before in released.items():
         now = today.get(name)
         if now is None:
@@ -75,7 +74,7 @@ def breaks(released: Mapping[str, Described], today: Mapping[str, Described]) ->
 
 
 def _accepts(setting: Described, least: float | None, most: float | None) -> bool:
-    """Whether a setting takes everything between these; None is without end."""
+    """Return whether a setting accepts this range. None means no bound."""
     low, high = setting["least"], setting["most"]
     return (low is None or (least is not None and low <= least)) and (
         high is None or (most is not None and high >= most)
@@ -83,26 +82,26 @@ def _accepts(setting: Described, least: float | None, most: float | None) -> boo
 
 
 def faults(before: Sequence[Described] | None, now: Sequence[Described] | None) -> Iterator[str]:
-    """What is wrong with parameters for calls that were right."""
+    """Yield each change of parameters that breaks a valid call."""
     if before is None or now is None:
         return
-    by_name = {one["name"]: one for one in now}
-    places = [one["name"] for one in now if one["kind"] in BY_POSITION]
-    for place, name in enumerate(one["name"] for one in before if one["kind"] in BY_POSITION):
+    by_name = {entry["name"]: entry for entry in now}
+    places = [entry["name"] for entry in now if entry["kind"] in BY_POSITION]
+    for place, name in enumerate(entry["name"] for entry in before if entry["kind"] in BY_POSITION):
         if places[place : place + 1] != [name]:
             yield f"argument {place + 1} was '{name}'"
-    for one in before:
-        same = by_name.pop(one["name"], None)
-        if one["kind"] in BY_NAME and (same is None or same["kind"] not in BY_NAME):
-            yield f"'{one['name']}' cannot be given by name"
-        elif one["kind"] in MANY and (same is None or same["kind"] != one["kind"]):
-            yield f"'{one['name']}' took any number"
-        elif "default" in one and one["default"] != (same or {}).get("default"):
-            yield f"'{one['name']}' was {one['default']} by default"
+    for entry in before:
+        same = by_name.pop(entry["name"], None)
+        if entry["kind"] in BY_NAME and (same is None or same["kind"] not in BY_NAME):
+            yield f"'{entry['name']}' cannot be given by name"
+        elif entry["kind"] in MANY and (same is None or same["kind"] != entry["kind"]):
+            yield f"'{entry['name']}' took any number"
+        elif "default" in entry and entry["default"] != (same or {}).get("default"):
+            yield f"'{entry['name']}' was {entry['default']} by default"
     yield from (
         f"'{name}' is new and has to be given"
-        for name, one in by_name.items()
-        if "default" not in one and one["kind"] not in MANY
+        for name, entry in by_name.items()
+        if "default" not in entry and entry["kind"] not in MANY
     )
 
 
@@ -137,14 +136,14 @@ def test_a_break_is_named(now: Mapping[str, Described], fault: str) -> None:
     assert fault in breaks({"add": function(parameter("a"), parameter("b", default="1"))}, now)
 
 
-def test_what_is_new_is_no_break() -> None:
+def test_an_addition_is_not_a_breaking_change() -> None:
     before = {"add": function(parameter("a"))}
     now = {"add": function(parameter("a"), parameter("b", "KEYWORD_ONLY", default="1")), "remove": function()}
 
     assert list(breaks(before, now)) == []
 
 
-def test_a_setting_that_takes_less_is_a_break() -> None:
+def test_a_narrower_range_of_a_setting_is_a_breaking_change() -> None:
     before = {"lease": setting(1, 10)}
 
     assert list(breaks(before, {"lease": setting(0, None)})) == []

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from tests.system.upgrade.conftest import Surroundings
+from tests.system.upgrade.conftest import Deployment
 from tests.system.upgrade.released import LATEST_RELEASE, RELEASES
-from tests.system.upgrade.test_upgrade import take_turns
+from tests.system.upgrade.test_upgrade import alternate_versions
 
 pytestmark = pytest.mark.timeout(3600)
 
@@ -20,18 +20,18 @@ CASES = [
 ]
 
 
-@pytest.mark.parametrize("surroundings", [pytest.param(("embedded", "psycopg"), id="postgresql")], indirect=True)
+@pytest.mark.parametrize("deployment", [pytest.param(("embedded", "psycopg"), id="postgresql")], indirect=True)
 @pytest.mark.parametrize(
     ("connection", "release", "direction"),
-    [pytest.param(*case, marks=[] if case == QUICK else pytest.mark.soak) for case in CASES],
+    [pytest.param(*case, marks=pytest.mark.full("upgrade") if case == QUICK else pytest.mark.soak) for case in CASES],
 )
 def test_native_connections_share_the_inbox_and_the_outbox_with_a_released_version(
-    surroundings: Surroundings, connection: str, release: str, direction: str
+    deployment: Deployment, connection: str, release: str, direction: str
 ) -> None:
     """Each version replays the rows that the other has added, and must skip the messages that the other has applied."""
-    surroundings.connection = connection
+    deployment.connection = connection
 
-    take_turns(surroundings, release, direction)
+    alternate_versions(deployment, release, direction)
 
-    handlers = {(effect.version, effect.connection) for effect in surroundings.effects() if effect.group != "mail"}
+    handlers = {(effect.version, effect.connection) for effect in deployment.effects() if effect.group != "mail"}
     assert handlers == {(release, None), ("today", connection)}

@@ -7,6 +7,7 @@ import pytest
 from tests.system.upgrade import released
 
 
-def test_a_clone_without_the_released_commit_is_told_how_to_get_it() -> None:
+@pytest.mark.full("upgrade")
+def test_the_error_for_a_shallow_clone_names_the_fix() -> None:
     with pytest.raises(RuntimeError, match="git fetch --unshallow"):
         released.environment("0" * 40)
