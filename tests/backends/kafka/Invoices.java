@@ -10,7 +10,7 @@ import org.apache.kafka.clients.producer.ProducerRecord;
 import org.apache.kafka.common.serialization.StringDeserializer;
 import org.apache.kafka.common.serialization.StringSerializer;
 
-/** A program that knows nothing of reliamq. Arguments: make, write or read; servers; topic; a count. */
+/** An external client. Arguments: create, write or read; servers; topic; a count. */
 public class Invoices {
     static final List<String> CODECS = List.of("none", "gzip", "snappy", "lz4", "zstd");
     static final int ACCOUNTS = 7;
@@ -21,14 +21,14 @@ public class Invoices {
         var topic = arguments[2];
         var count = Integer.parseInt(arguments[3]);
         switch (arguments[0]) {
-            case "make" -> make(settings, topic, count);
+            case "create" -> create(settings, topic, count);
             case "write" -> write(settings, topic, count);
             case "read" -> read(settings, topic, count);
             default -> throw new IllegalArgumentException(arguments[0]);
         }
     }
 
-    static void make(Properties settings, String topic, int partitions) throws Exception {
+    static void create(Properties settings, String topic, int partitions) throws Exception {
         try (var admin = Admin.create(settings)) {
             admin.createTopics(List.of(new NewTopic(topic, partitions, (short) 3))).all().get();
         }
@@ -51,7 +51,7 @@ public class Invoices {
         }
     }
 
-    /** Prints each record that its own group gets, until it has had so many. */
+    /** Prints each record that its own group receives, up to the count. */
     static void read(Properties settings, String topic, int count) {
         settings.putAll(Map.of("group.id", "java-" + topic, "auto.offset.reset", "earliest"));
         try (var consumer = new KafkaConsumer<>(settings, new StringDeserializer(), new StringDeserializer())) {

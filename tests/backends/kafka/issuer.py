@@ -73,7 +73,7 @@ def run_issuer(make_token: Callable[[float], str], authority: trustme.CA | None 
         def do_POST(self) -> None:
             form = dict(parse_qsl(self.rfile.read(int(self.headers["Content-Length"])).decode()))
             status, body = issuer.respond(self.headers["Authorization"], form)
-            with suppress(OSError):  # the client has given up
+            with suppress(OSError):  # the client has disconnected
                 self.send_response(status)
                 self.send_header("Content-Length", str(len(body)))
                 self.send_header("Location", issuer.url)

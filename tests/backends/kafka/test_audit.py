@@ -1,7 +1,6 @@
-"""The live audit: a sound topic passes, and each unsafe value is a finding that says what to do (S2, S3).
+"""The audit passes a safe topic, and reports each unsafe value with a fix (S2, S3).
 
-What cannot be had on the shared cluster without stopping a broker (racks, replicas out of sync, a small cluster) is
-planted: one answer of the real cluster is changed on its way to the audit.
+States that would require stopping or reconfiguring a broker are simulated by changing the cluster's responses.
 """
 
 from __future__ import annotations
@@ -29,10 +28,17 @@ from tests.support.installing import kafka_jars, program
 
 pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("kafka")]
 
-SOUND = {"retention.ms": "-1", "message.timestamp.type": "LogAppendTime", "max.message.bytes": "1100000"}
-LOSES, RISKS, UNSEEN = Severity.LOSES, Severity.RISKS, Severity.UNSEEN
+SAFE_CONFIGS = {
+    "min.insync.replicas": "2",
+    "retention.ms": "-1",
+    "message.timestamp.type": "LogAppendTime",
+    "max.message.bytes": "1100000",
+}
+LOSES = Severity.LOSES
+RISKS = Severity.RISKS
+UNSEEN = Severity.UNSEEN
 DEVELOPMENT = Durability.DEVELOPMENT
-OF_TOPICS = [
+UNSAFE_CONFIGS = [
     ({"min.insync.replicas": "1"}, LOSES),
     ({"unclean.leader.election.enable": "true"}, LOSES),
     ({"cleanup.policy": "compact"}, LOSES),
@@ -46,41 +52,68 @@ OF_TOPICS = [
 async def admin(settings: KafkaSettings) -> AsyncIterator[Admin]:
     async with open_admin(settings) as admin:
         await GroupTable(admin, settings).create()
-        yield admin
+        yield admin if settings.replication_factor == 3 else as_three_brokers(admin)
 
 
-class Planted:
-    """The questions to the real cluster; ``changed`` gets the answers to some of them, and what was asked about."""
+def as_three_brokers(admin: Admin) -> Admin:
+    """Make a single node look replicated, so that the audit reports only the problems that a test creates."""
+    replicated = {
+        "min.insync.replicas": "2",
+        "offsets.topic.replication.factor": "3",
+        "controller.quorum.voters": "1@a:1,2@b:1,3@c:1",
+    }
+
+    def with_three_replicas(partitions: Sequence[Partition] | None, topic: str) -> Sequence[Partition] | None:
+        return partitions and [replace(part, replicas=(1, 2, 3), in_sync=(1, 2, 3)) for part in partitions]
+
+    async def broker_settings(number: int) -> dict[str, str | None]:
+        return await admin.broker_settings(1) | replicated
+
+    patched = PatchedAdmin(
+        admin,
+        brokers=lambda real: THREE_RACKS,
+        partitions=with_three_replicas,
+        topic_settings=lambda real, topic: real if topic.startswith("audit-") else real | {"min.insync.replicas": "2"},
+    )
+    patched.broker_settings = broker_settings
+    return cast(Admin, patched)
+
+
+class PatchedAdmin:
+    """Wraps an admin client. Each function in `changed` maps a method's result and arguments to a new result."""
 
     def __init__(self, admin: Admin, **changed: Callable[..., Any]) -> None:
-        self._admin, self._changed = admin, changed
+        self._admin = admin
+        self._changed = changed
 
     def __getattr__(self, name: str) -> Any:
-        question = getattr(self._admin, name)
+        method = getattr(self._admin, name)
         if name not in self._changed:
-            return question
+            return method
 
-        async def answer(*about: Any, **options: Any) -> Any:
-            return self._changed[name](await question(*about, **options), *about)
+        async def respond(*arguments: Any, **options: Any) -> Any:
+            return self._changed[name](await method(*arguments, **options), *arguments)
 
-        return answer
+        return respond
 
     async def audit(self, settings: KafkaSettings, *topics: TopicSpec) -> Sequence[Finding]:
         return await audit(cast(Admin, self), settings, topics)
 
 
-async def topic_with(admin: Admin, *, replicas: int = 3, **configs: str) -> str:
+async def topic_with(admin: Admin, *, replicas: int | None = None, **configs: str) -> str:
     topic = f"audit-{uuid.uuid4()}"
-    await admin.create(NewTopic(topic, 3, replicas, topic_configs={**SOUND, **configs}))
+    await admin.create(
+        NewTopic(topic, 3, replicas or admin._settings.replication_factor, topic_configs={**SAFE_CONFIGS, **configs})
+    )
     await admin.wait_for_leaders(topic)
     return topic
 
 
 async def commit(settings: KafkaSettings, topic: str, group: str, offset: int, partitions: Sequence[int]) -> None:
     async with open_consumer(settings, group_id(topic, group)) as consumer:
-        places = [TopicPartition(topic, number) for number in partitions]
-        consumer.assign(places)
-        await consumer.commit(dict.fromkeys(places, offset))
+        parts = [TopicPartition(topic, number) for number in partitions]
+        consumer.assign(parts)
+        await consumer.commit(dict.fromkeys(parts, offset))
 
 
 async def write(settings: KafkaSettings, topic: str, count: int) -> None:
@@ -91,113 +124,121 @@ async def write(settings: KafkaSettings, topic: str, count: int) -> None:
 
 
 async def findings_on(admin: Admin, settings: KafkaSettings, *topics: TopicSpec) -> list[Finding]:
-    """Return what the audit says about these topics and their groups."""
+    """Return the findings for these topics and their groups."""
     found = await audit(admin, settings, topics)
     return [finding for finding in found if any(topic.name in finding.subject for topic in topics)]
 
 
-def in_short(findings: Sequence[Finding]) -> list[tuple[Severity, str, str]]:
-    return [(one.severity, one.setting, one.found) for one in findings]
+def summarize(findings: Sequence[Finding]) -> list[tuple[Severity, str, str]]:
+    return [(finding.severity, finding.setting, finding.found) for finding in findings]
 
 
 # --- topics -----------------------------------------------------------------------------------------------------------
 
 
-async def test_a_sound_topic_on_a_sound_cluster_has_nothing_to_be_said(admin: Admin, settings: KafkaSettings) -> None:
+async def test_a_safe_topic_on_a_safe_cluster_has_no_findings(admin: Admin, settings: KafkaSettings) -> None:
     topic = await topic_with(admin)
     await commit(settings, topic, "g", 0, range(3))
     assert await audit(admin, settings, [TopicSpec(topic, (GroupSpec("g"),))]) == []
     assert await audit(admin, settings, []) == []
 
 
-async def test_an_unsafe_setting_of_a_topic_is_its_finding_and_the_command_mends_it(
+async def test_an_unsafe_topic_config_is_reported_with_a_command_that_fixes_it(
     admin: Admin, settings: KafkaSettings
 ) -> None:
-    topics = [TopicSpec(await topic_with(admin, **change)) for change, _ in OF_TOPICS]
+    topics = [TopicSpec(await topic_with(admin, **change)) for change, _ in UNSAFE_CONFIGS]
 
     found = await findings_on(admin, settings, *topics)
 
-    expected = [(severity, *next(iter(change.items()))) for change, severity in OF_TOPICS]
-    assert in_short(found) == expected
-    mended = []
+    expected = [(severity, *next(iter(change.items()))) for change, severity in UNSAFE_CONFIGS]
+    assert summarize(found) == expected
+    fixed = []
     for topic, finding in zip(topics, found, strict=True):
         assert finding.fix.startswith("kafka-configs.sh --bootstrap-server 127.0.0.1:")
         command, _, change = finding.fix.partition(" --alter --add-config ")
         assert command.endswith(f"--entity-name {topic.name}")
-        mended.append(TopicSpec(await topic_with(admin, **dict([change.split("=")]))))
-    assert await findings_on(admin, settings, *mended) == []
+        fixed.append(TopicSpec(await topic_with(admin, **dict([change.split("=")]))))
+    assert await findings_on(admin, settings, *fixed) == []
 
 
-async def test_an_unsafe_setting_of_a_topic_of_reliamqs_own_is_a_finding(admin: Admin, settings: KafkaSettings) -> None:
+async def test_an_unsafe_config_of_an_internal_topic_is_reported(admin: Admin, settings: KafkaSettings) -> None:
     await create_delay_topic(admin, settings)
     unsafe = {
         GROUPS_TOPIC: {"min.insync.replicas": "1", "cleanup.policy": "compact,delete"},
         DELAYS_TOPIC: {"unclean.leader.election.enable": "true", "cleanup.policy": "compact", "retention.ms": "1000"},
     }
-    planted = Planted(admin, topic_settings=lambda values, name: {**values, **unsafe.get(name, {})})
-    found = {(one.subject, one.setting): one for one in await planted.audit(settings)}
+    patched = PatchedAdmin(admin, topic_settings=lambda values, name: {**values, **unsafe.get(name, {})})
+    found = {(finding.subject, finding.setting): finding for finding in await patched.audit(settings)}
     assert found.keys() == {(f"topic {topic}", setting) for topic, changes in unsafe.items() for setting in changes}
-    assert [one.setting for one in found.values() if one.severity is not LOSES] == ["retention.ms"]
+    assert [finding.setting for finding in found.values() if finding.severity is not LOSES] == ["retention.ms"]
 
 
-async def test_few_replicas_lose_whatever_min_insync_says_and_are_accepted_for_development(
+@pytest.mark.full
+async def test_too_few_replicas_are_reported_despite_min_insync_replicas_and_accepted_for_development(
     admin: Admin, settings: KafkaSettings
 ) -> None:
-    """min.insync.replicas is 2 on both, and Kafka does not keep to it on the first."""
-    alone, two = await topic_with(admin, replicas=1), await topic_with(admin, replicas=2)
-    found = await findings_on(admin, settings, TopicSpec(alone), TopicSpec(two))
-    assert in_short(found) == [
+    """min.insync.replicas is 2 on both topics, but Kafka ignores it on the topic with one replica."""
+    single = await topic_with(admin, replicas=1)
+    double = await topic_with(admin, replicas=2)
+    found = await findings_on(admin, settings, TopicSpec(single), TopicSpec(double))
+    assert summarize(found) == [
         (LOSES, "replicas", "1 (partitions 0, 1, 2)"),
         (RISKS, "replicas", "2 (partitions 0, 1, 2)"),
     ]
-    assert f'"topic": "{alone}", "partition": 0, "replicas": [1, 2, 3]' in found[0].fix
+    assert f'"topic": "{single}", "partition": 0, "replicas": [1, 2, 3]' in found[0].fix
 
-    (eased,) = await findings_on(admin, settings, TopicSpec(alone, durability=DEVELOPMENT))
-    assert eased.severity is RISKS
+    (milder,) = await findings_on(admin, settings, TopicSpec(single, durability=DEVELOPMENT))
+    assert milder.severity is RISKS
 
 
-async def test_a_missing_topic_is_named_and_not_made_by_asking(
+async def test_a_missing_topic_is_reported_and_not_auto_created(
     admin: Admin, settings: KafkaSettings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("reliamq_kafka.audit.audit.METADATA_DELAY_SECONDS", 0.5)
-    topic, asked = f"audit-{uuid.uuid4()}", list[MetadataRequest]()
+    topic = f"audit-{uuid.uuid4()}"
+    requests = list[MetadataRequest]()
     send = admin._client._send_request
 
-    async def listen(request: Any, node_id: int | None = None) -> Any:
-        asked.append(request) if isinstance(request, MetadataRequest) else None
+    async def record_request(request: Any, node_id: int | None = None) -> Any:
+        if isinstance(request, MetadataRequest):
+            requests.append(request)
         return await send(request, node_id)
 
-    admin._client._send_request = listen
+    admin._client._send_request = record_request
     found = await findings_on(admin, settings, TopicSpec(topic, (GroupSpec("g"),)), TopicSpec("größe"))
-    assert in_short(found) == [(RISKS, "topic", "missing"), (UNSEEN, "partitions", "could not be read")]
+    assert summarize(found) == [(RISKS, "topic", "missing"), (UNSEEN, "partitions", "could not be read")]
     assert "declare" in found[0].fix
-    assert "InvalidTopic" in found[1].fix  # a name that Kafka cannot have
-    naming = [one for one in asked if one._topics]
-    assert naming
-    assert all(one._allow_auto_topic_creation is False for one in naming)  # a broker may have auto-create on
+    assert "InvalidTopic" in found[1].fix  # an invalid topic name
+    with_topics = [request for request in requests if request._topics]
+    assert with_topics
+    assert all(
+        request._allow_auto_topic_creation is False for request in with_topics
+    )  # a broker may have auto-create on
 
 
 # --- groups -----------------------------------------------------------------------------------------------------------
 
 
-async def test_a_group_without_a_position_is_named(admin: Admin, settings: KafkaSettings) -> None:
-    """Nobody declared one of them.  The other was declared, and a partition was added: no worker may fail to start."""
-    topic, groups = await topic_with(admin), GroupTable(admin, settings)
+async def test_a_group_without_committed_offsets_is_reported(admin: Admin, settings: KafkaSettings) -> None:
+    """One group was never declared. The other lacks an offset on an added partition, which must not prevent startup."""
+    topic = await topic_with(admin)
+    groups = GroupTable(admin, settings)
     await groups.add([DeclaredGroup(topic, "declared", (0, 0), timedelta(days=7))], managed_topic=topic)
     await commit(settings, topic, "declared", 0, [0, 1])
-    asked = TopicSpec(topic, (GroupSpec("declared"), GroupSpec("undeclared")))
-    assert in_short(await findings_on(admin, settings, asked)) == [
+    spec = TopicSpec(topic, (GroupSpec("declared"), GroupSpec("undeclared")))
+    assert summarize(await findings_on(admin, settings, spec)) == [
         (RISKS, "position", "missing (partition 2)"),
         (LOSES, "position", "missing (partitions 0, 1, 2)"),
     ]
 
 
 @pytest.mark.soak
-async def test_a_group_whose_offsets_kafka_forgot_is_named_and_the_command_takes_it_out(
+async def test_a_group_with_expired_offsets_is_reported_with_a_command_that_removes_it(
     admin: Admin, settings: KafkaSettings
 ) -> None:
-    """S2: Kafka does not list it any more."""
-    topic, groups = await topic_with(admin), GroupTable(admin, settings)
+    """S2: Kafka no longer lists such a group."""
+    topic = await topic_with(admin)
+    groups = GroupTable(admin, settings)
     await groups.add([DeclaredGroup(topic, "forgotten", (0, 0, 0), timedelta(days=7))], managed_topic=topic)
     (finding,) = await findings_on(admin, settings, TopicSpec(topic))
     assert (finding.severity, finding.subject) == (RISKS, f"group forgotten@{topic}")
@@ -210,37 +251,38 @@ async def test_a_group_whose_offsets_kafka_forgot_is_named_and_the_command_takes
     assert await findings_on(admin, settings, TopicSpec(topic)) == []
 
 
-async def test_a_group_that_stands_outside_the_log_is_named_with_how_much_it_misses(
+async def test_an_offset_outside_the_log_is_reported_with_the_number_of_affected_messages(
     admin: Admin, settings: KafkaSettings
 ) -> None:
-    """Some messages were removed unread; others are gone that it had handled, as after an unclean election."""
+    """Unread messages were deleted on one partition. The others lost handled messages, as in an unclean election."""
     topic = await topic_with(admin)
     await commit(settings, topic, "g", 1, [0])
     await commit(settings, topic, "g", 7, [1, 2])
     await write(settings, topic, 5)
     await admin.delete_before(topic, {0: 4})
 
-    removed, cut_off = await findings_on(admin, settings, TopicSpec(topic, (GroupSpec("g"),)))
-    of_others = await findings_on(admin, settings, TopicSpec(topic))
+    removed, truncated = await findings_on(admin, settings, TopicSpec(topic, (GroupSpec("g"),)))
+    without_group = await findings_on(admin, settings, TopicSpec(topic))
 
-    assert in_short([removed, cut_off]) == [
+    assert summarize([removed, truncated]) == [
         (LOSES, "position", "3 messages before the start of the log (partition 0)"),
         (LOSES, "position", "14 messages beyond the end of the log (partitions 1, 2)"),
     ]
-    assert [one.severity for one in of_others] == [RISKS, RISKS]  # nobody may need the group any more
+    assert [finding.severity for finding in without_group] == [RISKS, RISKS]  # the group may no longer be in use
     assert f"--group 'g@{topic}' --topic {topic}:0 --reset-offsets --to-earliest" in removed.fix
-    assert f"--topic {topic}:1,2 --reset-offsets" in cut_off.fix
+    assert f"--topic {topic}:1,2 --reset-offsets" in truncated.fix
 
 
-async def test_a_group_that_goes_on_while_it_is_looked_at_is_within_the_log(
+async def test_a_group_that_commits_during_the_audit_is_not_reported(
     admin: Admin, settings: KafkaSettings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    topic, committed = await topic_with(admin), admin.commits
+    topic = await topic_with(admin)
+    committed = admin.commits
 
-    async def after_more_was_handled(*asked: Any) -> dict[int, int]:
+    async def after_more_was_handled(*arguments: Any) -> dict[int, int]:
         await write(settings, topic, 3)
         await commit(settings, topic, "g", 3, [0])
-        return await committed(*asked)
+        return await committed(*arguments)
 
     await commit(settings, topic, "g", 0, range(3))
     monkeypatch.setattr(admin, "commits", after_more_was_handled)
@@ -248,7 +290,7 @@ async def test_a_group_that_goes_on_while_it_is_looked_at_is_within_the_log(
     assert await findings_on(admin, settings, TopicSpec(topic)) == []
 
 
-# --- what may not be read ---------------------------------------------------------------------------------------------
+# --- unreadable resources ---------------------------------------------------------------------------------------------
 
 
 def fail(error: Exception) -> Callable[..., Any]:
@@ -258,20 +300,20 @@ def fail(error: Exception) -> Callable[..., Any]:
     return refuse
 
 
-async def test_what_may_not_be_read_is_unseen_and_no_pass(admin: Admin, settings: KafkaSettings) -> None:
+async def test_a_check_without_permission_is_reported_as_unseen(admin: Admin, settings: KafkaSettings) -> None:
     topic = await topic_with(admin)
     await commit(settings, topic, "g", 0, range(3))
-    planted = Planted(
+    patched = PatchedAdmin(
         admin,
         topic_settings=fail(errors.TopicAuthorizationFailedError()),
         broker_settings=fail(errors.ClusterAuthorizationFailedError()),
         commits=fail(errors.GroupAuthorizationFailedError()),
     )
 
-    found = await planted.audit(settings, TopicSpec(topic, (GroupSpec("g"),)))
+    found = await patched.audit(settings, TopicSpec(topic, (GroupSpec("g"),)))
 
-    assert {(one.severity, one.found) for one in found} == {(UNSEEN, "not permitted to be read")}
-    fixes = " ".join(one.fix for one in found)
+    assert {(finding.severity, finding.found) for finding in found} == {(UNSEEN, "not permitted to be read")}
+    fixes = " ".join(finding.fix for finding in found)
     for permission in (
         f"DescribeConfigs --topic '{topic}'",
         "DescribeConfigs --cluster",
@@ -280,70 +322,76 @@ async def test_what_may_not_be_read_is_unseen_and_no_pass(admin: Admin, settings
         assert f"--operation {permission}" in fixes
 
 
-async def test_a_broker_that_is_silent_is_unseen_and_the_others_are_judged(
+async def test_an_unresponsive_broker_is_reported_as_unseen_and_the_others_are_checked(
     admin: Admin, settings: KafkaSettings
 ) -> None:
     """S2"""
 
-    def answer(values: dict[str, str], number: int) -> dict[str, str | None]:
+    def respond(values: dict[str, str], number: int) -> dict[str, str | None]:
         if number == 2:
             raise BrokerUnavailable(settings.url, "no answer")
         return {**values, "auto.create.topics.enable": "true", "offsets.retention.minutes": None}
 
-    found = await Planted(admin, broker_settings=answer).audit(settings)
+    found = await PatchedAdmin(admin, broker_settings=respond).audit(settings)
 
-    assert [(one.severity, one.subject, one.found) for one in found] == [
+    assert [(finding.severity, finding.subject, finding.found) for finding in found] == [
         (UNSEEN, "broker 2", "could not be read"),
         (RISKS, "brokers 1, 3", "true"),
         (UNSEEN, "brokers", "not reported: offsets.retention.minutes"),
     ]
 
 
-# --- a cluster in another state ---------------------------------------------------------------------------------------
+# --- degraded or small clusters ---------------------------------------------------------------------------------------
 
-THREE = [Broker(1, "r1"), Broker(2, "r2"), Broker(3, "r3")]
-ONE_RACK = [replace(broker, rack="r1") for broker in THREE]
-CLOSED_ADDRESS = [replace(broker, rack=None) for broker in THREE]
-WHOLE = Partition(0, 1, (1, 2, 3), (1, 2, 3))
+THREE_RACKS = [Broker(1, "r1"), Broker(2, "r2"), Broker(3, "r3")]
+ONE_RACK = [replace(broker, rack="r1") for broker in THREE_RACKS]
+NO_RACKS = [replace(broker, rack=None) for broker in THREE_RACKS]
+HEALTHY = Partition(0, 1, (1, 2, 3), (1, 2, 3))
 
 
 @pytest.mark.parametrize(
     ("partition", "brokers", "expected"),
     [
-        (WHOLE, THREE, []),
-        (WHOLE, ONE_RACK, [(LOSES, "racks of replicas", "1")]),
-        (WHOLE, [*ONE_RACK[:2], THREE[2]], [(RISKS, "racks of replicas", "2")]),
-        (WHOLE, CLOSED_ADDRESS, [(RISKS, "broker.rack", "not configured (brokers 1, 2, 3)")]),  # racks are not guessed
-        (replace(WHOLE, in_sync=(1, 2)), THREE, [(RISKS, "replicas in sync", "2 of 3, without broker 3")]),
-        (replace(WHOLE, in_sync=(1,)), THREE, [(LOSES, "replicas in sync", "too few: 1 of 3, without broker 2, 3")]),
+        (HEALTHY, THREE_RACKS, []),
+        (HEALTHY, ONE_RACK, [(LOSES, "racks of replicas", "1")]),
+        (HEALTHY, [*ONE_RACK[:2], THREE_RACKS[2]], [(RISKS, "racks of replicas", "2")]),
+        (HEALTHY, NO_RACKS, [(RISKS, "broker.rack", "not configured (brokers 1, 2, 3)")]),  # racks are not guessed
+        (replace(HEALTHY, in_sync=(1, 2)), THREE_RACKS, [(RISKS, "replicas in sync", "2 of 3, without broker 3")]),
+        (
+            replace(HEALTHY, in_sync=(1,)),
+            THREE_RACKS,
+            [(LOSES, "replicas in sync", "too few: 1 of 3, without broker 2, 3")],
+        ),
         (
             Partition(0, -1, (1, 2, 3), (1, 2)),
-            THREE[:2],  # the third counts: a cluster that has lost one of three is no small one
+            THREE_RACKS[:2],  # a broker that is down still counts toward the size of the cluster
             [(LOSES, "leader", "none"), (RISKS, "replicas in sync", "2 of 3, without broker 3")],
         ),
         (
             Partition(0, 1, (1,), (1,)),
-            THREE[:1],
+            THREE_RACKS[:1],
             [(LOSES, "replicas", "1"), (LOSES, "brokers", "1")],
         ),
     ],
 )
-async def test_copies_that_one_accident_can_take_are_findings(
+async def test_replicas_that_a_single_failure_can_destroy_are_reported(
     admin: Admin, settings: KafkaSettings, partition: Partition, brokers: list[Broker], expected: list[Any]
 ) -> None:
     topic = await topic_with(admin)
-    planted = Planted(
+    patched = PatchedAdmin(
         admin,
         partitions=lambda real, name: [partition] if name == topic else None,
         brokers=lambda real: brokers,
         broker_settings=lambda real, number: real,
     )
-    found = await planted.audit(settings, TopicSpec(topic))
-    assert in_short(found) == expected
-    assert all(one.passing for one in found if one.setting in ("leader", "replicas in sync"))  # a start waits
+    found = await patched.audit(settings, TopicSpec(topic))
+    assert summarize(found) == expected
+    assert all(
+        finding.passing for finding in found if finding.setting in ("leader", "replicas in sync")
+    )  # startup waits
 
 
-async def test_an_unsafe_setting_of_a_broker_is_a_finding(admin: Admin, settings: KafkaSettings) -> None:
+async def test_an_unsafe_broker_config_is_reported(admin: Admin, settings: KafkaSettings) -> None:
     unsafe = {
         "unclean.leader.election.enable": ("true", RISKS, "--entity-type brokers --entity-default --alter"),
         "auto.create.topics.enable": ("true", RISKS, "auto.create.topics.enable=false in each"),
@@ -353,15 +401,17 @@ async def test_an_unsafe_setting_of_a_broker_is_a_finding(admin: Admin, settings
         "controller.quorum.voters": ("1@a:1", LOSES, "three controllers"),
     }
     changed = {setting: value for setting, (value, _, _) in unsafe.items()}
-    planted = Planted(
+    patched = PatchedAdmin(
         admin,
         broker_settings=lambda values, number: {**values, **changed} if number == 2 else values,
-        partition_counts=lambda real, names: {},  # Kafka has yet to make __consumer_offsets
+        partition_counts=lambda real, names: {},  # Kafka has not yet created __consumer_offsets
     )
 
-    found = await planted.audit(settings, TopicSpec(await topic_with(admin)))
+    found = await patched.audit(settings, TopicSpec(await topic_with(admin)))
 
-    assert {one.setting: one.severity for one in found} == {name: severity for name, (_, severity, _) in unsafe.items()}
-    for one in found:
-        assert one.subject in ("broker 2", "controllers")
-        assert unsafe[one.setting][2] in one.fix
+    assert {finding.setting: finding.severity for finding in found} == {
+        name: severity for name, (_, severity, _) in unsafe.items()
+    }
+    for finding in found:
+        assert finding.subject in ("broker 2", "controllers")
+        assert unsafe[finding.setting][2] in finding.fix

@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("kafka")]
 
 
 async def test_a_late_lower_value_is_not_the_record_that_compaction_keeps(kafka: KafkaCluster) -> None:
-    backend = KafkaBackend(kafka.url)
+    backend = KafkaBackend(kafka.url, kafka.options)
     topic = f"test-{uuid.uuid4()}"
     groups = [(topic, "g"), (topic, "other")]
 

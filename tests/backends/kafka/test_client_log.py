@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from contextlib import suppress
+from types import SimpleNamespace
 
 import pytest
 
@@ -31,14 +32,16 @@ def client_lines(caplog: pytest.LogCaptureFixture) -> list[str]:
 async def test_a_repeated_error_is_logged_once_a_minute_with_the_number_of_suppressed_lines(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(repeated_log, "REPEAT_SECONDS", 0)
-    await fail_to_connect(1)
+    now = 0.0
+    monkeypatch.setattr(repeated_log, "time", SimpleNamespace(monotonic=lambda: now))
+    monkeypatch.setattr(repeated_log._FILTER, "_repeats", {})
 
-    monkeypatch.setattr(repeated_log, "REPEAT_SECONDS", 3600)
+    await fail_to_connect(1)
+    now = 59.0
     await fail_to_connect(20)
     assert len(client_lines(caplog)) == 1
 
-    monkeypatch.setattr(repeated_log, "REPEAT_SECONDS", 0)
+    now = 60.0
     await fail_to_connect(1)
     assert client_lines(caplog)[1].endswith("(20 similar lines were suppressed)")
 

@@ -18,6 +18,7 @@ from reliamq_kafka.wire.admin import Admin, Log, open_admin
 from reliamq_kafka.wire.consumers import open_consumer
 from reliamq_kafka.wire.partition_queue import CODECS
 from tests.backends.kafka.conftest import create_topic, message
+from tests.support.timeouts import TIMEOUT_SECONDS
 
 pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("kafka")]
 LIMIT = 100_000
@@ -25,7 +26,7 @@ LIMIT = 100_000
 
 async def publish(settings: KafkaSettings, compression: str, messages: list[Message]) -> list[Outcome]:
     async with open_publisher(settings.model_copy(update={"compression": compression})) as publisher:
-        return list(await publisher.send(messages, deadline=time.monotonic() + 60))
+        return list(await publisher.send(messages, deadline=time.monotonic() + TIMEOUT_SECONDS))
 
 
 async def only_log(admin: Admin, topic: str) -> Log:

@@ -1,31 +1,53 @@
-"""Kafka, three brokers on three racks, keeps every promise."""
+"""Runs the conformance suite on Kafka."""
 
 from collections.abc import Iterator
 from pathlib import Path
+from urllib.parse import urlencode
 
 import pytest
 
 from reliamq.backends import open_backend
-from reliamq.testing.conformance import *  # noqa: F403  # the kit's tests
+from reliamq.testing.conformance import *  # noqa: F403  # the suite's tests
+from reliamq.testing.conformance import restoring
 from reliamq.testing.harness import MakeBackend
 from reliamq.testing.proxy import Proxy
 from tests.support.servers.kafka import KafkaCluster
 from tests.support.servers.restorable_kafka import RestorableKafka, run_restorable_kafka
 
 pytestmark = pytest.mark.xdist_group("kafka")
-QUICK = "session_timeout_seconds=6"
-"""The partitions of a killed process go to another member as soon as Kafka allows."""
+
+
+@pytest.mark.full
+@pytest.mark.anyio
+@pytest.mark.promise("S5")
+async def test_a_running_member_skips_nothing_after_the_broker_went_back_in_time(restorable_broker) -> None:
+    """Replaces the suite's test, to move it to a later tier on Kafka only. It starts a broker twice."""
+    await restoring.test_a_running_member_skips_nothing_after_the_broker_went_back_in_time(restorable_broker)
+
+
+def query_for(kafka: KafkaCluster) -> str:
+    """Use the shortest session that Kafka allows, so that the partitions of a killed process are reassigned soon."""
+    return urlencode({**kafka.options, "session_timeout_seconds": 6})
 
 
 @pytest.fixture
-def make_backend(kafka: KafkaCluster, request: pytest.FixtureRequest) -> MakeBackend:
+def _no_metadata_delay(kafka: KafkaCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Do not wait for a missing topic to reach other brokers if there are none."""
+    if kafka.broker_count == 1:
+        for module in ("catalog.tables", "audit.audit", "status"):
+            monkeypatch.setattr(f"reliamq_kafka.{module}.METADATA_DELAY_SECONDS", 0.0)
+
+
+@pytest.fixture
+def make_backend(kafka: KafkaCluster, request: pytest.FixtureRequest, _no_metadata_delay: None) -> MakeBackend:
     trim_seconds = 0.5 if "retention" in request.node.name else 60  # trimming costs the cluster many requests
-    return lambda: open_backend(kafka.url, {"kafka": {"partitions": 4, "trim_interval_seconds": trim_seconds}})
+    options = {**kafka.options, "partitions": 4, "trim_interval_seconds": trim_seconds}
+    return lambda: open_backend(kafka.url, {"kafka": options})
 
 
 @pytest.fixture
 def backend_url(kafka: KafkaCluster) -> str:
-    return f"{kafka.url}?{QUICK}"
+    return f"{kafka.url}?{query_for(kafka)}"
 
 
 @pytest.fixture
@@ -37,4 +59,6 @@ def restorable_broker(tmp_path: Path) -> Iterator[RestorableKafka]:
 @pytest.fixture
 def kit_proxy(kafka: KafkaCluster) -> Proxy:
     """Kafka tells its clients where to connect, so the proxy listens on the ports that one listener advertises."""
-    return Proxy(f"{kafka.proxied_url}?{QUICK}", {ports.proxied: f"127.0.0.1:{ports.behind}" for ports in kafka.ports})
+    return Proxy(
+        f"{kafka.proxied_url}?{query_for(kafka)}", {ports.proxied: f"127.0.0.1:{ports.behind}" for ports in kafka.ports}
+    )

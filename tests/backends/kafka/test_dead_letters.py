@@ -1,4 +1,4 @@
-"""Given-up messages rest on a real cluster unchanged, and only on purpose they go (C5)."""
+"""Dead letters are stored unchanged, and stay until they are removed explicitly (C5)."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ from reliamq_kafka.settings import KafkaSettings, read_settings
 from reliamq_kafka.wire.admin import open_admin
 from tests.backends.kafka.conftest import message
 from tests.support.servers.closed_port import CLOSED_ADDRESS
+from tests.support.timeouts import TIMEOUT_SECONDS
 
 pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("kafka")]
 
@@ -30,23 +31,25 @@ def topic() -> str:
     return f"test-{uuid.uuid4()}"
 
 
-def dead(message: Message, **fields: Any) -> DeadLetterRecord:
+def dead_letter(message: Message, **fields: Any) -> DeadLetterRecord:
     values: dict[str, Any] = {"group": "g", "handler": "module.handler", "reason": "ValueError: no"}
     values |= {"traceback": "Traceback …\n", "attempts": 3, "died_at": datetime.now(UTC), "position": "2/17"}
     return DeadLetterRecord(message, **(values | fields))
 
 
 async def add(dead_letters: KafkaDeadLetters, *records: DeadLetterRecord) -> None:
-    outcomes = await dead_letters.add(records, deadline=time.monotonic() + 20)
+    outcomes = await dead_letters.add(records, deadline=time.monotonic() + TIMEOUT_SECONDS)
     assert outcomes == [Confirmation(record.message.id, outcomes[n].position) for n, record in enumerate(records)]
 
 
-def plain(records: Sequence[DeadLetterRecord]) -> list[DeadLetterRecord]:
-    """With headers that compare."""
-    return [replace(one, message=replace(one.message, headers=dict(one.message.headers))) for one in records]
+def comparable(records: Sequence[DeadLetterRecord]) -> list[DeadLetterRecord]:
+    """Convert the headers to dictionaries, so that records can be compared."""
+    return [
+        replace(record, message=replace(record.message, headers=dict(record.message.headers))) for record in records
+    ]
 
 
-async def test_a_dead_letter_is_the_original_unchanged_and_says_why(settings: KafkaSettings, topic: str) -> None:
+async def test_a_dead_letter_keeps_the_original_message_and_the_reason(settings: KafkaSettings, topic: str) -> None:
     headers = {"plain": "ü", "ce_id": "mine", "content-type": "x", "reliamq_key": "y", "reliamq_handler": "z"}
     originals = [
         message(topic, "with everything", "k", headers=headers, sequence=9, only_group="g", content_type="text/plain"),
@@ -54,21 +57,24 @@ async def test_a_dead_letter_is_the_original_unchanged_and_says_why(settings: Ka
         replace(message(topic, "empty key"), key=b""),
         message(topic, "no key", None, id='an "id" with / and @ and ü'),
     ]
-    records = [dead(each, handler="", traceback="", position="") for each in originals]
+    records = [dead_letter(original, handler="", traceback="", position="") for original in originals]
     async with open_dead_letters(settings) as dead_letters:
         await add(dead_letters, *records)
 
     async with open_dead_letters(settings) as dead_letters:
         found = await dead_letters.find(topic=topic)
-        assert plain(found) == records
+        assert comparable(found) == records
         assert await dead_letters.remove(found) == len(records)
 
 
-async def test_as_large_as_a_message_can_be_it_is_stored_with_why_it_died(settings: KafkaSettings, topic: str) -> None:
-    large, small = message(topic, "x" * 3_000_000), message(topic, "small")
-    endless = dead(large, reason="r" * 1_000_000, traceback="t" * 1_000_000 + "the end")
+async def test_a_large_message_is_stored_with_a_truncated_reason_and_traceback(
+    settings: KafkaSettings, topic: str
+) -> None:
+    large = message(topic, "x" * 3_000_000)
+    small = message(topic, "small")
+    oversized = dead_letter(large, reason="r" * 1_000_000, traceback="t" * 1_000_000 + "the end")
     async with open_dead_letters(settings) as dead_letters:
-        await add(dead_letters, endless, dead(small))
+        await add(dead_letters, oversized, dead_letter(small))
 
         first, second = found = await dead_letters.find(topic=topic)
         assert (first.message.body, second.message.body) == (large.body, small.body)
@@ -77,42 +83,50 @@ async def test_as_large_as_a_message_can_be_it_is_stored_with_why_it_died(settin
         assert await dead_letters.remove(found) == 2
 
 
-async def test_what_cannot_be_written_is_rejected_alone(settings: KafkaSettings, topic: str) -> None:
+async def test_an_unencodable_dead_letter_does_not_affect_the_rest_of_its_batch(
+    settings: KafkaSettings, topic: str
+) -> None:
     async with open_dead_letters(settings) as dead_letters:
-        records = [dead(message(topic, "a")), dead(message(topic, "b"), handler="\ud800"), dead(message(topic, "c"))]
-        outcomes = await dead_letters.add(records, deadline=time.monotonic() + 20)
+        records = [
+            dead_letter(message(topic, "a")),
+            dead_letter(message(topic, "b"), handler="\ud800"),
+            dead_letter(message(topic, "c")),
+        ]
+        outcomes = await dead_letters.add(records, deadline=time.monotonic() + TIMEOUT_SECONDS)
 
-        assert [type(one) for one in outcomes] == [Confirmation, Rejection, Confirmation]
+        assert [type(outcome) for outcome in outcomes] == [Confirmation, Rejection, Confirmation]
         assert getattr(outcomes[1], "reason", None) is RejectionReason.INVALID
         found = await dead_letters.find(topic=topic)
-        assert [one.message.body for one in found] == [b"a", b"c"]
+        assert [record.message.body for record in found] == [b"a", b"c"]
         await dead_letters.remove(found)
 
 
-async def test_one_that_is_put_while_another_is_removed_stays(settings: KafkaSettings, topic: str) -> None:
-    """Two processes: what the one has read before it removes, the other changes."""
-    first = dead(message(topic, "m"))
+async def test_a_dead_letter_that_is_added_again_during_its_removal_is_kept(
+    settings: KafkaSettings, topic: str
+) -> None:
+    """A second process writes between the first process's read and its removal."""
+    first = dead_letter(message(topic, "m"))
     again = replace(first, died_at=first.died_at + timedelta(seconds=1), reason="again")
-    async with open_dead_letters(settings) as one, open_dead_letters(settings) as other:
-        await add(one, first)
-        removing = one._writer.remove
+    async with open_dead_letters(settings) as remover, open_dead_letters(settings) as other:
+        await add(remover, first)
+        removing = remover._writer.remove
 
-        async def late(keys: Sequence[bytes]) -> None:
+        async def add_then_remove(keys: Sequence[bytes]) -> None:
             await add(other, again)
             await removing(keys)
 
-        one._writer.remove = late  # type: ignore[method-assign]
-        assert await one.remove([first]) == 1
-        one._writer.remove = removing  # type: ignore[method-assign]
+        remover._writer.remove = add_then_remove  # type: ignore[method-assign]
+        assert await remover.remove([first]) == 1
+        remover._writer.remove = removing  # type: ignore[method-assign]
 
         assert await other.find(topic=topic) == [again]
-        assert await one.remove([again]) == 1
+        assert await remover.remove([again]) == 1
 
 
-async def test_removing_the_last_of_several_deaths_brings_none_of_the_others_back(
+async def test_removing_the_latest_version_does_not_restore_an_earlier_version(
     settings: KafkaSettings, topic: str
 ) -> None:
-    first = dead(message(topic, "m"))
+    first = dead_letter(message(topic, "m"))
     again = replace(first, died_at=first.died_at + timedelta(seconds=1))
     async with open_dead_letters(settings) as dead_letters:
         await add(dead_letters, first, again)
@@ -123,11 +137,9 @@ async def test_removing_the_last_of_several_deaths_brings_none_of_the_others_bac
         assert await dead_letters.find(topic=topic) == []
 
 
-async def test_by_a_deadline_that_has_passed_each_has_an_outcome_all_the_same(
-    settings: KafkaSettings, topic: str
-) -> None:
+async def test_adding_after_the_deadline_returns_an_outcome(settings: KafkaSettings, topic: str) -> None:
     async with open_dead_letters(settings) as dead_letters:
-        record = dead(message(topic, "m"))
+        record = dead_letter(message(topic, "m"))
         (outcome,) = await dead_letters.add([record], deadline=time.monotonic() - 1)
         assert not isinstance(outcome, Confirmation)
         await add(dead_letters, record)
@@ -135,35 +147,35 @@ async def test_by_a_deadline_that_has_passed_each_has_an_outcome_all_the_same(
         assert await dead_letters.remove([record]) == 1
 
 
-async def test_what_somebody_else_wrote_there_is_said_and_keeps_no_dead_letter_out_of_reach(
+async def test_external_records_in_the_dead_letter_topic_are_logged_and_skipped(
     settings: KafkaSettings, topic: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    named = json.dumps([topic, "g", "somebody's", datetime.now(UTC).isoformat()]).encode()
-    foreign = [Row(key, b"{}", [("ce_id", b"1")]) for key in (b"order-7", b"[[], 2, 3, 4]", b"\xff", named)]
-    record = dead(message(topic, "m"))
+    named = json.dumps([topic, "g", "external", datetime.now(UTC).isoformat()]).encode()
+    external = [Row(key, b"{}", [("ce_id", b"1")]) for key in (b"order-7", b"[[], 2, 3, 4]", b"\xff", named)]
+    record = dead_letter(message(topic, "m"))
     async with open_dead_letters(settings) as dead_letters:
-        await dead_letters._writer.put(foreign)
+        await dead_letters._writer.put(external)
         await add(dead_letters, record)
 
         assert await dead_letters.find(topic=topic) == [record]
-        assert caplog.text.count("which reliamq did not write") == len(foreign)
+        assert caplog.text.count("which reliamq did not write") == len(external)
         assert await dead_letters.find(topic=topic, limit=1) == [record]
         assert await dead_letters.remove([record]) == 1
-        await dead_letters._writer.remove([row.key for row in foreign])
+        await dead_letters._writer.remove([row.key for row in external])
 
 
-async def test_they_are_on_three_brokers_and_do_not_expire(settings: KafkaSettings) -> None:
+async def test_the_dead_letter_topic_is_replicated_and_does_not_expire(settings: KafkaSettings) -> None:
     async with open_dead_letters(settings), open_admin(settings) as admin:
         (partition,) = await admin.partitions(DEAD_LETTERS_TOPIC) or []
         live = await admin.topic_settings(DEAD_LETTERS_TOPIC)
 
-    assert len(partition.replicas) == 3
-    assert (live["cleanup.policy"], live["min.insync.replicas"]) == ("compact", "2")
+    assert len(partition.replicas) == settings.replication_factor
+    assert (live["cleanup.policy"], live["min.insync.replicas"]) == ("compact", str(settings.min_insync_replicas))
     assert live["unclean.leader.election.enable"] == "false"
 
 
-async def test_a_cluster_that_cannot_be_reached_is_unavailable() -> None:
-    nowhere = read_settings(f"kafka://{CLOSED_ADDRESS}", {"request_timeout_seconds": 1})
+async def test_an_unreachable_cluster_raises_broker_unavailable() -> None:
+    unreachable = read_settings(f"kafka://{CLOSED_ADDRESS}", {"request_timeout_seconds": 1})
     with pytest.raises(BrokerUnavailable):
-        async with open_dead_letters(nowhere):
+        async with open_dead_letters(unreachable):
             pass

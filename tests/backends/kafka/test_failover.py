@@ -1,9 +1,8 @@
-"""A silent broker holds up no client for a request timeout, which these tests set longer than they wait."""
+"""Clients do not wait for an unresponsive broker. The request timeout is longer than these tests wait."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from contextlib import ExitStack
+from collections.abc import Sequence
 
 import anyio
 import pytest
@@ -17,32 +16,26 @@ from tests.backends.kafka.conftest import create_topic, message
 from tests.backends.kafka.test_network import send_until_confirmed
 from tests.support.servers.kafka import KafkaCluster
 from tests.support.servers.proxy import Proxy
+from tests.support.timeouts import TIMEOUT_SECONDS
 
-pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("kafka")]
+pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("kafka"), pytest.mark.full]
 
 NEVER_TIMING_OUT = {"request_timeout_seconds": 300}
-WAIT_SECONDS = 60
 
 
-@pytest.fixture
-def proxies(kafka: KafkaCluster) -> Iterator[Sequence[Proxy]]:
-    with ExitStack() as stack:
-        yield [stack.enter_context(Proxy(ports.proxied, ports.behind)) for ports in kafka.ports]
-
-
-async def test_an_admin_client_starts_and_gets_answers_while_only_one_broker_responds(
+async def test_an_admin_client_works_while_only_one_broker_responds(
     kafka: KafkaCluster, proxies: Sequence[Proxy]
 ) -> None:
     for proxy in proxies[1:]:
         proxy.blackhole()
 
-    with anyio.fail_after(WAIT_SECONDS):
+    with anyio.fail_after(TIMEOUT_SECONDS):
         async with open_admin(read_settings(kafka.proxied_url, NEVER_TIMING_OUT)) as admin:
             for _ in range(10):
                 assert await admin.brokers()
 
 
-async def test_connecting_to_a_silent_broker_does_not_hold_up_the_partitions_of_others(
+async def test_connecting_to_an_unresponsive_broker_does_not_block_other_partitions(
     kafka: KafkaCluster, settings: KafkaSettings, proxies: Sequence[Proxy]
 ) -> None:
     topic = await create_topic(settings, each_on_one_broker=True)
@@ -50,7 +43,7 @@ async def test_connecting_to_a_silent_broker_does_not_hold_up_the_partitions_of_
     others = [TopicPartition(topic, 1), TopicPartition(topic, 2)]
     proxies[0].blackhole()
 
-    with anyio.fail_after(WAIT_SECONDS):
+    with anyio.fail_after(TIMEOUT_SECONDS):
         async with open_consumer(read_settings(kafka.proxied_url, NEVER_TIMING_OUT)) as consumer:
             consumer.assign([silent, *others])
             assert [await consumer.position(partition) for partition in others] == [0, 0]
@@ -71,6 +64,6 @@ async def test_a_publisher_leaves_a_frozen_broker_when_the_cluster_has_fenced_it
 
         frozen.pause()
         try:
-            await send_until_confirmed(publisher, [message(topic, "during", key) for key in keys], WAIT_SECONDS)
+            await send_until_confirmed(publisher, [message(topic, "during", key) for key in keys])
         finally:
             frozen.resume()

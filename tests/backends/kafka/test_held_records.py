@@ -34,9 +34,9 @@ class Consumer:
         self.is_done = False
         self._schemas = {b"known"}
 
-        foreign = Foreign(self._read, plain=True, is_prepared=self._is_prepared, prepare=self._prepare)
+        reader = Foreign(self._read, plain=True, is_prepared=self._is_prepared, prepare=self._prepare)
         admin: Any = SimpleNamespace(commits=self._commits)
-        self.member = ExternalMembership(admin, read_settings("kafka://127.0.0.1:1", {}), "t", "g", foreign)
+        self.member = ExternalMembership(admin, read_settings("kafka://127.0.0.1:1", {}), "t", "g", reader)
         self.member.windows |= {number: self.member._new_window(number, Progress(0, 0, 0)) for number in LOGS}
 
     async def _commits(self, *arguments: object) -> dict[int, tuple[int, str]]:
@@ -103,7 +103,7 @@ async def consumer(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Consumer]:
     assert fake.waiting == 0
 
 
-async def test_only_the_rest_of_its_partition_waits(consumer: Consumer) -> None:
+async def test_a_missing_schema_blocks_only_the_rest_of_its_partition(consumer: Consumer) -> None:
     assert (consumer.keys(0), consumer.member.windows[0].position, consumer.should_fetch[0]) == (b"a", 1, False)
 
 

@@ -1,4 +1,4 @@
-"""A member's place in its group: what must not have it leave too early, or stay for ever (C2, C8)."""
+"""Consumer group membership: joining, committing, rebalancing and leaving (C2, C8)."""
 
 from __future__ import annotations
 
@@ -37,42 +37,45 @@ from reliamq_kafka.wire import group_consumers, private
 from reliamq_kafka.wire.admin import Admin, group_id, open_admin
 from reliamq_kafka.wire.consumers import open_consumer
 from reliamq_kafka.wire.progress import Progress, encode
-from tests.backends.kafka.conftest import PARTITIONS, create_topic, log_of, message
+from tests.backends.kafka.conftest import PARTITIONS, create_topic, delete_topic, log_of, message, wait_for_partitions
 from tests.support.servers.kafka import KafkaCluster
+from tests.support.timeouts import TIMEOUT_SECONDS
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("kafka")]
-LEASE = timedelta(seconds=30)
+LEASE = timedelta(minutes=5)
 
 
 @pytest.fixture
 def backend(kafka: KafkaCluster, monkeypatch: pytest.MonkeyPatch) -> KafkaBackend:
     monkeypatch.setattr(group_consumers, "METADATA_MAX_AGE_SECONDS", 1)
-    return KafkaBackend(kafka.url, {"request_timeout_seconds": 5})
+    return KafkaBackend(kafka.url, kafka.options)
 
 
 async def publish(settings: KafkaSettings, topic: str, count: int) -> None:
     async with open_publisher(settings) as publisher:
         messages = [message(topic, str(number), f"key {number}") for number in range(count)]
-        outcomes = await publisher.send(messages, deadline=time.monotonic() + 20)
-    assert {type(one) for one in outcomes} == {Confirmation}
+        outcomes = await publisher.send(messages, deadline=time.monotonic() + TIMEOUT_SECONDS)
+    assert {type(outcome) for outcome in outcomes} == {Confirmation}
 
 
 async def receive(subscription: Subscription, count: int) -> list[Delivery]:
     received: list[Delivery] = []
-    async with asyncio.timeout(40):
+    async with asyncio.timeout(TIMEOUT_SECONDS):
         while len(received) < count:
             received += await subscription.receive(count, max_bytes=10**6, wait=timedelta(seconds=5))
     return received
 
 
-async def test_a_member_does_not_leave_while_its_commit_is_not_answered(
+@pytest.mark.full
+async def test_a_consumer_does_not_leave_while_its_commit_is_in_flight(
     backend: KafkaBackend, settings: KafkaSettings, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """C2: nobody receives meanwhile, as when all that a worker may hold is being settled."""
+    """C2: `receive` is not called meanwhile, as in a worker that is settling all its prefetched messages."""
     monkeypatch.setattr("reliamq.parts.presence.IDLE_SECONDS", 0.5)
     commit = AIOKafkaConsumer.commit
 
-    async def answered_late(self: AIOKafkaConsumer, offsets: Any = None) -> None:
+    async def slow_commit(self: AIOKafkaConsumer, offsets: Any = None) -> None:
         await asyncio.sleep(1.5)
         await commit(self, offsets)
 
@@ -81,52 +84,55 @@ async def test_a_member_does_not_leave_while_its_commit_is_not_answered(
     async with backend.subscription(topic, "g", lease=LEASE) as subscription:
         deliveries = await receive(subscription, 10)
         assert all(subscription.may_start(delivery) for delivery in deliveries)
-        monkeypatch.setattr(AIOKafkaConsumer, "commit", answered_late)
+        monkeypatch.setattr(AIOKafkaConsumer, "commit", slow_commit)
 
         late = await subscription.settle([Ack(delivery) for delivery in deliveries])
 
         assert late == []
-        assert not subscription._membership.rebalancing, "it leaves"
+        assert not subscription._membership.rebalancing, "the consumer is leaving"
 
 
 @pytest.mark.soak
-async def test_a_partition_without_a_leader_holds_up_no_other_and_is_there_when_it_has_one(
+async def test_a_leaderless_partition_blocks_no_other_and_resumes_with_its_leader(
     breakable_kafka: KafkaCluster, backend: KafkaBackend, settings: KafkaSettings
 ) -> None:
-    """C1: whoever joined while a partition had none got nothing, and left again."""
+    """C1: the consumer joins while the partition has no leader."""
     topic = await create_topic(settings, each_on_one_broker=True)
     await publish(settings, topic, 30)
     lengths = [len(part) for part in await log_of(settings, topic)]
     breakable_kafka.brokers[0].kill()
-    async with open_admin(settings) as admin, asyncio.timeout(40):
-        while (await admin.partitions(topic) or [])[0].leader >= 0:
-            await asyncio.sleep(0.2)
+    async with open_admin(settings) as admin:
+
+        async def is_leaderless() -> bool:
+            return 0 not in await admin.online_partitions(topic)
+
+        await eventually(is_leaderless)
     async with backend.subscription(topic, "g", lease=LEASE) as subscription:
         others = await receive(subscription, sum(lengths[1:]))
         assert {delivery.position.partition("/")[0] for delivery in others} == {"1", "2"}
-        assert await subscription.settle([Ack(one) for one in others]) == []
+        assert await subscription.settle([Ack(delivery) for delivery in others]) == []
 
         breakable_kafka.brokers[0].start()
         late = await receive(subscription, lengths[0])
         assert {delivery.position.partition("/")[0] for delivery in late} == {"0"}
-        assert await subscription.settle([Ack(one) for one in late]) == []
+        assert await subscription.settle([Ack(delivery) for delivery in late]) == []
 
 
-async def test_a_stale_first_answer_of_a_new_coordinator_is_not_taken_for_a_restore(
+async def test_a_stale_first_response_of_a_new_coordinator_is_not_mistaken_for_a_restore(
     kafka, settings, topic, monkeypatch, caplog
 ):
     read_commits = Admin.commits
     group = group_id(topic, "g")
     async with open_admin(settings) as admin:
-        stale_answers = [await admin.commits(group, topic, range(PARTITIONS))]
+        stale_responses = [await admin.commits(group, topic, range(PARTITIONS))]
 
     async def stale_at_first(admin, name, *arguments):
-        if name == group and stale_answers:
-            return stale_answers.pop()
+        if name == group and stale_responses:
+            return stale_responses.pop()
         return await read_commits(admin, name, *arguments)
 
     await publish(settings, topic, 10)
-    async with KafkaBackend(kafka.url).subscription(topic, "g", lease=LEASE) as subscription:
+    async with KafkaBackend(kafka.url, kafka.options).subscription(topic, "g", lease=LEASE) as subscription:
         *others, last = await receive(subscription, 10)
         await subscription.settle([Ack(delivery) for delivery in others])
 
@@ -134,7 +140,7 @@ async def test_a_stale_first_answer_of_a_new_coordinator_is_not_taken_for_a_rest
         private.coordinator_connection(subscription._membership.commits.consumer).close()
         await subscription.settle([Ack(last)])
 
-    assert not stale_answers
+    assert not stale_responses
     assert "changed while disconnected" not in caplog.text
 
 
@@ -158,9 +164,7 @@ async def test_failovers_of_leaders_and_coordinators_repeat_no_message_and_repor
 
     async def publish_and_wait(total: int) -> None:
         await publish(settings, topic, 30)
-        async with asyncio.timeout(120):
-            while len(set(handled)) < total:
-                await asyncio.sleep(0.1)
+        await eventually(lambda: len(set(handled)) >= total, 120)
 
     async with backend.subscription(topic, "g", lease=LEASE) as subscription, asyncio.TaskGroup() as tasks:
         consuming = tasks.create_task(consume(subscription))
@@ -178,21 +182,21 @@ async def test_failovers_of_leaders_and_coordinators_repeat_no_message_and_repor
 
 
 @pytest.mark.parametrize(
-    ("offset", "said"),
+    ("offset", "progress"),
     [
-        pytest.param(1, Progress(1, 50, 50, [1]), id="of a log that was longer"),
-        pytest.param(1, Progress(2, 3, 3), id="for another offset, as by a mirror of the cluster"),
+        pytest.param(1, Progress(1, 50, 50, [1]), id="from a longer log"),
+        pytest.param(1, Progress(2, 3, 3), id="for another offset, as after mirroring"),
     ],
 )
-async def test_a_position_that_says_more_than_is_true_skips_nothing(
-    backend: KafkaBackend, settings: KafkaSettings, topic: str, offset: int, said: Progress
+async def test_inconsistent_commit_metadata_skips_no_message(
+    backend: KafkaBackend, settings: KafkaSettings, topic: str, offset: int, progress: Progress
 ) -> None:
     """C1"""
     await publish(settings, topic, 30)
     async with open_consumer(settings, group_id(topic, "g")) as consumer:
         parts = [TopicPartition(topic, number) for number in range(PARTITIONS)]
         consumer.assign(parts)
-        await consumer.commit(dict.fromkeys(parts, OffsetAndMetadata(offset, encode(said))))
+        await consumer.commit(dict.fromkeys(parts, OffsetAndMetadata(offset, encode(progress))))
     async with backend.subscription(topic, "g", lease=LEASE) as subscription:
         received = await receive(subscription, 30 - PARTITIONS * offset)
     assert len({delivery.message.id for delivery in received}) == 30 - PARTITIONS * offset
@@ -223,20 +227,19 @@ async def test_messages_published_after_a_takeover_are_not_treated_as_redelivere
         assert not any(await handle_all(subscription))
 
 
-async def test_a_topic_that_is_made_anew_under_an_idle_worker_is_read_from_its_beginning_by_the_next(
+@pytest.mark.full
+async def test_a_topic_recreated_under_an_idle_consumer_is_read_from_the_start_by_the_next_consumer(
     backend: KafkaBackend, settings: KafkaSettings, topic: str
 ) -> None:
-    """C1: what the worker commits at its end is where the new log stands, and not where the old one did."""
+    """C1: the final commit must have the offsets of the new log."""
     await publish(settings, topic, 30)
     subscription: Any
     async with backend.subscription(topic, "g", lease=LEASE) as subscription, open_admin(settings) as admin:
         await subscription.settle([Ack(delivery) for delivery in await receive(subscription, 30)])
-        await admin._client.delete_topics([topic])
-        async with asyncio.timeout(60):
-            while await admin.partitions(topic) is not None:
-                await asyncio.sleep(0.1)
-            await admin.create(NewTopic(topic, PARTITIONS, 3))
-            await admin.wait_for_leaders(topic)
+        await delete_topic(admin, topic)
+        await admin.create(NewTopic(topic, PARTITIONS, 3))
+        await admin.wait_for_leaders(topic)
+        async with asyncio.timeout(TIMEOUT_SECONDS):
             while any(window.position for window in subscription._membership.windows.values()):
                 await subscription.receive(1, max_bytes=1, wait=timedelta(seconds=0.2))
 
@@ -245,48 +248,50 @@ async def test_a_topic_that_is_made_anew_under_an_idle_worker_is_read_from_its_b
         assert len(await receive(subscription, 60)) == 60
 
 
-async def make_anew(admin: Admin, topic: str) -> None:
-    """A moment after it is gone."""
-    while await admin.partitions(topic) is not None:
-        await asyncio.sleep(0.1)
+async def recreate(admin: Admin, topic: str) -> None:
+    """Create a deleted topic again, after a pause in which clients can notice the deletion."""
+    await wait_for_partitions(admin, topic, 0)
     await asyncio.sleep(1)
     await admin.create(NewTopic(topic, PARTITIONS, 3))
     await admin.wait_for_leaders(topic)
 
 
-async def test_a_group_that_began_with_new_messages_gets_all_of_a_topic_that_is_made_anew(
+@pytest.mark.full
+async def test_a_group_that_started_at_the_latest_offset_reads_all_of_a_recreated_topic(
     backend: KafkaBackend, settings: KafkaSettings, topic: str
 ) -> None:
-    """C9: where it began is an offset of a log that is gone."""
+    """C9: the group's initial offsets refer to the deleted log."""
     await publish(settings, topic, 30)
     async with backend.storage() as storage, open_admin(settings) as admin:
         await storage.declare([TopicSpec(topic, (GroupSpec("late", "latest"),), Durability.REPLICATED)])
         await admin._client.delete_topics([topic])
-        await make_anew(admin, topic)
+        await recreate(admin, topic)
 
     await publish(settings, topic, 90)
     async with backend.subscription(topic, "late", lease=LEASE) as subscription:
         assert len(await receive(subscription, 90)) == 90
 
 
-async def test_a_worker_whose_topic_is_made_anew_goes_on_soon_from_its_beginning(
+@pytest.mark.full
+async def test_a_running_consumer_reads_a_recreated_topic_from_the_start(
     backend: KafkaBackend, settings: KafkaSettings, topic: str
 ) -> None:
-    """C1: the client repeated the last commit until the next topic took it, whose first messages it would skip."""
+    """C1: aiokafka would retry the last commit until the new topic accepts it, which skips messages."""
     await publish(settings, topic, 30)
     async with backend.subscription(topic, "g", lease=LEASE) as subscription, open_admin(settings) as admin:
         await subscription.settle([Ack(delivery) for delivery in await receive(subscription, 30)])
         await admin._client.delete_topics([topic])
-        remaking = asyncio.create_task(make_anew(admin, topic))
-        async with asyncio.timeout(20):
-            while not remaking.done():
+        recreating = asyncio.create_task(recreate(admin, topic))
+        async with asyncio.timeout(TIMEOUT_SECONDS):
+            while not recreating.done():
                 assert not await subscription.receive(1, max_bytes=1, wait=timedelta(seconds=0.2))
             await publish(settings, topic, 60)
             assert len(await receive(subscription, 60)) == 60
 
 
 @pytest.mark.parametrize("lost_requests", [0, 1])
-async def test_a_member_that_stops_while_the_group_waits_for_another_leaves_at_once(
+@pytest.mark.full
+async def test_a_consumer_that_stops_during_a_rebalance_does_not_wait_for_it(
     backend: KafkaBackend,
     settings: KafkaSettings,
     topic: str,
@@ -294,7 +299,7 @@ async def test_a_member_that_stops_while_the_group_waits_for_another_leaves_at_o
     monkeypatch: pytest.MonkeyPatch,
     lost_requests: int,
 ) -> None:
-    """C8: it stayed in the group as a ghost, with partitions, until its session ended."""
+    """C8: otherwise it would be assigned partitions, and keep them until its session expires."""
     requests = itertools.count(1)
 
     async def leave_group(consumer: AIOKafkaConsumer) -> None:
@@ -309,119 +314,119 @@ async def test_a_member_that_stops_while_the_group_waits_for_another_leaves_at_o
         (running, *_) = await receive(slow, 60)
         assert slow.may_start(running)
         stopping = await stack.enter_async_context(backend.subscription(topic, "g", lease=LEASE))
-        asking = asyncio.create_task(stopping.receive(1, max_bytes=1, wait=timedelta(seconds=3)))
-        await asking  # it has asked to join, and the group waits for the handler of the other member
+        await stopping.receive(1, max_bytes=1, wait=timedelta(seconds=0.2))
+        await eventually(lambda: slow._membership.rebalancing)  # the group now waits for the running handler
         await stack.aclose()
     assert "has not closed" not in caplog.text
 
 
-async def test_a_topic_that_was_away_is_received_from_soon_after_it_is_back(
+@pytest.mark.full
+async def test_a_consumer_that_lost_its_partitions_resumes_when_the_topic_is_recreated(
     backend: KafkaBackend, settings: KafkaSettings, topic: str
 ) -> None:
-    """C1: the client itself looks every five minutes."""
+    """C1: by default, aiokafka refreshes its metadata only every five minutes."""
     subscription: Any
     async with backend.subscription(topic, "g", lease=LEASE) as subscription, open_admin(settings) as admin:
         await publish(settings, topic, 3)
         await subscription.settle([Ack(delivery) for delivery in await receive(subscription, 3)])
         await admin._client.delete_topics([topic])
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(TIMEOUT_SECONDS):
             while subscription._membership.windows:
                 await subscription.receive(1, max_bytes=1, wait=timedelta(seconds=0.2))
-        await make_anew(admin, topic)
+        await recreate(admin, topic)
         await publish(settings, topic, 9)
 
         assert len(await receive(subscription, 9)) == 9
 
 
-async def test_where_a_member_begins_is_written_down(backend: KafkaBackend, settings: KafkaSettings) -> None:
-    """S2: partitions that were added have no offset; an audit would say so until a message comes."""
+async def test_a_consumer_commits_its_initial_offsets(backend: KafkaBackend, settings: KafkaSettings) -> None:
+    """S2: otherwise the audit would report an added partition until it gets a message."""
     topic = await create_topic(settings, group=None)
     async with backend.subscription(topic, "g", lease=LEASE) as subscription, open_admin(settings) as admin:
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(TIMEOUT_SECONDS):
             while await admin.committed(group_id(topic, "g"), topic, [0, 1, 2]) != {0: 0, 1: 0, 2: 0}:
                 assert not await subscription.receive(1, max_bytes=1, wait=timedelta(seconds=0.2))
 
 
-async def test_partitions_that_are_added_are_read_soon(
+@pytest.mark.full
+async def test_a_running_consumer_reads_added_partitions(
     backend: KafkaBackend, settings: KafkaSettings, topic: str
 ) -> None:
-    """C9: the client itself looks every five minutes."""
+    """C9: by default, aiokafka refreshes its metadata only every five minutes."""
     await publish(settings, topic, 3)
     async with backend.subscription(topic, "g", lease=LEASE) as subscription, open_admin(settings) as admin:
         await subscription.settle([Ack(delivery) for delivery in await receive(subscription, 3)])
         await admin._client.create_partitions({topic: NewPartitions(PARTITIONS + 9)})
-        async with AIOKafkaProducer(bootstrap_servers=list(settings.servers), metadata_max_age_ms=200) as producer:
-            while len(await producer.partitions_for(topic)) == PARTITIONS:
-                await asyncio.sleep(0.1)
+        await wait_for_partitions(admin, topic, PARTITIONS + 9)
+        async with AIOKafkaProducer(bootstrap_servers=list(settings.servers)) as producer:
             await producer.send_and_wait(topic, b"x", partition=PARTITIONS + 8)
 
         (delivery,) = await receive(subscription, 1)
         assert delivery.position == f"{PARTITIONS + 8}/0"
 
 
-async def test_where_brokers_keep_shorter_notes_settling_goes_on_with_fewer_attempts(
+async def test_commit_metadata_is_shortened_if_the_broker_has_a_lower_limit(
     backend: KafkaBackend, settings: KafkaSettings, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """C1: offset.metadata.max.bytes, which is 4096 unless somebody changed it."""
+    """C1: the limit is offset.metadata.max.bytes, which is 4096 by default."""
     monkeypatch.setattr(commits_module, "MAX_CHARACTERS", 3 * 4096)
     monkeypatch.setattr(commits_module, "encode", lambda progress, longest: "x" * longest)
     await publish(settings, topic, 1)
     async with backend.subscription(topic, "g", lease=LEASE) as subscription:
-        received = await receive_in_spite_of_errors(subscription)
-        assert await settle_in_spite_of_errors(subscription, [Ack(delivery) for delivery in received]) == []
+        received = await receive_with_retries(subscription)
+        assert await settle_with_retries(subscription, [Ack(delivery) for delivery in received]) == []
 
 
-async def receive_in_spite_of_errors(subscription: Subscription) -> Sequence[Delivery]:
-    """As the core does."""
+async def receive_with_retries(subscription: Subscription) -> Sequence[Delivery]:
+    """Retry during an outage, as a worker does."""
     while True:
         with suppress(BrokerUnavailable):
             return await receive(subscription, 1)
 
 
-async def settle_in_spite_of_errors(
-    subscription: Subscription, settlements: Sequence[Settlement]
-) -> Sequence[Settlement]:
-    """As the core does."""
-    async with asyncio.timeout(20):
+async def settle_with_retries(subscription: Subscription, settlements: Sequence[Settlement]) -> Sequence[Settlement]:
+    """Retry during an outage, as a worker does."""
+    async with asyncio.timeout(TIMEOUT_SECONDS):
         while True:
             with suppress(BrokerUnavailable):
                 return await subscription.settle(settlements)
 
 
 @pytest.mark.soak
-async def test_a_member_of_hundreds_of_partitions_can_commit_them_all(
+async def test_a_consumer_can_commit_hundreds_of_partitions(
     backend: KafkaBackend, settings: KafkaSettings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """C1: one commit of over a megabyte is refused."""
-    topic, count = f"test-{uuid.uuid4()}", 300
+    topic = f"test-{uuid.uuid4()}"
+    count = 300
     monkeypatch.setattr(commits_module, "encode", lambda progress, longest: "x" * longest)
     async with open_admin(settings) as admin:
         await admin.create(NewTopic(topic, count, 1))
         await admin.wait_for_leaders(topic)
-        async with backend.subscription(topic, "g", lease=LEASE) as subscription, asyncio.timeout(60):
+        async with backend.subscription(topic, "g", lease=LEASE) as subscription, asyncio.timeout(TIMEOUT_SECONDS):
             while len(await admin.committed(group_id(topic, "g"), topic, range(count))) < count:
                 await subscription.receive(1, max_bytes=1, wait=timedelta(seconds=0.2))
 
 
-async def test_a_member_whose_client_has_stopped_to_fetch_joins_again(
+async def test_a_consumer_rejoins_after_its_fetch_task_has_failed(
     backend: KafkaBackend, settings: KafkaSettings, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """C1: the client dies of what it does not expect, and tells nobody."""
+    """C1: an unexpected error ends aiokafka's fetch task silently."""
     fetch = private._FETCH
 
-    async def die(*_: object) -> bool:
+    async def fail_once(*_: object) -> bool:
         monkeypatch.setattr(private, "_FETCH", fetch)
         raise RuntimeError("a connection that uvloop closed")
 
     await publish(settings, topic, 9)
-    monkeypatch.setattr(private, "_FETCH", die)
+    monkeypatch.setattr(private, "_FETCH", fail_once)
     async with backend.subscription(topic, "g", lease=LEASE) as subscription:
-        with pytest.raises(BrokerUnavailable):  # said once
+        with pytest.raises(BrokerUnavailable):  # raised once
             await receive(subscription, 9)
         assert len(await receive(subscription, 9)) == 9
 
 
-async def test_a_delivery_that_is_settled_twice_in_one_call_is_settled(
+async def test_a_delivery_can_be_settled_twice_in_one_call(
     backend: KafkaBackend, settings: KafkaSettings, topic: str
 ) -> None:
     """C12"""
@@ -432,40 +437,43 @@ async def test_a_delivery_that_is_settled_twice_in_one_call_is_settled(
         assert await subscription.settle([Ack(delivery), Ack(delivery)]) == []
 
 
-async def test_a_member_that_is_stopped_just_when_it_has_handed_over_ends(
+@pytest.mark.full
+async def test_a_consumer_that_is_stopped_right_after_its_rebalance_commit_exits(
     backend: KafkaBackend, settings: KafkaSettings, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """C8: its last commit waited for a permission that nobody gave any more."""
-    staying: dict[Membership, asyncio.Task[Any]] = {}
-    write, stay = OffsetCommitter._write, Membership.stay
+    """C8: its final commit must not wait for the interrupted rebalance to allow commits again."""
+    tasks_by_membership: dict[Membership, asyncio.Task[Any]] = {}
+    write = OffsetCommitter._write
+    stay = Membership.stay
     stopped = False
 
-    async def stay_noted(self: Membership) -> None:
+    async def record_task(self: Membership) -> None:
         task = asyncio.current_task()
         assert task is not None
-        staying[self] = task
+        tasks_by_membership[self] = task
         await stay(self)
 
-    async def stop_then(self: OffsetCommitter) -> None:
+    async def write_then_stop(self: OffsetCommitter) -> None:
         nonlocal stopped
         await write(self)
         if self is membership.commits and membership.rebalancing and not stopped:
             stopped = membership.stopping = True
-            staying[membership].cancel()
-            await asyncio.sleep(0)  # its end begins in the turn in which the hand-over hears of its commit
+            tasks_by_membership[membership].cancel()
+            await asyncio.sleep(0)  # shutdown starts in the loop iteration in which the commit completes
 
-    monkeypatch.setattr(Membership, "stay", stay_noted)
+    monkeypatch.setattr(Membership, "stay", record_task)
     async with AsyncExitStack() as first:
         subscription: Any = await first.enter_async_context(backend.subscription(topic, "g", lease=LEASE))
         membership: Membership = subscription._membership
-        await subscription.receive(1, max_bytes=1000, wait=timedelta(seconds=3))
-        monkeypatch.setattr(OffsetCommitter, "_write", stop_then)
+        await publish(settings, topic, 1)
+        await subscription.settle([Ack(delivery) for delivery in await receive(subscription, 1)])
+        monkeypatch.setattr(OffsetCommitter, "_write", write_then_stop)
 
         async with backend.subscription(topic, "g", lease=LEASE) as other:
-            asking = asyncio.create_task(other.receive(1, max_bytes=1000, wait=timedelta(seconds=30)))
-            done, _ = await asyncio.wait({staying[membership]}, timeout=20)
-            membership.commits.allowed.set()  # else this test would not end either
-            asking.cancel()
+            receiving = asyncio.create_task(other.receive(1, max_bytes=1000, wait=timedelta(seconds=30)))
+            done, _ = await asyncio.wait({tasks_by_membership[membership]}, timeout=TIMEOUT_SECONDS)
+            membership.commits.allowed.set()  # keeps a failing test from hanging
+            receiving.cancel()
 
     assert stopped
-    assert done, "it still waits for its last commit"
+    assert done, "the consumer is still waiting for its final commit"

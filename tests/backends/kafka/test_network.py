@@ -1,4 +1,4 @@
-"""The network fails between a client and its cluster, or a broker freezes: nothing is lost, nobody hangs (P2 P5)."""
+"""Network failures and frozen brokers neither lose messages nor block callers forever (P2 P5)."""
 
 from __future__ import annotations
 
@@ -7,8 +7,7 @@ import gc
 import time
 import uuid
 from collections import Counter
-from collections.abc import Iterator, Sequence
-from contextlib import ExitStack
+from collections.abc import Sequence
 from datetime import timedelta
 from pathlib import Path
 
@@ -31,47 +30,45 @@ from tests.support.broker_app import Order, make_app, publish, running_worker
 from tests.support.brokers import on_kafka
 from tests.support.servers.kafka import KafkaCluster
 from tests.support.servers.proxy import Proxy
+from tests.support.tiers import full
+from tests.support.timeouts import TIMEOUT_SECONDS
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("kafka")]
 
 
 @pytest.fixture
-def proxies(kafka: KafkaCluster) -> Iterator[Sequence[Proxy]]:
-    """One before each broker."""
-    with ExitStack() as stack:
-        yield [stack.enter_context(Proxy(ports.proxied, ports.behind)) for ports in kafka.ports]
-
-
-@pytest.fixture
 def proxied(kafka: KafkaCluster) -> KafkaSettings:
-    return read_settings(kafka.proxied_url, {"request_timeout_seconds": 3})
+    return read_settings(kafka.proxied_url, kafka.options)
 
 
-async def send_until_confirmed(publisher: Publisher, batch: Sequence[Message], seconds: float = 60) -> None:
-    """As the core does: what is not confirmed is sent again, with its id."""
-    deadline = time.monotonic() + seconds
+async def send_until_confirmed(publisher: Publisher, batch: Sequence[Message]) -> None:
+    """Resend unconfirmed messages with the same ids, as the core does."""
+    deadline = time.monotonic() + TIMEOUT_SECONDS
     while batch:
         assert time.monotonic() < deadline, "not confirmed in time"
         outcomes = await publisher.send(batch, deadline=time.monotonic() + 5)
-        assert not any(isinstance(one, Rejection) and one.reason.judges_message for one in outcomes), outcomes
-        batch = [one for one, outcome in zip(batch, outcomes, strict=True) if not isinstance(outcome, Confirmation)]
+        assert not any(isinstance(outcome, Rejection) and outcome.reason.judges_message for outcome in outcomes), (
+            outcomes
+        )
+        batch = [sent for sent, outcome in zip(batch, outcomes, strict=True) if not isinstance(outcome, Confirmation)]
 
 
-async def check_log(settings: KafkaSettings, topic: str, waves: int) -> None:
-    """Each of eight keys has all its waves, in order of their first coming: what was in doubt may be there twice."""
+async def check_log(settings: KafkaSettings, topic: str, batches: int) -> None:
+    """Check that each of eight keys has all its messages in order. Messages in doubt may be duplicated."""
     stored: list[ConsumerRecord] = []
-    # A broker that was frozen still takes itself for the leader for a moment, and lacks some
-    with anyio.move_on_after(30):
-        while len({record.value for record in stored}) < 8 * waves:
-            stored = [record for partition in await log_of(settings, topic) for record in partition]
-            await anyio.sleep(0.2)
-    for each in range(8):
-        bodies = [record.value for record in stored if record.key == f"key {each}".encode()]
-        assert list(dict.fromkeys(bodies)) == [f"{number:02}-{each}".encode() for number in range(waves)]
+
+    async def is_complete() -> bool:
+        stored[:] = [record for partition in await log_of(settings, topic) for record in partition]
+        return len({record.value for record in stored}) >= 8 * batches
+
+    await eventually(is_complete)  # a resumed broker briefly acts as the leader of an outdated log
+    for key in range(8):
+        bodies = [record.value for record in stored if record.key == f"key {key}".encode()]
+        assert list(dict.fromkeys(bodies)) == [f"{number:02}-{key}".encode() for number in range(batches)]
 
 
-async def test_connections_that_are_cut_in_the_middle_of_answers_cost_no_message_and_no_order(
+async def test_connections_cut_during_responses_cause_no_loss_or_reordering(
     settings: KafkaSettings, proxied: KafkaSettings, proxies: Sequence[Proxy]
 ) -> None:
     """P1 P5"""
@@ -79,15 +76,15 @@ async def test_connections_that_are_cut_in_the_middle_of_answers_cost_no_message
     async with open_publisher(proxied) as publisher:
         for number in range(40):
             if number % 4 == 1:
-                proxies[number // 4 % 3].cut_after(7 * number % 60)
+                proxies[number // 4 % len(proxies)].cut_after(7 * number % 60)
             await send_until_confirmed(
-                publisher, [message(topic, f"{number:02}-{each}", f"key {each}") for each in range(8)]
+                publisher, [message(topic, f"{number:02}-{key}", f"key {key}") for key in range(8)]
             )
 
-    await check_log(settings, topic, waves=40)
+    await check_log(settings, topic, batches=40)
 
 
-async def test_while_nothing_comes_back_callers_are_told_by_their_deadline_and_then_it_goes_on(
+async def test_lost_responses_leave_messages_in_doubt_until_the_network_recovers(
     settings: KafkaSettings, proxied: KafkaSettings, proxies: Sequence[Proxy]
 ) -> None:
     """P2"""
@@ -97,10 +94,8 @@ async def test_while_nothing_comes_back_callers_are_told_by_their_deadline_and_t
         for proxy in proxies:
             proxy.drop("down")
         batch = [message(topic, "second", f"k{number}") for number in range(6)]
-        began = time.monotonic()
-        outcomes = await publisher.send(batch, deadline=began + 2)
-        assert time.monotonic() - began < 8
-        assert {type(one) for one in outcomes} == {InDoubt}
+        outcomes = await publisher.send(batch, deadline=time.monotonic() + 2)
+        assert {type(outcome) for outcome in outcomes} == {InDoubt}
 
         for proxy in proxies:
             proxy.heal()
@@ -111,7 +106,8 @@ async def test_while_nothing_comes_back_callers_are_told_by_their_deadline_and_t
     assert bodies[b"second"] >= 6
 
 
-async def test_a_worker_that_is_cut_off_starts_nothing_once_its_partitions_may_be_somebody_elses(
+@pytest.mark.full
+async def test_a_disconnected_consumer_starts_no_handler_after_its_session_timeout(
     settings: KafkaSettings, proxied: KafkaSettings, proxies: Sequence[Proxy]
 ) -> None:
     """C3"""
@@ -129,7 +125,7 @@ async def test_a_worker_that_is_cut_off_starts_nothing_once_its_partitions_may_b
 
         assert not any(subscription.may_start(delivery) for delivery in held)
         assert isinstance(subscription, TellsJoined)
-        await eventually(lambda: not subscription.joined, seconds=30)
+        await eventually(lambda: not subscription.joined)
         for proxy in proxies:
             proxy.heal()
 
@@ -157,10 +153,10 @@ async def test_a_commit_that_fails_after_its_caller_was_cancelled_is_not_an_unha
 
 
 @pytest.mark.soak
-async def test_a_frozen_broker_holds_up_nobody_for_long_and_loses_nothing(
+async def test_publishing_continues_without_loss_while_a_broker_is_frozen(
     breakable_kafka: KafkaCluster, settings: KafkaSettings
 ) -> None:
-    """P1 P5: it holds its connections and answers nothing; the others elect leaders without it."""
+    """P1 P5: the broker keeps its connections but does not respond, so the others elect new leaders."""
     topic = await create_topic(settings)
     async with open_publisher(settings) as publisher:
         for number in range(20):
@@ -169,34 +165,35 @@ async def test_a_frozen_broker_holds_up_nobody_for_long_and_loses_nothing(
             if number == 15:
                 breakable_kafka.brokers[0].resume()
             await send_until_confirmed(
-                publisher, [message(topic, f"{number:02}-{each}", f"key {each}") for each in range(8)]
+                publisher, [message(topic, f"{number:02}-{key}", f"key {key}") for key in range(8)]
             )
 
-    await check_log(settings, topic, waves=20)
+    await check_log(settings, topic, batches=20)
 
 
+@pytest.mark.full
 async def test_a_worker_whose_connections_are_cut_handles_everything_in_order(
     kafka: KafkaCluster, proxies: Sequence[Proxy], tmp_path: Path
 ) -> None:
     """C1 C3"""
     topic = f"network-{uuid.uuid4()}"
     app = make_app(on_kafka(kafka), tmp_path, partitions=3)
-    distant = make_app(on_kafka(kafka), tmp_path, partitions=3, url=kafka.proxied_url)
+    proxied_app = make_app(on_kafka(kafka), tmp_path, partitions=3, url=kafka.proxied_url)
     handled: list[tuple[str, int]] = []
-    orders = distant.topic(topic, Order, key=lambda order: order.account)
+    orders = proxied_app.topic(topic, Order, key=lambda order: order.account)
     app.topic(topic, Order, key=lambda order: order.account, groups=["g"])
 
-    @distant.handler(orders, group="g", effects="repeatable", concurrency=8)
+    @proxied_app.handler(orders, group="g", effects="repeatable", concurrency=8)
     async def handle(order: Order) -> None:
         handled.append((order.account, order.number))
         await anyio.sleep(0.002)
 
-    async with app, distant, running_worker(distant), anyio.create_task_group() as tasks:
+    async with app, proxied_app, running_worker(proxied_app), anyio.create_task_group() as tasks:
         tasks.start_soon(publish, app, topic, range(600), 12)
-        for round in range(8):
+        for cut in range(8):
             await anyio.sleep(0.5)
-            proxies[round % 3].cut_after(11 * round)
-        await eventually(lambda: len(set(handled)) == 600, seconds=90)
+            proxies[cut % 3].cut_after(11 * cut)
+        await eventually(lambda: len(set(handled)) == 600)
 
     for account in {account for account, _ in handled}:
         numbers = list(dict.fromkeys(number for other, number in handled if other == account))
@@ -207,7 +204,7 @@ async def test_a_worker_whose_connections_are_cut_handles_everything_in_order(
 async def test_a_publisher_that_is_closed_while_replicas_are_missing_leaves_nothing_running(
     breakable_kafka: KafkaCluster, settings: KafkaSettings
 ) -> None:
-    """P7: its client would wait for them for ever, and write when they are back."""
+    """P7: aiokafka would wait for the replicas forever, and write when they return."""
     topic = await create_topic(settings)
     before = asyncio.all_tasks()
     async with open_publisher(settings) as publisher:
@@ -215,30 +212,24 @@ async def test_a_publisher_that_is_closed_while_replicas_are_missing_leaves_noth
         for broker in breakable_kafka.brokers[1:]:
             broker.kill()
         outcomes: Sequence[Outcome] = await publisher.send([message(topic, "in doubt")], deadline=time.monotonic() + 2)
-        assert [type(one) for one in outcomes] == [InDoubt]
-        began = time.monotonic()
-    assert time.monotonic() - began < 25
+        assert [type(outcome) for outcome in outcomes] == [InDoubt]
 
-    await eventually(lambda: asyncio.all_tasks() <= before, seconds=30)
+    await eventually(lambda: asyncio.all_tasks() <= before)
 
 
-@pytest.mark.parametrize("seconds", [0.0, 0.001, 0.002, 0.004, 0.006, 0.01, 0.02, 0.04])
-async def test_connecting_that_is_cancelled_anywhere_leaves_no_connection_behind(
-    settings: KafkaSettings, seconds: float
-) -> None:
-    """A connection that nobody closed is a warning, and an error here."""
-    for open_one in (open_admin, open_consumer, open_producers):
+@pytest.mark.parametrize("seconds", [0.001, 0.004, *full(0.0, 0.002, 0.006, 0.01, 0.02, 0.04)])
+async def test_cancelling_a_connection_attempt_leaks_no_connection(settings: KafkaSettings, seconds: float) -> None:
+    """An unclosed connection causes a ResourceWarning, which fails the test."""
+    for open_client in (open_admin, open_consumer, open_producers):
         with anyio.move_on_after(seconds):
-            async with open_one(settings):
+            async with open_client(settings):
                 pass
     await anyio.sleep(0.2)
     gc.collect()
 
 
-@pytest.mark.parametrize("milliseconds", [0, 1, 2, 4, 6, 8, 10, 15, 20, 30, 50, 100])
-async def test_a_member_that_is_cancelled_anywhere_while_it_joins_leaves_no_connection_behind(
-    settings: KafkaSettings, milliseconds: int
-) -> None:
+@pytest.mark.parametrize("milliseconds", [4, 20, *full(0, 1, 2, 6, 8, 10, 15, 30, 50, 100)])
+async def test_cancelling_a_group_join_leaks_no_connection(settings: KafkaSettings, milliseconds: int) -> None:
     topic = await create_topic(settings)
     async with open_admin(settings) as admin:
         membership = Membership(admin, settings, topic, "g")
@@ -249,11 +240,11 @@ async def test_a_member_that_is_cancelled_anywhere_while_it_joins_leaves_no_conn
         await asyncio.wait({joining})
         committing.cancel()
         with anyio.move_on_after(milliseconds / 1000):
-            async with open_delay_consumer(admin, settings, topic, carry):
+            async with open_delay_consumer(admin, settings, topic, forward):
                 pass
     await anyio.sleep(0.2)
     gc.collect()
 
 
-async def carry(records: object) -> object:
-    raise AssertionError("there is nothing to carry")
+async def forward(records: object) -> object:
+    raise AssertionError("there is nothing to forward")

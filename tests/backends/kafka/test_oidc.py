@@ -36,7 +36,7 @@ def opaque_token(_: float) -> str:
 
 
 @pytest.fixture(autouse=True)
-def _unhurried_requests(monkeypatch: pytest.MonkeyPatch) -> None:
+def _long_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(oidc, "TIMEOUT_SECONDS", 50.0)
     monkeypatch.setattr(credentials, "TIMEOUT_SECONDS", 60.0)
 
@@ -124,7 +124,7 @@ async def test_failures_flood_neither_the_issuer_nor_the_log(
     assert len(issuer.forms) == 3
 
 
-async def test_a_wrong_client_secret_stops_the_start_and_is_not_shown(
+async def test_a_wrong_client_secret_prevents_startup_and_is_not_shown(
     issuer: Issuer, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.DEBUG)
@@ -157,7 +157,9 @@ async def test_a_failing_issuer_is_an_outage_with_its_cause(
         await connect(issuer.settings)
 
 
-async def test_an_unreachable_or_silent_issuer_is_an_outage(issuer: Issuer, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_unreachable_or_unresponsive_issuer_is_an_outage(
+    issuer: Issuer, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with pytest.raises(BrokerUnavailable, match=r"the token issuer .*refused"):
         await connect({**issuer.settings, "oauth_token_url": f"http://{CLOSED_ADDRESS}/token"})
 
@@ -190,7 +192,7 @@ async def test_the_certificate_of_the_issuer_is_verified(tmp_path: Path, monkeyp
         ({"credentials": lambda: "hidden-one"}, "returned no user; set 'username'"),
     ],
 )
-async def test_a_source_that_cannot_work_stops_the_start(settings: dict[str, object], fault: str) -> None:
+async def test_a_source_that_cannot_work_prevents_startup(settings: dict[str, object], fault: str) -> None:
     with pytest.raises(ConfigurationError, match=fault):
         async with KafkaBackend(BROKER, settings).publisher():
             pass

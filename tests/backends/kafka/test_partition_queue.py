@@ -1,6 +1,6 @@
-"""What is on its way to a partition, when the client says that it does not know (P2 P5).
+"""How a partition's queue handles rejected batches and batches in doubt (P2 P5).
 
-The client's own batches, and a producer that answers as real ones did; on a cluster these moments cannot be met.
+The batches are real and the producer is a stub, because a cluster cannot be made to fail at these exact points.
 """
 
 from __future__ import annotations
@@ -38,21 +38,25 @@ from reliamq_kafka.wire.partition_queue import (
 )
 from reliamq_kafka.wire.private import Batch
 from tests.backends.kafka.conftest import message
+from tests.support.timeouts import TIMEOUT_SECONDS
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("virtual_time")]
 
 
 class Producer:
-    """Answers one batch after another as ``answers`` says; None stores it."""
+    """Raises the next of `results` for each batch, or stores the batch if that is None."""
 
-    def __init__(self, *answers: Exception | None, replacing: Exception | None = None) -> None:
-        self.answers, self.replacing, self.generation, self.stored = list(answers), replacing, 0, 0
+    def __init__(self, *results: Exception | None, replacing: Exception | None = None) -> None:
+        self.results = list(results)
+        self.replacing = replacing
+        self.generation = 0
+        self.stored = 0
 
     async def deliver(self, batch: BatchBuilder, topic: str, partition: int) -> int:
         await asyncio.sleep(0)
-        answer = self.answers.pop(0) if self.answers else None
-        if answer is not None:
-            raise answer
+        result = self.results.pop(0) if self.results else None
+        if result is not None:
+            raise result
         self.stored += batch.record_count()
         return 0
 
@@ -68,65 +72,73 @@ async def outcomes(producer: Producer, sizes: Sequence[int], limit: int = 1_000)
     )
 
 
-async def outcomes_of(producer: Producer, *sendings: PendingRecord, limit: int = 1_000) -> list[Outcome | None]:
+async def outcomes_of(producer: Producer, *records: PendingRecord, limit: int = 1_000) -> list[Outcome | None]:
     queue = PartitionQueue(producer, "t", 0, limit)
-    queue.add(sendings)
-    await wait_for_outcomes(sendings, asyncio.get_running_loop().time() + 5)
-    return [sending.outcome for sending in sendings]
+    queue.add(records)
+    await wait_for_outcomes(records, asyncio.get_running_loop().time() + TIMEOUT_SECONDS)
+    return [record.outcome for record in records]
 
 
-async def test_nothing_is_stored_behind_what_is_in_doubt() -> None:
+async def test_no_record_is_stored_after_a_batch_in_doubt() -> None:
     producer = Producer(RequestTimedOutError())
 
-    first, *behind = await outcomes(producer, [900, 900, 900])
+    first, *later = await outcomes(producer, [900, 900, 900])
 
     assert isinstance(first, InDoubt)
-    assert [type(one) for one in behind] == [Rejection, Rejection]
-    assert not any(isinstance(one, Rejection) and one.reason.judges_message for one in behind)
+    assert [type(outcome) for outcome in later] == [Rejection, Rejection]
+    assert not any(isinstance(outcome, Rejection) and outcome.reason.judges_message for outcome in later)
     assert (producer.stored, producer.generation) == (0, 1)
 
 
-async def test_while_the_guilty_are_looked_for_nothing_is_stored_behind_what_is_in_doubt() -> None:
+async def test_no_record_is_stored_after_a_part_of_a_split_batch_is_in_doubt() -> None:
     producer = Producer(MessageSizeTooLargeError(), RequestTimedOutError())
 
     found = await outcomes(producer, [10, 10, 10, 10])
 
-    assert [type(one) for one in found] == [InDoubt, InDoubt, Rejection, Rejection]
+    assert [type(outcome) for outcome in found] == [InDoubt, InDoubt, Rejection, Rejection]
 
 
 def chained(*keys: str) -> list[PendingRecord]:
-    """Messages named by key and place, each in its key's chain."""
-    chains, sendings = Chains(), []
+    """Return chained records, whose ids consist of the key and the position in its chain."""
+    chains = Chains()
+    records = []
     for key in keys:
-        place = chains.join(message("t", "", key))
-        sending = PendingRecord(f"{key}{place.number if place else ''}", key.encode(), b"x" * 10, [])
-        sending.join_chain(place)
-        sendings.append(sending)
-    return sendings
+        link = chains.join(message("t", "", key))
+        record = PendingRecord(f"{key}{link.number if link else ''}", key.encode(), b"x" * 10, [])
+        record.join_chain(link)
+        records.append(record)
+    return records
 
 
-async def test_behind_a_message_that_kafka_refuses_its_key_stops_and_the_others_are_stored() -> None:
-    """P5: the first half is halved until the guilty one is found, and the rest of its key is taken out."""
+async def test_a_rejected_message_stops_only_its_own_key() -> None:
+    """P5: the batch is bisected to find the rejected message, and later messages with its key are removed."""
     too_large = MessageSizeTooLargeError()
-    sendings = chained("a", "b", "b", "a", "c", "b")
+    records = chained("a", "b", "b", "a", "c", "b")
     # All; a0 b0 b1; a0 is stored; b0 b1 a1 c0 b2; b0 b1; b0; a1 c0 are stored
     producer = Producer(too_large, too_large, None, too_large, too_large, too_large)
 
-    found = await outcomes_of(producer, *sendings)
+    found = await outcomes_of(producer, *records)
 
-    reasons = {one.message_id: one.reason for one in found if isinstance(one, Rejection)}
+    reasons = {outcome.message_id: outcome.reason for outcome in found if isinstance(outcome, Rejection)}
     assert reasons == {"b0": RejectionReason.TOO_LARGE, "b1": RejectionReason.BEHIND, "b2": RejectionReason.BEHIND}
-    assert [type(one) for one in found] == [Confirmation, Rejection, Rejection, Confirmation, Confirmation, Rejection]
+    assert [type(outcome) for outcome in found] == [
+        Confirmation,
+        Rejection,
+        Rejection,
+        Confirmation,
+        Confirmation,
+        Rejection,
+    ]
     assert producer.stored == 3
 
 
-async def test_behind_a_message_of_an_earlier_batch_that_kafka_refuses_its_key_stops() -> None:
+async def test_a_rejected_message_stops_its_key_in_later_batches() -> None:
     """P5"""
-    sendings = chained("b", "a", "b", "a")
+    records = chained("b", "a", "b", "a")
 
-    found = await outcomes_of(Producer(MessageSizeTooLargeError()), *sendings, limit=10)
+    found = await outcomes_of(Producer(MessageSizeTooLargeError()), *records, limit=10)
 
-    assert [getattr(one, "reason", None) for one in found] == [
+    assert [getattr(outcome, "reason", None) for outcome in found] == [
         RejectionReason.TOO_LARGE,
         None,
         RejectionReason.BEHIND,
@@ -134,13 +146,13 @@ async def test_behind_a_message_of_an_earlier_batch_that_kafka_refuses_its_key_s
     ]
 
 
-async def test_a_producer_that_cannot_be_made_again_leaves_nobody_waiting() -> None:
+async def test_every_record_gets_an_outcome_if_the_producer_cannot_be_replaced() -> None:
     found = await outcomes(Producer(MessageSizeTooLargeError(), replacing=RuntimeError("certificate")), [10, 10])
 
-    assert [type(one) for one in found] == [InDoubt, InDoubt]
+    assert [type(outcome) for outcome in found] == [InDoubt, InDoubt]
 
 
-def a_message(headers: Mapping[Any, Any]) -> PendingRecord:
+def record_with_headers(headers: Mapping[Any, Any]) -> PendingRecord:
     return PendingRecord("wrong", None, b"x", Message("t", b"x", "wrong", "T", "s", datetime.now(UTC), headers=headers))
 
 
@@ -148,19 +160,19 @@ def a_message(headers: Mapping[Any, Any]) -> PendingRecord:
     "wrong",
     [
         PendingRecord("wrong", b"k", b"x", [("name", "text")]),  # type: ignore[list-item]  # a header must be bytes
-        a_message({"name": b"bytes"}),  # and a message's must be text
-        a_message({"name": "\udfff"}),
-        a_message({1: "one"}),
+        record_with_headers({"name": b"bytes"}),  # and a message's must be text
+        record_with_headers({"name": "\udfff"}),
+        record_with_headers({1: "one"}),
     ],
 )
-async def test_what_cannot_be_written_is_rejected_alone(wrong: PendingRecord) -> None:
+async def test_an_unencodable_record_does_not_affect_the_rest_of_its_batch(wrong: PendingRecord) -> None:
     found = await outcomes_of(Producer(), PendingRecord("a", b"k", b"x", []), wrong, PendingRecord("b", b"k", b"x", []))
 
-    assert [type(one) for one in found] == [Confirmation, Rejection, Confirmation]
+    assert [type(outcome) for outcome in found] == [Confirmation, Rejection, Confirmation]
 
 
 class SlowBatch(Batch):
-    """Somebody else has the processor while it is filled."""
+    """A batch whose process is descheduled while it is being filled."""
 
     def put(self, *record: Any) -> bool:
         if self.record_count() == 1:
@@ -169,7 +181,7 @@ class SlowBatch(Batch):
 
 
 @pytest.mark.parametrize("size", range(900, 930, 5))
-async def test_a_batch_that_is_written_once_more_confirms_no_message_that_it_has_no_room_for(
+async def test_a_rebuilt_batch_confirms_only_the_records_that_fit_into_it(
     size: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     producer = Producer(OutOfOrderSequenceNumber())
@@ -178,49 +190,46 @@ async def test_a_batch_that_is_written_once_more_confirms_no_message_that_it_has
 
     found = await outcomes(producer, [size] * 100, limit=64 * 1024)
 
-    assert [type(one) for one in found] == [Confirmation] * 100
+    assert [type(outcome) for outcome in found] == [Confirmation] * 100
     assert producer.stored == 100
 
 
-async def test_what_is_refused_for_all_that_goes_there_is_tried_once_and_not_message_by_message() -> None:
+async def test_a_batch_is_not_split_after_an_error_that_affects_the_whole_topic() -> None:
     producer = Producer(*[TopicAuthorizationFailedError()] * 20)
 
     found = await outcomes(producer, [10] * 8)
 
-    assert {one.reason for one in found if isinstance(one, Rejection)} == {RejectionReason.REFUSED}
+    assert {outcome.reason for outcome in found if isinstance(outcome, Rejection)} == {RejectionReason.REFUSED}
     assert (len(found), producer.generation) == (8, 1)
 
 
-async def test_what_never_gets_through_is_given_back_with_all_that_waits_behind_it(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr("reliamq_kafka.wire.partition_queue.RetryDelay.longer", lambda _: 0.0)
+async def test_exhausted_retries_reject_the_batch_and_all_later_records() -> None:
 
     found = await outcomes(Producer(*[CorruptRecordException()] * ATTEMPTS), [900, 900, 900])
 
-    assert [one.reason for one in found if isinstance(one, Rejection)] == [RejectionReason.UNAVAILABLE] * 3
+    assert [outcome.reason for outcome in found if isinstance(outcome, Rejection)] == [RejectionReason.UNAVAILABLE] * 3
 
 
-async def test_whoever_asks_again_and_again_for_what_hangs_leaves_nothing_behind() -> None:
+async def test_waiting_repeatedly_for_a_stalled_record_leaks_no_future() -> None:
     hanging = PendingRecord("1", b"k", b"x", [])
-    PartitionQueue(Hanging(), "t", 0, 1_000).add([hanging])
+    PartitionQueue(StalledProducer(), "t", 0, 1_000).add([hanging])
     assert not await wait_for_outcomes([hanging], time.monotonic() + 0.01)
-    before = futures()
+    before = count_futures()
     for _ in range(3):
         assert not await wait_for_outcomes([hanging], time.monotonic() + 0.01)
-    assert futures() == before
+    assert count_futures() == before
 
 
-def futures() -> int:
-    """How many there are in the process."""
+def count_futures() -> int:
     gc.collect()
-    return sum(issubclass(type(one), asyncio.Future) for one in gc.get_objects())  # isinstance asks lazy objects
+    return sum(issubclass(type(value), asyncio.Future) for value in gc.get_objects())  # isinstance loads lazy objects
 
 
-async def test_a_closed_queue_sends_nothing_and_says_so() -> None:
+async def test_a_closed_queue_rejects_its_records() -> None:
     producer = Producer()
     queues = PartitionQueues(producer)
-    before, after = PendingRecord("1", b"k", b"x", []), PendingRecord("2", b"k", b"x", [])
+    before = PendingRecord("1", b"k", b"x", [])
+    after = PendingRecord("2", b"k", b"x", [])
     queue = queues.to("t", 0, 1_000)
     queue.add([before])
     await queues.aclose()
@@ -242,11 +251,12 @@ class Topics:
         pass
 
 
-async def test_what_is_repeated_after_a_doubt_is_stored_before_what_comes_with_it() -> None:
+async def test_a_message_that_was_in_doubt_is_stored_when_resent_with_a_new_message() -> None:
     """P5"""
-    producer = Hanging()
+    producer = StalledProducer()
     publisher = KafkaPublisher(producer, cast(TopicCache, Topics()), {"t": 1}, read_settings("kafka://host", {}))
-    first, second = message("t", "first"), message("t", "second")
+    first = message("t", "first")
+    second = message("t", "second")
 
     (hung,) = await publisher.send([first], deadline=time.monotonic() + 0.05)
     assert isinstance(hung, InDoubt)
@@ -254,12 +264,12 @@ async def test_what_is_repeated_after_a_doubt_is_stored_before_what_comes_with_i
     await asyncio.sleep(0)
     outcomes = await publisher.send([first, second], deadline=time.monotonic() + 5)
 
-    assert [type(one) for one in outcomes] == [Confirmation, Confirmation]
+    assert [type(outcome) for outcome in outcomes] == [Confirmation, Confirmation]
     assert producer.stored == 2
 
 
-class Hanging(Producer):
-    """The first batch is on its way until it is told to fail."""
+class StalledProducer(Producer):
+    """A producer whose first batch stays in flight until `fail` is called."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -276,8 +286,8 @@ class Hanging(Producer):
         self._first = None
 
 
-async def test_an_error_that_nobody_knows_is_doubt() -> None:
-    (only,) = await outcomes(Producer(KafkaError("what?")), [10])
+async def test_an_unknown_error_leaves_the_record_in_doubt() -> None:
+    (only,) = await outcomes(Producer(KafkaError("unknown")), [10])
     assert isinstance(only, InDoubt)
     (only,) = await outcomes(Producer(), [10])
     assert isinstance(only, Confirmation)

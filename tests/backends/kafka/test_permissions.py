@@ -1,4 +1,4 @@
-"""A user with exactly the documented rights does its part; with one fewer a start names the right and ends (S3)."""
+"""The documented ACLs suffice for each role, and startup names any ACL that is missing (S3)."""
 
 from __future__ import annotations
 
@@ -27,77 +27,90 @@ from reliamq_kafka.status import open_status
 from reliamq_kafka.storage.retention import trim_topic
 from reliamq_kafka.wire.admin import open_admin
 from reliamq_kafka.wire.records import headers_of
-from tests.backends.kafka.conftest import log_of, message
+from tests.backends.kafka.conftest import message, wait_for_records
 from tests.backends.kafka.test_delays import Stored
 from tests.integrations.cli import RELIAMQ
+from tests.support.broker_app import running_worker
 from tests.support.servers.kafka import PASSWORD, RESTRICTED, KafkaCluster
+from tests.support.tiers import soak
+from tests.support.timeouts import TIMEOUT_SECONDS
+from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("kafka")]
+pytestmark = [
+    pytest.mark.anyio,
+    pytest.mark.xdist_group("kafka"),
+    pytest.mark.full,
+    pytest.mark.usefixtures("kafka_tls_shutdown"),
+]
 
 KINDS = {"topic": 2, "group": 3}
 OPERATIONS = {"Read": 3, "Write": 4, "Create": 5, "Delete": 6, "Describe": 8, "DescribeConfigs": 10}
-ANY, ALLOW, LITERAL = 1, 3, 3
+ANY = 1
+ALLOW = 3
+LITERAL = 3
 
-Right = tuple[str, str]
-"""Operation, and on what."""
-STARTS = [
+Permission = tuple[str, str]
+"""An operation and a resource."""
+STARTUP = [
     ("DescribeConfigs", "topic TOPIC"),
     ("Read", f"topic {GROUPS_TOPIC}"),
     ("DescribeConfigs", f"topic {GROUPS_TOPIC}"),
 ]
-ROLES: dict[str, list[Right]] = {
-    "declares": [
-        *STARTS,
+ROLES: dict[str, list[Permission]] = {
+    "declarer": [
+        *STARTUP,
         ("Create", "topic TOPIC"),
         ("Read", "topic TOPIC"),
         ("Write", f"topic {GROUPS_TOPIC}"),
     ],
-    "publishes": [*STARTS, ("Write", "topic TOPIC")],
-    "works": [
-        *STARTS,
+    "publisher": [*STARTUP, ("Write", "topic TOPIC")],
+    "worker": [
+        *STARTUP,
         ("Read", "topic TOPIC"),
         ("Read", "group mail@TOPIC"),
         ("Write", f"topic {DEAD_LETTERS_TOPIC}"),
     ],
-    "brings late retries back": [
+    "retry scheduler": [
         ("Write", "topic TOPIC"),
         ("Read", f"topic {DELAYS_TOPIC}"),
         ("Write", f"topic {DELAYS_TOPIC}"),
         ("Read", f"group {DELAYS_TOPIC}"),
     ],
-    "trims": [
+    "trimmer": [
         ("Delete", "topic TOPIC"),
         ("Delete", f"topic {DELAYS_TOPIC}"),
         ("Describe", "group *"),
     ],
 }
-"""As docs/brokers/kafka.md has them."""
+"""The permissions that docs/brokers/kafka.md lists."""
 
 
 class Order(BaseModel):
     number: int
 
 
-async def permit(settings: KafkaSettings, rights: Sequence[Right], topic: str) -> None:
-    """Let the restricted user do this and nothing else."""
+async def grant_only(settings: KafkaSettings, permissions: Sequence[Permission], topic: str) -> None:
+    """Replace the ACLs of the restricted user."""
     principal = f"User:{RESTRICTED}"
     everything = (ANY, None, ANY, principal, None, ANY, ANY)
     async with open_admin(settings) as admin:
         await admin._client._send_request(DeleteAclsRequest(*everything))  # type: ignore[arg-type]
-        for operation, of in rights:
-            kind, _, name = of.replace("TOPIC", topic).partition(" ")
+        for operation, resource in permissions:
+            kind, _, name = resource.replace("TOPIC", topic).partition(" ")
             wanted = (KINDS[kind], name, LITERAL, principal, "*", OPERATIONS[operation], ALLOW)
-            (answer,) = (await admin._client._send_request(CreateAclsRequest(*wanted))).creation_responses
-            assert not answer[0], answer
-        for broker in await admin.brokers():  # each hears of it by itself
-            with anyio.fail_after(30):
-                while await _count(admin._client, everything, broker.number) != len(set(rights)):
-                    await anyio.sleep(0.02)
+            (response,) = (await admin._client._send_request(CreateAclsRequest(*wanted))).creation_responses
+            assert not response[0], response
+
+        async def is_on_every_broker() -> bool:
+            counts = {await _count(admin._client, everything, broker.number) for broker in await admin.brokers()}
+            return counts == {len(set(permissions))}
+
+        await eventually(is_on_every_broker)
 
 
 async def _count(client: object, wanted: tuple[object, ...], broker: int) -> int:
-    answer = await client._send_request(DescribeAclsRequest(*wanted), broker)  # type: ignore[attr-defined,arg-type]
-    return sum(len(acls) for *_, acls in answer.resources)
+    response = await client._send_request(DescribeAclsRequest(*wanted), broker)  # type: ignore[attr-defined,arg-type]
+    return sum(len(acls) for *_, acls in response.resources)
 
 
 @pytest.fixture
@@ -108,7 +121,8 @@ def url(kafka: KafkaCluster) -> str:
 
 
 def application(url: str, name: str) -> tuple[Reliamq, list[int]]:
-    app, handled = Reliamq(Settings(broker=url)), list[int]()
+    app = Reliamq(Settings(broker=url))
+    handled = list[int]()
     topic = app.topic(name, Order, retention=timedelta(0))
 
     @app.handler(topic, group="mail", effects="repeatable")
@@ -124,49 +138,42 @@ async def publish(url: str, name: str) -> None:
         await app.topics[name].publish(Order(number=1))
 
 
-async def work(url: str, name: str) -> None:
-    """Until something is handled."""
+async def consume(url: str, name: str) -> None:
+    """Run a worker until it has handled a message."""
     app, handled = application(url, name)
-    stop = anyio.Event()
-    async with app, anyio.create_task_group() as tasks:
-        tasks.start_soon(app.run_worker, stop)
-        with anyio.fail_after(60):
-            while not handled:
-                await anyio.sleep(0.05)
-        stop.set()
+    async with app, running_worker(app):
+        await eventually(lambda: handled)
 
 
 async def declare(url: str, name: str) -> None:
     await application(url, name)[0].declare()
 
 
-async def test_each_role_needs_its_documented_rights_and_nothing_more(
+async def test_the_documented_permissions_suffice_for_each_role(
     kafka: KafkaCluster, settings: KafkaSettings, url: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    await declare(kafka.url, f"permitted-{uuid.uuid4()}")  # the topics that are reliamq's own
+    await declare(kafka.url, f"permitted-{uuid.uuid4()}")  # creates the internal topics
     name = f"permitted-{uuid.uuid4()}"
-    for role, do in (("declares", declare), ("publishes", publish), ("works", work)):
-        await permit(settings, ROLES[role], name)
-        await do(url, name)
-    async with open_status(read_settings(url, {})) as reader:  # as a worker, who may not read reliamq's own topics
+    for role, action in (("declarer", declare), ("publisher", publish), ("worker", consume)):
+        await grant_only(settings, ROLES[role], name)
+        await action(url, name)
+    async with open_status(read_settings(url, {})) as reader:  # a worker may not read the dead letters or delays
         (status,) = await reader.read([TopicSpec(name, (GroupSpec("mail"),))])
     assert (status.unfinished, status.dead_letters, "retrying" in status.estimates) == (0, None, True)
-    await permit(settings, [*ROLES["works"], *ROLES["brings late retries back"]], name)
-    await bring_back_a_late_retry(read_settings(url, {}), settings, name)
-    await permit(settings, [*ROLES["works"], *ROLES["trims"]], name)
+    await grant_only(settings, [*ROLES["worker"], *ROLES["retry scheduler"]], name)
+    await forward_a_delayed_retry(read_settings(url, {}), settings, name)
+    await grant_only(settings, [*ROLES["worker"], *ROLES["trimmer"]], name)
     assert sum((await trim(url, name)).values()) == 1
 
 
-async def bring_back_a_late_retry(restricted: KafkaSettings, settings: KafkaSettings, topic: str) -> None:
-    one = message(topic, "late")
-    record = Stored(one.body, one.key, headers_of(one))
+async def forward_a_delayed_retry(restricted: KafkaSettings, settings: KafkaSettings, topic: str) -> None:
+    sent = message(topic, "late")
+    record = Stored(sent.body, sent.key, headers_of(sent))
     async with open_delay_queue(restricted) as delays:
-        late = DelayedRetry(topic, "mail", record, Attempts(failures=1), timedelta(seconds=1))
-        (outcome,) = await delays.postpone([late], deadline=time.monotonic() + 20)
+        retry = DelayedRetry(topic, "mail", record, Attempts(failures=1), timedelta(seconds=1))
+        (outcome,) = await delays.postpone([retry], deadline=time.monotonic() + TIMEOUT_SECONDS)
         assert isinstance(outcome, Confirmation)
-        with anyio.fail_after(60):
-            while sum(map(len, await log_of(settings, topic))) < 2:
-                await anyio.sleep(0.2)
+        await wait_for_records(settings, topic, 2)
 
 
 async def trim(url: str, topic: str) -> Mapping[int, int]:
@@ -175,64 +182,62 @@ async def trim(url: str, topic: str) -> Mapping[int, int]:
         return await trim_topic(admin, restricted, topic)
 
 
-async def test_whoever_may_not_see_every_group_removes_nothing(
+async def test_trimming_requires_permission_to_describe_every_group(
     kafka: KafkaCluster, settings: KafkaSettings, url: str
 ) -> None:
-    """C9: Kafka hides the others."""
+    """C9: Kafka does not list the groups that a user may not describe."""
     name = f"permitted-{uuid.uuid4()}"
     await publish(kafka.url, name)
-    await work(kafka.url, name)
+    await consume(kafka.url, name)
     may_remove = [("Delete", "topic TOPIC"), ("Describe", "group mail@TOPIC")]
-    await permit(settings, [*ROLES["works"], *may_remove], name)
+    await grant_only(settings, [*ROLES["worker"], *may_remove], name)
 
     with pytest.raises(NotPermitted, match=r"Describe on group '\*'"):
         await trim(url, name)
 
 
-FEWER = [(role, right) for role in ("declares", "publishes", "works") for right in ROLES[role]]
+REQUIRED = [(role, permission) for role in ("declarer", "publisher", "worker") for permission in ROLES[role]]
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize(
-    ("role", "right"), FEWER, ids=[f"{role} without {' on '.join(right)}" for role, right in FEWER]
+    ("role", "permission"), REQUIRED, ids=[f"{role} without {' on '.join(permission)}" for role, permission in REQUIRED]
 )
-async def test_without_one_of_its_rights_a_role_ends_at_once_and_names_it(
-    kafka: KafkaCluster, settings: KafkaSettings, url: str, role: str, right: Right
+async def test_a_role_that_lacks_one_permission_fails_and_names_it(
+    kafka: KafkaCluster, settings: KafkaSettings, url: str, role: str, permission: Permission
 ) -> None:
     name = f"permitted-{uuid.uuid4()}"
-    await declare(kafka.url, f"permitted-{uuid.uuid4()}" if role == "declares" else name)
-    await permit(settings, [one for one in ROLES[role] if one != right], name)
-    do = {"declares": declare, "publishes": publish, "works": work}[role]
+    await declare(kafka.url, f"permitted-{uuid.uuid4()}" if role == "declarer" else name)
+    await grant_only(settings, [other for other in ROLES[role] if other != permission], name)
+    action = {"declarer": declare, "publisher": publish, "worker": consume}[role]
 
-    with pytest.raises((NotPermitted, ExceptionGroup)) as refused, anyio.fail_after(20):
-        await do(url, name)
+    with pytest.raises((NotPermitted, ExceptionGroup)) as refused, anyio.fail_after(TIMEOUT_SECONDS):
+        await action(url, name)
 
-    kind, _, resource = right[1].replace("TOPIC", name).partition(" ")
+    kind, _, resource = permission[1].replace("TOPIC", name).partition(" ")
     error = refused.value
     while isinstance(error, ExceptionGroup):
         (error,) = error.exceptions
     assert isinstance(error, NotPermitted)
-    assert right[0] in error.right
+    assert permission[0] in error.right
     assert f"{kind} '{resource}'" in str(error)
 
 
 COMMANDS = {
-    "run": [sys.executable, "-m", "reliamq.cli.worker_process", "service:app"],  # each worker that it starts
+    "run": [sys.executable, "-m", "reliamq.cli.worker_process", "service:app"],  # the process of one worker
     "relay": [*RELIAMQ, "relay", "service:app"],
     "publish": [*RELIAMQ, "publish", "TOPIC", "--app", "service:app", "--file", "orders.jsonl"],
     "audit": [*RELIAMQ, "audit", "service:app"],
 }
 
 
-@pytest.mark.parametrize(
-    "command", ["run", *(pytest.param(one, marks=pytest.mark.soak) for one in ("audit", "relay", "publish"))]
-)
-async def test_a_command_without_a_right_ends_with_2_and_names_it(
+@pytest.mark.parametrize("command", ["run", *soak("audit", "relay", "publish")])
+async def test_a_command_that_lacks_a_permission_exits_with_2_and_names_it(
     kafka: KafkaCluster, settings: KafkaSettings, url: str, command: str, tmp_path: Path
 ) -> None:
     name = f"permitted-{uuid.uuid4()}"
     await declare(kafka.url, name)
-    await permit(settings, STARTS, name)
+    await grant_only(settings, STARTUP, name)
     (tmp_path / "orders.jsonl").write_text('{"number": 1}\n')
     (tmp_path / "service.py").write_text(
         "from pydantic import BaseModel\nfrom reliamq import Reliamq\n"
@@ -243,7 +248,7 @@ async def test_a_command_without_a_right_ends_with_2_and_names_it(
     arguments = [argument.replace("TOPIC", name) for argument in COMMANDS[command]]
     environment = {**os.environ, "RELIAMQ_BROKER": url, "RELIAMQ_DATABASE": f"sqlite:///{tmp_path}/orders.db"}
 
-    with anyio.fail_after(60):
+    with anyio.fail_after(TIMEOUT_SECONDS):
         done = await anyio.run_process(arguments, cwd=tmp_path, env=environment, check=False)
 
     assert done.returncode == 2, done.stderr.decode()

@@ -36,11 +36,11 @@ async def test_other_tasks_run_before_a_poll_but_not_between_it_and_its_caller()
     assert events == ["heartbeat", "poll"]
 
 
-async def test_a_poll_gives_up_on_a_rebalance_that_never_ends() -> None:
-    settings = SETTINGS.model_copy(update={"rebalance_timeout_seconds": 0.0, "session_timeout_seconds": 0.01})
+@pytest.mark.usefixtures("virtual_time")
+async def test_a_poll_times_out_if_a_rebalance_never_ends() -> None:
 
     async def wait_for_assignment(**_: object) -> None:
         await asyncio.Event().wait()
 
     with pytest.raises(BrokerUnavailable, match="group billing has not finished rebalancing"):
-        await fetch(consumer_with(wait_for_assignment), settings, "billing", 0.1)
+        await fetch(consumer_with(wait_for_assignment), SETTINGS, "billing", 0.1)

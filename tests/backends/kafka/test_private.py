@@ -1,4 +1,4 @@
-"""The private parts of aiokafka that reliamq uses.  If an upgrade of the client breaks one, this names it."""
+"""Lists the private names of aiokafka that reliamq uses, and fails if an upgrade removes one."""
 
 from __future__ import annotations
 
@@ -71,12 +71,12 @@ def private_names(module: Path, *, also_of_self: bool) -> Iterator[str]:
 
 
 @pytest.mark.parametrize("part", USED, ids=lambda part: part.__name__)
-def test_the_client_still_has_each_private_part_that_is_used(part: type) -> None:
+def test_aiokafka_still_has_each_private_name_that_is_used(part: type) -> None:
     source = inspect.getsource(part)
     assert [name for name in USED[part] if not hasattr(part, name) and f"self.{name}" not in source] == []
 
 
-def test_private_parts_of_the_client_are_used_in_one_module_and_named_here() -> None:
+def test_private_names_are_used_in_one_module_and_listed_here() -> None:
     private = PACKAGE / "wire" / "private.py"
     named = {name for names in USED.values() for name in names if name.startswith("_")}
     assert set(private_names(private, also_of_self=True)) - OWN == named

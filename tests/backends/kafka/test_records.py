@@ -1,4 +1,4 @@
-"""A message comes back from a Kafka record as it was, whatever its headers are called (P1 C11)."""
+"""Messages are converted to Kafka records and back without change, with any header names (P1 C11)."""
 
 from __future__ import annotations
 
@@ -30,50 +30,50 @@ messages = st.builds(
 
 
 @given(message=messages)
-def test_a_message_comes_back_as_it_was(message: Message) -> None:
+def test_a_message_survives_a_round_trip(message: Message) -> None:
     assert message_of("t", message.key, message.body, headers_of(message)) == message
 
 
 @given(message=messages, value=text)
-def test_a_foreign_attribute_is_a_header_that_keeps_its_name(message: Message, value: str) -> None:
-    """What another program wrote is sent on as it was."""
-    headers = [*headers_of(message), ("ce_foreign", value.encode())]
+def test_an_unknown_attribute_becomes_a_header_with_the_same_name(message: Message, value: str) -> None:
+    """An external producer's attribute is republished unchanged."""
+    headers = [*headers_of(message), ("ce_external", value.encode())]
     read = message_of("t", message.key, message.body, headers)
 
-    assert read.headers["ce_foreign"] == value
-    assert ("ce_foreign", value.encode()) in headers_of(read)
+    assert read.headers["ce_external"] == value
+    assert ("ce_external", value.encode()) in headers_of(read)
 
 
 @given(message=messages, value=st.none() | st.binary())
-def test_a_message_is_one_whatever_others_wrote_into_a_header_of_theirs(message: Message, value: bytes | None) -> None:
+def test_an_added_header_with_any_value_does_not_prevent_decoding(message: Message, value: bytes | None) -> None:
     headers = [*headers_of(message), ("added", value)]
 
     assert message_of("t", message.key, message.body, headers).id == message.id
 
 
 @given(key=st.binary(max_size=40))
-def test_a_key_has_the_partition_that_every_client_gives_it(key: bytes) -> None:
+def test_the_default_partitioner_matches_murmur2(key: bytes) -> None:
     assert hash_of(key) == murmur2(key) & 0x7FFFFFFF
 
 
-def test_a_key_can_have_the_partition_that_librdkafka_gives_it() -> None:
-    """As its ``consistent_random`` has put them into seven partitions."""
+def test_the_crc32_partitioner_matches_librdkafka() -> None:
+    """The expected values are from its partitioner `consistent_random`, with seven partitions."""
     stored = {"a": 4, "ada": 1, "order-17": 0, "é": 4, "x" * 40: 2}
 
     assert {key: partition_of(key.encode(), 7, "crc32") for key in stored} == stored
 
 
 @given(headers=st.lists(st.tuples(text, st.none() | st.binary())))
-def test_any_header_can_be_shown(headers: list[tuple[str, bytes | None]]) -> None:
+def test_any_header_can_be_converted_to_text(headers: list[tuple[str, bytes | None]]) -> None:
     assert readable(headers).keys() == {name for name, _ in headers}
     "".join(readable(headers).values()).encode()
 
 
 @given(milliseconds=st.integers(-(2**63), 2**63 - 1))
-def test_any_timestamp_is_a_time(milliseconds: int) -> None:
-    """Microseconds, say, from a producer that got it wrong."""
+def test_any_timestamp_can_be_converted_to_a_datetime(milliseconds: int) -> None:
+    """For example, a producer may send microseconds by mistake."""
     assert time_of(milliseconds).tzinfo is UTC
 
 
-def test_a_right_timestamp_is_its_time() -> None:
+def test_a_valid_timestamp_is_converted_exactly() -> None:
     assert time_of(1500) == datetime(1970, 1, 1, tzinfo=UTC) + timedelta(seconds=1.5)

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 
 import anyio
 import pytest
@@ -24,6 +25,7 @@ from reliamq.spi import (
     Delivery,
     Durability,
     GroupSpec,
+    Message,
     Publisher,
     Severity,
     Subscription,
@@ -37,17 +39,24 @@ from reliamq_kafka.wire.admin import Admin, group_id, open_admin
 from reliamq_kafka.wire.records import record_of
 from tests.backends.kafka.conftest import message
 from tests.support.servers.restorable_kafka import RestorableKafka, run_restorable_kafka
+from tests.support.timeouts import TIMEOUT_SECONDS
+from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("restorable-kafka")]
+pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("restorable-kafka"), pytest.mark.full]
 
 LEASE = timedelta(seconds=120)
-TIMEOUT_SECONDS = 90
 
 
 @pytest.fixture(scope="module")
-def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RestorableKafka]:
+def shared_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RestorableKafka]:
     with run_restorable_kafka(tmp_path_factory.mktemp("kafka")) as running:
         yield running
+
+
+@pytest.fixture
+def server(shared_server: RestorableKafka) -> RestorableKafka:
+    shared_server.clear()
+    return shared_server
 
 
 def backend_for(server: RestorableKafka) -> KafkaBackend:
@@ -68,15 +77,15 @@ def names(prefix: str, count: int) -> list[str]:
 
 async def send(publisher: Publisher, topic: str, bodies: Iterable[str]) -> None:
     """Publish each message in a record batch of its own, and repeat it until it is confirmed."""
+
+    async def is_confirmed(sent: Message) -> bool:
+        with suppress(BrokerUnavailable):
+            (outcome,) = await publisher.send([sent], deadline=time.monotonic() + 10)
+            return isinstance(outcome, Confirmation)
+        return False
+
     for body in bodies:
-        one = message(topic, body, key=None)
-        with anyio.fail_after(TIMEOUT_SECONDS):
-            while True:
-                with suppress(BrokerUnavailable):
-                    (outcome,) = await publisher.send([one], deadline=time.monotonic() + 10)
-                    if isinstance(outcome, Confirmation):
-                        break
-                await anyio.sleep(0.1)
+        await eventually(partial(is_confirmed, message(topic, body, key=None)))
 
 
 async def publish(server: RestorableKafka, topic: str, bodies: Iterable[str]) -> None:
@@ -86,17 +95,17 @@ async def publish(server: RestorableKafka, topic: str, bodies: Iterable[str]) ->
 
 
 async def wait_for_server(server: RestorableKafka, topic: str) -> None:
-    with anyio.fail_after(TIMEOUT_SECONDS):
-        while True:
-            with suppress(BrokerUnavailable):
-                async with open_admin(backend_for(server).settings) as admin:
-                    await admin.wait_for_leaders(topic)
-                    return
-            await anyio.sleep(0.2)
+    async def has_leaders() -> bool:
+        with suppress(BrokerUnavailable):
+            async with open_admin(backend_for(server).settings) as admin:
+                return bool(await admin.wait_for_leaders(topic))
+        return False
+
+    await eventually(has_leaders)
 
 
 async def consume(subscription: Subscription, last: str) -> list[str]:
-    """Acknowledge messages up to the one with the body ``last``, and return their bodies."""
+    """Acknowledge messages up to the one with the body `last`, and return their bodies."""
     bodies: list[str] = []
     deliveries: Sequence[Delivery] = ()
     with anyio.move_on_after(TIMEOUT_SECONDS):
@@ -105,7 +114,7 @@ async def consume(subscription: Subscription, last: str) -> list[str]:
                 if not deliveries:  # else settling them has failed, and they are not delivered again
                     deliveries = await subscription.receive(100, max_bytes=10**6, wait=timedelta(seconds=1))
                 late = await subscription.settle([Ack(delivery) for delivery in deliveries])
-                bodies += [one.message.body.decode() for one in deliveries if Ack(one) not in late]
+                bodies += [delivery.message.body.decode() for delivery in deliveries if Ack(delivery) not in late]
                 deliveries = ()
     return bodies
 
@@ -241,7 +250,7 @@ async def test_an_offset_beyond_a_truncated_log_does_not_keep_the_application_fr
 async def test_long_retries_come_back_after_the_delay_topic_lost_its_tail(
     server: RestorableKafka, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def keep_moved_records(*arguments: object) -> None:
+    async def keep_forwarded_records(*arguments: object) -> None:
         """As for a user without the permission to delete records."""
 
     async def postpone(delays: DelayQueue, bodies: list[str]) -> None:
@@ -250,7 +259,7 @@ async def test_long_retries_come_back_after_the_delay_topic_lost_its_tail(
         outcomes = await delays.postpone(batch, deadline=time.monotonic() + TIMEOUT_SECONDS)
         assert all(isinstance(outcome, Confirmation) for outcome in outcomes)
 
-    monkeypatch.setattr(DelayScheduler, "_trim", keep_moved_records)
+    monkeypatch.setattr(DelayScheduler, "_trim", keep_forwarded_records)
     backend = backend_for(server)
     topic = await declare(server, GroupSpec("g"))
     delay_topic = f"delays-{uuid.uuid4()}"
@@ -277,14 +286,14 @@ async def test_long_retries_come_back_after_the_delay_topic_lost_its_tail(
 async def test_the_status_does_not_report_a_group_as_undeclared_while_its_topic_is_unknown_or_leaderless(
     server: RestorableKafka, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The first answers are those of a broker that has just started."""
+    """The first responses are those of a broker that has just started."""
     topic = await declare(server, GroupSpec("g"))
     specs = [TopicSpec(topic, (GroupSpec("g"),))]
     describe = Admin._describe_topics
-    unknown_answers = [[{"topic": topic, "error_code": UnknownTopicOrPartitionError.errno}]] * 2
+    unknown_responses = [[{"topic": topic, "error_code": UnknownTopicOrPartitionError.errno}]] * 2
 
     async def describe_late(admin: Admin, topics: list[str]) -> object:
-        return unknown_answers.pop() if topics == [topic] and unknown_answers else await describe(admin, topics)
+        return unknown_responses.pop() if topics == [topic] and unknown_responses else await describe(admin, topics)
 
     async def nothing(*arguments: object) -> dict[int, object]:
         return {}
@@ -316,13 +325,13 @@ async def test_compaction_is_not_mistaken_for_data_loss(
             async with backend.subscription(topic, "g", lease=LEASE) as subscription:
                 await consume(subscription, "replaced")
 
-            with anyio.fail_after(TIMEOUT_SECONDS):
-                while True:
-                    await producer.send_and_wait(topic, b"replacement", b"b")
-                    (log,) = await admin.logs(topic)
-                    records, _ = await admin.peek(log, 0, 10_000)
-                    if 1 not in [record.offset for record in records]:
-                        break
+            async def write_and_check_compaction() -> bool:
+                await producer.send_and_wait(topic, b"replacement", b"b")
+                (log,) = await admin.logs(topic)
+                records, _ = await admin.peek(log, 0, 10_000)
+                return 1 not in [record.offset for record in records]
+
+            await eventually(write_and_check_compaction)
             await producer.send_and_wait(topic, b"last", b"c")
 
     async with backend.subscription(topic, "g", lease=LEASE) as subscription:

@@ -29,9 +29,13 @@ from tests.support.servers.kafka import PASSWORD, ROTATING, SESSION_SECONDS, USE
 from tests.support.servers.proxy import Proxy
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("kafka")]
+pytestmark = [
+    pytest.mark.anyio,
+    pytest.mark.xdist_group("kafka"),
+    pytest.mark.full,
+    pytest.mark.usefixtures("kafka_tls_shutdown"),
+]
 ACCOUNTS = 5
-TIMEOUT_SECONDS = 120
 
 
 def url_of(kafka: KafkaCluster, addresses: list[str]) -> str:
@@ -78,7 +82,7 @@ class Load:
                 yield
                 await self.progress()
                 stop_adding.set()
-            await eventually(lambda: len(set(self.handled)) == self.added, TIMEOUT_SECONDS)
+            await eventually(lambda: len(set(self.handled)) == self.added)
             stop_relay.set()
 
         first_deliveries = dict.fromkeys(self.handled)  # a long outage can outlast the lease of a handled message
@@ -90,7 +94,7 @@ class Load:
     async def progress(self) -> None:
         """Wait until orders that do not exist yet have been handled, one of each key."""
         later = set(range(self.added + ACCOUNTS, self.added + 2 * ACCOUNTS))
-        await eventually(lambda: later <= set(self.handled), TIMEOUT_SECONDS)
+        await eventually(lambda: later <= set(self.handled))
 
     async def assert_stalled(self) -> None:
         first_new = self.added + ACCOUNTS
@@ -115,7 +119,7 @@ async def wait_for_error(caplog: pytest.LogCaptureFixture, *texts: str) -> None:
         ]
         return any(all(text in error for text in texts) for error in errors)
 
-    await eventually(is_logged, TIMEOUT_SECONDS)
+    await eventually(is_logged)
 
 
 # --- tokens -----------------------------------------------------------------------------------------------------------
@@ -129,7 +133,7 @@ async def test_tokens_are_renewed_also_across_an_outage_of_their_issuer(
     load = Load(url_of(kafka, kafka.expiring_addresses), section, tmp_path)
 
     async with load.running():
-        await eventually(lambda: len(issuer.tokens) >= 3, TIMEOUT_SECONDS)  # the first one has expired
+        await eventually(lambda: len(issuer.tokens) >= 3)  # the first one has expired
         await load.progress()
 
         issuer.reply = 503, b"down for maintenance"
@@ -223,9 +227,7 @@ async def set_password(kafka: KafkaCluster) -> str:
 
     for address in kafka.expiring_addresses:
         settings = read_settings(url_of(kafka, [address]), {"username": ROTATING, "password": password})
-        with anyio.fail_after(TIMEOUT_SECONDS):
-            while not await can_connect(settings):
-                await anyio.sleep(0.1)
+        await eventually(partial(can_connect, settings))
     return password
 
 

@@ -15,6 +15,7 @@ from reliamq_kafka.authentication import login as login_module
 from reliamq_kafka.settings import read_settings
 from reliamq_kafka.wire import connections, sasl
 from reliamq_kafka.wire.connections import open_connection
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 
@@ -95,13 +96,12 @@ async def test_requests_wait_in_order_for_the_renewal_of_an_expired_session(
     clock.now = 5000
     broker.responding.clear()
     cancelled, *others = [asyncio.ensure_future(connection.send(number)) for number in range(3)]
-    while len(broker.written) == len(EXCHANGE):
-        await asyncio.sleep(0.001)
+    await eventually(lambda: len(broker.written) > len(EXCHANGE))
 
     cancelled.cancel()
     broker.responding.set()
     while len(broker.written) < 2 * len(EXCHANGE):
-        await asyncio.sleep(0)
+        await asyncio.sleep(0)  # the next request must come before the held requests are written
     await asyncio.gather(*others, connection.send(3))
 
     assert broker.written == [*EXCHANGE, *EXCHANGE, 1, 2, 3]

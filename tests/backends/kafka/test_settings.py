@@ -1,4 +1,4 @@
-"""What would weaken a promise on Kafka cannot be set, and is refused by its name (P1 C1)."""
+"""Settings that are invalid or would weaken a guarantee are rejected by name (P1 C1)."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from reliamq_kafka.settings import FORBIDDEN, read_settings
 
 
 @pytest.mark.parametrize("setting", FORBIDDEN)
-def test_a_setting_that_weakens_a_promise_is_refused_by_name_in_the_section_and_in_the_url(setting: str) -> None:
+def test_an_unsafe_setting_is_rejected_in_the_section_and_in_the_url(setting: str) -> None:
     with pytest.raises(ConfigurationError, match=setting):
         read_settings("kafka://127.0.0.1", {setting: "1"})
     with pytest.raises(ConfigurationError, match=setting):
@@ -17,6 +17,6 @@ def test_a_setting_that_weakens_a_promise_is_refused_by_name_in_the_section_and_
 
 
 @pytest.mark.parametrize("query", ["min_insync_replicas=4", "partitions=0", "partition=3", "session_timeout_seconds=x"])
-def test_a_wrong_value_or_a_misspelt_name_is_named(query: str) -> None:
+def test_the_error_for_an_invalid_value_or_unknown_setting_names_the_setting(query: str) -> None:
     with pytest.raises(ConfigurationError, match=query.partition("=")[0]):
         read_settings(f"kafka://127.0.0.1?{query}", {})

@@ -1,4 +1,4 @@
-"""Safe shelter on a real cluster: what is declared is there, and what is there is left alone (S1, C9)."""
+"""Declaring creates missing topics and groups, and does not change existing ones (S1, C9)."""
 
 from __future__ import annotations
 
@@ -31,7 +31,6 @@ from reliamq.spi import (
     TopicSpec,
 )
 from reliamq_kafka.backend import KafkaBackend
-from reliamq_kafka.catalog import groups as groups_module
 from reliamq_kafka.catalog.dead_letters import open_dead_letters
 from reliamq_kafka.catalog.groups import DeclaredGroup, GroupTable
 from reliamq_kafka.catalog.internal_topics import GROUPS_TOPIC
@@ -39,29 +38,30 @@ from reliamq_kafka.catalog.tables import Table
 from reliamq_kafka.catalog.topics import OVERHEAD_BYTES
 from reliamq_kafka.publisher import open_publisher
 from reliamq_kafka.settings import KafkaSettings, read_settings
-from reliamq_kafka.storage import storage as storage_module
 from reliamq_kafka.storage.storage import open_storage
-from reliamq_kafka.wire.admin import group_id, open_admin
-from tests.backends.kafka.conftest import PARTITIONS, log_of, message
+from reliamq_kafka.wire.admin import Admin, group_id, open_admin
+from tests.backends.kafka.conftest import PARTITIONS, delete_topic, log_of, message, without_single_node_findings
 from tests.support.servers.closed_port import CLOSED_ADDRESS
 from tests.support.servers.kafka import KafkaCluster
+from tests.support.timeouts import TIMEOUT_SECONDS
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("kafka")]
 
 
 @pytest.fixture
-def settings(kafka: KafkaCluster) -> KafkaSettings:
-    return read_settings(kafka.url, {"request_timeout_seconds": 5, "partitions": PARTITIONS})
+def settings(settings: KafkaSettings) -> KafkaSettings:
+    return settings.model_copy(update={"partitions": PARTITIONS})
 
 
 def spec(*groups: str | GroupSpec, topic: str = "", **fields: object) -> TopicSpec:
-    named = tuple(one if isinstance(one, GroupSpec) else GroupSpec(one) for one in groups)
+    named = tuple(group if isinstance(group, GroupSpec) else GroupSpec(group) for group in groups)
     return TopicSpec(topic or f"test-{uuid.uuid4()}", named, **fields)  # type: ignore[arg-type]
 
 
 async def declare(settings: KafkaSettings, *topics: TopicSpec) -> list[Finding]:
     async with open_storage(settings) as storage:
-        return list(await storage.declare(topics))
+        return without_single_node_findings(settings, await storage.declare(topics))
 
 
 async def offsets(settings: KafkaSettings, topic: str, group: str) -> dict[int, int]:
@@ -69,15 +69,19 @@ async def offsets(settings: KafkaSettings, topic: str, group: str) -> dict[int, 
         return await admin.committed(group_id(topic, group), topic, range(PARTITIONS))
 
 
+async def has_no_offsets(settings: KafkaSettings, topic: str, group: str) -> bool:
+    return not await offsets(settings, topic, group)
+
+
 async def publish(settings: KafkaSettings, topic: str, count: int) -> None:
     async with open_publisher(settings) as publisher:
         sent = [message(topic, str(number), None) for number in range(count)]
-        outcomes = await publisher.send(sent, deadline=time.monotonic() + 20)
-    assert {type(one) for one in outcomes} == {Confirmation}
+        outcomes = await publisher.send(sent, deadline=time.monotonic() + TIMEOUT_SECONDS)
+    assert {type(outcome) for outcome in outcomes} == {Confirmation}
 
 
 @asynccontextmanager
-async def member(settings: KafkaSettings, topic: str, group: str) -> AsyncIterator[AIOKafkaConsumer]:
+async def join_group(settings: KafkaSettings, topic: str, group: str) -> AsyncIterator[AIOKafkaConsumer]:
     consumer = AIOKafkaConsumer(
         topic,
         bootstrap_servers=list(settings.servers),
@@ -92,20 +96,20 @@ async def member(settings: KafkaSettings, topic: str, group: str) -> AsyncIterat
         await consumer.stop()
 
 
-async def test_a_declared_topic_is_as_safe_as_asked(settings: KafkaSettings) -> None:
+async def test_a_declared_topic_has_the_configured_durability(settings: KafkaSettings) -> None:
     """S1"""
-    asked = spec("g", max_message_bytes=5000)
+    declared = spec("g", max_message_bytes=5000)
 
-    assert await declare(settings, asked) == []
+    assert await declare(settings, declared) == []
 
     async with open_admin(settings) as admin:
-        partitions = await admin.partitions(asked.name) or []
-        live = await admin.topic_settings(asked.name)
+        partitions = await admin.partitions(declared.name) or []
+        live = await admin.topic_settings(declared.name)
         table = await admin.topic_settings(GROUPS_TOPIC)
         table_partitions = await admin.partitions(GROUPS_TOPIC) or []
-    assert [len(part.replicas) for part in partitions] == [3] * PARTITIONS
+    assert [len(part.replicas) for part in partitions] == [settings.replication_factor] * PARTITIONS
     expected = {
-        "min.insync.replicas": "2",
+        "min.insync.replicas": str(settings.min_insync_replicas),
         "unclean.leader.election.enable": "false",
         "cleanup.policy": "delete",
         "retention.ms": "-1",
@@ -114,29 +118,52 @@ async def test_a_declared_topic_is_as_safe_as_asked(settings: KafkaSettings) -> 
         "max.message.bytes": str(5000 + OVERHEAD_BYTES),
     }
     assert {name: live[name] for name in expected} == expected
-    assert (table["cleanup.policy"], table["min.insync.replicas"]) == ("compact", "2")
-    assert [len(part.replicas) for part in table_partitions] == [3]
-    assert await offsets(settings, asked.name, "g") == dict.fromkeys(range(PARTITIONS), 0)
+    assert (table["cleanup.policy"], table["min.insync.replicas"]) == ("compact", str(settings.min_insync_replicas))
+    assert [len(part.replicas) for part in table_partitions] == [settings.replication_factor]
+    assert await offsets(settings, declared.name, "g") == dict.fromkeys(range(PARTITIONS), 0)
 
 
-async def test_declaring_five_times_at_once_is_the_same_as_once(settings: KafkaSettings) -> None:
+async def test_by_default_every_topic_is_requested_with_three_replicas_and_two_in_sync(
+    kafka: KafkaCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """S1: this inspects the first request for each topic, because a single node refuses it."""
+    requested = {}
+    create = Admin.create
+
+    async def record_request(admin: Admin, topic: NewTopic) -> bool:
+        requested.setdefault(topic.name, (topic.replication_factor, topic.topic_configs["min.insync.replicas"]))
+        return await create(admin, topic)
+
+    monkeypatch.setattr(Admin, "create", record_request)
+
+    defaults = read_settings(kafka.url, {})
+    await declare(defaults, spec("g", durability=Durability.DEVELOPMENT, topic="development"))  # adds internal topics
+    await declare(defaults, spec("g", topic="orders"))
+    del requested["development"]
+
+    assert requested.keys() >= {"orders", GROUPS_TOPIC}
+    assert set(requested.values()) == {(3, "2")}
+
+
+async def test_concurrent_declarations_are_idempotent(settings: KafkaSettings) -> None:
     """S1"""
-    asked = spec("one", GroupSpec("two", "latest"))
+    declared = spec("one", GroupSpec("two", "latest"))
     findings: list[Finding] = []
 
-    async def one() -> None:
-        findings.extend(await declare(settings, asked))
+    async def declare_once() -> None:
+        findings.extend(await declare(settings, declared))
 
     async with anyio.create_task_group() as tasks:
         for _ in range(5):
-            tasks.start_soon(one)
+            tasks.start_soon(declare_once)
 
     assert findings == []
     for group in ("one", "two"):
-        assert await offsets(settings, asked.name, group) == dict.fromkeys(range(PARTITIONS), 0)
+        assert await offsets(settings, declared.name, group) == dict.fromkeys(range(PARTITIONS), 0)
 
 
-async def test_a_topic_that_is_there_and_loses_messages_is_left_alone_and_said(settings: KafkaSettings) -> None:
+@pytest.mark.full
+async def test_an_existing_unsafe_topic_is_reported_and_not_changed(settings: KafkaSettings) -> None:
     """S1"""
     weak = {
         "cleanup.policy": "compact,delete",
@@ -145,73 +172,78 @@ async def test_a_topic_that_is_there_and_loses_messages_is_left_alone_and_said(s
         "unclean.leader.election.enable": "true",
         "max.message.bytes": str(1000 + OVERHEAD_BYTES),
     }
-    asked = spec("g")
+    declared = spec("g")
     async with open_admin(settings) as admin:
-        await admin.create(NewTopic(asked.name, 1, 1, topic_configs=weak))
+        await admin.create(NewTopic(declared.name, 1, 1, topic_configs=weak))
 
-        findings = await declare(settings, asked)
+        findings = await declare(settings, declared)
 
-        live = await admin.topic_settings(asked.name)
-        assert len(await admin.partitions(asked.name) or []) == 1
+        live = await admin.topic_settings(declared.name)
+        assert len(await admin.partitions(declared.name) or []) == 1
     assert {name: live[name] for name in weak} == weak
-    assert {one.setting for one in findings if one.severity is Severity.LOSES} == {
+    assert {finding.setting for finding in findings if finding.severity is Severity.LOSES} == {
         "cleanup.policy",
         "unclean.leader.election.enable",
         "replicas",
     }
-    assert {one.setting for one in findings if one.severity is Severity.RISKS} == {
+    assert {finding.setting for finding in findings if finding.severity is Severity.RISKS} == {
         "retention.ms",
         "retention.bytes",
     }
-    assert {one.setting for one in findings if one.severity is Severity.NOTE} == {"max_message_bytes", "partitions"}
-    assert all(one.subject == f"topic {asked.name}" and one.why and one.fix for one in findings)
+    assert {finding.setting for finding in findings if finding.severity is Severity.NOTE} == {
+        "max_message_bytes",
+        "partitions",
+    }
+    assert all(finding.subject == f"topic {declared.name}" and finding.why and finding.fix for finding in findings)
 
 
-async def test_a_cluster_that_is_too_small_is_a_finding_unless_only_development_is_asked(
+@pytest.mark.full
+async def test_too_few_brokers_are_accepted_only_for_development(
     settings: KafkaSettings,
 ) -> None:
     """S1 S3"""
+    await declare(settings, spec("g"))  # creates the internal topics
     large = settings.model_copy(update={"replication_factor": 5, "min_insync_replicas": 4})
-    real, toy = spec("g"), spec("g", durability=Durability.DEVELOPMENT)
+    production = spec("g")
+    development = spec("g", durability=Durability.DEVELOPMENT)
 
-    findings = await declare(large, real, toy)
+    findings = await declare(large, production, development)
 
-    assert [(one.severity, one.subject, one.setting) for one in findings] == [
-        (Severity.LOSES, f"topic {GROUPS_TOPIC}", "min.insync.replicas"),  # it is there, with fewer
-        (Severity.LOSES, f"topic {real.name}", "topic"),
-        (Severity.RISKS, f"topic {toy.name}", "min.insync.replicas"),
+    assert [(finding.severity, finding.subject, finding.setting) for finding in findings] == [
+        (Severity.LOSES, f"topic {GROUPS_TOPIC}", "min.insync.replicas"),  # it exists with a lower value
+        (Severity.LOSES, f"topic {production.name}", "topic"),
+        (Severity.RISKS, f"topic {development.name}", "min.insync.replicas"),
     ]
-    assert not any(one.severity is Severity.LOSES for one in await declare(large, toy))
+    assert not any(finding.severity is Severity.LOSES for finding in await declare(large, development))
     async with open_admin(settings) as admin:
-        assert await admin.partitions(real.name) is None
-        assert [len(part.replicas) for part in await admin.partitions(toy.name) or []] == [3] * PARTITIONS
-        assert (await admin.topic_settings(toy.name))["min.insync.replicas"] == "3"
+        assert await admin.partitions(production.name) is None
+        assert [len(part.replicas) for part in await admin.partitions(development.name) or []] == [3] * PARTITIONS
+        assert (await admin.topic_settings(development.name))["min.insync.replicas"] == "3"
 
 
-async def test_the_table_of_groups_is_not_made_with_fewer_copies_while_a_cluster_is_coming_up(
-    settings: KafkaSettings, monkeypatch: pytest.MonkeyPatch
+async def test_the_group_table_is_not_created_with_fewer_replicas_while_brokers_are_missing(
+    settings: KafkaSettings,
 ) -> None:
-    """S1: it would stay so."""
-    name = f"test-groups-{uuid.uuid4()}"
-    for module in (groups_module, storage_module):
-        monkeypatch.setattr(module, "GROUPS_TOPIC", name)
-    more_brokers, asked = settings.model_copy(update={"replication_factor": 5}), spec("g")
+    """S1: Kafka does not add replicas when more brokers join."""
+    name = GROUPS_TOPIC
+    more_brokers = settings.model_copy(update={"replication_factor": 5})
+    declared = spec("g")
     async with open_admin(settings) as admin:
-        (finding,) = await declare(more_brokers, asked)
+        (finding,) = await declare(more_brokers, declared)
         assert (finding.severity, finding.subject) == (Severity.LOSES, f"topic {name}")
         assert await admin.partitions(name) is None
-        assert await admin.partitions(asked.name) is None
+        assert await admin.partitions(declared.name) is None
 
-        assert await declare(settings, asked) == []
+        assert await declare(settings, declared) == []
         (partition,) = await admin.partitions(name) or []
-        assert len(partition.replicas) == 3
+        assert len(partition.replicas) == settings.replication_factor
 
 
 @pytest.mark.parametrize("error", [PolicyViolationError, InvalidConfigurationError])
-async def test_where_a_policy_permits_smaller_messages_a_topic_of_reliamqs_own_is_made_for_those(
+async def test_an_internal_topic_is_created_with_a_lower_size_limit_if_a_policy_requires_it(
     settings: KafkaSettings, monkeypatch: pytest.MonkeyPatch, error: type[KafkaError]
 ) -> None:
-    """As hosted clusters have it: Confluent's, Redpanda's."""
+    """Confluent Cloud and Redpanda have such policies."""
     async with open_admin(settings) as admin:
         create = admin.create
 
@@ -227,18 +259,20 @@ async def test_where_a_policy_permits_smaller_messages_a_topic_of_reliamqs_own_i
 
 
 @pytest.mark.parametrize(
-    ("name", "said"),
+    ("name", "explanation"),
     [("orders#1", "a-z, A-Z, 0-9, '.', '_' and '-'"), ("é", "a-z, A-Z, 0-9"), ("..", "a-z"), ("UUID.a_b", "collides")],
 )
-async def test_a_name_that_kafka_forbids_is_refused_at_once(settings: KafkaSettings, name: str, said: str) -> None:
+async def test_an_invalid_topic_name_is_a_configuration_error(
+    settings: KafkaSettings, name: str, explanation: str
+) -> None:
     name = name.replace("UUID", str(uuid.uuid4()))
     await declare(settings, spec(topic=name.replace(".", "_") if "_" in name else "some-other"))
 
-    with pytest.raises(ConfigurationError, match=re.escape(said)), anyio.fail_after(20):
+    with pytest.raises(ConfigurationError, match=re.escape(explanation)), anyio.fail_after(TIMEOUT_SECONDS):
         await declare(settings, spec(topic=name))
 
 
-async def test_a_new_group_begins_at_the_first_or_behind_the_last_message(settings: KafkaSettings) -> None:
+async def test_a_new_group_starts_at_the_earliest_or_latest_offset(settings: KafkaSettings) -> None:
     """C9"""
     old = spec("old")
     await declare(settings, old)
@@ -251,161 +285,162 @@ async def test_a_new_group_begins_at_the_first_or_behind_the_last_message(settin
     assert await offsets(settings, old.name, "latest") == dict(enumerate(ends))
 
 
-async def test_a_group_that_is_there_is_left_where_it_is(settings: KafkaSettings) -> None:
-    """S1 C9: at work or not, and where it has no offsets because it has not finished anything yet."""
-    asked = spec("g", GroupSpec("h", "latest"))
-    await declare(settings, asked)
-    await publish(settings, asked.name, 3 * PARTITIONS)
-    async with member(settings, asked.name, "g") as one, member(settings, asked.name, "undeclared"):
-        await one.commit(dict.fromkeys(one.assignment(), 2))
-        findings = await declare(settings, spec("g", GroupSpec("h", "latest"), "undeclared", topic=asked.name))
+async def test_declaring_does_not_move_an_existing_group(settings: KafkaSettings) -> None:
+    """S1 C9: this applies to active groups, inactive groups, and active groups that have not committed yet."""
+    declared = spec("g", GroupSpec("h", "latest"))
+    await declare(settings, declared)
+    await publish(settings, declared.name, 3 * PARTITIONS)
+    async with join_group(settings, declared.name, "g") as consumer, join_group(settings, declared.name, "undeclared"):
+        await consumer.commit(dict.fromkeys(consumer.assignment(), 2))
+        findings = await declare(settings, spec("g", GroupSpec("h", "latest"), "undeclared", topic=declared.name))
         assert findings == []
-        assert await offsets(settings, asked.name, "undeclared") == {}
-    await declare(settings, asked)
+        assert await offsets(settings, declared.name, "undeclared") == {}
+    await declare(settings, declared)
 
-    assert await offsets(settings, asked.name, "g") == dict.fromkeys(range(PARTITIONS), 2)
-    assert await offsets(settings, asked.name, "h") == dict.fromkeys(range(PARTITIONS), 0)
+    assert await offsets(settings, declared.name, "g") == dict.fromkeys(range(PARTITIONS), 2)
+    assert await offsets(settings, declared.name, "h") == dict.fromkeys(range(PARTITIONS), 0)
 
 
-async def test_a_group_whose_offsets_kafka_forgot_stays_known_and_begins_where_it_began(
+async def test_a_group_with_expired_offsets_restarts_at_its_initial_offsets(
     settings: KafkaSettings,
 ) -> None:
-    """P3 C9: what it has not finished must not be skipped, so not at the end, wherever it was declared to begin."""
-    asked = spec()
-    await declare(settings, asked)
+    """P3 C9: restarting at the latest offset would skip pending messages."""
+    declared = spec()
+    await declare(settings, declared)
     async with open_admin(settings) as admin:
         first = (1,) * PARTITIONS
-        await GroupTable(admin, settings).add([DeclaredGroup(asked.name, "g", first, timedelta(days=7))])
-    await publish(settings, asked.name, 30 * PARTITIONS)  # so it is routed, and each partition has some
+        await GroupTable(admin, settings).add([DeclaredGroup(declared.name, "g", first, timedelta(days=7))])
+    await publish(settings, declared.name, 30 * PARTITIONS)  # enough to reach every partition
 
-    await declare(settings, spec(GroupSpec("g", "latest"), topic=asked.name))
+    await declare(settings, spec(GroupSpec("g", "latest"), topic=declared.name))
 
-    assert await offsets(settings, asked.name, "g") == dict.fromkeys(range(PARTITIONS), 1)
+    assert await offsets(settings, declared.name, "g") == dict.fromkeys(range(PARTITIONS), 1)
 
 
 @pytest.mark.soak
-async def test_a_group_that_is_away_for_longer_than_kafka_keeps_positions_has_its_own(tmp_path: Path) -> None:
-    """I1: a payout that runs once a month would be made again, because its processed ids are gone by then."""
+async def test_the_offsets_of_an_inactive_group_outlast_kafkas_offset_retention(tmp_path: Path) -> None:
+    """I1: otherwise a monthly job would repeat its effects, because its inbox rows have expired by then."""
     KafkaCluster.prepare(tmp_path)
     for file in tmp_path.glob("*/server.properties"):
         file.write_text(f"{file.read_text()}\noffsets.retention.minutes=1\noffsets.retention.check.interval.ms=1000\n")
     cluster = KafkaCluster.of(tmp_path)
     await anyio.to_thread.run_sync(cluster.start)
     try:
-        settings, asked = read_settings(cluster.url, {"partitions": PARTITIONS}), spec("g")
-        await declare(settings, asked)
-        await publish(settings, asked.name, 30)
-        place, handled = TopicPartition(asked.name, 0), 0
-        async with KafkaBackend(cluster.url).subscription(asked.name, "g", lease=timedelta(seconds=30)) as worker:
+        settings = read_settings(cluster.url, {"partitions": PARTITIONS})
+        declared = spec("g")
+        await declare(settings, declared)
+        await publish(settings, declared.name, 30)
+        part = TopicPartition(declared.name, 0)
+        handled = 0
+        async with KafkaBackend(cluster.url).subscription(declared.name, "g", lease=timedelta(seconds=30)) as worker:
             while handled < 30:
-                came = await worker.receive(30, max_bytes=10**6, wait=timedelta(seconds=5))
-                await worker.settle([Ack(one) for one in came])
-                handled += len(came)
-        reached = await offsets(settings, asked.name, "g")
-        other = AIOKafkaConsumer(bootstrap_servers=cluster.addresses, group_id=f"other@{asked.name}")
+                deliveries = await worker.receive(30, max_bytes=10**6, wait=timedelta(seconds=5))
+                await worker.settle([Ack(delivery) for delivery in deliveries])
+                handled += len(deliveries)
+        reached = await offsets(settings, declared.name, "g")
+        other = AIOKafkaConsumer(bootstrap_servers=cluster.addresses, group_id=f"other@{declared.name}")
         await other.start()
-        other.assign([place])
-        await other.commit({place: 0})
+        other.assign([part])
+        await other.commit({part: 0})
         await other.stop()
 
-        with anyio.fail_after(200):
-            while await offsets(settings, asked.name, "other"):
-                await anyio.sleep(1)
+        await eventually(lambda: has_no_offsets(settings, declared.name, "other"), 200)
         assert sum(reached.values()) == 30
-        assert await offsets(settings, asked.name, "g") == reached
+        assert await offsets(settings, declared.name, "g") == reached
     finally:
         await anyio.to_thread.run_sync(cluster.stop)
 
 
 @pytest.mark.parametrize("by", ["declaring", "an administrator"])
-async def test_groups_of_a_topic_that_was_made_anew_begin_at_its_first_message(
-    settings: KafkaSettings, by: str
-) -> None:
-    """C9: where they began in the log before says nothing."""
-    asked = spec("g")
-    await declare(settings, asked)
-    await publish(settings, asked.name, 30)
-    asked = spec("g", GroupSpec("late", "latest"), topic=asked.name)
-    await declare(settings, asked)
+async def test_groups_of_a_recreated_topic_start_at_its_first_message(settings: KafkaSettings, by: str) -> None:
+    """C9: their initial offsets refer to the deleted log."""
+    declared = spec("g")
+    await declare(settings, declared)
+    await publish(settings, declared.name, 30)
+    declared = spec("g", GroupSpec("late", "latest"), topic=declared.name)
+    await declare(settings, declared)
     async with open_admin(settings) as admin:
-        await admin._client.delete_topics([asked.name])
-        with anyio.fail_after(20):
-            while await admin.partitions(asked.name) is not None or await offsets(settings, asked.name, "late"):
-                await anyio.sleep(0.1)
+        await delete_topic(admin, declared.name)
+        await eventually(lambda: has_no_offsets(settings, declared.name, "late"))
         if by == "an administrator":
-            await admin.create(NewTopic(asked.name, PARTITIONS, 3))
-            await admin.wait_for_leaders(asked.name)
+            await admin.create(NewTopic(declared.name, PARTITIONS, settings.replication_factor))
+            await admin.wait_for_leaders(declared.name)
 
-    await declare(settings, asked)
+    await declare(settings, declared)
 
-    assert await offsets(settings, asked.name, "late") == dict.fromkeys(range(PARTITIONS), 0)
-    assert await offsets(settings, asked.name, "g") == dict.fromkeys(range(PARTITIONS), 0)
+    assert await offsets(settings, declared.name, "late") == dict.fromkeys(range(PARTITIONS), 0)
+    assert await offsets(settings, declared.name, "g") == dict.fromkeys(range(PARTITIONS), 0)
 
 
 async def test_retention_is_raised_and_not_lowered(settings: KafkaSettings) -> None:
     """S1"""
-    asked = spec("g", retention=timedelta(hours=2))
-    await declare(settings, asked)
+    declared = spec("g", retention=timedelta(hours=2))
+    await declare(settings, declared)
 
-    longer = await declare(settings, spec("g", topic=asked.name, retention=timedelta(hours=3)))
-    shorter = await declare(settings, spec("g", "h", topic=asked.name, retention=timedelta(hours=1)))
+    longer = await declare(settings, spec("g", topic=declared.name, retention=timedelta(hours=3)))
+    shorter = await declare(settings, spec("g", "h", topic=declared.name, retention=timedelta(hours=1)))
 
     assert longer == []
-    assert [(one.setting, one.found, one.severity) for one in shorter] == [("retention", "3:00:00", Severity.NOTE)]
+    assert [(finding.setting, finding.found, finding.severity) for finding in shorter] == [
+        ("retention", "3:00:00", Severity.NOTE)
+    ]
 
 
-async def test_an_open_publisher_hears_of_a_topic_and_a_group_as_soon_as_they_are_declared(
+async def test_an_open_publisher_sees_newly_declared_topics_and_groups(
     settings: KafkaSettings,
 ) -> None:
     """P3 C9"""
-    asked = spec("g")
+    declared = spec("g")
     async with open_publisher(settings) as publisher:
         seen = []
-        for topics in ((), (spec(topic=asked.name),), (asked,)):
+        for topics in ((), (spec(topic=declared.name),), (declared,)):
             await declare(settings, *topics)
-            sent = [message(asked.name, "m"), message(asked.name, "n", only_group="g")]
-            seen += [type(one) for one in await publisher.send(sent, deadline=time.monotonic() + 20)]
+            sent = [message(declared.name, "m"), message(declared.name, "n", only_group="g")]
+            seen += [
+                type(outcome) for outcome in await publisher.send(sent, deadline=time.monotonic() + TIMEOUT_SECONDS)
+            ]
 
     assert seen == [Rejection] * 4 + [Confirmation] * 2
 
 
-async def test_a_clock_that_is_ahead_keeps_nobody_from_declaring_and_no_dead_letter_from_its_rest(
+async def test_declaring_and_dead_lettering_work_with_a_clock_that_is_ahead(
     settings: KafkaSettings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """C5: Kafka refuses records from more than an hour ahead (message.timestamp.after.max.ms)."""
-    real = time.time
-    monkeypatch.setattr("time.time", lambda: real() + 7200)
-    asked = spec("g")
-    assert await declare(settings, asked) == []
-    dead = DeadLetterRecord(message(asked.name, "x"), "g", "h", "why", "", 1, datetime.now(UTC), "0/0")
+    production = time.time
+    monkeypatch.setattr("time.time", lambda: production() + 7200)
+    declared = spec("g")
+    assert await declare(settings, declared) == []
+    dead = DeadLetterRecord(message(declared.name, "x"), "g", "h", "why", "", 1, datetime.now(UTC), "0/0")
     async with open_dead_letters(settings) as dead_letters:
-        (outcome,) = await dead_letters.add([dead], deadline=time.monotonic() + 20)
+        (outcome,) = await dead_letters.add([dead], deadline=time.monotonic() + TIMEOUT_SECONDS)
         assert isinstance(outcome, Confirmation)
         assert await dead_letters.remove([dead]) == 1
 
 
-async def test_a_cluster_that_cannot_be_reached_is_unavailable() -> None:
-    nowhere = read_settings(f"kafka://{CLOSED_ADDRESS}", {"request_timeout_seconds": 1})
+async def test_an_unreachable_cluster_raises_broker_unavailable() -> None:
+    unreachable = read_settings(f"kafka://{CLOSED_ADDRESS}", {"request_timeout_seconds": 1})
     with pytest.raises(BrokerUnavailable, match=CLOSED_ADDRESS):
-        await declare(nowhere, spec("g"))
+        await declare(unreachable, spec("g"))
 
 
-async def test_a_group_whose_coordinator_cannot_say_is_not_taken_for_one_without_offsets(
+async def test_a_coordinator_error_is_not_mistaken_for_missing_offsets(
     settings: KafkaSettings,
 ) -> None:
-    """C9: the client's own method would take an error of the whole answer for an empty one."""
-    loading, moved = OffsetFetchResponse_v3(0, [], 14), OffsetFetchResponse_v3(0, [("t", [(0, -1, "", 16)])], 0)
-    told = OffsetFetchResponse_v3(0, [("t", [(0, 7, "", 0), (1, -1, "", 0)])], 0)
-    answers = [loading, moved, told]
+    """C9: aiokafka's own method treats a response with a top-level error as empty."""
+    loading = OffsetFetchResponse_v3(0, [], 14)
+    moved = OffsetFetchResponse_v3(0, [("t", [(0, -1, "", 16)])], 0)
+    successful = OffsetFetchResponse_v3(0, [("t", [(0, 7, "", 0), (1, -1, "", 0)])], 0)
+    responses = [loading, moved, successful]
 
     class Client:
         async def find_coordinator(self, group: str) -> int:
             return 1
 
         async def _send_request(self, request: object, node: int) -> object:
-            return answers.pop(0)
+            return responses.pop(0)
 
     async with open_admin(settings) as admin:
         admin._client = Client()
         assert await admin.committed("g@t", "t", [0, 1]) == {0: 7}
-    assert answers == []
+    assert responses == []

@@ -1,4 +1,4 @@
-"""What a member of a group knows of a Kafka partition, and what of this survives in the committed progress."""
+"""A consumer's state for one partition, and the part of it that the committed progress preserves."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class Stored:
 
 
 offsets = st.integers(0, 100_000)
-marks = st.builds(
+attempt_counts = st.builds(
     Attempts,
     st.integers(0, 30),
     st.integers(0, 9),
@@ -40,15 +40,17 @@ marks = st.builds(
 )
 
 
-@given(offset=offsets, ahead=st.sets(st.integers(0, 3_000)), marked=st.dictionaries(st.integers(0, 3_000), marks))
-def test_what_is_committed_is_read_as_it_was(offset: int, ahead: set[int], marked: dict[int, Attempts]) -> None:
+@given(
+    offset=offsets, ahead=st.sets(st.integers(0, 3_000)), marked=st.dictionaries(st.integers(0, 3_000), attempt_counts)
+)
+def test_progress_survives_a_round_trip(offset: int, ahead: set[int], marked: dict[int, Attempts]) -> None:
     """C4"""
     progress = Progress(
         offset=offset,
         known=offset + 3_000,
         limit=offset + 4_000,
-        unfinished=sorted(offset + one for one in ahead),
-        attempts={offset + place: one for place, one in marked.items()},
+        unfinished=sorted(offset + distance for distance in ahead),
+        attempts={offset + distance: counts for distance, counts in marked.items()},
         at=1_700_000_000.0,
     )
 
@@ -57,18 +59,22 @@ def test_what_is_committed_is_read_as_it_was(offset: int, ahead: set[int], marke
     assert read == progress
 
 
-@given(lots=st.randoms(use_true_random=True), spread=st.integers(1, 60))
+@given(generator=st.randoms(use_true_random=True), spread=st.integers(1, 60))
 @settings(deadline=None, max_examples=examples(15))
-def test_what_is_committed_always_fits_and_never_says_that_more_is_finished_than_is(
-    lots: random.Random, spread: int
+def test_encoded_progress_fits_the_limit_and_never_marks_a_pending_record_as_finished(
+    generator: random.Random, spread: int
 ) -> None:
     """C1 C4"""
-    unfinished = sorted(lots.sample(range(4_000 * spread), 4_000))
+    unfinished = sorted(generator.sample(range(4_000 * spread), 4_000))
     attempts = {
-        place: Attempts(
-            lots.randint(0, 40), lots.randint(0, 9), lots.random() < 0.5, True, lots.randint(0, 10**10) / 10
+        offset: Attempts(
+            generator.randint(0, 40),
+            generator.randint(0, 9),
+            generator.random() < 0.5,
+            True,
+            generator.randint(0, 10**10) / 10,
         )
-        for place in lots.sample(unfinished, MAX_TRACKED_RECORDS)
+        for offset in generator.sample(unfinished, MAX_TRACKED_RECORDS)
     }
     progress = Progress(0, 4_000 * spread, 4_000 * spread, unfinished, attempts)
 
@@ -77,13 +83,13 @@ def test_what_is_committed_always_fits_and_never_says_that_more_is_finished_than
     assert len(text) <= MAX_CHARACTERS
     read = decode(0, text)
     assert read is not None
-    assert [one for one in unfinished if one < read.known] == list(read.unfinished)
-    assert {place: (one.failures, one.crashes) for place, one in read.attempts.items()} == {
-        place: (one.failures, one.crashes) for place, one in attempts.items()
+    assert [offset for offset in unfinished if offset < read.known] == list(read.unfinished)
+    assert {offset: (state.failures, state.crashes) for offset, state in read.attempts.items()} == {
+        offset: (state.failures, state.crashes) for offset, state in attempts.items()
     }
 
 
-def test_a_text_that_reliamq_did_not_write_for_this_offset_is_ignored() -> None:
+def test_metadata_that_reliamq_did_not_write_for_this_offset_is_ignored() -> None:
     for text in (
         "",
         "reset by hand",
@@ -101,7 +107,7 @@ def test_a_text_that_reliamq_did_not_write_for_this_offset_is_ignored() -> None:
 
 
 class Partition(PartitionModel[Record]):
-    """A partition, and the progress that its members commit.  clock: by how much the wall clock is ahead of ``now``."""
+    """A partition and its committed progress. `clock` is how far the wall clock is ahead of `now`."""
 
     window: PartitionWindow
 
@@ -109,7 +115,8 @@ class Partition(PartitionModel[Record]):
         super().__init__()
         for record in records:
             self.model.publish(record.offset, record)
-        self.committed, self.clock = (0, ""), 500_000.0
+        self.committed = (0, "")
+        self.clock = 500_000.0
         self.restart()
 
     def name(self, entry: Entry[Record]) -> int:
@@ -119,13 +126,13 @@ class Partition(PartitionModel[Record]):
         return ClockReading(self.now, self.now + self.clock)
 
     def restart(self) -> None:
-        """Let another member begin where the committed progress says."""
+        """Start a new consumer from the committed progress."""
         offset, text = self.committed
         progress = decode(offset, text) or Progress(offset, offset, offset)
         self.window = PartitionWindow("g", progress, self.times())
 
     def publish(self, *keys: bytes | None) -> None:
-        """Add records.  Some offsets are missing, as after a transaction."""
+        """Add records. Some offsets are missing, as after a transaction."""
         for key in keys:
             count = len(self.model)
             offset = count + count // 7
@@ -150,45 +157,45 @@ class Partition(PartitionModel[Record]):
         self.restart()
 
     def close(self) -> None:
-        """Stop the member while no handler is running."""
+        """Stop the consumer while no handler is running."""
         self.model.release_all()
         self.commit(closing=True)
         self.restart()
 
 
-@given(lots=st.randoms(use_true_random=True), steps=st.integers(5, 120))
+@given(generator=st.randoms(use_true_random=True), steps=st.integers(5, 120))
 @settings(deadline=None, max_examples=examples(300))
-def test_whatever_happens_every_record_is_finished_in_its_keys_order(lots: random.Random, steps: int) -> None:
+def test_every_record_is_finished_in_key_order_under_random_events(generator: random.Random, steps: int) -> None:
     """C1 C2 C3 C4 C6"""
     part = Partition()
     for _ in range(steps):
-        match lots.choices(["publish", "fetch", "commit", "act", "crash", "close"], [6, 6, 5, 20, 0.6, 0.6])[0]:
+        match generator.choices(["publish", "fetch", "commit", "act", "crash", "close"], [6, 6, 5, 20, 0.6, 0.6])[0]:
             case "publish":
-                part.publish(*lots.choices([b"a", b"b", b"c", None], k=lots.randint(1, 6)))
+                part.publish(*generator.choices([b"a", b"b", b"c", None], k=generator.randint(1, 6)))
             case "fetch":
-                part.fetch(lots.randint(1, 9))
+                part.fetch(generator.randint(1, 9))
             case "commit":
                 part.commit()
             case "act":
-                part.act(lots)
+                part.act(generator)
             case "crash":
                 part.crash()
             case "close":
                 part.close()
-        part.now += lots.choice([0.0, 0.5, 3.0])
+        part.now += generator.choice([0.0, 0.5, 3.0])
     part.finish_all()
 
     part.commit(closing=True)
     assert part.committed[0] == max(part.model, default=-1) + 1
 
 
-def test_one_record_before_more_with_attempts_than_can_be_written_down_stops_nothing() -> None:
-    """C1.  This happens when many records come back from a long wait, and their worker stops before it handles them."""
+def test_more_retried_records_than_the_tracking_limit_do_not_block_an_earlier_record() -> None:
+    """C1: this happens if many long retries return, and the worker stops before it handles them."""
     part = Partition(*(Stored(offset, b"k") for offset in range(600)))
-    crowd = {offset: Attempts(1) for offset in range(1, MAX_TRACKED_RECORDS + 100)}
-    for offset in crowd:
+    retried = {offset: Attempts(1) for offset in range(1, MAX_TRACKED_RECORDS + 100)}
+    for offset in retried:
         part.model.change(offset, failures=1)
-    part.window = PartitionWindow("g", Progress(0, 600, 600, range(600), crowd), part.times())
+    part.window = PartitionWindow("g", Progress(0, 600, 600, range(600), retried), part.times())
 
     part.finish_all()
 
@@ -196,11 +203,11 @@ def test_one_record_before_more_with_attempts_than_can_be_written_down_stops_not
 
 
 def attempts(part: Partition) -> dict[int, tuple[int, int, bool]]:
-    """Return what the member knows of the attempts at the records that are delivered."""
-    return {offset: (one.failures, one.crashes, one.redelivered) for offset, one in part.delivered().items()}
+    """Return the failures, crashes and redelivery flag of each delivered record."""
+    return {offset: (state.failures, state.crashes, state.redelivered) for offset, state in part.delivered().items()}
 
 
-def test_attempts_survive_crashes_and_closings() -> None:
+def test_attempts_survive_crashes_and_shutdowns() -> None:
     """C4"""
     part = Partition(*(Stored(offset, b"%d" % offset) for offset in range(4)))
     part.exchange()
@@ -222,7 +229,7 @@ def test_attempts_survive_crashes_and_closings() -> None:
     part.close()
     part.exchange()
     part.take(10)
-    # The mark of record 2 is kept as an offset, and so record 0 before it is marked, too
+    # Redelivery is stored as an offset, so the flag of record 2 also applies to record 0.
     assert attempts(part) == {0: (1, 0, True), 1: (0, 1, True), 2: (0, 0, True)}
 
 
@@ -237,8 +244,8 @@ def partition_with_a_retry(delay: float, *, non_blocking: bool = False) -> Parti
 
 @pytest.mark.parametrize("fetched", [True, False])
 @pytest.mark.parametrize("hours", [-1, 1])
-def test_a_retry_waits_no_longer_because_a_member_before_had_a_wrong_clock(hours: int, fetched: bool) -> None:
-    """C6.  It makes no difference whether the next member has fetched the record when it commits."""
+def test_a_wrong_clock_of_the_previous_consumer_does_not_extend_a_retry_delay(hours: int, fetched: bool) -> None:
+    """C6: it makes no difference whether the next consumer has fetched the record when it commits."""
     part = partition_with_a_retry(5)
     part.clock += hours * 3600.0
     part.commit()
@@ -249,14 +256,14 @@ def test_a_retry_waits_no_longer_because_a_member_before_had_a_wrong_clock(hours
     part.commit()
     part.restart()
     part.exchange()
-    part.now += 5.5  # each member rounds the time up
+    part.now += 5.5  # each consumer rounds the time up
     part.take(1)
 
     assert part.delivered()[0].failures == 1
 
 
-def test_while_nothing_changes_what_is_committed_stays_the_same() -> None:
-    """Otherwise each commit of a member would contain all partitions where a record waits."""
+def test_committed_progress_is_stable_while_nothing_changes() -> None:
+    """Otherwise each commit would contain every partition with a pending retry."""
     part = partition_with_a_retry(60)
     part.commit()
     before = part.committed
@@ -267,7 +274,7 @@ def test_while_nothing_changes_what_is_committed_stays_the_same() -> None:
     assert part.committed == before
 
 
-def test_after_a_clean_end_no_record_is_marked_as_redelivered() -> None:
+def test_no_record_is_marked_as_redelivered_after_a_clean_shutdown() -> None:
     """C8"""
     part = Partition(*(Stored(offset, b"k") for offset in range(5)))
     part.exchange()
@@ -281,7 +288,7 @@ def test_after_a_clean_end_no_record_is_marked_as_redelivered() -> None:
     assert attempts(part) == dict.fromkeys((1, 2, 3, 4), (0, 0, False))
 
 
-def test_what_is_fetched_and_held_is_bounded() -> None:
+def test_the_number_of_buffered_records_is_bounded() -> None:
     """C10"""
     part = Partition(*(Stored(offset, b"k", b"x" * 1_000) for offset in range(10_000)))
     while part.window.wants_more() and part.window.position < 10_000:
@@ -305,13 +312,13 @@ def test_deliveries_wait_until_their_limit_is_committed() -> None:
     assert len(part.delivered()) == 3
 
 
-def test_any_number_of_records_that_come_back_with_attempts_is_delivered_and_fits() -> None:
+def test_any_number_of_returned_retries_is_delivered_within_the_metadata_limit() -> None:
     """C4 C6"""
     part = Partition()
     for offset in range(3_000):
         failures = offset % 7
-        notes = [("reliamq_group", b"g"), ("reliamq_failures", b"%d" % failures), ("reliamq_crashes", b"0")]
-        part.model.publish(offset, Stored(offset, b"%d" % offset, headers=notes))
+        headers = [("reliamq_group", b"g"), ("reliamq_failures", b"%d" % failures), ("reliamq_crashes", b"0")]
+        part.model.publish(offset, Stored(offset, b"%d" % offset, headers=headers))
         part.model.change(offset, failures=failures)
     part.fetch(3_000)
     for _ in range(20):
@@ -323,7 +330,7 @@ def test_any_number_of_records_that_come_back_with_attempts_is_delivered_and_fit
     assert all(known.finished for known in part.model.values())
 
 
-def test_a_partition_whose_attempts_fill_what_can_be_written_down_goes_on_after_a_restart() -> None:
+def test_a_partition_at_the_tracking_limit_resumes_after_a_restart() -> None:
     """C4"""
     part = Partition(*(Stored(offset, b"%d" % offset) for offset in range(1_000)))
     part.exchange()
@@ -341,7 +348,7 @@ def test_a_partition_whose_attempts_fill_what_can_be_written_down_goes_on_after_
 
 
 @pytest.mark.parametrize("non_blocking", [True, False])
-def test_a_record_that_was_delivered_again_is_marked_when_its_member_dies(non_blocking: bool) -> None:
+def test_a_retried_record_is_marked_as_redelivered_after_a_crash(non_blocking: bool) -> None:
     """C4"""
     part = partition_with_a_retry(1, non_blocking=non_blocking)
     part.commit()

@@ -2,32 +2,40 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from datetime import timedelta
 from pathlib import Path
 
 import anyio
 import pytest
-from aiokafka.admin import AIOKafkaAdminClient, NewTopic
+from aiokafka.admin import NewTopic
 
 from reliamq import Plain, Reliamq, outbox
 from reliamq.settings import Settings
 from reliamq.spi import Durability, GroupSpec, TopicSpec
 from reliamq_kafka.backend import KafkaBackend
 from reliamq_kafka.wire.admin import open_admin
+from tests.backends.kafka.conftest import delete_topic
 from tests.support.broker_app import Order, running_worker
 from tests.support.servers.restorable_kafka import RestorableKafka, run_restorable_kafka
+from tests.support.timeouts import TIMEOUT_SECONDS
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("wiped-kafka")]
+pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("wiped-kafka"), pytest.mark.full]
 
-TIMEOUT = timedelta(seconds=90)
+TIMEOUT = timedelta(seconds=TIMEOUT_SECONDS)
 
 
 @pytest.fixture(scope="module")
-def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RestorableKafka]:
+def shared_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RestorableKafka]:
     with run_restorable_kafka(tmp_path_factory.mktemp("kafka")) as running:
         yield running
+
+
+@pytest.fixture
+def server(shared_server: RestorableKafka) -> RestorableKafka:
+    shared_server.clear()
+    return shared_server
 
 
 def make_app(server: RestorableKafka, database: str | None = None) -> Reliamq:
@@ -50,16 +58,14 @@ def make_worker(server: RestorableKafka, topic: str, **options: object) -> tuple
     return app, handled
 
 
-async def wait_until(condition: Callable[[], bool]) -> None:
-    await eventually(condition, TIMEOUT.total_seconds())
-
-
 async def wait_for_empty_outbox(app: Reliamq) -> None:
-    """Ask only the outbox, because ``app.status()`` raises while a topic that was declared again has no leader."""
+    """Ask only the outbox, because `app.status()` raises while a topic that was declared again has no leader."""
     async with app.outbox_store() as store:
-        with anyio.fail_after(TIMEOUT.total_seconds()):
-            while (await store.status()).waiting:
-                await anyio.sleep(0.2)
+
+        async def is_empty() -> bool:
+            return not (await store.status()).waiting
+
+        await eventually(is_empty)
 
 
 async def test_workers_publishers_and_relays_declare_a_wiped_cluster_again(
@@ -81,7 +87,7 @@ async def test_workers_publishers_and_relays_declare_a_wiped_cluster_again(
         tasks.start_soon(relay.run_relay, stop)
         await worker.topics["consumed"].publish(order(0))
         await published.publish(order(0))
-        await wait_until(lambda: consumed == {0})
+        await eventually(lambda: consumed == {0})
 
         await anyio.to_thread.run_sync(server.wipe)
 
@@ -89,7 +95,7 @@ async def test_workers_publishers_and_relays_declare_a_wiped_cluster_again(
             outbox.add(session, relayed, order(1))
         await published.publish(order(1), deadline=TIMEOUT)
         await worker.topics["consumed"].publish(order(1), deadline=TIMEOUT)
-        await wait_until(lambda: consumed == {0, 1})
+        await eventually(lambda: consumed == {0, 1})
 
         await wait_for_empty_outbox(relay)
         stop.set()
@@ -98,7 +104,7 @@ async def test_workers_publishers_and_relays_declare_a_wiped_cluster_again(
 
     for late_worker, handled in late_workers:
         async with late_worker, running_worker(late_worker):
-            await wait_until(lambda: handled == {1})  # noqa: B023
+            await eventually(lambda: handled == {1})  # noqa: B023
 
     errors = [record.getMessage() for record in caplog.records if record.levelname == "ERROR"]
     for topic in ("consumed", "published", "relayed"):
@@ -127,32 +133,32 @@ async def test_a_relay_keeps_the_rows_of_a_wiped_topic_that_it_cannot_declare(
 
         async with relay.transaction() as session:
             outbox.add(session, topic, order(1))
-        await wait_until(lambda: "lost its declaration" in caplog.text or "rejected" in caplog.text)
+        await eventually(lambda: "lost its declaration" in caplog.text or "rejected" in caplog.text)
         assert "rejected" not in caplog.text
 
         async with worker, running_worker(worker):
-            await wait_until(lambda: handled == {1})
+            await eventually(lambda: handled == {1})
         stop.set()
 
 
 async def test_a_worker_is_not_ready_while_its_external_topic_is_missing(server: RestorableKafka) -> None:
     settings = KafkaBackend(server.url).settings
-    worker, handled = make_worker(server, "external", foreign=Plain())
+    worker, handled = make_worker(server, "external", external=Plain())
 
     async with open_admin(settings) as admin:
         await admin.create(NewTopic("external", 1, 1))
 
         async with worker, running_worker(worker):
-            await wait_until(lambda: worker.health().ready)
+            await eventually(lambda: worker.health().ready)
 
-            await delete_topic(server, "external")
-            await wait_until(lambda: not worker.health().ready)
+            await delete_topic(admin, "external")
+            await eventually(lambda: not worker.health().ready)
             assert await admin.partitions("external") is None
 
             await admin.create(NewTopic("external", 1, 1))
-            await wait_until(lambda: worker.health().ready)
+            await eventually(lambda: worker.health().ready)
             await worker.topics["external"].publish(order(1), deadline=TIMEOUT)
-            await wait_until(lambda: handled == {1})
+            await eventually(lambda: handled == {1})
 
 
 @pytest.mark.soak
@@ -164,7 +170,7 @@ async def test_a_deleted_topic_is_declared_again_with_its_number_of_partitions(s
         await storage.declare([TopicSpec("wide", (GroupSpec("g"),), Durability.DEVELOPMENT)])
 
         async with backend.publisher():
-            await delete_topic(server, "wide")
+            await delete_topic(admin, "wide")
             partitions = await admin.partitions("wide", timeout=TIMEOUT.total_seconds())
 
     assert len(partitions or ()) == 5
@@ -182,20 +188,9 @@ async def test_a_group_that_is_newer_than_a_restored_snapshot_is_declared_again(
 
     async with worker, running_worker(worker):
         await anyio.to_thread.run_sync(server.restore)
-        await wait_until(lambda: "its groups ['g'] are no longer declared" in caplog.text)
-        await wait_until(lambda: "are declared again" in caplog.text)
+        await eventually(lambda: "its groups ['g'] are no longer declared" in caplog.text)
+        await eventually(lambda: "are declared again" in caplog.text)
 
         async with publisher:
             await topic.publish(order(1), deadline=TIMEOUT)
-        await wait_until(lambda: handled == {1})
-
-
-async def delete_topic(server: RestorableKafka, topic: str) -> None:
-    client = AIOKafkaAdminClient(**KafkaBackend(server.url).settings.connection())
-    await client.start()
-    try:
-        await client.delete_topics([topic])
-        while topic in await client.list_topics():
-            await anyio.sleep(0.05)
-    finally:
-        await client.close()
+        await eventually(lambda: handled == {1})

@@ -17,6 +17,7 @@ from reliamq_kafka.settings import read_settings
 from tests.backends.kafka.conftest import message
 from tests.support.broker_app import Order
 from tests.support.servers.zookeeper_kafka import ZookeeperKafka, run_zookeeper_kafka
+from tests.support.timeouts import TIMEOUT_SECONDS
 
 pytestmark = [pytest.mark.anyio, pytest.mark.soak]
 
@@ -29,7 +30,9 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ZookeeperKafka]
 
 async def test_an_application_publishes_handles_and_retries(server: ZookeeperKafka) -> None:
     app = Reliamq(Settings(broker=server.url, durability=Durability.DEVELOPMENT))
-    orders, attempts, stop = app.topic("orders", Order), list[int](), anyio.Event()
+    orders = app.topic("orders", Order)
+    attempts = list[int]()
+    stop = anyio.Event()
 
     @app.handler(orders, group="mail", effects="repeatable")
     async def handle(order: Order, delivery: Delivery) -> None:
@@ -40,12 +43,12 @@ async def test_an_application_publishes_handles_and_retries(server: ZookeeperKaf
 
     async with app:
         await orders.publish(Order(number=1, account="a"))
-        with anyio.fail_after(60):
+        with anyio.fail_after(TIMEOUT_SECONDS):
             await app.run_worker(stop)
     assert attempts == [1, 2]
 
 
-async def test_while_a_broker_starts_no_message_is_refused_for_want_of_its_topic(server: ZookeeperKafka) -> None:
+async def test_no_message_is_rejected_as_unroutable_while_the_broker_starts(server: ZookeeperKafka) -> None:
     app = Reliamq(Settings(broker=server.url, durability=Durability.DEVELOPMENT))
     app.topic("invoices", Order, groups=["mail"])
     await app.declare()
@@ -54,11 +57,13 @@ async def test_while_a_broker_starts_no_message_is_refused_for_want_of_its_topic
         await anyio.to_thread.run_sync(server.broker.kill)
         server.broker.start()
         outcomes: list[Outcome] = []
-        while not any(isinstance(one, Confirmation) for one in outcomes):
+        while not any(isinstance(outcome, Confirmation) for outcome in outcomes):
             try:
                 async with open_publisher(settings) as publisher:
                     outcomes += await publisher.send([message("invoices", "x")], deadline=time.monotonic() + 10)
             except BrokerUnavailable:
                 await anyio.sleep(0.02)
-                server.broker.start()  # it ends again while ZooKeeper believes that the killed one lives
-        assert not [one for one in outcomes if "does not exist" in str(one) or "has no group" in str(one)]
+                server.broker.start()  # it exits until the ZooKeeper session of the killed broker has expired
+        assert not [
+            outcome for outcome in outcomes if "does not exist" in str(outcome) or "has no group" in str(outcome)
+        ]

@@ -22,7 +22,7 @@ from reliamq import Backoff, Delivery, Plain, Reliamq, Topic
 from reliamq.schema_registry import open_registry
 from reliamq.serializers import Avro, JsonSchema, Protobuf, subjects_of
 from reliamq.settings import RegistrySettings
-from tests.backends.all.test_foreign_topics import letters
+from tests.backends.all.test_external_topics import letters
 from tests.backends.kafka.owner import KafkaOwner, open_owner
 from tests.core.serializers.support import protobuf_classes
 from tests.support.broker_app import make_app, running_worker
@@ -79,7 +79,7 @@ def json_order(money: str, *added: str) -> dict[str, Any]:
 
 
 def new_app(kafka: KafkaCluster, folder: Path, url: str, timeout: float = 60) -> Reliamq:
-    app = make_app(on_kafka(kafka), folder, partitions=2)
+    app = make_app(on_kafka(kafka).with_long_timeouts(), folder, partitions=2)
     app.settings = app.settings.model_copy(update={"registry": RegistrySettings(url=url, timeout=timeout)})
     return app
 
@@ -253,7 +253,7 @@ async def test_a_record_without_a_schema_is_dead_lettered_with_its_bytes_and_blo
 
 
 @pytest.mark.parametrize("seconds", [3, pytest.param(60, marks=pytest.mark.soak)])
-async def test_an_outage_under_load_makes_no_dead_letter_counts_no_attempt_and_keeps_the_order(
+async def test_an_outage_under_load_causes_no_dead_letter_counts_no_attempt_and_keeps_the_order(
     kafka: KafkaCluster,
     apicurio: Apicurio,
     client: confluent.SchemaRegistryClient,
@@ -328,7 +328,7 @@ async def test_an_outage_under_load_makes_no_dead_letter_counts_no_attempt_and_k
         assert has_handled(before_uncached)
 
         proxy.heal()
-        await eventually(lambda: has_handled(sent), 100)
+        await eventually(lambda: has_handled(sent))
 
     for handled in results:
         by_account = sorted(first_deliveries(handled), key=lambda placed: placed.account)  # a stable sort

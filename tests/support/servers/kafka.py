@@ -159,7 +159,8 @@ class KafkaCluster(Cluster):
 
     def __init__(self, folder: Path, ports: list[Ports]) -> None:
         self.ports = ports
-        java, classpath = program("java", "java"), f"{kafka_jars()}/*"
+        java = program("java", "java")
+        classpath = f"{kafka_jars()}/*"
         allow_jwks = f"-Dorg.apache.kafka.sasl.oauthbearer.allowed.urls={_jwks_url(folder)}"
         self.brokers = [
             ServerProcess(

@@ -32,16 +32,18 @@ async def delete_all_data(addresses: Sequence[str]) -> None:
     async def is_empty() -> bool:
         remaining.clear()
         try:
+            if not client.cluster.brokers():
+                await client.bootstrap()
             for broker in range(1, len(addresses) + 1):
                 remaining.extend(await _delete_groups(client, broker))
                 remaining.extend(await _delete_topics(client, broker))
         except (KafkaError, OSError) as error:  # a restarted broker is still loading its logs or groups
             remaining.append(error)
-            await client.force_metadata_update()
+            if client.cluster.brokers():
+                await client.force_metadata_update()
         return not remaining
 
     try:
-        await client.bootstrap()
         await eventually(is_empty, describe=lambda: f"cannot delete the data of an earlier test: {remaining}")
     finally:
         await client.close()

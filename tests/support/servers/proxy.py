@@ -1,4 +1,4 @@
-"""A TCP proxy that fails on demand: what happens between a client and its server when the network does.
+"""A TCP proxy that simulates network failures.
 
 It runs in a thread of its own, so that a test may use it from any event loop, or from none.
 """
@@ -14,6 +14,8 @@ from contextlib import suppress
 from types import TracebackType
 from typing import Literal, Self
 
+from tests.support.timeouts import TIMEOUT_SECONDS
+
 __all__ = ["Proxy"]
 
 CHUNK = 64 * 1024
@@ -24,17 +26,23 @@ Direction = Literal["up", "down"]
 class Proxy:
     """Forwards a port of 127.0.0.1 to another.
 
-    listen, target: port numbers.
-    bytes_up, bytes_down: forwarded so far, to the server and back; a test asks them whether its fault really happened.
+    Attributes:
+        listen: The port that clients connect to.
+        target: The port of the server.
+        bytes_up: The number of bytes forwarded to the server.
+        bytes_down: The number of bytes forwarded to clients.
     """
 
     def __init__(self, listen: int, target: int) -> None:
-        self.listen, self.target = listen, target
-        self.bytes_up = self.bytes_down = 0
+        self.listen = listen
+        self.target = target
+        self.bytes_up = 0
+        self.bytes_down = 0
         self._delay = 0.0
         self._dropping: set[Direction] = set()
         self._remaining: int | None = None
         self._writers: set[asyncio.StreamWriter] = set()
+        self._pumps: set[asyncio.Task[None]] = set()
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, name=f"proxy {listen}", daemon=True)
         self._server: asyncio.Server | None = None
@@ -48,13 +56,14 @@ class Proxy:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self.refuse()
+        self._call(self._finish_tasks)
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
         self._loop.close()
 
     @property
     def connections(self) -> int:
-        """How many go through it now."""
+        """The number of open connections."""
         return len(self._writers) // 2
 
     def cut(self) -> None:
@@ -62,34 +71,36 @@ class Proxy:
         self._call(self._reset_all)
 
     def cut_after(self, count: int) -> None:
-        """Reset every connection once ``count`` more bytes came back from the server: in the middle of an answer."""
+        """Reset every connection after `count` more bytes from the server, to interrupt a response."""
         self._remaining = count
 
     def refuse(self) -> None:
-        """Reset every connection and refuse new ones, until :meth:`heal`."""
+        """Reset every connection and refuse new ones, until `heal`."""
         self._call(self._close)
 
     def accept(self) -> None:
-        """End :meth:`refuse`, but none of the other faults."""
+        """End `refuse`, but none of the other faults."""
         self._call(self._accept)
 
     def drop(self, *directions: Direction) -> None:
-        """Swallow what is sent that way, on open connections and new ones, until :meth:`heal`."""
+        """Discard the data in these directions, on open connections and new ones, until `heal`."""
         self._dropping = set(directions)
 
     def blackhole(self) -> None:
-        """Swallow everything; nobody is told."""
+        """Discard all data without closing any connection."""
         self.drop("up", "down")
 
     def delay(self, seconds: float) -> None:
-        """Hold every chunk back for so long."""
+        """Delay every chunk by this long."""
         self._delay = seconds
 
     def heal(self) -> None:
-        """Forward as at first.  What was swallowed stays so: those connections are reset."""
+        """End all faults. If data was being discarded, reset the open connections."""
         if self._dropping:
             self.cut()
-        self._dropping, self._delay, self._remaining = set(), 0.0, None
+        self._dropping = set()
+        self._delay = 0.0
+        self._remaining = None
         self._call(self._accept)
 
     # --- in the proxy's own thread ---------------------------------------------------------------------------------
@@ -100,7 +111,7 @@ class Proxy:
             if asyncio.iscoroutine(result):
                 await result
 
-        asyncio.run_coroutine_threadsafe(call(), self._loop).result(timeout=10)
+        asyncio.run_coroutine_threadsafe(call(), self._loop).result(TIMEOUT_SECONDS)
 
     async def _accept(self) -> None:
         if self._server is None:
@@ -108,10 +119,20 @@ class Proxy:
 
     async def _close(self) -> None:
         if self._server is not None:
+            # asyncio leaks a socket that was accepted but has no transport yet when its server closes.
+            self._loop.remove_reader(self._server.sockets[0].fileno())
+            await asyncio.sleep(0)
             self._server.close()
             self._server = None
         self._reset_all()
-        await asyncio.sleep(0)  # lets the pumps see it
+        await asyncio.sleep(0)  # lets the transports close their sockets
+
+    async def _finish_tasks(self) -> None:
+        """Let all connections close. Otherwise the garbage collector reports them during a later test."""
+        while tasks := asyncio.all_tasks() - {asyncio.current_task()}:
+            for pump in self._pumps:
+                pump.cancel()  # it may be in a long delay
+            await asyncio.wait(tasks)
 
     def _reset_all(self) -> None:
         for writer in list(self._writers):
@@ -127,20 +148,26 @@ class Proxy:
         except OSError:
             writer.transport.abort()
             return
-        ours = {writer, upstream_writer}
-        self._writers |= ours
+        pair = {writer, upstream_writer}
+        self._writers |= pair
+        if self._server is None:  # `refuse` was called while this connection was being opened
+            self._reset_all()
+            return
+
         pumps = [
             asyncio.ensure_future(self._pump(reader, upstream_writer, "up")),
             asyncio.ensure_future(self._pump(upstream_reader, writer, "down")),
         ]
+        self._pumps.update(pumps)
         try:
             await asyncio.wait(pumps, return_when=asyncio.FIRST_COMPLETED)
         finally:
             for pump in pumps:
                 pump.cancel()
-            for each in ours:
-                each.transport.abort()
-            self._writers -= ours
+            for side in pair:
+                side.transport.abort()
+            self._writers -= pair
+            self._pumps.difference_update(pumps)
 
     async def _pump(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, direction: Direction) -> None:
         with suppress(OSError):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import shutil
 import signal
@@ -15,8 +16,10 @@ import psutil
 from tests.support.installing import kafka_jars, program
 from tests.support.servers.cluster import free_ports, is_listening
 from tests.support.servers.kafka import JAVA_OPTIONS
-from tests.support.servers.process import wait_for_servers
+from tests.support.servers.kafka_cleanup import delete_all_data
 from tests.support.servers.short_lived import ShortLived
+from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
+from tests.support.waiting import wait_until
 
 __all__ = ["RestorableKafka", "run_restorable_kafka"]
 
@@ -44,7 +47,7 @@ broker.session.timeout.ms=4000
 
 
 class RestorableKafka:
-    """Controls the server. Every method blocks, and may be called from any thread.
+    """Controls the server. Every method blocks.
 
     Attributes:
         url: The broker URL, with settings for a single node.
@@ -53,6 +56,7 @@ class RestorableKafka:
     def __init__(self, folder: Path) -> None:
         port, controller = free_ports(2, PORTS)
         self.url = f"kafka://127.0.0.1:{port}?{CLIENT_SETTINGS}"
+        self._address = f"127.0.0.1:{port}"
         self._data = folder / "data"
         self._snapshot = folder / "snapshot"
         self._empty = folder / "empty"
@@ -60,7 +64,7 @@ class RestorableKafka:
         java = [program("java", "java"), *JAVA_OPTIONS, "-cp", f"{kafka_jars()}/*"]
         (folder / "server.properties").write_text(PROPERTIES.format(folder=folder, port=port, controller=controller))
         formatting = [*java, "kafka.tools.StorageTool", "format", "-t", CLUSTER_ID, "-c", "server.properties"]
-        subprocess.run(formatting, cwd=folder, check=True, timeout=120, capture_output=True)
+        subprocess.run(formatting, cwd=folder, check=True, timeout=PROGRAM_TIMEOUT_SECONDS, capture_output=True)
         shutil.copytree(self._data, self._empty)
 
         command = [*java, "kafka.Kafka", "server.properties"]
@@ -74,6 +78,10 @@ class RestorableKafka:
         """Kill the server."""
         self._server.kill()
 
+    def clear(self) -> None:
+        """Delete all topics and consumer groups, without a restart."""
+        asyncio.run(delete_all_data([self._address]))
+
     def snapshot(self) -> None:
         """Copy the data like a disk snapshot: connections and group memberships are not disturbed."""
         shutil.rmtree(self._snapshot, ignore_errors=True)
@@ -81,7 +89,7 @@ class RestorableKafka:
         process = psutil.Process(self._server.pid)
         os.kill(process.pid, signal.SIGSTOP)
         try:
-            wait_for_servers(lambda: process.status() == psutil.STATUS_STOPPED, 30, [])
+            wait_until(lambda: process.status() == psutil.STATUS_STOPPED)
             shutil.copytree(self._data, self._snapshot)
         finally:
             os.kill(process.pid, signal.SIGCONT)
@@ -114,7 +122,7 @@ class RestorableKafka:
 
 @contextmanager
 def run_restorable_kafka(folder: Path) -> Iterator[RestorableKafka]:
-    """Run a single-node cluster in ``folder`` until the block ends."""
+    """Run a single-node cluster in `folder` until the block ends."""
     server = RestorableKafka(folder)
     try:
         server.start()

@@ -1,4 +1,4 @@
-"""One broker of Kafka 2.8 with ZooKeeper, on 127.0.0.1: what older clusters are made of."""
+"""A Kafka 2.8 broker with ZooKeeper on 127.0.0.1, which represents older clusters."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ group.initial.rebalance.delay.ms=0
 
 @dataclass(frozen=True)
 class ZookeeperKafka:
-    """broker: its process, to be killed and started again.  url: reliamq's, with settings for a single node."""
+    """The broker's process, and its URL with the settings for a single node."""
 
     broker: ShortLived
     url: str
@@ -50,11 +50,11 @@ def run_zookeeper_kafka(folder: Path) -> Iterator[ZookeeperKafka]:
         text = properties.format(folder=folder, zookeeper=zookeeper, broker=broker)
         (folder / f"{name}.properties").write_text(text)
     java = [program("java", "java"), *JAVA_OPTIONS, "-cp", f"{maven_jars('zookeeper-kafka')}/*"]
-    keeps = [*java, "org.apache.zookeeper.server.quorum.QuorumPeerMain", "zookeeper.properties"]
-    stores = [*java, "kafka.Kafka", "broker.properties"]
+    zookeeper_command = [*java, "org.apache.zookeeper.server.quorum.QuorumPeerMain", "zookeeper.properties"]
+    broker_command = [*java, "kafka.Kafka", "broker.properties"]
     with (
-        serve("ZooKeeper", keeps, folder, None, lambda: is_listening(zookeeper), signal.SIGTERM),
-        serve("Kafka 2.8", stores, folder, None, lambda: is_listening(broker), signal.SIGTERM) as server,
+        serve("ZooKeeper", zookeeper_command, folder, None, lambda: is_listening(zookeeper), signal.SIGTERM),
+        serve("Kafka 2.8", broker_command, folder, None, lambda: is_listening(broker), signal.SIGTERM) as server,
     ):
         single = "replication_factor=1&min_insync_replicas=1&partitions=3"
         yield ZookeeperKafka(server, f"kafka://127.0.0.1:{broker}?{single}")

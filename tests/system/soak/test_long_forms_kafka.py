@@ -1,4 +1,4 @@
-"""The long forms on Kafka: many seeds, many messages, and brokers that die.  ``make soak`` runs them."""
+"""Soak tests on Kafka, with many seeds, many messages and killed brokers."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.backends.all.test_consuming import handle_slowly, stop_cleanly, storm
+from tests.backends.all.test_consuming import handle_slowly, rebalance_repeatedly, stop_cleanly
 from tests.integrations.proving.test_prove import BROKEN, prove
-from tests.integrations.proving.test_prove_cluster import NONE_WRONG, kill_broker, url
+from tests.integrations.proving.test_prove_cluster import NO_VIOLATIONS, kill_broker, url
 from tests.support.brokers import on_kafka
 from tests.support.servers.kafka import KafkaCluster
 from tests.system.soak.test_long_forms import Note, judge_backlog, note
@@ -18,10 +18,10 @@ pytestmark = [pytest.mark.soak, pytest.mark.anyio, pytest.mark.xdist_group("kafk
 
 
 @pytest.mark.parametrize("seed", range(1, 11))
-def test_twenty_thousand_messages_while_everything_is_killed(
+def test_twenty_thousand_messages_survive_process_and_broker_kills(
     breakable_kafka: KafkaCluster, seed: int, record_property: Note
 ) -> None:
-    """A process and a broker every five seconds; never two brokers at once."""
+    """A process and a broker are killed every five seconds, but never two brokers at once."""
     code, counters = prove(
         *("--broker", url(breakable_kafka), "--messages", "20000", "--seed", str(seed), "--kill-every", "5"),
         *("--kill-broker", kill_broker(breakable_kafka), "--kill-broker-every", "5", "--deadline", "600"),
@@ -29,7 +29,7 @@ def test_twenty_thousand_messages_while_everything_is_killed(
     )
     note(record_property, counters)
 
-    assert {name: counters[name] for name in NONE_WRONG} == NONE_WRONG, counters
+    assert {name: counters[name] for name in NO_VIOLATIONS} == NO_VIOLATIONS, counters
     assert code == 0, counters
     assert counters["confirmed"] == counters["committed"] == counters["effects"] == 19_000
     assert counters["broker_kills"] >= 3
@@ -38,7 +38,7 @@ def test_twenty_thousand_messages_while_everything_is_killed(
 
 @pytest.mark.parametrize("seed", range(1, 4))
 @pytest.mark.parametrize(("rule", "counter"), BROKEN)
-def test_a_broken_rule_is_caught_whatever_the_seed(
+def test_a_broken_rule_is_detected_with_every_seed(
     breakable_kafka: KafkaCluster, rule: str, counter: str, seed: int, record_property: Note
 ) -> None:
     code, counters = prove(
@@ -62,7 +62,7 @@ def test_a_broken_rule_is_caught_whatever_the_seed(
     assert counters[counter] > 0
 
 
-async def test_a_handler_of_ninety_seconds_with_a_poll_interval_of_thirty(kafka: KafkaCluster, tmp_path: Path) -> None:
+async def test_a_handler_may_run_three_times_as_long_as_the_poll_interval(kafka: KafkaCluster, tmp_path: Path) -> None:
     await handle_slowly(on_kafka(kafka), tmp_path, f"soak-{time.time_ns()}", seconds=90, poll_interval_seconds=30)
 
 
@@ -70,9 +70,9 @@ async def test_a_hundred_clean_stops_under_load(kafka: KafkaCluster, tmp_path: P
     await stop_cleanly(on_kafka(kafka), tmp_path, f"soak-{time.time_ns()}", stops=100)
 
 
-async def test_a_storm_of_a_minute(kafka: KafkaCluster, tmp_path: Path) -> None:
-    await storm(on_kafka(kafka), tmp_path, f"soak-{time.time_ns()}", seconds=60, messages=6_000)
+async def test_a_minute_of_continuous_rebalances(kafka: KafkaCluster, tmp_path: Path) -> None:
+    await rebalance_repeatedly(on_kafka(kafka), tmp_path, f"soak-{time.time_ns()}", seconds=60, messages=6_000)
 
 
-def test_a_backlog_of_a_million_costs_no_memory(kafka: KafkaCluster, record_property: Note) -> None:
+def test_a_backlog_of_a_million_messages_needs_bounded_memory(kafka: KafkaCluster, record_property: Note) -> None:
     judge_backlog("kafka", record_property)

@@ -1,4 +1,4 @@
-"""C13: what is peculiar to Kafka on topics of other programs.  tests/backends/all has what all brokers do there."""
+"""Behavior on external topics that is specific to Kafka (C13). `tests/backends/all` covers the rest."""
 
 from __future__ import annotations
 
@@ -32,11 +32,11 @@ from reliamq_kafka.catalog.internal_topics import DEAD_LETTERS_TOPIC
 from reliamq_kafka.consuming.window import MAX_BUFFERED_RECORDS
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import group_id, open_admin
-from tests.backends.all.test_foreign_topics import book_through_kills, invoice, letters
+from tests.backends.all.test_external_topics import book_through_kills, invoice, letters
+from tests.backends.kafka.conftest import delete_topic, wait_for_partitions, without_single_node_findings
 from tests.backends.kafka.owner import KafkaOwner, open_owner, wait_for_leaders
-from tests.backends.kafka.test_permissions import ROLES, permit, url  # noqa: F401  # url is a fixture
+from tests.backends.kafka.test_permissions import ROLES, grant_only, url  # noqa: F401  # url is a fixture
 from tests.support.broker_app import Broker, make_app, running_worker
-from tests.support.brokers import on_kafka
 from tests.support.docs import titled
 from tests.support.external_topics import Invoice, Record
 from tests.support.installing import kafka_jars, program
@@ -48,13 +48,8 @@ MEBIBYTE = 1024 * 1024
 
 
 @pytest.fixture
-def broker(kafka: KafkaCluster) -> Broker:
-    return on_kafka(kafka)
-
-
-@pytest.fixture
 def topic() -> str:
-    return f"foreign-{uuid.uuid4()}"
+    return f"external-{uuid.uuid4()}"
 
 
 @pytest.fixture
@@ -62,9 +57,10 @@ def app(broker: Broker, tmp_path: Path) -> Reliamq:
     return make_app(broker, tmp_path, partitions=1, trim_interval_seconds=0.2)
 
 
-def collecting(app: Reliamq, topic: str, foreign: Plain | None = None, **options: Any) -> list[Message]:
-    """The messages that a handler on a plain topic got.  options: of the topic."""
-    invoices, seen = app.topic(topic, Invoice, external=foreign or Plain(), **options), list[Message]()
+def collect_messages(app: Reliamq, topic: str, external: Plain | None = None, **options: Any) -> list[Message]:
+    """Declare an external topic with these options, and return the list to which its handler appends."""
+    invoices = app.topic(topic, Invoice, external=external or Plain(), **options)
+    seen = list[Message]()
 
     @app.handler(invoices, group="g", effects="repeatable")
     async def book(invoice: Invoice, delivery: Delivery) -> None:
@@ -74,7 +70,7 @@ def collecting(app: Reliamq, topic: str, foreign: Plain | None = None, **options
 
 
 def numbers(messages: Sequence[Message]) -> list[int]:
-    return [json.loads(one.body)["number"] for one in messages]
+    return [json.loads(message.body)["number"] for message in messages]
 
 
 def large_invoice(number: int, size: int) -> Record:
@@ -84,8 +80,12 @@ def large_invoice(number: int, size: int) -> Record:
 # --- declaring and auditing -------------------------------------------------------------------------------------------
 
 
-def about(topic: str, findings: Sequence[Finding]) -> dict[str, tuple[Severity, str]]:
-    return {one.setting: (one.severity, one.promise) for one in findings if one.subject == f"topic {topic}"}
+def findings_by_setting(topic: str, findings: Sequence[Finding]) -> dict[str, tuple[Severity, str]]:
+    return {
+        finding.setting: (finding.severity, finding.promise)
+        for finding in findings
+        if finding.subject == f"topic {topic}"
+    }
 
 
 @pytest.mark.parametrize(
@@ -100,25 +100,26 @@ def about(topic: str, findings: Sequence[Finding]) -> dict[str, tuple[Severity, 
         pytest.param({"retention.ms": "-1"}, [], marks=pytest.mark.soak),
     ],
 )
-async def test_a_start_names_each_setting_that_removes_unread_records_and_goes_on(
+async def test_startup_warns_about_each_config_that_deletes_unread_records(
     app: Reliamq, kafka: KafkaCluster, topic: str, configs: dict[str, str], named: list[str], caplog: Any
 ) -> None:
-    collecting(app, topic)
+    collect_messages(app, topic)
 
     async with open_owner(kafka, topic, configs), app:
         findings = await app.audit()
 
-    assert about(topic, findings) == dict.fromkeys(named, (Severity.RISKS, "C13"))
+    findings = without_single_node_findings(app.backend.settings, findings)
+    assert findings_by_setting(topic, findings) == dict.fromkeys(named, (Severity.RISKS, "C13"))
     assert all(f"topic {topic}: {setting} is" in caplog.text for setting in named)
-    assert not any("adopt" in one.fix for one in findings)
+    assert not any("adopt" in finding.fix for finding in findings)
 
 
 @pytest.mark.soak
-async def test_a_foreign_topic_with_a_single_replica_stops_a_start(
+async def test_an_external_topic_with_a_single_replica_prevents_startup(
     app: Reliamq, kafka: KafkaCluster, topic: str
 ) -> None:
     """S3"""
-    collecting(app, topic)
+    collect_messages(app, topic)
     async with KafkaOwner(kafka, topic, 1).admin() as admin:
         await admin.create_topics([NewTopic(topic, 1, 1)])
 
@@ -128,10 +129,10 @@ async def test_a_foreign_topic_with_a_single_replica_stops_a_start(
 
 
 @pytest.mark.soak
-async def test_a_missing_foreign_topic_is_refused_and_nothing_is_created(
+async def test_a_missing_external_topic_is_an_error_and_nothing_is_created(
     app: Reliamq, settings: KafkaSettings, topic: str
 ) -> None:
-    collecting(app, topic)
+    collect_messages(app, topic)
 
     with pytest.raises(ConfigurationError, match=f"has no topic '{topic}'.*have its owner create"):
         await app.declare()
@@ -141,35 +142,39 @@ async def test_a_missing_foreign_topic_is_refused_and_nothing_is_created(
 
 
 @pytest.mark.soak
-async def test_new_groups_begin_with_the_earliest_record_or_after_the_latest(
+async def test_new_groups_start_at_the_earliest_or_latest_offset(
     app: Reliamq, kafka: KafkaCluster, settings: KafkaSettings, topic: str
 ) -> None:
     """C9"""
-    foreign = app.topic(topic, Invoice, external=Plain()).reader.for_backend()
+    external = app.topic(topic, Invoice, external=Plain()).reader.for_backend()
     groups = GroupSpec("early"), GroupSpec("late", start="latest")
 
     async with open_owner(kafka, topic, partitions=1) as owner, app.backend.storage() as storage:
         await owner.write([invoice(1), invoice(2)])
-        await storage.declare([TopicSpec(topic, groups, foreign=foreign)])
+        await storage.declare([TopicSpec(topic, groups, foreign=external)])
 
     async with open_admin(settings) as admin:
-        assert [await admin.committed(group_id(topic, one.name), topic, [0]) for one in groups] == [{0: 0}, {0: 2}]
+        assert [await admin.committed(group_id(topic, group.name), topic, [0]) for group in groups] == [{0: 0}, {0: 2}]
 
 
 @pytest.mark.soak
-async def test_a_worker_needs_no_right_on_the_topic_but_to_read_it_and_its_settings(
+@pytest.mark.usefixtures("kafka_tls_shutdown")
+async def test_a_worker_needs_only_permission_to_read_the_topic_and_its_configs(
     kafka: KafkaCluster,
     settings: KafkaSettings,
     url: str,  # noqa: F811  # the fixture
     topic: str,
     caplog: Any,
 ) -> None:
-    app, again = Reliamq(Settings(broker=url)), return_topic(topic)
-    seen = collecting(app, topic)
-    own = [right for role in ("declares", "works", "brings late retries back") for right in ROLES[role]]
-    foreign = [("Read", f"topic {topic}"), ("DescribeConfigs", f"topic {topic}"), ("Read", f"group g@{topic}")]
-    rights = {(right, of.replace("mail@", "g@")) for right, of in own} | {("Create", f"topic {DEAD_LETTERS_TOPIC}")}
-    await permit(settings, [*rights, *foreign], again)
+    app = Reliamq(Settings(broker=url))
+    retry_topic = return_topic(topic)
+    seen = collect_messages(app, topic)
+    own = [permission for role in ("declarer", "worker", "retry scheduler") for permission in ROLES[role]]
+    external = [("Read", f"topic {topic}"), ("DescribeConfigs", f"topic {topic}"), ("Read", f"group g@{topic}")]
+    permissions = {(permission, resource.replace("mail@", "g@")) for permission, resource in own} | {
+        ("Create", f"topic {DEAD_LETTERS_TOPIC}")
+    }
+    await grant_only(settings, [*permissions, *external], retry_topic)
 
     async with open_owner(kafka, topic) as owner, app, running_worker(app):
         await owner.write([invoice(1)])
@@ -181,11 +186,12 @@ async def test_a_worker_needs_no_right_on_the_topic_but_to_read_it_and_its_setti
 # --- reading ----------------------------------------------------------------------------------------------------------
 
 
-async def test_records_that_are_compressed_large_or_odd_are_read_and_hold_up_nothing(
+async def test_compressed_large_and_unusual_records_block_nothing(
     app: Reliamq, kafka: KafkaCluster, topic: str
 ) -> None:
     """C11"""
-    seen, headers = collecting(app, topic), [("none", None), ("ce_id", b"\xff"), ("reliamq_long", b"x" * 5000)]
+    seen = collect_messages(app, topic)
+    headers = [("none", None), ("ce_id", b"\xff"), ("reliamq_long", b"x" * 5000)]
 
     async with open_owner(kafka, topic, {"max.message.bytes": str(4 * MEBIBYTE)}) as owner:
         for number, codec in enumerate(("gzip", "snappy", "lz4", "zstd")):
@@ -200,16 +206,16 @@ async def test_records_that_are_compressed_large_or_odd_are_read_and_hold_up_not
 
     assert seen[-1].headers == {"none": "", "ce_id": "\\xff", "reliamq_long": "x" * 5000}
     assert (seen[-1].key, seen[-1].time.isoformat()) == (b"ada", "1970-01-02T00:00:00+00:00")
-    assert seen[-1].id == "2/7/86400000/cefd990d"  # stored processed ids have this form
-    assert sorted(len(one.message.body) for one in dead) == [0, 3 * MEBIBYTE]
-    assert about(topic, await app.audit())["max.message.bytes"] == (Severity.NOTE, "C13")
-    async with app.dead_letters() as desk:
-        await desk.drop(dead)  # other tests read all dead letters
+    assert seen[-1].id == "2/7/86400000/cefd990d"  # existing inbox rows have this format
+    assert sorted(len(letter.message.body) for letter in dead) == [0, 3 * MEBIBYTE]
+    assert findings_by_setting(topic, await app.audit())["max.message.bytes"] == (Severity.NOTE, "C13")
 
 
 @pytest.mark.soak
-async def test_tombstones_are_passed_over_as_the_page_says(app: Reliamq, kafka: KafkaCluster, topic: str) -> None:
-    seen = collecting(app, topic, Plain(type=lambda one: Invoice if one.body else "deleted"), unknown="pass")
+async def test_tombstones_can_be_skipped_as_documented(app: Reliamq, kafka: KafkaCluster, topic: str) -> None:
+    seen = collect_messages(
+        app, topic, Plain(type=lambda record: Invoice if record.body else "deleted"), unknown="pass"
+    )
 
     async with open_owner(kafka, topic) as owner, owner.producer() as producer, app, running_worker(app):
         await producer.send_and_wait(topic, None, b"ada")
@@ -220,11 +226,12 @@ async def test_tombstones_are_passed_over_as_the_page_says(app: Reliamq, kafka: 
 
 
 @pytest.mark.soak
-async def test_the_key_in_the_body_decides_what_waits_for_a_retry(
+async def test_a_retry_blocks_only_records_with_the_same_key_in_the_body(
     app: Reliamq, kafka: KafkaCluster, topic: str
 ) -> None:
     """C3: all records have the same key."""
-    invoices, seen = app.topic(topic, Invoice, external=Plain(key=InBody("account"))), list[int]()
+    invoices = app.topic(topic, Invoice, external=Plain(key=InBody("account")))
+    seen = list[int]()
 
     @app.handler(invoices, group="g", effects="repeatable")
     async def book(invoice: Invoice) -> None:
@@ -233,18 +240,19 @@ async def test_the_key_in_the_body_decides_what_waits_for_a_retry(
         seen.append(invoice.number)
 
     async with open_owner(kafka, topic) as owner, app, running_worker(app):
-        await owner.write([Record(one.body, "same") for one in (invoice(1), invoice(2), invoice(3, "bob"))])
+        await owner.write([Record(record.body, "same") for record in (invoice(1), invoice(2), invoice(3, "bob"))])
         await eventually(lambda: len(seen) == 3)
 
     assert seen == [3, 1, 2]
 
 
 @pytest.mark.soak
-async def test_a_long_retry_of_a_record_that_is_too_large_to_come_again_gives_way_in_its_partition(
+async def test_a_long_retry_of_a_record_too_large_for_the_return_topic_is_non_blocking(
     app: Reliamq, kafka: KafkaCluster, topic: str
 ) -> None:
     """C6"""
-    invoices, seen = app.topic(topic, Invoice, external=Plain()), list[tuple[int, int]]()
+    invoices = app.topic(topic, Invoice, external=Plain())
+    seen = list[tuple[int, int]]()
 
     @app.handler(invoices, group="g", effects="repeatable")
     async def book(invoice: Invoice, delivery: Delivery) -> None:
@@ -260,37 +268,40 @@ async def test_a_long_retry_of_a_record_that_is_too_large_to_come_again_gives_wa
 
 
 @pytest.mark.soak
-async def test_the_place_is_another_id_in_a_topic_that_was_made_anew(
+async def test_the_same_offset_in_a_recreated_topic_gets_a_different_id(
     app: Reliamq, kafka: KafkaCluster, settings: KafkaSettings, topic: str
 ) -> None:
-    """I1: even if the other program gives all its records the same time."""
-    seen, now = collecting(app, topic), int(time.time() * 1000)
+    """I1: even if the external producer gives all records the same timestamp."""
+    seen = collect_messages(app, topic)
+    now = int(time.time() * 1000)
 
     for number in (1, 2):
-        async with open_owner(kafka, topic, partitions=1) as owner, owner.producer() as producer, app, running_worker(app):
+        async with (
+            open_owner(kafka, topic, partitions=1) as owner,
+            owner.producer() as producer,
+            app,
+            running_worker(app),
+        ):
             await producer.send_and_wait(topic, invoice(number).body, timestamp_ms=now)
             await eventually(lambda: number in numbers(seen))  # noqa: B023
-        async with owner.admin() as admin, open_admin(settings) as looking:
-            await admin.delete_topics([topic])
-            while await looking.partitions(topic):
-                await anyio.sleep(0.1)
+        async with open_admin(settings) as admin:
+            await delete_topic(admin, topic)
 
-    assert len({one.id for one in seen}) == len(seen) == 2
+    assert len({message.id for message in seen}) == len(seen) == 2
 
 
 @pytest.mark.soak
-async def test_a_partition_that_is_added_under_a_worker_is_read_from_its_first_record(
+async def test_a_running_worker_reads_an_added_partition_from_its_first_record(
     app: Reliamq, kafka: KafkaCluster, topic: str
 ) -> None:
-    seen = collecting(app, topic)
+    seen = collect_messages(app, topic)
 
     async with open_owner(kafka, topic, partitions=1) as owner, owner.admin() as admin, app, running_worker(app):
         await owner.write([invoice(1)])
         await eventually(lambda: numbers(seen) == [1])
         await admin.create_partitions({topic: NewPartitions(2)})
-        while len((await admin.describe_topics([topic]))[0]["partitions"]) < 2:
-            await anyio.sleep(0.1)
-        await anyio.sleep(1)  # the other brokers hear of it
+        async with open_admin(app.backend.settings) as observer:
+            await wait_for_partitions(observer, topic, 2)
         async with owner.producer() as producer:
             await producer.send_and_wait(topic, invoice(2).body, partition=1)
         await eventually(lambda: numbers(seen) == [1, 2])
@@ -300,22 +311,22 @@ async def test_a_partition_that_is_added_under_a_worker_is_read_from_its_first_r
 
 
 async def remove_before(settings: KafkaSettings, topic: str, offset: int) -> None:
-    """As Kafka's retention does."""
+    """Delete records as Kafka's retention would."""
     async with open_admin(settings) as admin:
         await admin.delete_before(topic, {0: offset})
 
 
 @pytest.mark.soak
-async def test_a_worker_starts_after_unread_records_were_removed_and_says_which(
+async def test_a_starting_worker_logs_the_unread_records_that_were_deleted(
     app: Reliamq, kafka: KafkaCluster, settings: KafkaSettings, topic: str, caplog: Any
 ) -> None:
-    seen = collecting(app, topic)
+    seen = collect_messages(app, topic)
 
     async with open_owner(kafka, topic, partitions=1) as owner:
         async with app:
             await owner.write([invoice(number) for number in range(5)])
             await remove_before(settings, topic, 3)
-            assert [one.unfinished for one in (await app.status()).groups or () if one.topic == topic] == [2]
+            assert [group.unfinished for group in (await app.status()).groups or () if group.topic == topic] == [2]
         async with app, running_worker(app):
             await eventually(lambda: numbers(seen) == [3, 4])
 
@@ -324,10 +335,12 @@ async def test_a_worker_starts_after_unread_records_were_removed_and_says_which(
 
 
 @pytest.mark.soak
-async def test_a_running_worker_that_retention_overtakes_says_which_records_it_missed_and_goes_on(
+async def test_a_running_worker_logs_the_records_that_retention_deleted_and_continues(
     app: Reliamq, kafka: KafkaCluster, settings: KafkaSettings, topic: str, caplog: Any
 ) -> None:
-    invoices, seen, removed = app.topic(topic, Invoice, external=Plain()), list[int](), anyio.Event()
+    invoices = app.topic(topic, Invoice, external=Plain())
+    seen = list[int]()
+    removed = anyio.Event()
     last = 6 * MAX_BUFFERED_RECORDS  # more than a worker and its client fetch ahead
 
     @app.handler(invoices, group="g", effects="repeatable")
@@ -343,17 +356,20 @@ async def test_a_running_worker_that_retention_overtakes_says_which_records_it_m
             removed.set()
             await eventually(lambda: last in seen)
 
-    said = [one.getMessage() for one in caplog.records if one.levelname == "ERROR" and topic in one.getMessage()]
+    errors = [
+        record.getMessage() for record in caplog.records if record.levelname == "ERROR" and topic in record.getMessage()
+    ]
     missed = f"the records from {len(seen) - 1} to {last - 1} were removed before the group consumed them"
-    assert said == [f"group g@{topic}, partition 0: {missed}"]
+    assert errors == [f"group g@{topic}, partition 0: {missed}"]
 
 
 @pytest.mark.soak
-async def test_a_topic_that_was_reliamqs_own_loses_and_gains_no_record_once_it_is_foreign(
+async def test_a_managed_topic_that_becomes_external_is_neither_trimmed_nor_written_to(
     app: Reliamq, broker: Broker, kafka: KafkaCluster, tmp_path: Path, topic: str
 ) -> None:
-    """Its dead letter from the time before is replayed, too."""
-    before, owner = make_app(broker, tmp_path, partitions=1), KafkaOwner(kafka, topic, 1)
+    """This includes replaying a dead letter from before the change."""
+    before = make_app(broker, tmp_path, partitions=1)
+    owner = KafkaOwner(kafka, topic, 1)
 
     @before.handler(before.topic(topic, Invoice, retention=timedelta(0)), group="g", effects="repeatable")
     async def book(invoice: Invoice) -> None: ...
@@ -361,10 +377,10 @@ async def test_a_topic_that_was_reliamqs_own_loses_and_gains_no_record_once_it_i
     async with before, running_worker(before):
         await owner.write(written := [invoice(1)])
         dead = await letters(before, topic, 1)
-    seen = collecting(app, topic, retention=timedelta(0))
+    seen = collect_messages(app, topic, retention=timedelta(0))
 
-    async with app, running_worker(app), app.dead_letters() as desk:
-        await desk.replay(dead)
+    async with app, running_worker(app), app.dead_letters() as queue:
+        await queue.replay(dead)
         await eventually(lambda: numbers(seen) == [1])
         await anyio.sleep(3)  # many intervals of trimming
 
@@ -374,11 +390,11 @@ async def test_a_topic_that_was_reliamqs_own_loses_and_gains_no_record_once_it_i
 # --- publishing -------------------------------------------------------------------------------------------------------
 
 
-async def test_a_topic_without_groups_of_reliamq_takes_messages_up_to_its_own_limit(
+async def test_an_external_topic_without_groups_accepts_messages_up_to_its_size_limit(
     app: Reliamq, kafka: KafkaCluster, topic: str
 ) -> None:
     """P3 P6"""
-    invoices = app.topic(topic, Invoice, key=lambda one: one.account, external=Plain())
+    invoices = app.topic(topic, Invoice, key=lambda invoice: invoice.account, external=Plain())
 
     async with open_owner(kafka, topic, {"max.message.bytes": "2000"}) as owner, app:
         await invoices.publish(Invoice(number=1, account="ada"), headers={"content-type": "application/json"})
@@ -388,17 +404,20 @@ async def test_a_topic_without_groups_of_reliamq_takes_messages_up_to_its_own_li
     assert await owner.read() == [Record(b'{"number":1,"account":"ada"}', "ada", {"content-type": "application/json"})]
 
 
-# --- other programs ---------------------------------------------------------------------------------------------------
+# --- external clients-------------------------------------------------------------------------------------------------
 
 
 class Order(BaseModel):
     number: int
 
 
-async def test_the_plain_client_of_the_page_writes_what_workers_read(
+@pytest.mark.full
+async def test_workers_read_the_records_of_the_documented_plain_client(
     app: Reliamq, kafka: KafkaCluster, topic: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    invoices, orders, names = collecting(app, topic), list[tuple[str, int]](), dict[str, Any]()
+    invoices = collect_messages(app, topic)
+    orders = list[tuple[str, int]]()
+    names = dict[str, Any]()
     client = (
         titled("brokers/kafka.md", "plain_client.py").replace("invoices", topic).replace("orders", f"{topic}.orders")
     )
@@ -416,7 +435,7 @@ async def test_the_plain_client_of_the_page_writes_what_workers_read(
 
 
 async def java(kafka: KafkaCluster, command: str, topic: str, count: int) -> list[bytes]:
-    """The invoices that ``Invoices.java`` prints."""
+    """Run `Invoices.java`, and return the invoices that it prints."""
     source = Path(__file__).with_name("Invoices.java")
     start = [
         program("java", "java"),
@@ -430,12 +449,14 @@ async def java(kafka: KafkaCluster, command: str, topic: str, count: int) -> lis
 
 
 @pytest.mark.soak
-async def test_a_program_in_java_notices_nothing_while_killed_workers_book_its_invoices_once_and_in_order(
+async def test_killed_workers_book_a_java_clients_invoices_once_and_in_order_without_affecting_it(
     broker: Broker, kafka: KafkaCluster, tmp_path: Path, topic: str
 ) -> None:
-    """C2 C3 I1: it writes in transactions, with every codec."""
-    count, owner, read = 1500, KafkaOwner(kafka, topic, 3), list[bytes]()
-    await java(kafka, "make", topic, len(owner.parts))
+    """C2 C3 I1: the client writes in transactions, with every codec."""
+    count = 1500
+    owner = KafkaOwner(kafka, topic, 3)
+    read = list[bytes]()
+    await java(kafka, "create", topic, len(owner.parts))
     await wait_for_leaders(kafka, topic)
     settings = await owner.settings()
 
@@ -448,5 +469,5 @@ async def test_a_program_in_java_notices_nothing_while_killed_workers_book_its_i
 
     written = sorted(invoice(number, f"a{number % 7}").body for number in range(count))
     assert sorted(booked, key=lambda number: number % 7) == sorted(range(count), key=lambda number: number % 7)
-    assert sorted(read) == sorted(one.body for one in await owner.read()) == written
+    assert sorted(read) == sorted(record.body for record in await owner.read()) == written
     assert await owner.settings() == settings

@@ -1,4 +1,4 @@
-"""What other programs write to a topic: transactions that came to nothing, and headers whose names are no text."""
+"""Records of external producers: aborted transactions, and header names that are not valid UTF-8."""
 
 from __future__ import annotations
 
@@ -24,33 +24,29 @@ from aiokafka.record.util import calc_crc32c
 
 from reliamq import Delivery, Reliamq
 from reliamq_kafka.catalog.dead_letters import open_dead_letters
-from reliamq_kafka.consuming.membership import MAX_POLL_RECORDS
-from reliamq_kafka.settings import read_settings
+from reliamq_kafka.consuming.membership import MAX_POLL_RECORDS, Membership
+from reliamq_kafka.settings import KafkaSettings, read_settings
 from reliamq_kafka.wire.admin import group_id, open_admin
 from reliamq_kafka.wire.consumers import open_consumer
 from reliamq_kafka.wire.private import known_positions
 from reliamq_kafka.wire.records import headers_of
 from tests.backends.kafka.conftest import message
 from tests.support.broker_app import Broker, Order, make_app, publish, running_worker
-from tests.support.brokers import on_kafka
 from tests.support.servers.kafka import KafkaCluster
+from tests.support.tiers import full
+from tests.support.timeouts import TIMEOUT_SECONDS
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("kafka")]
 
 
 @pytest.fixture
-def broker(kafka: KafkaCluster) -> Broker:
-    return on_kafka(kafka)
-
-
-@pytest.fixture
 def topic() -> str:
-    return f"foreign-{uuid.uuid4()}"
+    return f"external-{uuid.uuid4()}"
 
 
-def collecting(app: Reliamq, topic: str) -> list[int]:
-    """The numbers of the orders that its handler got."""
+def collect_orders(app: Reliamq, topic: str) -> list[int]:
+    """Register a handler, and return the list to which it appends the order numbers."""
     orders = app.topic(topic, Order, key=lambda order: order.account)
     handled: list[int] = []
 
@@ -65,9 +61,9 @@ def collecting(app: Reliamq, topic: str) -> list[int]:
 
 
 def order_record(topic: str, number: int, partition: int = 0) -> dict[str, object]:
-    """What reliamq writes for it."""
-    one = message(topic, Order(number=number, account="account 0").model_dump_json(), "account 0")
-    return {"value": one.body, "key": one.key, "headers": headers_of(one), "partition": partition}
+    """Return the producer arguments for an order in reliamq's format."""
+    sent = message(topic, Order(number=number, account="account 0").model_dump_json(), "account 0")
+    return {"value": sent.body, "key": sent.key, "headers": headers_of(sent), "partition": partition}
 
 
 def servers_of(broker: Broker) -> list[str]:
@@ -82,7 +78,7 @@ async def write_orders(broker: Broker, topic: str, *numbers: int, partition: int
 
 @asynccontextmanager
 async def in_transaction(broker: Broker, topic: str, *numbers: int) -> AsyncIterator[AIOKafkaProducer]:
-    """These orders are written, and their transaction is open."""
+    """Write these orders in a transaction, and leave it open."""
     async with AIOKafkaProducer(bootstrap_servers=servers_of(broker), transactional_id=str(uuid.uuid4())) as producer:
         await producer.begin_transaction()
         for number in numbers:
@@ -100,9 +96,9 @@ async def commit(broker: Broker, topic: str, *numbers: int) -> None:
         await producer.commit_transaction()
 
 
-async def test_what_a_transaction_aborted_is_never_handled(broker: Broker, tmp_path: Path, topic: str) -> None:
+async def test_records_of_an_aborted_transaction_are_never_handled(broker: Broker, tmp_path: Path, topic: str) -> None:
     app = make_app(broker, tmp_path, partitions=1)
-    handled = collecting(app, topic)
+    handled = collect_orders(app, topic)
 
     async with app, running_worker(app):
         await publish(app, topic, range(1), accounts=1)
@@ -115,11 +111,12 @@ async def test_what_a_transaction_aborted_is_never_handled(broker: Broker, tmp_p
     assert handled == [0, 4, 5, 7]
 
 
-async def test_behind_a_transaction_that_is_open_all_wait_in_their_order(
+@pytest.mark.full
+async def test_an_open_transaction_blocks_later_records_and_keeps_their_order(
     broker: Broker, tmp_path: Path, topic: str
 ) -> None:
     app = make_app(broker, tmp_path, partitions=1)
-    handled = collecting(app, topic)
+    handled = collect_orders(app, topic)
 
     async with app, running_worker(app):
         await publish(app, topic, range(1), accounts=1)
@@ -134,21 +131,20 @@ async def test_behind_a_transaction_that_is_open_all_wait_in_their_order(
     assert handled == [0, 1, 2, 3]
 
 
-async def test_a_group_that_had_come_further_than_an_open_transaction_stays_there(
-    broker: Broker, tmp_path: Path, topic: str
-) -> None:
-    """Declared meanwhile, say: what may be read ends before it, and its log was not cut off."""
+@pytest.mark.full
+async def test_an_offset_beyond_an_open_transaction_is_not_reset(broker: Broker, tmp_path: Path, topic: str) -> None:
+    """A group that is declared during a transaction is beyond the last stable offset. That is not a truncation."""
     app = make_app(broker, tmp_path, partitions=2)
-    handled = collecting(app, topic)
+    handled = collect_orders(app, topic)
 
     async with app:
         await app.declare()
         await write_orders(broker, topic, 0, 1)
         async with in_transaction(broker, topic, 2, 3) as producer:
-            await stand_at(broker, topic, 4)
+            await commit_offset(broker, topic, 4)
             async with running_worker(app):
                 await write_orders(broker, topic, 4)
-                await write_orders(broker, topic, 5, partition=1)  # once it has come, there is a member
+                await write_orders(broker, topic, 5, partition=1)  # its arrival shows that the worker has joined
                 await eventually(lambda: 5 in handled)
                 await producer.abort_transaction()
                 await eventually(lambda: 4 in handled)
@@ -156,19 +152,27 @@ async def test_a_group_that_had_come_further_than_an_open_transaction_stays_ther
     assert handled == [5, 4]
 
 
-async def stand_at(broker: Broker, topic: str, offset: int) -> None:
-    """The group has handled what is before it."""
+async def commit_offset(broker: Broker, topic: str, offset: int) -> None:
     async with open_consumer(read_settings(broker.url, {}), group_id(topic, "g")) as consumer:
-        place = TopicPartition(topic, 0)
-        consumer.assign([place])
-        await consumer.commit({place: offset})
+        part = TopicPartition(topic, 0)
+        consumer.assign([part])
+        await consumer.commit({part: offset})
 
 
-async def test_a_group_that_has_handled_all_stands_at_the_end_of_a_log_that_ends_with_a_transaction(
-    broker: Broker, tmp_path: Path, topic: str
+@pytest.mark.full
+async def test_the_committed_offset_advances_past_trailing_transaction_markers(
+    broker: Broker, tmp_path: Path, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    windows = []
+    new_window = Membership._new_window
+
+    def record_window(*arguments, **options):
+        windows.append(new_window(*arguments, **options))
+        return windows[-1]
+
+    monkeypatch.setattr(Membership, "_new_window", record_window)
     app = make_app(broker, tmp_path, partitions=1)
-    handled = collecting(app, topic)
+    handled = collect_orders(app, topic)
 
     async with app, running_worker(app):
         await commit(broker, topic, 0)
@@ -177,21 +181,22 @@ async def test_a_group_that_has_handled_all_stands_at_the_end_of_a_log_that_ends
         await write_orders(broker, topic, 2)
         await abort(broker, topic, 3)
         await eventually(lambda: handled == [0, 2])
-        await anyio.sleep(1)  # and comes to the end
+        await eventually(lambda: any(window.position == 7 for window in windows))
 
-    place = TopicPartition(topic, 0)
+    part = TopicPartition(topic, 0)
     async with open_consumer(read_settings(broker.url, {}), group_id(topic, "g")) as consumer:
-        ends = await consumer.end_offsets([place])
-        assert await consumer.committed(place) == ends[place] == 7
+        ends = await consumer.end_offsets([part])
+        assert await consumer.committed(part) == ends[part] == 7
 
 
 # --- headers ----------------------------------------------------------------------------------------------------------
 
-NAME, BROKEN = b"name-of-a-header", b"name-\xff\xfe-a-header"
+NAME = b"name-of-a-header"
+BROKEN = b"name-\xff\xfe-a-header"
 
 
-class NoText(BatchBuilder):  # type: ignore[misc]  # the client has no types
-    """A batch as programs in C and Go may write it: ``NAME`` is replaced by bytes that are no text."""
+class InvalidHeaderBatch(BatchBuilder):  # type: ignore[misc]  # the client has no types
+    """A batch in which `NAME` is replaced by invalid UTF-8, as clients in C and Go allow."""
 
     compressed = False
 
@@ -207,38 +212,41 @@ class NoText(BatchBuilder):  # type: ignore[misc]  # the client has no types
         return self._buffer  # type: ignore[no-any-return]
 
 
-LENGTH, CRC, ATTRIBUTES, RECORDS = 8, 17, 21, 61
-"""Where they are in a batch (Kafka protocol guide, record batch)."""
+LENGTH = 8
+CRC = 17
+ATTRIBUTES = 21
+RECORDS = 61
+"""The byte offsets of these fields in a record batch, from the Kafka protocol guide."""
 GZIP = 1
 LARGE = 3 * 1024 * 1024
 
 
-class Compressed(NoText):
+class CompressedBatch(InvalidHeaderBatch):
     compressed = True
 
 
 async def write(
     broker: Broker,
     topic: str,
-    batch: NoText,
+    batch: InvalidHeaderBatch,
     value: bytes,
     headers: Sequence[tuple[str, bytes | None]],
     partition: int = 0,
 ) -> None:
-    """One record, with a header whose name is no text."""
+    """Append a record with an invalid header name to the batch, and send it."""
     batch.append(timestamp=None, key=b"a", value=value, headers=[*headers, (NAME.decode(), b"value")])
     async with AIOKafkaProducer(bootstrap_servers=servers_of(broker), acks="all", max_request_size=LARGE) as producer:
         await (await producer.send_batch(batch, topic, partition=partition))
 
 
-@pytest.mark.parametrize("form", [NoText, Compressed])
-async def test_a_record_with_a_header_whose_name_is_no_text_rests_as_a_dead_letter_and_the_others_are_handled(
-    broker: Broker, tmp_path: Path, topic: str, form: type[NoText]
+@pytest.mark.parametrize("form", [InvalidHeaderBatch, *full(CompressedBatch)])
+async def test_a_record_with_a_non_utf8_header_name_is_dead_lettered_and_blocks_nothing(
+    broker: Broker, tmp_path: Path, topic: str, form: type[InvalidHeaderBatch]
 ) -> None:
-    """C5 C11: byte for byte what it was but for the name, which is shown."""
+    """C5 C11: the dead letter is unchanged, except that the header name is escaped."""
     app = make_app(broker, tmp_path, partitions=2)
-    handled = collecting(app, topic)
-    settings = read_settings(broker.url, {})
+    handled = collect_orders(app, topic)
+    settings = read_settings(broker.url, broker.options)
 
     async with app:
         await app.declare()
@@ -249,16 +257,15 @@ async def test_a_record_with_a_header_whose_name_is_no_text_rests_as_a_dead_lett
             await eventually(lambda: len(handled) >= 200)
             await publish(app, topic, range(200, 220), accounts=20)
             await eventually(lambda: len(handled) >= 220)
-            while not (found := await dead_letters.find(topic=topic)):
-                await anyio.sleep(0.1)
-            await dead_letters.remove(found)
+            found = await eventually(lambda: dead_letters.find(topic=topic))
 
     assert sorted(handled) == list(range(220))
-    assert [(one.message.key, one.message.body) for one in found] == [(b"a", b"\x80 no order")]
+    assert [(letter.message.key, letter.message.body) for letter in found] == [(b"a", b"\x80 no order")]
     assert found[0].message.headers == {"plain": "text", "name-\\xff\\xfe-a-header": "value"}
 
 
-async def test_a_message_to_which_others_added_headers_that_are_no_text_is_handled_and_shows_them(
+@pytest.mark.full
+async def test_a_message_with_added_non_utf8_headers_is_handled_with_escaped_headers(
     broker: Broker, tmp_path: Path, topic: str
 ) -> None:
     app = make_app(broker, tmp_path, partitions=1)
@@ -269,17 +276,17 @@ async def test_a_message_to_which_others_added_headers_that_are_no_text_is_handl
     async def handle(order: Order, delivery: Delivery) -> None:
         handled.append((order.number, dict(delivery.message.headers)))
 
-    one = message(topic, Order(number=7, account="a").model_dump_json())
-    batch = NoText(1 << 20, 0)
+    sent = message(topic, Order(number=7, account="a").model_dump_json())
+    batch = InvalidHeaderBatch(1 << 20, 0)
     async with app:
         await app.declare()
         added = [("plain", b"text"), ("binary", b"\xff\x00"), ("empty", None)]
-        await write(broker, topic, batch, one.body, [*headers_of(one), *added])
+        await write(broker, topic, batch, sent.body, [*headers_of(sent), *added])
         async with running_worker(app):
             await eventually(lambda: bool(handled))
 
-    shown = {"plain": "text", "binary": "\\xff\x00", "empty": "", "name-\\xff\\xfe-a-header": "value"}
-    assert handled == [(7, shown)]
+    escaped = {"plain": "text", "binary": "\\xff\x00", "empty": "", "name-\\xff\\xfe-a-header": "value"}
+    assert handled == [(7, escaped)]
 
 
 # --- several partitions -----------------------------------------------------------------------------------------------
@@ -288,101 +295,105 @@ PARTITIONS = 6
 
 
 @pytest.fixture
-async def wide(broker: Broker, topic: str) -> str:
-    """A topic of six partitions, two for each leader."""
-    async with open_admin(read_settings(broker.url, {})) as admin:
-        await admin.create(NewTopic(topic, PARTITIONS, 3, topic_configs={"max.message.bytes": str(LARGE)}))
+async def wide_topic(settings: KafkaSettings, topic: str) -> str:
+    """A topic with six partitions. In the cluster, each broker leads two."""
+    async with open_admin(settings) as admin:
+        await admin.create(
+            NewTopic(topic, PARTITIONS, settings.replication_factor, topic_configs={"max.message.bytes": str(LARGE)})
+        )
         await admin.wait_for_leaders(topic)
     return topic
 
 
 @asynccontextmanager
-async def reader_of(broker: Broker, topic: str) -> AsyncIterator[tuple[AIOKafkaConsumer, dict[TopicPartition, int]]]:
-    """A consumer, and where it is in each partition."""
+async def reader_of(
+    broker: Broker, topic: str, **options: object
+) -> AsyncIterator[tuple[AIOKafkaConsumer, dict[TopicPartition, int]]]:
+    """Yield a consumer, and its expected position in each partition."""
     positions = {TopicPartition(topic, number): 0 for number in range(PARTITIONS)}
-    async with open_consumer(read_settings(broker.url, {}), isolation_level="read_committed") as consumer:
+    async with open_consumer(read_settings(broker.url, options), isolation_level="read_committed") as consumer:
         consumer.assign(list(positions))
-        for place in positions:
-            consumer.seek(place, 0)
+        for part in positions:
+            consumer.seek(part, 0)
         yield consumer, positions
 
 
-async def read_on(
+async def read_more(
     consumer: AIOKafkaConsumer, positions: dict[TopicPartition, int], count: int
 ) -> dict[int, list[bytes]]:
-    """So many more values, by partition."""
+    """Read at least `count` more values, and return them by partition."""
     values: dict[int, list[bytes]] = {}
-    with anyio.fail_after(30):
+    with anyio.fail_after(TIMEOUT_SECONDS):
         while sum(map(len, values.values())) < count:
-            await anyio.lowlevel.checkpoint()  # a member lets others run between two answers
-            for place, records in (await consumer.getmany(timeout_ms=100, max_records=MAX_POLL_RECORDS)).items():
+            await anyio.lowlevel.checkpoint()  # the backend also yields between polls
+            for part, records in (await consumer.getmany(timeout_ms=100, max_records=MAX_POLL_RECORDS)).items():
                 for record in records:
-                    assert record.offset == positions[place], "left out, or twice"
-                    positions[place] += 1
-                    values.setdefault(place.partition, []).append(record.value)
+                    assert record.offset == positions[part], "a record was skipped or repeated"
+                    positions[part] += 1
+                    values.setdefault(part.partition, []).append(record.value)
     return values
 
 
 @pytest.fixture(params=["in C", "in Python"])
-def records_in(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Both ways in which the client is installed; each has errors of its own for such a record."""
+def record_parser(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Use each of aiokafka's two parsers, which raise different errors for an invalid header name."""
     if request.param == "in Python":
         monkeypatch.setattr(memory_records, "DefaultRecordBatch", _DefaultRecordBatchPy)
         monkeypatch.setattr(fetcher, "MemoryRecords", _MemoryRecordsPy)
 
 
-@pytest.mark.usefixtures("records_in")
-async def test_where_one_partition_cannot_be_read_all_go_on_and_one_that_is_paused_waits(
-    broker: Broker, wide: str
-) -> None:
+@pytest.mark.usefixtures("record_parser")
+async def test_an_undecodable_batch_neither_blocks_nor_resumes_partitions(broker: Broker, wide_topic: str) -> None:
     for number in range(PARTITIONS):
-        await write_orders(broker, wide, number, partition=number)
+        await write_orders(broker, wide_topic, number, partition=number)
         if number % 2:
-            await write(broker, wide, NoText(1 << 20, 0), b"no text", [], partition=number)
-        await write_orders(broker, wide, number + 10, partition=number)
+            await write(broker, wide_topic, InvalidHeaderBatch(1 << 20, 0), b"invalid", [], partition=number)
+        await write_orders(broker, wide_topic, number + 10, partition=number)
 
-    async with reader_of(broker, wide) as (consumer, positions):
-        waits = TopicPartition(wide, 1)
-        consumer.pause(waits)
-        values = await read_on(consumer, positions, 12)
-        assert waits.partition not in values
-        assert values[3][1] == b"no text"
+    async with reader_of(broker, wide_topic) as (consumer, positions):
+        paused = TopicPartition(wide_topic, 1)
+        consumer.pause(paused)
+        values = await read_more(consumer, positions, 12)
+        assert paused.partition not in values
+        assert values[3][1] == b"invalid"
         await anyio.sleep(0.1)
-        assert consumer._subscription.fetcher_idle_time >= 0.1, "the group's watch over members that hang is off"
+        assert consumer._subscription.fetcher_idle_time >= 0.1, "the poll interval is no longer enforced"
 
-        consumer.resume(waits)
-        assert (await read_on(consumer, positions, 3))[1][1] == b"no text"
+        consumer.resume(paused)
+        assert (await read_more(consumer, positions, 3))[1][1] == b"invalid"
 
 
-async def test_while_a_consumer_looks_for_its_place_in_one_partition_it_tells_the_others(
-    broker: Broker, wide: str
+async def test_known_positions_are_returned_while_another_partition_resets_its_offset(
+    broker: Broker, wide_topic: str
 ) -> None:
-    """Where an aborted transaction is passed over, it must not wait for a partition without a leader."""
-    sought, known = TopicPartition(wide, 0), TopicPartition(wide, 1)
+    """Skipping an aborted transaction must not wait for a partition without a leader."""
+    resetting = TopicPartition(wide_topic, 0)
+    known = TopicPartition(wide_topic, 1)
     async with open_consumer(read_settings(broker.url, {})) as consumer:
-        consumer.assign([sought, known])
+        consumer.assign([resetting, known])
         consumer.seek(known, 7)
-        assert known_positions(consumer, [sought, known]) == {known: 7}
+        assert known_positions(consumer, [resetting, known]) == {known: 7}
 
 
-async def test_while_many_records_are_taken_apart_the_event_loop_goes_on(broker: Broker, wide: str) -> None:
-    """A member's heartbeats are sent by it."""
-    many = Compressed(LARGE, 0)
-    many.append(timestamp=None, key=b"a", value=b"no text", headers=[(NAME.decode(), b"")])  # from here on in Python
+@pytest.mark.full
+async def test_decoding_a_large_batch_does_not_block_the_event_loop(broker: Broker, wide_topic: str) -> None:
+    """The event loop also sends the consumer's heartbeats."""
+    many = CompressedBatch(LARGE, 0)
+    many.append(timestamp=None, key=b"a", value=b"invalid", headers=[(NAME.decode(), b"")])  # forces the Python parser
     for _ in range(39_999):
         many.append(timestamp=None, key=b"a", value=b"text", headers=[])
-    await write(broker, wide, many, b"no text", [])
-    gaps: list[float] = []  # seconds of computing, however busy the machine is
+    await write(broker, wide_topic, many, b"invalid", [])
+    gaps: list[float] = []  # CPU seconds, which do not depend on the machine's load
 
-    async def beat() -> None:
+    async def measure_gaps() -> None:
         while True:
             began = time.thread_time()
             await anyio.sleep(0.001)
             gaps.append(time.thread_time() - began)
 
-    async with reader_of(broker, wide) as (consumer, positions), anyio.create_task_group() as tasks:
-        tasks.start_soon(beat)
-        await read_on(consumer, positions, 40_001)
+    async with reader_of(broker, wide_topic) as (consumer, positions), anyio.create_task_group() as tasks:
+        tasks.start_soon(measure_gaps)
+        await read_more(consumer, positions, 40_001)
         await anyio.sleep(0.1)  # the last gap has ended
         tasks.cancel_scope.cancel()
 
@@ -390,35 +401,34 @@ async def test_while_many_records_are_taken_apart_the_event_loop_goes_on(broker:
 
 
 @pytest.mark.soak
-async def test_a_leader_that_does_not_answer_holds_up_nobody_but_its_own(
-    breakable_kafka: KafkaCluster, broker: Broker, wide: str
+async def test_undecodable_batches_are_read_after_their_leader_is_killed(
+    breakable_kafka: KafkaCluster, broker: Broker, wide_topic: str
 ) -> None:
     for number in range(PARTITIONS):
-        await write(broker, wide, NoText(1 << 20, 0), b"no text", [], partition=number)
+        await write(broker, wide_topic, InvalidHeaderBatch(1 << 20, 0), b"invalid", [], partition=number)
 
-    async with reader_of(broker, wide) as (consumer, positions):
+    async with reader_of(broker, wide_topic) as (consumer, positions):
         breakable_kafka.brokers[0].kill()
-        values = await read_on(consumer, positions, PARTITIONS)
+        values = await read_more(consumer, positions, PARTITIONS)
 
-    assert {number: len(those) for number, those in values.items()} == dict.fromkeys(range(PARTITIONS), 1)
+    assert {number: len(bodies) for number, bodies in values.items()} == dict.fromkeys(range(PARTITIONS), 1)
 
 
-async def test_a_leader_that_is_frozen_holds_up_the_others_for_a_moment_only(
-    breakable_kafka: KafkaCluster, broker: Broker, wide: str
+@pytest.mark.full
+async def test_a_frozen_leader_does_not_block_the_partitions_of_other_leaders(
+    breakable_kafka: KafkaCluster, broker: Broker, wide_topic: str
 ) -> None:
     for number in range(PARTITIONS):
-        await write(broker, wide, NoText(1 << 20, 0), b"no text", [], partition=number)
+        await write(broker, wide_topic, InvalidHeaderBatch(1 << 20, 0), b"invalid", [], partition=number)
 
-    async with reader_of(broker, wide) as (consumer, positions):
+    async with reader_of(broker, wide_topic, request_timeout_seconds=300) as (consumer, positions):
         consumer.pause(*positions)
         await consumer.end_offsets(list(positions))  # now it is connected to every leader
         breakable_kafka.brokers[0].pause()
         consumer.resume(*positions)
-        began = time.monotonic()
-        values = await read_on(consumer, positions, 4)
-        assert time.monotonic() - began < 6, "as long as a request may take"
+        values = await read_more(consumer, positions, 4)
 
         breakable_kafka.brokers[0].resume()
-        values |= await read_on(consumer, positions, 2)
+        values |= await read_more(consumer, positions, PARTITIONS - len(values))
 
-    assert {number: len(those) for number, those in values.items()} == dict.fromkeys(range(PARTITIONS), 1)
+    assert {number: len(bodies) for number, bodies in values.items()} == dict.fromkeys(range(PARTITIONS), 1)

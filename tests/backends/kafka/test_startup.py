@@ -1,4 +1,4 @@
-"""An application does not start on a topic that can lose its messages, and the audit says so too (S2 S3)."""
+"""An application does not start on a topic that can lose messages, and the audit reports it (S2 S3)."""
 
 from __future__ import annotations
 
@@ -22,22 +22,34 @@ from tests.support.servers.kafka import KafkaCluster
 
 pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("kafka")]
 
-SOUND = {"retention.ms": "-1", "message.timestamp.type": "LogAppendTime", "max.message.bytes": "1100000"}
+SAFE_CONFIGS = {"retention.ms": "-1", "message.timestamp.type": "LogAppendTime", "max.message.bytes": "1100000"}
 UNSAFE = [
     pytest.param({}, 1, "replicas", "kafka-reassign-partitions.sh", id="one replica"),
-    pytest.param({"min.insync.replicas": "1"}, 3, "min.insync.replicas", "min.insync.replicas=2", id="one in sync"),
+    pytest.param(
+        {"min.insync.replicas": "1"},
+        3,
+        "min.insync.replicas",
+        "min.insync.replicas=2",
+        id="one in sync",
+        marks=pytest.mark.full,
+    ),
     pytest.param(
         {"unclean.leader.election.enable": "true"},
         3,
         "unclean.leader.election.enable",
         "unclean.leader.election.enable=false",
         id="unclean election",
+        marks=pytest.mark.full,
     ),
 ]
 
 
 def app_on(kafka: KafkaCluster, topic: str) -> Reliamq:
-    app = Reliamq(Settings(broker=f"{kafka.url}?partitions=3", durability=Durability.REPLICATED))
+    app = Reliamq(
+        Settings(
+            broker=f"{kafka.url}?partitions=3", durability=Durability.REPLICATED, backends={"kafka": kafka.options}
+        )
+    )
     app.topic(topic, Order, key=lambda order: order.account)
     return app
 
@@ -45,13 +57,13 @@ def app_on(kafka: KafkaCluster, topic: str) -> Reliamq:
 async def unsafe_topic(settings: KafkaSettings, replicas: int, configs: dict[str, str]) -> str:
     topic = f"starting-{uuid.uuid4()}"
     async with open_admin(settings) as admin:
-        await admin.create(NewTopic(topic, 3, replicas, topic_configs={**SOUND, **configs}))
+        await admin.create(NewTopic(topic, 3, replicas, topic_configs={**SAFE_CONFIGS, **configs}))
         await admin.wait_for_leaders(topic)
     return topic
 
 
 @pytest.mark.parametrize(("configs", "replicas", "setting", "fix"), UNSAFE)
-async def test_an_application_does_not_start_on_an_unsafe_topic_and_says_what_to_do(
+async def test_startup_fails_on_an_unsafe_topic_and_suggests_a_fix(
     kafka: KafkaCluster, settings: KafkaSettings, configs: dict[str, str], replicas: int, setting: str, fix: str
 ) -> None:
     """S3"""
@@ -65,12 +77,14 @@ async def test_an_application_does_not_start_on_an_unsafe_topic_and_says_what_to
     assert fix in str(refused.value)
 
 
-async def test_it_starts_on_a_topic_that_it_made_itself(kafka: KafkaCluster) -> None:
+@pytest.mark.full
+async def test_startup_succeeds_on_a_topic_that_the_application_creates(kafka: KafkaCluster) -> None:
     async with app_on(kafka, f"starting-{uuid.uuid4()}"):
         pass
 
 
-async def test_the_audit_of_an_unsafe_topic_ends_with_1_and_names_it(
+@pytest.mark.full
+async def test_the_audit_of_an_unsafe_topic_exits_with_1_and_names_the_setting(
     kafka: KafkaCluster, settings: KafkaSettings, tmp_path: Path
 ) -> None:
     """S2"""
@@ -88,4 +102,4 @@ async def test_the_audit_of_an_unsafe_topic_ends_with_1_and_names_it(
 
     assert done.returncode == 1, done.stderr
     findings = json.loads(done.stdout)
-    assert [one["setting"] for one in findings if topic in one["subject"]] == ["min.insync.replicas"]
+    assert [finding["setting"] for finding in findings if topic in finding["subject"]] == ["min.insync.replicas"]
