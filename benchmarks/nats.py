@@ -1,6 +1,6 @@
-"""NATS JetStream: reliamq beside bare nats-py and FastStream: ``python -m benchmarks.nats [MESSAGES]``.
+"""NATS JetStream: reliamq beside bare nats-py and FastStream: `python -m benchmarks.nats [MESSAGES]`.
 
-Three servers that flush every message, and streams with three replicas.  The bare consumer pulls a batch, acknowledges
+Three servers that fsync every message, and streams with three replicas. The bare consumer pulls a batch, acknowledges
 its last message for all, and waits until that acknowledgement is stored.
 """
 
@@ -26,7 +26,9 @@ from reliamq_nats.records import encode_headers
 
 
 class Nats(Broker):
-    title, messages, seconds = "NATS", 10_000, 28.0
+    title = "NATS"
+    messages = 10_000
+    seconds = 28.0
 
     @classmethod
     @contextmanager
@@ -59,7 +61,9 @@ class Nats(Broker):
 
     @asynccontextmanager
     async def bare_publishing(self, topic: str, ready: Sequence[Message]) -> AsyncIterator[Send]:
-        headers = [encode_headers(Record(0, one.key, cloudevent_attributes(one), one.body)) for one in ready]
+        headers = [
+            encode_headers(Record(0, message.key, cloudevent_attributes(message), message.body)) for message in ready
+        ]
         async with self._jetstream() as streams:
             yield lambda number: streams.publish(topic, ready[number].body, headers=headers[number])
 
@@ -73,7 +77,8 @@ class Nats(Broker):
                 await batch[-1].ack_sync(timeout=30)
 
 
-BROKER, measure = Nats, partial(measure_on, Nats)
+BROKER = Nats
+measure = partial(measure_on, Nats)
 
 if __name__ == "__main__":
     main(Nats)

@@ -1,8 +1,8 @@
-"""Redis Streams: reliamq beside bare redis-py and FastStream: ``python -m benchmarks.redis [MESSAGES] [--valkey]``.
+"""Redis Streams: reliamq beside bare redis-py and FastStream: `python -m benchmarks.redis [MESSAGES] [--valkey]`.
 
-A primary that flushes every write, and a replica.  Each caller of the bare client sends ``XADD`` and ``WAIT`` (or
-``WAITAOF``) in one round trip; "bare, gathering" sends what all waiting callers want with one ``WAIT``.  FastStream
-does not wait for the replica.  The bare consumer sends one ``XACK`` for each batch.
+A primary that fsyncs every write, and a replica. Each caller of the bare client sends `XADD` and `WAIT` (or
+`WAITAOF`) in one round trip; "bare, gathering" batches the messages of all waiting callers with one `WAIT`. FastStream
+does not wait for the replica. The bare consumer sends one `XACK` for each batch.
 """
 
 from __future__ import annotations
@@ -24,7 +24,8 @@ from reliamq_redis.wire.records import DATA, fields_of
 
 
 class Redis(Broker):
-    title, seconds = "Redis", 30.0
+    title = "Redis"
+    seconds = 30.0
     servers: ClassVar[type[RedisServers]] = RedisServers
 
     @classmethod
@@ -43,7 +44,7 @@ class Redis(Broker):
             return (await client.info("server"))[f"{self.title.lower()}_version"]
 
     async def create(self, topic: str) -> None:
-        """Do nothing, because the first message makes the stream."""
+        """Do nothing, because the first message creates the stream."""
 
     async def remove(self, prefix: str) -> None:
         async with self.client() as client:
@@ -52,8 +53,8 @@ class Redis(Broker):
 
     @asynccontextmanager
     async def _storing(self, topic: str, ready: Sequence[Message]) -> AsyncIterator[Callable[..., Awaitable[None]]]:
-        """Give the ``with`` block a function that stores messages by their numbers, and waits for the replica."""
-        commands = [("XADD", topic, "*", *fields_of(one)) for one in ready]
+        """Give the `with` block a function that stores messages by their numbers, and waits for the replica."""
+        commands = [("XADD", topic, "*", *fields_of(message)) for message in ready]
 
         async def store(numbers: Sequence[int]) -> None:
             pipeline = client.pipeline(transaction=False)
@@ -62,8 +63,8 @@ class Redis(Broker):
             await pipeline.execute_command(*wait).execute()
 
         async with self.client() as client:
-            knows_disks = tuple(map(int, (await self.version()).split("."))) >= (7, 2)
-            wait = ("WAITAOF", 1, 1, 0) if knows_disks else ("WAIT", 1, 0)
+            has_waitaof = tuple(map(int, (await self.version()).split("."))) >= (7, 2)
+            wait = ("WAITAOF", 1, 1, 0) if has_waitaof else ("WAIT", 1, 0)
             yield store
 
     @asynccontextmanager
@@ -86,10 +87,12 @@ class Redis(Broker):
 
 
 class Valkey(Redis):
-    title, servers = "Valkey", ValkeyServers
+    title = "Valkey"
+    servers = ValkeyServers
 
 
-BROKER, measure = Redis, partial(measure_on, Redis)
+BROKER = Redis
+measure = partial(measure_on, Redis)
 
 if __name__ == "__main__":
     main(Redis, valkey=Valkey)

@@ -1,4 +1,4 @@
-"""The other program: it makes a stream with the plain client, and reads it through a durable consumer."""
+"""An external application that creates a stream with nats-py, and reads it through a durable consumer."""
 
 from __future__ import annotations
 
@@ -16,32 +16,36 @@ DURABLE = "owner"
 
 
 class NatsOwner:
-    """See :class:`tests.support.external_topics.Owner`.  Its subjects are the name of the topic, a dot and a key."""
+    """Implements `tests.support.external_topics.Owner`. Its subjects have the form `TOPIC.KEY`."""
 
     attribute_prefix = "ce-"
     plain_options: Mapping[str, Any] = {}
 
     def __init__(self, streams: JetStreamContext, topic: str) -> None:
-        self.streams, self.topic, self._got = streams, topic, list[Record]()
+        self.streams = streams
+        self.topic = topic
+        self._received = list[Record]()
 
     async def write(self, records: Sequence[Record]) -> None:
-        for one in records:
-            await self.streams.publish(f"{self.topic}.{one.key}", one.body, 30, headers=dict(one.headers) or None)
+        for record in records:
+            await self.streams.publish(
+                f"{self.topic}.{record.key}", record.body, 30, headers=dict(record.headers) or None
+            )
 
     async def read(self) -> Sequence[Record]:
         subscription = await self.streams.pull_subscribe_bind(DURABLE, self.topic)
         while pending := (await subscription.consumer_info()).num_pending:
             messages = await subscription.fetch(min(pending, 500), timeout=30)
-            self._got += [Record(one.data, one.subject.partition(".")[2], one.headers or {}) for one in messages]
+            self._received += [
+                Record(message.data, message.subject.partition(".")[2], message.headers or {}) for message in messages
+            ]
             await messages[-1].ack_sync(30)
         await subscription.unsubscribe()
-        return self._got
+        return self._received
 
     async def settings(self) -> object:
-        stream, consumer = (
-            await self.streams.stream_info(self.topic),
-            await self.streams.consumer_info(self.topic, DURABLE),
-        )
+        stream = await self.streams.stream_info(self.topic)
+        consumer = await self.streams.consumer_info(self.topic, DURABLE)
         return stream.config, consumer.config
 
 

@@ -32,20 +32,16 @@ def topic() -> str:
 
 
 @pytest.fixture
-def cluster(request: pytest.FixtureRequest) -> NatsCluster:
-    return request.getfixturevalue("nats")
-
-
-@pytest.fixture
-async def streams(cluster: NatsCluster, topic: str) -> AsyncIterator[JetStreamContext]:
-    async with open_owner(cluster, f"unused-{topic}") as owner:
+async def streams(nats: NatsCluster, topic: str) -> AsyncIterator[JetStreamContext]:
+    async with open_owner(nats, f"unused-{topic}") as owner:
         yield owner.streams
 
 
+@pytest.mark.full
 async def test_the_sdk_reads_a_message_with_headers(
-    cluster: NatsCluster, streams: JetStreamContext, tmp_path: Path, topic: str
+    nats: NatsCluster, streams: JetStreamContext, tmp_path: Path, topic: str
 ) -> None:
-    app = make_app(on_nats(cluster), tmp_path, partitions=1)
+    app = make_app(on_nats(nats), tmp_path, partitions=1)
     pings = app.topic(topic, Ping, key=lambda _: "k", groups=["g"])
 
     async with app:
@@ -58,9 +54,9 @@ async def test_the_sdk_reads_a_message_with_headers(
 
 
 async def test_headers_are_read_in_the_current_and_in_the_earlier_form(
-    cluster: NatsCluster, streams: JetStreamContext, tmp_path: Path, topic: str
+    nats: NatsCluster, streams: JetStreamContext, tmp_path: Path, topic: str
 ) -> None:
-    app = make_app(on_nats(cluster), tmp_path, partitions=1)
+    app = make_app(on_nats(nats), tmp_path, partitions=1)
     pings = app.topic(topic, Ping, key=lambda _: "k")
     received = []
 
@@ -77,10 +73,10 @@ async def test_headers_are_read_in_the_current_and_in_the_earlier_form(
     assert received == [HEADERS, {"a b": '"c"'}]
 
 
-async def test_an_own_topic_reads_quoted_values_and_the_content_type(
-    cluster: NatsCluster, streams: JetStreamContext, tmp_path: Path, topic: str
+async def test_a_managed_topic_reads_quoted_values_and_the_content_type(
+    nats: NatsCluster, streams: JetStreamContext, tmp_path: Path, topic: str
 ) -> None:
-    app = make_app(on_nats(cluster), tmp_path, partitions=1)
+    app = make_app(on_nats(nats), tmp_path, partitions=1)
     received = record_deliveries(app, app.topic(topic, Ping))
     subject = f"reliamq.topic.{topic}.0"
     structured = QUOTED | {"ce-datacontenttype": "application/json", "Content-Type": STRUCTURED}
@@ -88,17 +84,18 @@ async def test_an_own_topic_reads_quoted_values_and_the_content_type(
     async with app, running_worker(app):
         await streams.publish(subject, b'{"number": 1}', 30, headers=QUOTED)
         await streams.publish(subject, envelope(2), 30, headers=structured)
-        await eventually(lambda: len(received) == 2, 20)
+        await eventually(lambda: len(received) == 2)
 
     assert sorted(received) == [("/shop 2", 2), ('/shop a "b" \\ ü', 1)]
 
 
-async def test_an_external_topic_reads_quoted_values(cluster: NatsCluster, tmp_path: Path, topic: str) -> None:
-    app = make_app(on_nats(cluster), tmp_path, partitions=1)
+@pytest.mark.full
+async def test_an_external_topic_reads_quoted_values(nats: NatsCluster, tmp_path: Path, topic: str) -> None:
+    app = make_app(on_nats(nats), tmp_path, partitions=1)
     received = record_deliveries(app, app.topic(topic, Ping, external=CloudEvents()))
 
-    async with open_owner(cluster, topic) as owner, app, running_worker(app):
+    async with open_owner(nats, topic) as owner, app, running_worker(app):
         await owner.write([Record(b'{"number": 1}', headers=QUOTED)])
-        await eventually(lambda: len(received) == 1, 20)
+        await eventually(lambda: len(received) == 1)
 
     assert received == [('/shop a "b" \\ ü', 1)]

@@ -9,6 +9,7 @@ import time
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import anyio
@@ -23,20 +24,23 @@ from reliamq.spi import BrokerUnavailable, ConfigurationError, Confirmation, Sev
 from reliamq.testing.conformance.dead_letters import bury, record_of
 from reliamq_nats.private import PatchedClient
 from reliamq_nats.settings import read_settings
-from tests.backends.nats.test_nats import check_works, stage_on
+from tests.backends.nats.test_nats import assert_round_trip, stage_on
 from tests.support.servers.cluster import free_ports
-from tests.support.servers.nats import PORTS, configure, read_endpoint, process_in, run_nats
+from tests.support.servers.nats import PORTS, configure, process_in, read_endpoint, run_nats
 from tests.support.servers.process import wait_for_servers
 from tests.support.servers.proxy import Proxy
+from tests.support.timeouts import TIMEOUT_SECONDS
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.server]
 
 
+@pytest.mark.full
 async def test_a_server_that_is_down_is_skipped(tmp_path: Path) -> None:
     with run_nats(tmp_path) as server, Proxy(free_ports(1, PORTS)[0], server.port) as down:
         down.refuse()
-        with anyio.fail_after(30):  # the client's default is to try one server for two minutes
-            await check_works(server.url.replace("://", "://" + f"127.0.0.1:{down.listen}," * 3))
+        with anyio.fail_after(TIMEOUT_SECONDS):  # the client's default is to try one server for two minutes
+            await assert_round_trip(server.url.replace("://", "://" + f"127.0.0.1:{down.listen}," * 3))
 
             with pytest.raises(BrokerUnavailable):
                 await stage_on(f"nats://127.0.0.1:{down.listen}").declare()
@@ -44,8 +48,8 @@ async def test_a_server_that_is_down_is_skipped(tmp_path: Path) -> None:
 
 async def test_each_server_of_a_list_may_repeat_the_scheme_and_the_credentials(tmp_path: Path) -> None:
     with run_nats(tmp_path, 'authorization { user: shop, password: "s,cret" }') as server:
-        one = f"nats://shop:s,cret@127.0.0.1:{server.port}"
-        await check_works(f"{one},{one}?replicas=1")
+        url = f"nats://shop:s,cret@127.0.0.1:{server.port}"
+        await assert_round_trip(f"{url},{url}?replicas=1")
 
 
 @pytest.mark.parametrize(
@@ -56,7 +60,7 @@ def test_the_spellings_of_a_server_list_are_equivalent(url: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("url", "words"),
+    ("url", "expected"),
     [
         ("nats://shop:secret@a,tls://shop:secret@b", "same scheme"),
         ("tls://secret@a,nats://secret@b", "same scheme"),
@@ -65,15 +69,20 @@ def test_the_spellings_of_a_server_list_are_equivalent(url: str) -> None:
         ("nats://a?replicas=1,nats://b", "after the last server"),
     ],
 )
-def test_a_server_list_that_contradicts_itself_is_refused(url: str, words: str) -> None:
-    with pytest.raises(ConfigurationError, match=words) as raised:
+def test_a_server_list_that_contradicts_itself_is_refused(url: str, expected: str) -> None:
+    with pytest.raises(ConfigurationError, match=expected) as raised:
         open_backend(url)
     assert "secret" not in str(raised.value)
 
 
+async def is_missing(client: nats.NATS, stream: str, request: bytes) -> bool:
+    reply = await client.request(f"$JS.API.DIRECT.GET.{stream}", request, TIMEOUT_SECONDS)
+    return "Status" in reply.headers
+
+
 async def test_a_stale_replica_does_not_hide_messages_or_dead_letters(tmp_path: Path) -> None:
     with run_nats(tmp_path) as server:
-        stage = stage_on(f"{server.url}&shares=1")
+        stage = stage_on(f"{server.url}&partitions=1")
         await stage.declare()
         await stage.publish(stage.message())
         await bury(stage, record_of(stage.message()))
@@ -89,9 +98,7 @@ async def test_a_stale_replica_does_not_hide_messages_or_dead_letters(tmp_path: 
                 await client.jetstream().add_stream(name=f"stale-{name}", mirror=mirror, mirror_direct=True)
 
                 request = json.dumps({"next_by_subj": f"{prefix}.{missing}"}).encode()
-                with anyio.fail_after(30):
-                    while "Status" not in (await client.request(f"$JS.API.DIRECT.GET.{name}", request, 10)).headers:
-                        await anyio.sleep(0.02)
+                await eventually(partial(is_missing, client, name, request))
 
         async with stage.backend.status() as reader:
             statuses = [status for _ in range(30) for status in await reader.read([stage.spec()])]
@@ -101,7 +108,7 @@ async def test_a_stale_replica_does_not_hide_messages_or_dead_letters(tmp_path: 
 
 @dataclass
 class SplittableCluster:
-    """Three servers. All routes of the first one pass through ``links``."""
+    """Three servers. All routes of the first one pass through `links`."""
 
     ports: list[int]
     monitoring: list[int]
@@ -116,22 +123,24 @@ class SplittableCluster:
 
     async def lead_from_first(self, stream: str) -> None:
         request = b'{"placement": {"preferred": "nats-0"}}'
+
+        async def is_leader() -> bool:
+            # During an election, a request gets either no reply or an error
+            with suppress(TimeoutError, ServiceUnavailableError):
+                if (await client.jetstream(timeout=3).stream_info(stream)).cluster.leader == "nats-0":
+                    return True
+                await client.request(f"$JS.API.STREAM.LEADER.STEPDOWN.{stream}", request, 3)
+            return False
+
         async with await nats.connect(self.url(0)) as client:
-            with anyio.fail_after(60):
-                while True:
-                    # During an election, a request gets either no reply or an error
-                    with suppress(TimeoutError, ServiceUnavailableError):
-                        if (await client.jetstream(timeout=3).stream_info(stream)).cluster.leader == "nats-0":
-                            return
-                        await client.request(f"$JS.API.STREAM.LEADER.STEPDOWN.{stream}", request, 3)
-                    await anyio.sleep(1)
+            await eventually(is_leader)
 
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[SplittableCluster]:
-    """A private cluster at the default ``sync_interval``."""
-    drawn = free_ports(12, PORTS)
-    ports, monitoring, routes, proxied = (drawn[start : start + 3] for start in range(0, 12, 3))
+    """A private cluster at the default `sync_interval`."""
+    reserved = free_ports(12, PORTS)
+    ports, monitoring, routes, proxied = (reserved[start : start + 3] for start in range(0, 12, 3))
     peers = [proxied[1:], routes[1:], routes[1:]]
 
     with ExitStack() as stack:
@@ -153,28 +162,29 @@ def cluster(tmp_path: Path) -> Iterator[SplittableCluster]:
         yield SplittableCluster(ports, monitoring, links)
 
 
+@pytest.mark.full
 async def test_a_client_leaves_a_server_that_is_partitioned_from_its_cluster(cluster: SplittableCluster) -> None:
     with Proxy(free_ports(1, PORTS)[0], cluster.ports[1]) as second:
         second.refuse()  # so that the client connects to the first server
-        stage = stage_on(f"{cluster.url(0)},127.0.0.1:{second.listen}?shares=1")
-        with anyio.fail_after(60):
+        stage = stage_on(f"{cluster.url(0)},127.0.0.1:{second.listen}?partitions=1")
+        with anyio.fail_after(TIMEOUT_SECONDS):
             await until_reached(stage.declare, "a test", logging.getLogger())
 
         async with stage.backend.publisher() as publisher:
             second.heal()
             cluster.isolate_first()
 
-            with anyio.fail_after(60):
-                while True:
-                    (outcome,) = await publisher.send([stage.message()], deadline=time.monotonic() + 20)
-                    if isinstance(outcome, Confirmation):
-                        break
-                    await anyio.sleep(0.2)
+            async def is_confirmed() -> bool:
+                (outcome,) = await publisher.send([stage.message()], deadline=time.monotonic() + 20)
+                return isinstance(outcome, Confirmation)
+
+            await eventually(is_confirmed)
 
 
-async def test_the_audit_reports_a_cluster_that_does_not_flush_as_a_risk(cluster: SplittableCluster) -> None:
+@pytest.mark.full
+async def test_the_audit_reports_a_cluster_that_does_not_fsync_as_a_risk(cluster: SplittableCluster) -> None:
     stage = stage_on(f"{cluster.url(0, 1, 2)}?monitoring_port={cluster.monitoring[0]}")
-    with anyio.fail_after(60):
+    with anyio.fail_after(TIMEOUT_SECONDS):
         await until_reached(stage.declare, "a test", logging.getLogger())
 
     async with stage.backend.storage() as storage:
@@ -184,17 +194,18 @@ async def test_the_audit_reports_a_cluster_that_does_not_flush_as_a_risk(cluster
     assert "while another is down" in finding.why
 
 
-async def test_a_deposed_leader_is_not_believed(cluster: SplittableCluster) -> None:
-    stage = stage_on(f"{cluster.url(1, 2)}?shares=1")
-    with anyio.fail_after(60):
+@pytest.mark.full
+async def test_a_read_from_a_deposed_leader_fails(cluster: SplittableCluster) -> None:
+    stage = stage_on(f"{cluster.url(1, 2)}?partitions=1")
+    with anyio.fail_after(TIMEOUT_SECONDS):
         await until_reached(stage.declare, "a test", logging.getLogger())
     await cluster.lead_from_first("reliamq-notes")
     cluster.isolate_first()
 
-    with anyio.fail_after(90):
+    with anyio.fail_after(TIMEOUT_SECONDS):
         await until_reached(lambda: stage.declare("g", "new"), "a test", logging.getLogger())
 
-    # For some seconds more the first server may take itself for the leader, and does not know the new group
+    # The first server may act as the leader for a few more seconds, and does not have the new group
     with pytest.raises(BrokerUnavailable):
         async with open_backend(cluster.url(0)).dead_letters() as dead_letters:
             await dead_letters.find()
@@ -217,6 +228,4 @@ async def test_closing_a_broken_connection_with_unsent_requests_leaves_no_task_b
         await client.publish("requests", b"unsent")
         await client.close()
 
-        with anyio.fail_after(30):
-            while asyncio.all_tasks() - tasks_before:
-                await anyio.sleep(0.02)
+        await eventually(lambda: asyncio.all_tasks() <= tasks_before)

@@ -1,4 +1,4 @@
-"""The quick ways to write and read the headers of NATS give what the client's own ways give."""
+"""The optimized header encoder and parser give the same results as those of nats-py."""
 
 from __future__ import annotations
 
@@ -14,7 +14,8 @@ from reliamq_nats.private import PatchedClient
 PIECES = ["a", "ce-id", ":", ": ", " ", "\t", "\r", "\n", "\r\n", "%", "é", "\x85"]
 TRICKY = st.lists(st.sampled_from(PIECES)).map("".join)
 Priority = Enum("Priority", {"HIGH": "high"}, type=str)  # it is text, but formats as its name
-NAMES, TEXTS = st.sampled_from(["ce-id", "ce-type", "a%20b"]), st.sampled_from(["a:b", Priority.HIGH])
+NAMES = st.sampled_from(["ce-id", "ce-type", "a%20b"])
+TEXTS = st.sampled_from(["a:b", Priority.HIGH])
 HEADERS = st.dictionaries(NAMES | TRICKY, TEXTS | TRICKY, max_size=4)
 
 

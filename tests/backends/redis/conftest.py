@@ -1,39 +1,27 @@
-"""These tests run on Valkey 9 and on Redis 7.0, each on its own servers."""
+"""Fixtures for the Redis tests. `versions.py` describes which servers they run on."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
 from reliamq_redis.settings import RedisSettings, read_settings
-from tests.backends.redis.steps import declare
-from tests.support.servers.redis import RedisServers
-
-KINDS = ("redis", "valkey")
-ALWAYS_ON_BOTH = {"test_client", "test_conformance", "test_errors", "test_settings", "test_window_model"}
-
-
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Both keep the same promises, as the conformance kit shows; beyond it the turn of Redis is a long form."""
-    for item in items:
-        in_this_folder = item.path.parent == Path(__file__).parent and item.path.stem not in ALWAYS_ON_BOTH
-        if in_this_folder and "redis" in item.name.partition("[")[2]:
-            item.add_marker(pytest.mark.soak)
+from tests.backends.redis.helpers import declare
+from tests.backends.redis.versions import DEFAULT_VERSIONS, servers_of
+from tests.support.servers.proxy import Proxy
+from tests.support.servers.redis import RedisPair
 
 
-@pytest.fixture(params=[pytest.param(kind, marks=pytest.mark.xdist_group(kind)) for kind in KINDS])
-def servers(request: pytest.FixtureRequest) -> RedisServers:
-    """The servers; a test that breaks them mends them."""
-    found = request.getfixturevalue(request.param)
-    assert found
-    return found
+@pytest.fixture(params=DEFAULT_VERSIONS)
+def servers(request: pytest.FixtureRequest) -> RedisPair:
+    """The shared servers. A test needs the marker `full` for TLS, Sentinel or Cluster."""
+    return servers_of(request, request.param)
 
 
 @pytest.fixture
-def whole(servers: RedisServers) -> Iterator[RedisServers]:
-    """The servers, whole, and mended after the test."""
+def breakable(servers: RedisPair) -> Iterator[RedisPair]:
+    """Healthy servers, which the test may kill or pause."""
     servers.wait_until_healthy()
     yield servers
     servers.start()
@@ -41,18 +29,32 @@ def whole(servers: RedisServers) -> Iterator[RedisServers]:
 
 
 @pytest.fixture
-def settings(servers: RedisServers) -> RedisSettings:
-    """Settings of the pair."""
-    return read_settings(servers.url, {})
+def settings(servers: RedisPair) -> RedisSettings:
+    """Settings of the pair, with a request timeout that a busy machine does not exceed."""
+    return read_settings(servers.url, {"request_timeout_seconds": 30})
 
 
 @pytest.fixture
-def proxied(servers: RedisServers) -> RedisSettings:
-    """Settings of the pair, through the proxy in front of its primary."""
+def proxy(servers: RedisPair) -> Iterator[Proxy]:
+    """A proxy in front of the pair's primary."""
+    ports = servers.ports[servers.primary]
+    with Proxy(ports.proxied, ports.plain) as proxy:
+        yield proxy
+
+
+@pytest.fixture
+def proxied(servers: RedisPair) -> RedisSettings:
+    """Settings that connect through `proxy`, with a short request timeout."""
     return read_settings(servers.proxied_url, {"request_timeout_seconds": 2})
 
 
 @pytest.fixture
 async def topic(settings: RedisSettings) -> str:
-    """A topic with the group ``g``."""
+    """A topic with the group `g`."""
     return await declare(settings, "g")
+
+
+@pytest.fixture
+def frequent_polls(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make consumers poll their partitions often. A short lease would do that too, but would expire under load."""
+    monkeypatch.setattr("reliamq_redis.consuming.share.MAX_POLL_SECONDS", 0.2)

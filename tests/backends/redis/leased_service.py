@@ -1,7 +1,4 @@
-"""An application whose effects are under leases, and which writes down what it does.
-
-Run in worker processes as ``tests.backends.redis.leased_service:app``; the environment says where.
-"""
+"""An application for worker processes, whose handler runs under a lease and records its progress in a file."""
 
 from __future__ import annotations
 
@@ -25,14 +22,14 @@ parcels = app.topic(os.environ.get("SERVICE_TOPIC", "parcels"), Parcel)
 
 @app.handler(parcels, group="g", effects="lease")
 async def send(parcel: Parcel, token: FencingToken) -> None:
-    """Take longer than a lease, in a way that a process cannot do while it is stopped."""
-    note("started", token)
+    """Run for longer than the lease. The short sleeps make no progress while the process is paused."""
+    record("started", token)
     for _ in range(30):
         await asyncio.sleep(SECONDS / 30)
-    note("sent", token)
+    record("sent", token)
 
 
-def note(what: str, token: FencingToken) -> None:
+def record(event: str, token: FencingToken) -> None:
     """Append a line that survives the process."""
-    with open(f"{os.environ['SERVICE_FOLDER']}/notes", "a") as file:
-        file.write(f"{what} {token.value} {os.getpid()}\n")
+    with open(f"{os.environ['SERVICE_FOLDER']}/events", "a") as file:
+        file.write(f"{event} {token.value} {os.getpid()}\n")

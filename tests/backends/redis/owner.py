@@ -1,4 +1,4 @@
-"""Another program with a stream of its own, and a consumer group that has the same name as that of the tests."""
+"""An external application with its own stream, and a consumer group with the same name as that of the tests."""
 
 from __future__ import annotations
 
@@ -13,10 +13,13 @@ from tests.support.servers.redis import RedisServers
 
 
 class StreamOwner:
-    attribute_prefix, plain_options = "", MappingProxyType({"body_field": "data"})
+    attribute_prefix = ""
+    plain_options = MappingProxyType({"body_field": "data"})
 
     def __init__(self, client: Redis, topic: str) -> None:
-        self.client, self.topic, self._got = client, topic, list[Record]()
+        self.client = client
+        self.topic = topic
+        self._received = list[Record]()
 
     async def write(self, records: Sequence[Record]) -> None:
         for record in records:
@@ -26,9 +29,11 @@ class StreamOwner:
         for _, entries in self.client.xreadgroup("g", "owner", {self.topic: ">"}, noack=True):
             for _, fields in entries:
                 body = fields.pop(b"data")
-                self._got.append(Record(body, "", {name.decode(): value.decode() for name, value in fields.items()}))
-        assert self.client.xlen(self.topic) == len(self._got)
-        return self._got
+                self._received.append(
+                    Record(body, "", {name.decode(): value.decode() for name, value in fields.items()})
+                )
+        assert self.client.xlen(self.topic) == len(self._received)
+        return self._received
 
     async def settings(self) -> object:
         (own,) = (group for group in self.client.xinfo_groups(self.topic) if group["name"] == b"g")

@@ -12,13 +12,16 @@ from reliamq_redis.catalog.checkpoints import open_checkpoints
 from reliamq_redis.catalog.names import ShareKeys
 from reliamq_redis.settings import RedisSettings, read_settings
 from reliamq_redis.wire.servers import open_servers
-from tests.backends.redis.steps import declare
-from tests.backends.redis.test_rights import RIGHTS, user
+from tests.backends.redis.helpers import declare
+from tests.backends.redis.test_permissions import PERMISSIONS, user
+from tests.backends.redis.versions import on_every_version
 from tests.support.servers.redis import RedisServers
 
 pytestmark = pytest.mark.anyio
 
 
+@pytest.mark.full
+@on_every_version
 async def test_a_checkpoint_is_neither_confirmed_nor_returned_without_the_replica(
     servers: RedisServers, settings: RedisSettings, topic: str
 ) -> None:
@@ -33,6 +36,7 @@ async def test_a_checkpoint_is_neither_confirmed_nor_returned_without_the_replic
             servers.replica.resume()
 
 
+@pytest.mark.full
 async def test_the_rollback_of_one_shard_lowers_the_checkpoint(servers: RedisServers) -> None:
     settings = read_settings(servers.cluster_url, {})
     topic = await declare(settings, "g")
@@ -62,7 +66,7 @@ async def test_the_stream_of_an_external_topic_is_not_touched(servers: RedisServ
 
 
 async def test_the_documented_permissions_of_a_worker_suffice(servers: RedisServers, topic: str) -> None:
-    with user(servers, [*RIGHTS["all tasks"], *RIGHTS["consume"]]) as settings:
+    with user(servers, [*PERMISSIONS["all tasks"], *PERMISSIONS["consume"]]) as settings:
         async with open_checkpoints(settings) as checkpoints:
             await checkpoints.write([(topic, "g")], 7)
             assert await checkpoints.read([(topic, "g")]) == [7]

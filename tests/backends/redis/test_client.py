@@ -1,4 +1,4 @@
-"""The private parts of redis-py that reliamq uses: a version without them breaks this test, and not a connection."""
+"""Detects a version of redis-py that lacks the private API which reliamq uses."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ CLIENT = SOURCE / "wire" / "client.py"
 
 
 def private_names(path: Path) -> Iterator[tuple[str, str]]:
-    """The private attributes in a module, each with whose it is."""
+    """Yield the owner and name of each private attribute that a module uses."""
     for node in ast.walk(ast.parse(path.read_text())):
         if isinstance(node, ast.Attribute) and node.attr.startswith("_") and not node.attr.startswith("__"):
             yield ast.unparse(node.value), node.attr
 
 
-def test_private_parts_of_the_client_are_used_in_one_module_and_are_there() -> None:
+def test_the_private_client_api_exists_and_is_used_in_only_one_module() -> None:
     others = {name for path in SOURCE.rglob("*.py") for name in private_names(path) if name[0] != "self"}
     assert others == set()
     assert set(private_names(CLIENT)) == {("self", "_writer")}

@@ -1,4 +1,4 @@
-"""Late retries on real servers: what gives way for long is outside its lane meanwhile (C1, C4, C6)."""
+"""Non-blocking retries with a long delay, which wait outside their stream (C1, C4, C6)."""
 
 from __future__ import annotations
 
@@ -14,44 +14,41 @@ import anyio
 import pytest
 from redis import Redis
 
-from reliamq import Delivery as HandlersDelivery, RetryAfter
+from reliamq import Delivery as HandlerDelivery, RetryAfter
 from reliamq.spi import Ack, BrokerUnavailable, Confirmation, Delivery, Message, Retry, Subscription
 from reliamq_redis.catalog.names import ShareKeys
+from reliamq_redis.consuming.share import MAX_POLL_SECONDS
 from reliamq_redis.consuming.subscription import open_subscription
 from reliamq_redis.publisher import open_publisher
 from reliamq_redis.settings import RedisSettings
-from tests.backends.redis.steps import LEASE, declare, drain, message, soon
+from tests.backends.redis.helpers import LEASE, deadline_in, declare, drain, make_message, poll_until, receive
 from tests.support.broker_app import Order, make_app, publish, running_worker
 from tests.support.brokers import on_redis
 from tests.support.servers.proxy import Proxy
 from tests.support.servers.redis import RedisServers
+from tests.support.timeouts import TIMEOUT_SECONDS
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.anyio
-MINUTE, DAYS = timedelta(minutes=1), timedelta(days=3)
+pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("frequent_polls")]
+MINUTE = timedelta(minutes=1)
+DAYS = timedelta(days=3)
 
 
 @pytest.fixture
 def settings(settings: RedisSettings) -> RedisSettings:
-    """Settings with one stream for each topic, so that a test sees all of it."""
+    """Settings with one partition per topic."""
     return settings.model_copy(update={"lanes": 1})
 
 
 @pytest.fixture
-def short(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Messages that give way for more than half a second leave their stream."""
+def low_threshold(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Move non-blocking retries out of their stream if the delay is above half a second."""
     monkeypatch.setattr("reliamq_redis.consuming.subscription.LONG", timedelta(seconds=0.5))
 
 
-@pytest.fixture
-def frequent_polls(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Check for due retries every second. A short lease would do that too, but would expire under load."""
-    monkeypatch.setattr("reliamq_redis.consuming.share.MAX_POLL_SECONDS", 1.0)
-
-
 @dataclass
-class Place:
-    """The only stream of a topic, with the state of the group ``g``, as the server has it."""
+class PartitionState:
+    """The server's state of the group `g` in the only partition of a topic."""
 
     primary: Redis
     keys: ShareKeys
@@ -60,11 +57,11 @@ class Place:
         return int(self.primary.xpending(self.keys.stream, "g")["pending"])
 
     def owner(self) -> int:
-        """Return the token of the last member that had the share."""
+        """Return the fencing token of the partition's latest owner."""
         return int(self.primary.hget(self.keys.state, "token") or 0)
 
-    def away(self) -> dict[bytes, float]:
-        """Return the late retries, each with the seconds until it is due."""
+    def delayed(self) -> dict[bytes, float]:
+        """Return the delayed retries, each with the seconds until it is due."""
         seconds, microseconds = self.primary.time()
         now = seconds + microseconds / 1e6
         found = {
@@ -73,47 +70,37 @@ class Place:
         assert set(self.primary.hkeys(self.keys.waiting)) == set(found)
         return found
 
-    def bring_forward(self) -> None:
-        """Make all late retries due."""
-        self.primary.zadd(self.keys.delayed, dict.fromkeys(self.away(), 1))
+    def make_due(self) -> None:
+        """Make all delayed retries due."""
+        self.primary.zadd(self.keys.delayed, dict.fromkeys(self.delayed(), 1))
 
 
 @pytest.fixture
-def place(servers: RedisServers, topic: str) -> Iterator[Place]:
+def state(servers: RedisServers, topic: str) -> Iterator[PartitionState]:
     with servers.client(servers.primary) as primary:
-        yield Place(primary, ShareKeys(topic, 0, "g"))
+        yield PartitionState(primary, ShareKeys(topic, 0, "g"))
 
 
 async def send(settings: RedisSettings, *messages: Message) -> None:
     async with open_publisher(settings) as publisher:
-        outcomes = await publisher.send(messages, deadline=soon())
-    assert {type(one) for one in outcomes} == {Confirmation}
+        outcomes = await publisher.send(messages, deadline=deadline_in(TIMEOUT_SECONDS))
+    assert {type(delivery) for delivery in outcomes} == {Confirmation}
 
 
-async def take(member: Subscription, count: int) -> Sequence[Delivery]:
-    taken: list[Delivery] = []
-    with anyio.fail_after(60):
-        while len(taken) < count:
-            try:
-                taken += await member.receive(count - len(taken), max_bytes=1 << 30, wait=timedelta(seconds=5))
-            except BrokerUnavailable:  # just started again; whoever receives asks again
-                await anyio.sleep(0.2)
-    return taken
-
-
-async def put_away(member: Subscription, deliveries: Sequence[Delivery], delay: timedelta = MINUTE) -> None:
-    assert not await member.settle([Retry(one, delay, keep_order=False) for one in deliveries])
+async def postpone(consumer: Subscription, deliveries: Sequence[Delivery], delay: timedelta = MINUTE) -> None:
+    assert not await consumer.settle([Retry(delivery, delay, keep_order=False) for delivery in deliveries])
 
 
 def texts(deliveries: Sequence[Delivery]) -> list[str]:
-    return [one.message.body.decode() for one in deliveries]
+    return [delivery.message.body.decode() for delivery in deliveries]
 
 
-# --- what is away -------------------------------------------------------------------------------------------------
+# --- Waiting --------------------------------------------------------------------------------------------------------
 
 
-async def test_what_gives_way_for_long_leaves_its_lane_and_comes_back_with_its_attempts(
-    servers: RedisServers, tmp_path: Path, short: None, frequent_polls: None
+@pytest.mark.full
+async def test_a_delayed_retry_survives_a_worker_restart_with_its_attempt_count(
+    servers: RedisServers, tmp_path: Path, low_threshold: None, frequent_polls: None
 ) -> None:
     """C4 C6"""
     app = make_app(on_redis(servers), tmp_path, partitions=1, lease=30, member_timeout_seconds=30)
@@ -121,7 +108,7 @@ async def test_what_gives_way_for_long_leaves_its_lane_and_comes_back_with_its_a
     orders = app.topic(f"delays-{time.time_ns()}", Order, key=lambda order: order.account)
 
     @app.handler(orders, group="g", effects="repeatable")
-    async def handle(order: Order, delivery: HandlersDelivery) -> None:
+    async def handle(order: Order, delivery: HandlerDelivery) -> None:
         attempts.append((order.number, delivery.attempt))
         if order.number == 0 and delivery.attempt <= 2:
             raise RetryAfter(timedelta(seconds=2), reason="not yet", keep_order=False)
@@ -131,163 +118,173 @@ async def test_what_gives_way_for_long_leaves_its_lane_and_comes_back_with_its_a
         async with running_worker(app):
             began = time.monotonic()
             await eventually(lambda: len(attempts) >= 3)
-        async with running_worker(app):  # nobody worked meanwhile
+        async with running_worker(app):
             await eventually(lambda: len(attempts) == 5)
             assert time.monotonic() - began >= 4
 
     assert attempts == [(0, 1), (1, 1), (2, 1), (0, 2), (0, 3)]
 
 
-async def test_what_is_away_holds_no_room_in_its_lane(settings: RedisSettings, topic: str, place: Place) -> None:
+async def test_delayed_retries_do_not_count_against_the_prefetch(
+    settings: RedisSettings, topic: str, state: PartitionState
+) -> None:
     """C6 C10"""
-    await send(settings, *[message(topic, f"{number}") for number in range(30)])
+    await send(settings, *[make_message(topic, f"{number}") for number in range(30)])
     small = settings.model_copy(update={"prefetch": 10})
-    async with open_subscription(small, topic, "g", LEASE) as member:
+    async with open_subscription(small, topic, "g", LEASE) as consumer:
         for first in (0, 10, 20):
-            came = await take(member, 10)
-            assert texts(came) == [f"{number}" for number in range(first, first + 10)]
-            await put_away(member, came)
-        assert place.pending() == 0
-        assert len(place.away()) == 30
-        assert not place.primary.exists(place.keys.attempts)
+            received = await receive(consumer, 10)
+            assert texts(received) == [f"{number}" for number in range(first, first + 10)]
+            await postpone(consumer, received)
+        assert state.pending() == 0
+        assert len(state.delayed()) == 30
+        assert not state.primary.exists(state.keys.attempts)
 
 
-async def test_nothing_comes_back_before_its_time_and_then_it_does(
-    settings: RedisSettings, topic: str, place: Place
+async def test_a_retry_is_delivered_only_when_it_is_due(
+    settings: RedisSettings, topic: str, state: PartitionState
 ) -> None:
-    """C6: the time is the server's."""
-    await send(settings, message(topic, "one"))
-    async with open_subscription(settings, topic, "g", LEASE) as member:
-        held = await take(member, 1)
+    """C6: the server's clock decides."""
+    await send(settings, make_message(topic, "one"))
+    async with open_subscription(settings, topic, "g", LEASE) as consumer:
+        held = await receive(consumer, 1)
         began = time.monotonic()
-        await put_away(member, held, timedelta(seconds=31))
-        (left,) = place.away().values()
-        assert 30.9 - (time.monotonic() - began) < left <= 31
-        assert not await member.receive(1, max_bytes=1, wait=timedelta(seconds=2))
-        place.bring_forward()
-        (again,) = await take(member, 1)
+        await postpone(consumer, held, timedelta(seconds=31))
+        (remaining,) = state.delayed().values()
+        assert 30.9 - (time.monotonic() - began) < remaining <= 31
+        assert not await consumer.receive(1, max_bytes=1, wait=timedelta(seconds=0.6))
+        state.make_due()
+        (again,) = await receive(consumer, 1)
         assert (again.failures, again.crashes, again.message.body) == (1, 0, b"one")
-        await member.settle([Ack(again)])
-    assert not place.away()
-    assert place.pending() == 0
+        await consumer.settle([Ack(again)])
+    assert not state.delayed()
+    assert state.pending() == 0
 
 
-@pytest.mark.usefixtures("frequent_polls")
-async def test_long_waits_do_not_wait_for_one_another(
-    settings: RedisSettings, topic: str, place: Place, short: None
+@pytest.mark.full
+async def test_a_short_delay_does_not_wait_for_a_longer_one(
+    settings: RedisSettings, topic: str, state: PartitionState, low_threshold: None
 ) -> None:
-    """C6: nor for one of days."""
+    """C6"""
     waits = {"days": DAYS, "minute": MINUTE, "4": timedelta(seconds=4), "2.5": timedelta(seconds=2.5)}
-    await send(settings, *[message(topic, text) for text in waits])
-    came: list[tuple[str, float]] = []
-    async with open_subscription(settings, topic, "g", LEASE) as member:
-        held, began = await take(member, len(waits)), time.monotonic()
-        assert not await member.settle(
-            [Retry(one, waits[text], keep_order=False) for one, text in zip(held, waits, strict=True)]
+    await send(settings, *[make_message(topic, text) for text in waits])
+    received: list[tuple[str, float]] = []
+    async with open_subscription(settings, topic, "g", LEASE) as consumer:
+        held = await receive(consumer, len(waits))
+        began = time.monotonic()
+        assert not await consumer.settle(
+            [Retry(delivery, waits[text], keep_order=False) for delivery, text in zip(held, waits, strict=True)]
         )
-        while len(came) < 2:
-            for one in await member.receive(10, max_bytes=1 << 20, wait=timedelta(seconds=20)):
-                came.append((one.message.body.decode(), time.monotonic() - began))
-                await member.settle([Ack(one)])
-    assert [text for text, _ in came] == ["2.5", "4"]
-    assert all(float(text) <= waited for text, waited in came), came
-    assert sorted(place.away().values()) == pytest.approx([60, DAYS.total_seconds()], abs=30)
+        while len(received) < 2:
+            for delivery in await consumer.receive(10, max_bytes=1 << 20, wait=timedelta(seconds=20)):
+                received.append((delivery.message.body.decode(), time.monotonic() - began))
+                await consumer.settle([Ack(delivery)])
+    assert [text for text, _ in received] == ["2.5", "4"]
+    assert all(float(text) <= waited for text, waited in received), received
+    minute, days = sorted(state.delayed().values())
+    assert 59.9 - (time.monotonic() - began) < minute <= 60
+    assert days - minute == pytest.approx((DAYS - MINUTE).total_seconds(), abs=30)
 
 
-async def test_what_is_short_or_keeps_its_order_stays_in_its_lane(
-    settings: RedisSettings, topic: str, place: Place
+async def test_short_and_blocking_retries_stay_in_their_stream(
+    settings: RedisSettings, topic: str, state: PartitionState
 ) -> None:
     """C3 C6: later messages of its key wait."""
-    await send(settings, message(topic, "keeps"), message(topic, "short", "another key"), message(topic, "behind"))
-    async with open_subscription(settings, topic, "g", LEASE) as member:
-        keeps, short, behind = await take(member, 3)
-        await member.settle([Retry(keeps, MINUTE), Retry(short, timedelta(seconds=30), keep_order=False)])
-        assert list(await member.settle([Ack(behind)])) == [Ack(behind)], "it was taken back, because its key waits"
-        assert not place.away()
-        assert place.pending() == 3
+    await send(
+        settings,
+        make_message(topic, "keeps"),
+        make_message(topic, "short", "another key"),
+        make_message(topic, "behind"),
+    )
+    async with open_subscription(settings, topic, "g", LEASE) as consumer:
+        blocking, short, behind = await receive(consumer, 3)
+        await consumer.settle([Retry(blocking, MINUTE), Retry(short, timedelta(seconds=30), keep_order=False)])
+        assert list(await consumer.settle([Ack(behind)])) == [Ack(behind)], "revoked, because its key is blocked"
+        assert not state.delayed()
+        assert state.pending() == 3
 
 
-async def test_a_lane_with_a_long_lease_brings_back_what_is_due_all_the_same(
-    settings: RedisSettings, topic: str, short: None
+@pytest.mark.full
+async def test_a_retry_is_delivered_before_a_long_lease_is_renewed(
+    settings: RedisSettings, topic: str, low_threshold: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """C6: the member asks for late retries more often than it renews the lease."""
-    patient = settings.model_copy(update={"member_timeout_seconds": 600.0})
-    await send(settings, message(topic, "one"))
-    async with open_subscription(patient, topic, "g", timedelta(minutes=10)) as member:
-        held, began = await take(member, 1), time.monotonic()
-        await put_away(member, held, timedelta(seconds=4))
-        await take(member, 1)
-        assert 4 <= time.monotonic() - began < 60
+    """C6: the first renewal is after 200 s, which is beyond the timeout of `receive`."""
+    monkeypatch.setattr("reliamq_redis.consuming.share.MAX_POLL_SECONDS", MAX_POLL_SECONDS)  # the default
+    long_lease = settings.model_copy(update={"member_timeout_seconds": 600.0})
+    await send(settings, make_message(topic, "one"))
+    async with open_subscription(long_lease, topic, "g", timedelta(minutes=10)) as consumer:
+        held = await receive(consumer, 1)
+        began = time.monotonic()
+        await postpone(consumer, held, timedelta(seconds=4))
+        await receive(consumer, 1)
+        assert time.monotonic() - began >= 4
 
 
-# --- what comes back ----------------------------------------------------------------------------------------------
+# --- Redelivery -----------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.usefixtures("frequent_polls")
-async def test_bytes_and_all_that_belongs_to_them_come_back_unchanged_however_often(
-    settings: RedisSettings, topic: str, place: Place
+@pytest.mark.full
+async def test_a_message_is_unchanged_after_repeated_delayed_retries(
+    settings: RedisSettings, topic: str, state: PartitionState
 ) -> None:
     """C4 C6"""
     headers = {"ü": "☃\x00\n", "": "", "header-x": "1", "reliamq-attempts": "9,9,9,9,9,9", "colour": "red"}
     originals = [
-        replace(message(topic, "", headers=headers, sequence=7), key=b"\xff\x00k", body=bytes(range(256)) * 3_000),
-        replace(message(topic, "", key=None, content_type="application/octet-stream"), body=b""),
-        replace(message(topic, "", headers={f"header {number}": "ä" for number in range(3_400)}), key=b""),
-        replace(message(topic, "for g"), only_group="g"),
+        replace(make_message(topic, "", headers=headers, sequence=7), key=b"\xff\x00k", body=bytes(range(256)) * 3_000),
+        replace(make_message(topic, "", key=None, content_type="application/octet-stream"), body=b""),
+        replace(make_message(topic, "", headers={f"header {number}": "ä" for number in range(3_400)}), key=b""),
+        replace(make_message(topic, "for g"), only_group="g"),
     ]
     await send(settings, *originals)
-    async with open_subscription(settings, topic, "g", LEASE) as member:
+    async with open_subscription(settings, topic, "g", LEASE) as consumer:
         for failures in range(4):
-            came = {one.message.id: one for one in await take(member, 4)}
+            received = {delivery.message.id: delivery for delivery in await receive(consumer, 4)}
             for original in originals:
-                one = came[original.id]
-                assert replace(one.message, headers={}) == replace(original, headers={})
-                assert dict(one.message.headers) == dict(original.headers)
-                assert (one.failures, one.crashes) == (failures, 0)
-            await put_away(member, list(came.values()))
-            place.bring_forward()
+                delivery = received[original.id]
+                assert replace(delivery.message, headers={}) == replace(original, headers={})
+                assert dict(delivery.message.headers) == dict(original.headers)
+                assert (delivery.failures, delivery.crashes) == (failures, 0)
+            await postpone(consumer, list(received.values()))
+            state.make_due()
 
 
-@pytest.mark.usefixtures("frequent_polls")
-async def test_attempts_are_kept_and_what_does_not_count_is_not_counted(
-    settings: RedisSettings, topic: str, place: Place
+async def test_attempt_counts_are_preserved_and_uncounted_retries_do_not_raise_them(
+    settings: RedisSettings, topic: str, state: PartitionState
 ) -> None:
-    """C4: attempts that ended with a process count, too."""
-    await send(settings, message(topic, "one"))
-    async with open_subscription(settings, topic, "g", LEASE) as member:
-        await take(member, 1)
-    entry = place.primary.xpending_range(place.keys.stream, "g", "-", "+", 1)[0]["message_id"]
-    place.primary.hset(place.keys.attempts, entry, "1,1,1,0,0,1")  # somebody had begun,
-    place.primary.hset(place.keys.state, mapping={"member": "somebody", "until": 1})  # and is dead
-    async with open_subscription(settings, topic, "g", LEASE) as member:
+    """C4: attempts that ended in a crash count too."""
+    await send(settings, make_message(topic, "one"))
+    async with open_subscription(settings, topic, "g", LEASE) as consumer:
+        await receive(consumer, 1)
+    entry = state.primary.xpending_range(state.keys.stream, "g", "-", "+", 1)[0]["message_id"]
+    state.primary.hset(state.keys.attempts, entry, "1,1,1,0,0,1")  # a consumer started the message
+    state.primary.hset(state.keys.state, mapping={"member": "crashed", "until": 1})  # and crashed
+    async with open_subscription(settings, topic, "g", LEASE) as consumer:
         for counts, attempts in ((True, (1, 2)), (False, (2, 2)), (True, (2, 2))):
-            (one,) = await take(member, 1)
-            assert (one.failures, one.crashes) == attempts
-            assert not await member.settle([Retry(one, MINUTE, keep_order=False, counts=counts)])
-            assert not place.primary.exists(place.keys.attempts)
-            place.bring_forward()
-        (one,) = await take(member, 1)
-        await member.begin([one])
-    assert place.primary.hvals(place.keys.attempts) == [b"3,2,0,1,0,0"], "the start was given back"
+            (delivery,) = await receive(consumer, 1)
+            assert (delivery.failures, delivery.crashes) == attempts
+            assert not await consumer.settle([Retry(delivery, MINUTE, keep_order=False, counts=counts)])
+            assert not state.primary.exists(state.keys.attempts)
+            state.make_due()
+        (delivery,) = await receive(consumer, 1)
+        await consumer.begin([delivery])
+    assert state.primary.hvals(state.keys.attempts) == [b"3,2,0,1,0,0"], "the uncounted attempt is not included"
 
 
-@pytest.mark.usefixtures("frequent_polls")
-async def test_it_comes_back_to_its_own_group_alone(
-    servers: RedisServers, settings: RedisSettings, short: None
+async def test_a_retry_is_delivered_only_to_its_own_group(
+    servers: RedisServers, settings: RedisSettings, low_threshold: None
 ) -> None:
     """C6 C9"""
     topic = await declare(settings, "g", "h")
-    await send(settings, message(topic, "one"), message(topic, "two"))
+    await send(settings, make_message(topic, "one"), make_message(topic, "two"))
     async with open_subscription(settings, topic, "g", LEASE) as g, open_subscription(settings, topic, "h", LEASE) as h:
-        await h.settle([Ack(one) for one in await take(h, 2)])
-        await put_away(g, await take(g, 2), timedelta(seconds=1))
-        await g.settle([Ack(one) for one in await take(g, 2)])
-        assert not await h.receive(1, max_bytes=1, wait=timedelta(seconds=2))
+        await h.settle([Ack(delivery) for delivery in await receive(h, 2)])
+        await postpone(g, await receive(g, 2), timedelta(seconds=1))
+        await g.settle([Ack(delivery) for delivery in await receive(g, 2)])
         with servers.client(servers.primary) as primary:
             stream = ShareKeys(topic, 0, "h").stream
-            with anyio.fail_after(60):  # until the other group has skipped the retries
-                while any(group["lag"] or group["pending"] for group in primary.xinfo_groups(stream)):
-                    assert not await h.receive(1, max_bytes=1, wait=timedelta(seconds=0.2))
+            await poll_until(  # the other group has skipped the retries
+                h, lambda: not any(group["lag"] or group["pending"] for group in primary.xinfo_groups(stream))
+            )
 
             for group in ("g", "h"):
                 keys = ShareKeys(topic, 0, group)
@@ -296,147 +293,150 @@ async def test_it_comes_back_to_its_own_group_alone(
                 assert primary.exists(keys.attempts, keys.delayed, keys.waiting) == 0
 
 
-@pytest.mark.usefixtures("frequent_polls")
-async def test_what_is_trimmed_meanwhile_comes_back(
-    servers: RedisServers, settings: RedisSettings, short: None
+async def test_a_retry_is_delivered_after_its_original_entry_was_trimmed(
+    servers: RedisServers, settings: RedisSettings, low_threshold: None
 ) -> None:
-    """C6 C9: retention does not remove late retries."""
+    """C6 C9"""
     settings = settings.model_copy(update={"trim_interval_seconds": 0.2})
     topic = await declare(settings, "g", retention=timedelta(0))
-    await send(settings, *[message(topic, f"{number}", f"{number}") for number in range(300)])
-    async with open_subscription(settings, topic, "g", LEASE) as member:
-        await put_away(member, await take(member, 300))
+    await send(settings, *[make_message(topic, f"{number}", f"{number}") for number in range(300)])
+    async with open_subscription(settings, topic, "g", LEASE) as consumer:
+        await postpone(consumer, await receive(consumer, 300))
         with servers.client(servers.primary) as primary:
-            with anyio.fail_after(30):
-                while primary.xlen(ShareKeys(topic, 0, "g").stream) > 200:
-                    await member.receive(1, max_bytes=1, wait=timedelta(seconds=0.2))
-            Place(primary, ShareKeys(topic, 0, "g")).bring_forward()
-        assert sorted(texts(await take(member, 300)), key=int) == [f"{number}" for number in range(300)]
+            await poll_until(consumer, lambda: primary.xlen(ShareKeys(topic, 0, "g").stream) <= 200)
+            PartitionState(primary, ShareKeys(topic, 0, "g")).make_due()
+        assert sorted(texts(await receive(consumer, 300)), key=int) == [f"{number}" for number in range(300)]
 
 
-async def test_two_thousand_at_once_come_back_once_each(settings: RedisSettings, topic: str, place: Place) -> None:
-    """C6: they come back a hundred at a time, without a pause."""
-    await send(settings, *[message(topic, f"{number}", f"key {number % 7}") for number in range(2_000)])
-    many = settings.model_copy(update={"prefetch": 2_000})
-    async with open_subscription(many, topic, "g", LEASE) as member:
-        await put_away(member, await take(member, 2_000))
-        assert len(place.away()) == 2_000
-
-        place.bring_forward()
-        began = time.monotonic()
-        came = await take(member, 2_000)
-        assert time.monotonic() - began < 15
-        assert Counter(texts(came)) == Counter(f"{number}" for number in range(2_000))
-        assert {one.failures for one in came} == {1}
-        await member.settle([Ack(one) for one in came])
-    assert not place.away()
-    assert place.pending() == 0
-
-
-# --- what happens meanwhile ---------------------------------------------------------------------------------------
-
-
-async def test_it_survives_the_death_of_the_primary_and_its_members_closing(
-    whole: RedisServers, settings: RedisSettings, topic: str, place: Place, short: None
+@pytest.mark.full
+async def test_two_thousand_due_retries_are_each_delivered_once(
+    settings: RedisSettings, topic: str, state: PartitionState, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """C6: the late retry is on the disk together with the acknowledgement."""
-    await send(settings, *[message(topic, f"{number}", f"{number}") for number in range(50)])
-    async with open_subscription(settings, topic, "g", LEASE) as member:
-        early = await take(member, 25)
-        await put_away(member, early)
-        rest = await take(member, 25)
-        await anyio.to_thread.run_sync(whole.primary.kill)
-        await anyio.to_thread.run_sync(whole.start)
-    assert len(place.away()) == 25
-    async with open_subscription(settings, topic, "g", LEASE) as member:
-        first = await take(member, 25)
+    """C6: they return in batches of a hundred, without waiting for the next poll."""
+    await send(settings, *[make_message(topic, f"{number}", f"key {number % 7}") for number in range(2_000)])
+    many = settings.model_copy(update={"prefetch": 2_000})
+    async with open_subscription(many, topic, "g", LEASE) as consumer:
+        await postpone(consumer, await receive(consumer, 2_000))
+        assert len(state.delayed()) == 2_000
+
+        state.make_due()
+        received = await receive(consumer, 1)
+        monkeypatch.setattr("reliamq_redis.consuming.share.seconds_until_turn", lambda name, interval: 3600.0)
+        received += await receive(consumer, 1_999)
+        assert Counter(texts(received)) == Counter(f"{number}" for number in range(2_000))
+        assert {delivery.failures for delivery in received} == {1}
+        await consumer.settle([Ack(delivery) for delivery in received])
+    assert not state.delayed()
+    assert state.pending() == 0
+
+
+# --- Failures -------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.full
+async def test_retries_survive_a_restart_of_the_primary_and_of_the_consumer(
+    breakable: RedisServers, settings: RedisSettings, topic: str, state: PartitionState, low_threshold: None
+) -> None:
+    """C6: the retry is written to disk together with the acknowledgement."""
+    await send(settings, *[make_message(topic, f"{number}", f"{number}") for number in range(50)])
+    async with open_subscription(settings, topic, "g", LEASE) as consumer:
+        early = await receive(consumer, 25, retry=True)
+        await postpone(consumer, early)
+        rest = await receive(consumer, 25, retry=True)
+        await anyio.to_thread.run_sync(breakable.primary.kill)
+        await anyio.to_thread.run_sync(breakable.start)
+    assert len(state.delayed()) == 25
+    async with open_subscription(settings, topic, "g", LEASE) as consumer:
+        first = await receive(consumer, 25, retry=True)
         assert sorted(texts(first)) == sorted(texts(rest))
-        await member.settle([Ack(one) for one in first])
-    assert len(place.away()) == 25, "not before its time"
-    place.bring_forward()
-    async with open_subscription(settings, topic, "g", LEASE) as member:
-        second = await take(member, 25)
+        await consumer.settle([Ack(delivery) for delivery in first])
+    assert len(state.delayed()) == 25, "the retries are not due yet"
+    state.make_due()
+    async with open_subscription(settings, topic, "g", LEASE) as consumer:
+        second = await receive(consumer, 25, retry=True)
         assert sorted(texts(second)) == sorted(texts(early))
-        assert {(one.failures, one.crashes) for one in second} == {(1, 0)}
+        assert {(delivery.failures, delivery.crashes) for delivery in second} == {(1, 0)}
 
 
-@pytest.fixture
-def proxy(servers: RedisServers) -> Iterator[Proxy]:
-    """A proxy in front of the pair's primary."""
-    ports = servers.ports[servers.primary]
-    with Proxy(ports.proxied, ports.plain) as proxy:
-        yield proxy
-
-
-@pytest.mark.parametrize("lost", ["the answer", "the command"])
-async def test_a_write_that_was_lost_puts_nothing_away_twice_and_loses_nothing(
-    settings: RedisSettings, proxied: RedisSettings, proxy: Proxy, topic: str, place: Place, lost: str
+@pytest.mark.parametrize("lost", ["the reply", "the command"])
+@pytest.mark.full
+async def test_a_lost_write_neither_duplicates_nor_loses_a_retry(
+    settings: RedisSettings, proxied: RedisSettings, proxy: Proxy, topic: str, state: PartitionState, lost: str
 ) -> None:
     """C1 C6"""
-    await send(settings, *[message(topic, f"{number}", f"{number}") for number in range(40)])
-    async with open_subscription(proxied, topic, "g", LEASE) as member:
-        held = await take(member, 40)
-        await anyio.sleep(1.5)  # by then it has a connection that nobody uses
-        if lost == "the answer":
+    await send(settings, *[make_message(topic, f"{number}", f"{number}") for number in range(40)])
+    async with open_subscription(proxied, topic, "g", LEASE) as consumer:
+        held = await receive(consumer, 40, retry=True)
+        await anyio.sleep(1.5)  # lets the pool get an idle connection
+        if lost == "the reply":
             proxy.drop("down")
         else:
             proxy.blackhole()
-        retries = [Retry(one, MINUTE, keep_order=False) for one in held]
+        retries = [Retry(delivery, MINUTE, keep_order=False) for delivery in held]
         with pytest.raises(BrokerUnavailable):
-            await member.settle(retries)
-        assert len(place.away()) == (40 if lost == "the answer" else 0)
+            await consumer.settle(retries)
+        assert len(state.delayed()) == (40 if lost == "the reply" else 0)
         proxy.heal()
-        with anyio.fail_after(30):
-            while True:  # the core settles until it can
-                with suppress(BrokerUnavailable):
-                    await member.settle(retries)
-                    break
+
+        async def is_settled() -> bool:  # a worker retries in the same way
+            with suppress(BrokerUnavailable):
+                await consumer.settle(retries)
+                return True
+            return False
+
+        await eventually(is_settled)
         if lost == "the command":
-            again = await take(member, 40 - len(place.away()))
-            await put_away(member, again)
-        assert len(place.away()) == 40
-        assert place.pending() == 0
-        place.bring_forward()
-        came = await take(member, 40)
-        assert Counter(texts(came)) == Counter(f"{number}" for number in range(40))
-        assert {one.failures for one in came} == {1}
-        await member.settle([Ack(one) for one in came])
+            again = await receive(consumer, 40 - len(state.delayed()), retry=True)
+            await postpone(consumer, again)
+        assert len(state.delayed()) == 40
+        assert state.pending() == 0
+        state.make_due()
+        received = await receive(consumer, 40, retry=True)
+        assert Counter(texts(received)) == Counter(f"{number}" for number in range(40))
+        assert {delivery.failures for delivery in received} == {1}
+        await consumer.settle([Ack(delivery) for delivery in received])
     assert not await drain(settings, topic, 0)
 
 
-async def test_a_member_whose_question_was_long_on_its_way_brings_nothing_back_too_early(
-    settings: RedisSettings, proxied: RedisSettings, proxy: Proxy, topic: str, place: Place
+@pytest.mark.full
+async def test_network_latency_does_not_make_a_new_owner_deliver_a_retry_early(
+    settings: RedisSettings, proxied: RedisSettings, proxy: Proxy, topic: str, state: PartitionState
 ) -> None:
     """C6"""
     proxied = proxied.model_copy(update={"request_timeout_seconds": 30})
-    await send(settings, message(topic, "later"))
+    await send(settings, make_message(topic, "later"))
     async with AsyncExitStack() as first:
         quick = await first.enter_async_context(open_subscription(settings, topic, "g", LEASE))
-        (delivery,) = await take(quick, 1)
+        (delivery,) = await receive(quick, 1)
         async with open_subscription(proxied, topic, "g", LEASE) as slow:
             assert not await slow.receive(1, max_bytes=1000, wait=timedelta(seconds=1))
-            asked = time.monotonic()
+            retried_at = time.monotonic()
             await quick.settle([Retry(delivery, timedelta(seconds=4))])
-            owner = place.owner()
+            owner = state.owner()
             proxy.delay(0.2)
             await first.aclose()
 
-            came: Sequence[Delivery] = ()
-            with anyio.fail_after(60):
-                while place.owner() == owner:
-                    came = await slow.receive(1, max_bytes=1000, wait=timedelta(seconds=3))
+            received: list[Delivery] = []
+
+            async def has_new_owner() -> bool:
+                received.extend(await slow.receive(1, max_bytes=1000, wait=timedelta(seconds=3)))
+                return state.owner() != owner
+
+            await eventually(has_new_owner)
 
             proxy.heal()
-            assert texts(came or await take(slow, 1)) == ["later"]
-            assert time.monotonic() - asked > 4
+            assert texts(received or await receive(slow, 1, retry=True)) == ["later"]
+            assert time.monotonic() - retried_at > 4
 
 
-async def test_whoever_lost_the_lane_puts_nothing_away(settings: RedisSettings, topic: str, place: Place) -> None:
-    """C12: else the message would come to the new owner twice."""
-    await send(settings, message(topic, "contested"))
+async def test_a_consumer_that_lost_its_partition_cannot_delay_a_message(
+    settings: RedisSettings, topic: str, state: PartitionState
+) -> None:
+    """C12: otherwise the new owner would receive the message twice."""
+    await send(settings, make_message(topic, "contested"))
     async with open_subscription(settings, topic, "g", LEASE) as late:
-        (stale,) = await take(late, 1)
-        place.primary.hincrby(place.keys.state, "token", 1)  # as whoever takes it does
+        (stale,) = await receive(late, 1)
+        state.primary.hincrby(state.keys.state, "token", 1)  # simulates a new owner
         retry = Retry(stale, MINUTE, keep_order=False)
         assert list(await late.settle([retry])) == [retry]
-        assert not place.away()
+        assert not state.delayed()

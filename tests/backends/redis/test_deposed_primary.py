@@ -1,28 +1,28 @@
 """Clients that can reach both sides of a partition: a deposed primary with its Sentinel, and the new primary."""
 
 from collections.abc import Iterator
-from contextlib import ExitStack, suppress
-from datetime import timedelta
+from contextlib import ExitStack
 from pathlib import Path
 
 import anyio
 import pytest
 
-from reliamq.spi import Ack, BrokerUnavailable, Confirmation, Durability, GroupSpec, Subscription, TopicSpec
+from reliamq.spi import Ack, Confirmation, Durability, GroupSpec, Subscription, TopicSpec
 from reliamq_redis.consuming.subscription import open_subscription
 from reliamq_redis.publisher import open_publisher
 from reliamq_redis.settings import RedisSettings, read_settings
 from reliamq_redis.storage.storage import open_storage
-from tests.backends.redis.steps import LEASE, message, soon
+from tests.backends.redis.helpers import LEASE, deadline_in, make_message, receive
 from tests.support.servers.cluster import free_ports, is_listening
 from tests.support.servers.own_redis import PORTS, OwnServer
 from tests.support.servers.process import ServerProcess, wait_for_servers
-from tests.support.servers.redis import ValkeyServers
+from tests.support.servers.redis import RedisServers
+from tests.support.timeouts import TIMEOUT_SECONDS
 
-pytestmark = [pytest.mark.server, pytest.mark.anyio]
+pytestmark = [pytest.mark.full, pytest.mark.anyio]
 
 TOPIC = "orders"
-OPTIONS = {"replicas": 0, "lanes": 1, "member_timeout_seconds": 3}
+OPTIONS = {"replicas": 0, "partitions": 1, "member_timeout_seconds": 3}
 
 
 class SplitDeployment:
@@ -46,7 +46,7 @@ class SplitDeployment:
             self._start_sentinel(port, self.new, epoch=1)
 
     def _start_server(self, name: str) -> OwnServer:
-        server = OwnServer(self._folder / name, "valkey")
+        server = OwnServer(self._folder / name, "redis")
         self._stack.callback(server.process.kill)
         return server
 
@@ -60,10 +60,10 @@ class SplitDeployment:
             sentinel config-epoch main {epoch}
         """)
 
-        process = ServerProcess(folder.name, folder, [ValkeyServers.server_program(), "sentinel.conf", "--sentinel"])
+        process = ServerProcess(folder.name, folder, [RedisServers.server_program(), "sentinel.conf", "--sentinel"])
         self._stack.callback(process.kill)
         process.start()
-        wait_for_servers(lambda: is_listening(port), 30, [process])
+        wait_for_servers(lambda: is_listening(port), TIMEOUT_SECONDS, [process])
 
 
 @pytest.fixture
@@ -83,18 +83,15 @@ async def declare(settings: RedisSettings) -> None:
 
 async def publish(settings: RedisSettings, text: str) -> None:
     async with open_publisher(settings) as publisher:
-        [outcome] = await publisher.send([message(TOPIC, text)], deadline=soon())
+        [outcome] = await publisher.send([make_message(TOPIC, text)], deadline=deadline_in(TIMEOUT_SECONDS))
     assert isinstance(outcome, Confirmation)
 
 
-async def consume(member: Subscription) -> list[bytes]:
-    """Acknowledge the next deliveries, and return their bodies."""
-    with anyio.fail_after(30):
-        while True:
-            with suppress(BrokerUnavailable):
-                if deliveries := await member.receive(10, max_bytes=1 << 20, wait=timedelta(seconds=1)):
-                    await member.settle([Ack(delivery) for delivery in deliveries])
-                    return [delivery.message.body for delivery in deliveries]
+async def consume(consumer: Subscription) -> list[bytes]:
+    """Acknowledge the next delivery, and return its body in a list."""
+    deliveries = await receive(consumer, 1, retry=True)
+    await consumer.settle([Ack(delivery) for delivery in deliveries])
+    return [delivery.message.body for delivery in deliveries]
 
 
 async def test_a_new_client_ignores_the_sentinel_that_missed_the_failover(split: SplitDeployment) -> None:
@@ -109,16 +106,16 @@ async def test_a_new_client_ignores_the_sentinel_that_missed_the_failover(split:
     assert split.new("XLEN", "reliamq:{orders/0}") == 20
 
 
-async def test_a_consumer_leaves_a_deposed_primary_that_still_answers(split: SplitDeployment) -> None:
+async def test_a_consumer_leaves_a_deposed_primary_that_is_still_reachable(split: SplitDeployment) -> None:
     split.start_minority()
     await declare(direct(split.old))
     await declare(direct(split.new))
     await publish(direct(split.old), "before the failover")
 
-    async with open_subscription(split.settings, TOPIC, "g", LEASE) as member:
-        assert await consume(member) == [b"before the failover"]
+    async with open_subscription(split.settings, TOPIC, "g", LEASE) as consumer:
+        assert await consume(consumer) == [b"before the failover"]
 
         await anyio.to_thread.run_sync(split.start_majority)
         await publish(direct(split.new), "after the failover")
 
-        assert await consume(member) == [b"after the failover"]
+        assert await consume(consumer) == [b"after the failover"]

@@ -1,6 +1,6 @@
 """Effects under leases on Redis, through applications and their workers (I1, I3).
 
-Two applications on brokers of their own are two workers that were given the same message in the same moment.
+Two applications with separate in-memory brokers simulate two workers that receive the same message at the same time.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from reliamq_redis.catalog.names import lease_of
 from tests import ROOT
 from tests.support.broker_app import running_worker
 from tests.support.servers.redis import RedisServers
+from tests.support.timeouts import TIMEOUT_SECONDS
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
@@ -43,7 +44,7 @@ def topic() -> str:
 
 
 def make_app(servers: RedisServers, *, lease: float = 30, url: str | None = None) -> Reliamq:
-    """Make an application with a broker of its own, and with leases on the servers."""
+    """Create an application with a private broker, and with leases on Redis."""
     return Reliamq(
         Settings(
             broker=f"memory://{uuid.uuid4()}",
@@ -54,27 +55,36 @@ def make_app(servers: RedisServers, *, lease: float = 30, url: str | None = None
 
 
 class Worker:
-    """One application that was given the message.
+    """An application with one handler.
 
-    tokens, attempts: of each start of its handler.  sent: how often that ended.  go: lets it end.
+    Attributes:
+        tokens: The fencing token of each call of the handler.
+        attempts: The attempt number of each call.
+        sent: The number of completed calls.
+        may_finish: The handler waits for this event.
     """
 
     def __init__(self, servers: RedisServers, topic: str, *, lease: float = 30, url: str | None = None) -> None:
         self.app = make_app(servers, lease=lease, url=url)
-        self.tokens, self.attempts = list[int](), list[int]()
-        self.sent, self.go = 0, anyio.Event()
+        self.tokens = list[int]()
+        self.attempts = list[int]()
+        self.sent = 0
+        self.may_finish = anyio.Event()
         self.parcels: Topic[Parcel] = self.app.topic(topic, Parcel)
 
         @self.app.handler(self.parcels, group="g", effects="lease", retry=Backoff(attempts=2))
         async def send(parcel: Parcel, token: FencingToken, delivery: Delivery) -> None:
             self.tokens.append(token.value)
             self.attempts.append(delivery.attempt)
-            await self.go.wait()
+            await self.may_finish.wait()
             self.sent += 1
+
+    async def is_idle(self) -> bool:
+        return [group.unfinished for group in (await self.app.status()).groups] == [0]
 
 
 @asynccontextmanager
-async def all_working(*workers: Worker) -> AsyncIterator[None]:
+async def running_workers(*workers: Worker) -> AsyncIterator[None]:
     async with AsyncExitStack() as stack:
         for worker in workers:
             await stack.enter_async_context(worker.app)
@@ -82,60 +92,67 @@ async def all_working(*workers: Worker) -> AsyncIterator[None]:
         yield
 
 
-async def test_of_two_workers_with_one_message_one_produces_its_effect(
+@pytest.mark.full
+async def test_only_one_of_two_workers_with_the_same_message_applies_its_effect(
     servers: RedisServers, topic: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     """I1"""
-    workers = [Worker(servers, topic, lease=2) for _ in range(2)]
-    async with all_working(*workers):
+    workers = [Worker(servers, topic, lease=5) for _ in range(2)]
+    async with running_workers(*workers):
         for worker in workers:
             await worker.parcels.publish(Parcel(number=1), id="the same")
         await eventually(lambda: "in progress elsewhere" in caplog.text)
-        await anyio.sleep(2.5)  # it was renewed by then
+        await anyio.sleep(5.5)  # only a renewal keeps the lease for this long
         assert sum(len(worker.tokens) for worker in workers) == 1
         for worker in workers:
-            worker.go.set()
-        await anyio.sleep(3)  # who was refused has asked again
+            worker.may_finish.set()
+        for worker in workers:
+            await eventually(worker.is_idle)
 
     assert sorted((len(worker.tokens), worker.sent) for worker in workers) == [(0, 0), (1, 1)]
 
 
-async def test_a_late_worker_is_told_that_it_lost_the_lease(
+@pytest.mark.full
+async def test_a_worker_that_lost_its_lease_is_cancelled(
     servers: RedisServers, topic: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """I3: its effect is stopped, and another worker has produced it under a larger token."""
-    late, heir = workers = [Worker(servers, topic, lease=3) for _ in range(2)]
-    heir.go.set()
-    async with all_working(*workers):
+    """I3: another worker applies the effect, with a larger token."""
+    late, successor = workers = [Worker(servers, topic, lease=5) for _ in range(2)]
+    successor.may_finish.set()
+    async with running_workers(*workers):
         await late.parcels.publish(Parcel(number=1), id="the same")
         await eventually(lambda: len(late.tokens) == 1)
-        await heir.parcels.publish(Parcel(number=1), id="the same")
+        await successor.parcels.publish(Parcel(number=1), id="the same")
         await eventually(lambda: "in progress elsewhere" in caplog.text)
-        while not heir.sent:  # as a long pause of the first one's process would
+
+        def is_taken_over() -> bool:  # simulates a long pause of the first worker
             end_lease(servers, ProcessedId(topic, "g", "Parcel", "the same"))
-            await anyio.sleep(0.1)
+            return successor.sent > 0
+
+        await eventually(is_taken_over)
         await eventually(lambda: "LeaseLost" in caplog.text)
-        await anyio.sleep(2)  # its message came again, and its effect was done
+        await eventually(late.is_idle)
 
-    assert (late.sent, heir.sent) == (0, 1)
-    assert len(late.tokens) == len(heir.tokens) == 1
-    assert heir.tokens > late.tokens
+    assert (late.sent, successor.sent) == (0, 1)
+    assert len(late.tokens) == len(successor.tokens) == 1
+    assert successor.tokens > late.tokens
 
 
-def end_lease(servers: RedisServers, one: ProcessedId) -> None:
+def end_lease(servers: RedisServers, effect_id: ProcessedId) -> None:
     with servers.client(servers.primary) as primary:
-        if primary.hexists(lease_of(one), "until"):
-            primary.hset(lease_of(one), "until", 0)
+        if primary.hexists(lease_of(effect_id), "until"):
+            primary.hset(lease_of(effect_id), "until", 0)
 
 
-async def test_while_the_store_is_away_no_effect_starts_and_no_attempt_counts(
+@pytest.mark.full
+async def test_no_effect_starts_and_no_attempt_counts_while_the_store_is_unavailable(
     servers: RedisServers, topic: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     """I3"""
     caplog.set_level(logging.DEBUG, "reliamq.consuming")  # repetitions are not warnings
-    worker = Worker(servers, topic, url=f"{servers.url}?request_timeout_seconds=0.5")
-    worker.go.set()
-    async with all_working(worker):
+    worker = Worker(servers, topic, url=f"{servers.url}?request_timeout_seconds=2")
+    worker.may_finish.set()
+    async with running_workers(worker):
         await worker.parcels.publish(Parcel(number=0))
         await eventually(lambda: worker.sent == 1)
         servers.primary.pause()
@@ -146,8 +163,8 @@ async def test_while_the_store_is_away_no_effect_starts_and_no_attempt_counts(
         finally:
             servers.primary.resume()
         await eventually(lambda: worker.sent == 2)
-        async with worker.app.dead_letters() as desk:
-            assert await desk.list() == []
+        async with worker.app.dead_letters() as dead_letters:
+            assert await dead_letters.list() == []
 
     assert worker.attempts == [1, 1]
 
@@ -156,38 +173,39 @@ async def test_while_the_store_is_away_no_effect_starts_and_no_attempt_counts(
 async def test_a_worker_process_that_was_stopped_past_its_lease_changes_nothing(
     servers: RedisServers, topic: str, tmp_path: Path
 ) -> None:
-    """I3: the other side refuses its token, it is told, and the message is not handled a third time."""
+    """I3: its token is rejected, it logs the lost lease, and the message is not handled a third time."""
     service = LeasedService(servers, tmp_path, topic)
     async with Reliamq(Settings(broker=service.environment["RELIAMQ_BROKER"])) as app:
         parcels = app.topic(topic, Parcel, groups=["g"])
         await app.declare()
         await parcels.publish(Parcel(number=1))
         with service.worker("late") as late:
-            await eventually(lambda: len(service.notes("started")) == 1)
+            await eventually(lambda: len(service.events("started")) == 1)
             late.send_signal(signal.SIGSTOP)
-            with service.worker("heir"):
-                await eventually(lambda: len(service.notes("sent")) == 1)
+            with service.worker("successor"):
+                await eventually(lambda: len(service.events("sent")) == 1)
                 late.send_signal(signal.SIGCONT)
-                await eventually(lambda: service.was_told("late"))
-                await anyio.sleep(5)  # a third start would have come
+                await eventually(lambda: service.has_lost_lease("late"))
+                await anyio.sleep(5)  # long enough for a third attempt
 
-    (first, one), (second, another) = service.notes("started")
-    assert second > first
-    assert another != one
-    assert accepted(service.notes("sent")) == 1
+    (first_token, first_pid), (second_token, second_pid) = service.events("started")
+    assert second_token > first_token
+    assert second_pid != first_pid
+    assert accepted(service.events("sent")) == 1
 
 
-def accepted(notes: list[tuple[int, int]]) -> int:
-    """How often the other side, which refuses a token smaller than one that it has seen, let it be sent."""
+def accepted(events: list[tuple[int, int]]) -> int:
+    """Count the calls that a service would accept if it rejected tokens below the largest that it has seen."""
     seen = count = 0
-    for token, _ in notes:
+    for token, _ in events:
         if token >= seen:
-            seen, count = token, count + 1
+            seen = token
+            count = count + 1
     return count
 
 
 class LeasedService:
-    """Worker processes of :mod:`tests.backends.redis.leased_service`."""
+    """Worker processes of `tests.backends.redis.leased_service`."""
 
     def __init__(self, servers: RedisServers, folder: Path, topic: str) -> None:
         self.folder = folder
@@ -195,7 +213,7 @@ class LeasedService:
             **os.environ,
             "SERVICE_FOLDER": str(folder),
             "SERVICE_TOPIC": topic,
-            "RELIAMQ_BROKER": f"{servers.url}?lanes=1&member_timeout_seconds=4",
+            "RELIAMQ_BROKER": f"{servers.url}?partitions=1&member_timeout_seconds=4",
             "RELIAMQ_LEASES": servers.url,
             "RELIAMQ_WORKER__LEASE": "3s",
             "PYTHONPATH": str(ROOT),
@@ -211,15 +229,15 @@ class LeasedService:
         finally:
             process.send_signal(signal.SIGCONT)
             process.send_signal(signal.SIGTERM)
-            process.wait(30)
+            process.wait(TIMEOUT_SECONDS)
 
-    def notes(self, what: str) -> list[tuple[int, int]]:
+    def events(self, kind: str) -> list[tuple[int, int]]:
         """Return the token and the process of each line."""
-        path = self.folder / "notes"
+        path = self.folder / "events"
         lines = [line.split() for line in path.read_text().splitlines()] if path.exists() else []
-        return [(int(token), int(process)) for said, token, process in lines if said == what]
+        return [(int(token), int(process)) for event, token, process in lines if event == kind]
 
-    def was_told(self, name: str) -> bool:
-        """Return whether a worker was told that it lost its lease, of the effect or of the message."""
+    def has_lost_lease(self, name: str) -> bool:
+        """Return whether a worker logged the loss of its lease on the effect or on the message."""
         log = (self.folder / f"{name}.log").read_text()
         return "LeaseLost" in log or "lease of message" in log

@@ -1,4 +1,4 @@
-"""The meaning of a server's refusal, in the words of each version."""
+"""Classification of server errors, in the format of each version."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ REDIS_6 = "@user_script: 19: -"
 CALL = "Error running script (call to f_0123abcd): @user_script:4: @user_script: 4: -"
 
 
-@pytest.mark.parametrize("before", ["", REDIS_6, CALL])
-def test_a_script_that_was_refused_for_now_judges_no_message(before: str) -> None:
-    for words in (
+@pytest.mark.parametrize("prefix", ["", REDIS_6, CALL])
+def test_script_errors_are_classified_with_any_prefix(prefix: str) -> None:
+    for text in (
         "NOREPLICAS Not enough good replicas to write.",
         "READONLY You can't write against a read only replica.",
     ):
-        error = ResponseError(before + words)
+        error = ResponseError(prefix + text)
         assert may_have_moved(error)
         assert rejection_reason(error) is RejectionReason.UNAVAILABLE
-    full = ResponseError(before + "OOM command not allowed when used memory > 'maxmemory'.")
+    full = ResponseError(prefix + "OOM command not allowed when used memory > 'maxmemory'.")
     assert rejection_reason(full) is RejectionReason.STORAGE_FULL
-    assert rejection_reason(ResponseError(before + "WRONGTYPE Operation against a key")) is RejectionReason.INVALID
+    assert rejection_reason(ResponseError(prefix + "WRONGTYPE Operation against a key")) is RejectionReason.INVALID
     assert is_permission_error(
-        ResponseError(before + "The user executing the script can't run this command or subcommand")
+        ResponseError(prefix + "The user executing the script can't run this command or subcommand")
     )

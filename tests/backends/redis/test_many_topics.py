@@ -14,7 +14,7 @@ import pytest
 from reliamq.spi import Ack, BrokerUnavailable, Durability, GroupSpec, Subscription, TopicSpec
 from reliamq_redis.backend import RedisBackend
 from reliamq_redis.catalog.names import stream_of
-from tests.backends.redis.steps import message, soon
+from tests.backends.redis.helpers import deadline_in, make_message
 from tests.support.servers.restorable_redis import RestorableRedis, run_restorable_redis
 from tests.support.waiting import eventually
 
@@ -77,7 +77,7 @@ class Consumers:
     async def deliver(self, topics: Sequence[str], texts: Sequence[str]) -> None:
         """Publish the texts to the topics, and wait until each running consumer has received them."""
         await self._publisher.send(
-            [message(topic, text, key=text) for topic in topics for text in texts], deadline=soon(60)
+            [make_message(topic, text, key=text) for topic in topics for text in texts], deadline=deadline_in(60)
         )
 
         running = [(topic, group) for (topic, group), task in self.tasks.items() if topic in topics and not task.done()]
@@ -89,6 +89,7 @@ def connections(broker: RestorableRedis) -> int:
     return int(broker.server.info()["connected_clients"])
 
 
+@pytest.mark.full
 async def test_connections_do_not_grow_with_the_number_of_topics(broker: RestorableRedis) -> None:
     consumers = Consumers(broker, 25)
     before = connections(broker)
@@ -103,6 +104,7 @@ async def test_connections_do_not_grow_with_the_number_of_topics(broker: Restora
     await eventually(lambda: connections(broker) <= before)
 
 
+@pytest.mark.full
 async def test_every_stream_stays_watched_while_reads_are_replaced_and_merged(
     broker: RestorableRedis, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -111,10 +113,10 @@ async def test_every_stream_stays_watched_while_reads_are_replaced_and_merged(
     consumers = Consumers(broker, 5)
 
     async with consumers.running():
-        for turn in range(4):
+        for round_number in range(4):
             for topic in consumers.topics:
-                await consumers.deliver([topic], [f"{turn} {number}" for number in range(3 * PARTITIONS)])
-            await anyio.sleep(0.1 * turn)
+                await consumers.deliver([topic], [f"{round_number} {number}" for number in range(3 * PARTITIONS)])
+            await anyio.sleep(0.1 * round_number)
 
 
 async def test_a_subscription_that_closes_does_not_disturb_the_others(broker: RestorableRedis) -> None:
@@ -129,6 +131,7 @@ async def test_a_subscription_that_closes_does_not_disturb_the_others(broker: Re
         await consumers.deliver(consumers.topics, ["after"])
 
 
+@pytest.mark.full
 async def test_a_broken_stream_does_not_disturb_other_topics(
     broker: RestorableRedis, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -146,6 +149,7 @@ async def test_a_broken_stream_does_not_disturb_other_topics(
     assert healthy not in caplog.text
 
 
+@pytest.mark.full
 async def test_a_partition_is_kept_if_its_stream_can_only_be_read_alone(
     broker: RestorableRedis, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -1,4 +1,4 @@
-"""What a consumer logs while the server is down."""
+"""A consumer's log while the server is down."""
 
 import logging
 from datetime import timedelta
@@ -10,7 +10,7 @@ import pytest
 from reliamq.spi import BrokerUnavailable, Durability
 from reliamq_redis.consuming.subscription import open_subscription
 from reliamq_redis.settings import read_settings
-from tests.backends.redis.steps import LEASE, declare
+from tests.backends.redis.helpers import LEASE, declare, poll_until
 from tests.support.servers.restorable_redis import run_restorable_redis
 
 pytestmark = [pytest.mark.server, pytest.mark.anyio]
@@ -18,18 +18,18 @@ pytestmark = [pytest.mark.server, pytest.mark.anyio]
 STREAMS = 16
 
 
+@pytest.mark.full
 async def test_the_streams_of_a_group_share_their_warnings(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     with run_restorable_redis(tmp_path) as broker:
-        settings = read_settings(broker.url, {"lanes": STREAMS})
+        settings = read_settings(broker.url, {"partitions": STREAMS})
         topic = await declare(settings, "g", durability=Durability.FSYNCED)
 
-        async with open_subscription(settings, topic, "g", LEASE) as member:
-            while not member.joined:
-                await member.receive(1, max_bytes=1 << 20, wait=timedelta(seconds=0.5))
+        async with open_subscription(settings, topic, "g", LEASE) as consumer:
+            await poll_until(consumer, lambda: consumer.joined)
 
             await anyio.to_thread.run_sync(broker.server.process.kill)
             with pytest.raises(BrokerUnavailable):
-                await member.receive(1, max_bytes=1 << 20, wait=timedelta(seconds=60))
+                await consumer.receive(1, max_bytes=1 << 20, wait=timedelta(seconds=60))
 
     warnings = [record.getMessage() for record in caplog.records if record.levelno == logging.WARNING]
     assert len(warnings) < STREAMS

@@ -15,7 +15,6 @@ from reliamq.spi import (
     Ack,
     BrokerUnavailable,
     Confirmation,
-    Delivery,
     Durability,
     Foreign,
     GroupSpec,
@@ -30,8 +29,9 @@ from reliamq_redis.consuming.window import Changes
 from reliamq_redis.publisher import open_publisher
 from reliamq_redis.settings import RedisSettings, read_settings
 from reliamq_redis.wire.servers import open_servers
-from tests.backends.redis.steps import LEASE, declare, message, soon
+from tests.backends.redis.helpers import LEASE, deadline_in, declare, make_message
 from tests.support.servers.restorable_redis import RestorableRedis, run_restorable_redis
+from tests.support.timeouts import TIMEOUT_SECONDS
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.server, pytest.mark.anyio]
@@ -43,31 +43,36 @@ def broker(tmp_path: Path) -> Iterator[RestorableRedis]:
         yield running
 
 
-def settings_of(broker: RestorableRedis, lanes: int = 1) -> RedisSettings:
-    return read_settings(broker.url, {"lanes": lanes})
+def settings_of(broker: RestorableRedis, partitions: int = 1) -> RedisSettings:
+    return read_settings(broker.url, {"partitions": partitions})
 
 
 async def publish(settings: RedisSettings, topic: str, texts: Sequence[str]) -> None:
     async with open_publisher(settings) as publisher:
-        outcomes = await publisher.send([message(topic, text, key=text) for text in texts], deadline=soon())
+        outcomes = await publisher.send(
+            [make_message(topic, text, key=text) for text in texts], deadline=deadline_in(TIMEOUT_SECONDS)
+        )
     assert all(isinstance(outcome, Confirmation) for outcome in outcomes)
 
 
-async def consume(member: Subscription, texts: Sequence[str]) -> None:
+async def consume(consumer: Subscription, texts: Sequence[str]) -> None:
     """Acknowledge deliveries until all of these bodies have arrived."""
     missing = {text.encode() for text in texts}
-    with anyio.fail_after(30):
-        while missing:
-            with suppress(BrokerUnavailable):
-                deliveries: Sequence[Delivery] = await member.receive(100, max_bytes=1 << 20, wait=timedelta(seconds=1))
-                missing -= {delivery.message.body for delivery in deliveries}
-                await member.settle([Ack(delivery) for delivery in deliveries])
+
+    async def has_received_all() -> bool:
+        with suppress(BrokerUnavailable):
+            deliveries = await consumer.receive(100, max_bytes=1 << 20, wait=timedelta(seconds=1))
+            missing.difference_update(delivery.message.body for delivery in deliveries)
+            await consumer.settle([Ack(delivery) for delivery in deliveries])
+        return not missing
+
+    await eventually(has_received_all)
 
 
-async def keep_receiving(member: Subscription) -> None:
+async def keep_receiving(consumer: Subscription) -> None:
     while True:
         with suppress(BrokerUnavailable):
-            await member.receive(1, max_bytes=1 << 20, wait=timedelta(seconds=1))
+            await consumer.receive(1, max_bytes=1 << 20, wait=timedelta(seconds=1))
 
 
 def errors(caplog: pytest.LogCaptureFixture, text: str) -> list[str]:
@@ -83,14 +88,14 @@ async def test_a_running_worker_gets_restored_and_new_messages_and_reports_the_l
     await publish(settings, topic, ["in the snapshot"])
     broker.snapshot()
 
-    async with open_subscription(settings, topic, "g", LEASE) as member:
+    async with open_subscription(settings, topic, "g", LEASE) as consumer:
         await publish(settings, topic, ["lost"])
-        await consume(member, ["in the snapshot", "lost"])
+        await consume(consumer, ["in the snapshot", "lost"])
 
         broker.restore()
         newer = [f"new {number}" for number in range(10)]
         await publish(settings, topic, newer)
-        await consume(member, ["in the snapshot", *newer])
+        await consume(consumer, ["in the snapshot", *newer])
 
     assert "reliamq outbox replay --since" in errors(caplog, "fell back")[0]
 
@@ -122,32 +127,33 @@ async def test_an_old_acknowledgement_does_not_remove_a_new_entry_with_the_same_
     assert [fields for _, fields in (*pending, *unread)] == [[b"number", b"new"]]
 
 
+@pytest.mark.full
 async def test_a_wiped_topic_is_declared_again_with_all_groups_and_the_loss_is_reported(
     broker: RestorableRedis, caplog: pytest.LogCaptureFixture
 ) -> None:
     settings = settings_of(broker)
     topic = await declare(settings, "g", durability=Durability.FSYNCED)
 
-    async with open_subscription(settings, topic, "g", LEASE) as member, anyio.create_task_group() as tasks:
+    async with open_subscription(settings, topic, "g", LEASE) as consumer, anyio.create_task_group() as tasks:
         await publish(settings, topic, ["first"])
-        await consume(member, ["first"])
-        tasks.start_soon(keep_receiving, member)
+        await consume(consumer, ["first"])
+        tasks.start_soon(keep_receiving, consumer)
 
         # Another service adds its group while this worker runs
         broker.server("SADD", TopicKeys(topic).groups, "later")
         broker.server("XGROUP CREATE", stream_of(topic, 0), "later", "0")
-        await heartbeats(broker, topic, 2)
+        await wait_for_heartbeats(broker, topic, 2)
 
         broker.server("FLUSHALL")
-        await eventually(lambda: bool(errors(caplog, f"topic '{topic}'")), 30)
-        await heartbeats(broker, topic, 2)
+        await eventually(lambda: bool(errors(caplog, f"topic '{topic}'")))
+        await wait_for_heartbeats(broker, topic, 2)
         tasks.cancel_scope.cancel()
 
     assert "reliamq outbox replay --since" in errors(caplog, f"topic '{topic}'")[0]
     assert {group["name"] for group in broker.server("XINFO GROUPS", stream_of(topic, 0))} == {b"g", b"later"}
 
 
-async def heartbeats(broker: RestorableRedis, topic: str, count: int) -> None:
+async def wait_for_heartbeats(broker: RestorableRedis, topic: str, count: int) -> None:
     """Wait until the worker has renewed its membership this many times."""
     seen = set[str]()
 
@@ -155,7 +161,7 @@ async def heartbeats(broker: RestorableRedis, topic: str, count: int) -> None:
         seen.add(repr(broker.server("ZRANGE", TopicKeys(topic).members("g"), 0, -1, "WITHSCORES")))
         return len(seen) > count
 
-    await eventually(has_renewed, 30)
+    await eventually(has_renewed)
 
 
 async def test_a_group_that_is_newer_than_the_snapshot_is_registered_again(broker: RestorableRedis) -> None:
@@ -163,31 +169,33 @@ async def test_a_group_that_is_newer_than_the_snapshot_is_registered_again(broke
     settings = settings_of(broker)
     topic = await declare(settings, "g", "older", durability=Durability.FSYNCED)
 
-    async with open_subscription(settings, topic, "g", LEASE) as member, anyio.create_task_group() as tasks:
+    async with open_subscription(settings, topic, "g", LEASE) as consumer, anyio.create_task_group() as tasks:
         await publish(settings, topic, ["first"])
-        await consume(member, ["first"])
-        tasks.start_soon(keep_receiving, member)
+        await consume(consumer, ["first"])
+        tasks.start_soon(keep_receiving, consumer)
 
         broker.server("SREM", TopicKeys(topic).groups, "g")
-        await eventually(lambda: bool(broker.server("SISMEMBER", TopicKeys(topic).groups, "g")), 20)
+        await eventually(lambda: bool(broker.server("SISMEMBER", TopicKeys(topic).groups, "g")))
         tasks.cancel_scope.cancel()
 
 
-async def test_a_worker_consumes_all_streams_of_a_topic_that_came_back_with_more(broker: RestorableRedis) -> None:
+async def test_a_worker_consumes_all_partitions_of_a_topic_that_was_recreated_with_more(
+    broker: RestorableRedis,
+) -> None:
     settings = settings_of(broker)
     topic = await declare(settings, "g", durability=Durability.FSYNCED)
 
-    async with open_subscription(settings, topic, "g", LEASE) as member:
+    async with open_subscription(settings, topic, "g", LEASE) as consumer:
         await publish(settings, topic, ["first"])
-        await consume(member, ["first"])
+        await consume(consumer, ["first"])
 
-        # What a process with lanes=2 leaves if it declares the wiped topic before this worker does
+        # Simulates a process with partitions=2 that declares the wiped topic before this worker does
         broker.server("XGROUP CREATE", stream_of(topic, 1), "g", "0", "MKSTREAM")
         broker.server("HSET", TopicKeys(topic).config, "lanes", 2)
 
         texts = [f"new {number}" for number in range(20)]
         await publish(settings, topic, texts)
-        await consume(member, texts)
+        await consume(consumer, texts)
 
 
 async def test_a_publisher_declares_a_wiped_topic_again_and_reports_the_loss(
@@ -197,14 +205,14 @@ async def test_a_publisher_declares_a_wiped_topic_again_and_reports_the_loss(
     topic = await declare(settings, "g", durability=Durability.FSYNCED)
 
     async with open_publisher(settings) as publisher:
-        await publisher.send([message(topic, "lost")], deadline=soon())
+        await publisher.send([make_message(topic, "lost")], deadline=deadline_in(TIMEOUT_SECONDS))
         broker.server("FLUSHALL")
-        await publisher.send([message(topic, "may be rejected")], deadline=soon())
-        (outcome,) = await publisher.send([message(topic, "new")], deadline=soon())
+        await publisher.send([make_message(topic, "may be rejected")], deadline=deadline_in(TIMEOUT_SECONDS))
+        (outcome,) = await publisher.send([make_message(topic, "new")], deadline=deadline_in(TIMEOUT_SECONDS))
         assert isinstance(outcome, Confirmation)
 
-    async with open_subscription(settings, topic, "g", LEASE) as member:
-        await consume(member, ["new"])
+    async with open_subscription(settings, topic, "g", LEASE) as consumer:
+        await consume(consumer, ["new"])
 
     (error,) = errors(caplog, f"topic '{topic}'")
     assert "reliamq outbox replay --since" in error
@@ -217,10 +225,10 @@ async def test_a_worker_declares_a_wiped_external_topic_again(broker: Restorable
     async with backend.storage() as storage:
         await storage.declare([TopicSpec("invoices", (GroupSpec("g"),), Durability.FSYNCED, foreign=external)])
 
-    async with backend.subscription("invoices", "g", lease=LEASE) as member, anyio.create_task_group() as tasks:
-        tasks.start_soon(keep_receiving, member)
-        await eventually(lambda: member.joined)
+    async with backend.subscription("invoices", "g", lease=LEASE) as consumer, anyio.create_task_group() as tasks:
+        tasks.start_soon(keep_receiving, consumer)
+        await eventually(lambda: consumer.joined)
 
         broker.server("FLUSHALL")
-        await eventually(lambda: bool(broker.server("EXISTS", TopicKeys(external_config_name("invoices")).config)), 20)
+        await eventually(lambda: bool(broker.server("EXISTS", TopicKeys(external_config_name("invoices")).config)))
         tasks.cancel_scope.cancel()

@@ -1,13 +1,14 @@
-"""TLS, passwords and permissions on the pair: what works, and how what does not is said."""
+"""TLS, authentication and key permissions, and the error messages for each."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import socket
 import time
 import uuid
-from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from datetime import timedelta
 from pathlib import Path
 from urllib.parse import quote
@@ -20,7 +21,6 @@ from reliamq.spi import (
     BrokerUnavailable,
     ConfigurationError,
     Confirmation,
-    Delivery,
     NotPermitted,
     Outcome,
     Rejection,
@@ -34,10 +34,13 @@ from reliamq_redis.consuming.subscription import open_subscription
 from reliamq_redis.publisher import open_publisher
 from reliamq_redis.settings import RedisSettings, read_settings
 from reliamq_redis.storage.storage import open_storage
-from tests.backends.redis.steps import LEASE, declare, drain, message, record_of, soon
+from tests.backends.redis.helpers import LEASE, deadline_in, declare, drain, make_message, receive, record_of
 from tests.backends.redis.test_settings import all_texts
+from tests.backends.redis.versions import on_every_version, on_redis_and_valkey
 from tests.support.servers.closed_port import CLOSED_ADDRESS
 from tests.support.servers.redis import PASSWORD, USER, RedisServers
+from tests.support.tiers import full
+from tests.support.timeouts import TIMEOUT_SECONDS
 
 pytestmark = pytest.mark.anyio
 WRONG = "wr0ng-password"
@@ -52,20 +55,18 @@ def plain(servers: RedisServers, *, user: str = USER, password: str = PASSWORD, 
     return read_settings(f"redis://{user}:{quote(password, safe='')}@127.0.0.1:{port}{rest}", {})
 
 
-async def refusal(
+async def connection_error(
     settings: RedisSettings, kind: type[ReliamqError] = BrokerUnavailable
 ) -> BrokerUnavailable | ConfigurationError:
-    """Return the error that both ways to connect raise.  kind: ConfigurationError if waiting does not help."""
-    began = time.monotonic()
-    with pytest.raises(kind) as of_publisher:
+    """Check that the publisher and the storage both fail to connect, and return the publisher's error."""
+    with anyio.fail_after(TIMEOUT_SECONDS), pytest.raises(kind) as raised:
         async with open_publisher(settings):
             pass
-    with pytest.raises(kind):
+    with anyio.fail_after(TIMEOUT_SECONDS), pytest.raises(kind):
         async with open_storage(settings):
             pass
-    assert time.monotonic() - began < 8
-    assert isinstance(of_publisher.value, BrokerUnavailable | ConfigurationError)
-    return of_publisher.value
+    assert isinstance(raised.value, BrokerUnavailable | ConfigurationError)
+    return raised.value
 
 
 @pytest.fixture
@@ -75,137 +76,166 @@ def log(caplog: pytest.LogCaptureFixture) -> pytest.LogCaptureFixture:
     return caplog
 
 
-# --- encrypted ----------------------------------------------------------------------------------------------------
+# --- TLS ------------------------------------------------------------------------------------------------------------
 
 
-async def test_over_tls_all_works_and_no_log_shows_the_password(
+@pytest.mark.full
+@on_redis_and_valkey
+async def test_all_operations_work_over_tls_and_the_password_is_not_logged(
     servers: RedisServers, topic: str, log: pytest.LogCaptureFixture
 ) -> None:
     settings = secure(servers)
-    await work_through(settings, topic)
+    await run_all_operations(settings, topic)
     assert PASSWORD not in log.text
     assert quote(PASSWORD, safe="") not in log.text
 
 
-async def work_through(settings: RedisSettings, topic: str) -> None:
+async def run_all_operations(settings: RedisSettings, topic: str) -> None:
     """Do everything that reliamq does with a server."""
     async with open_publisher(settings) as publisher, open_dead_letters(settings) as dead_letters:
-        batch = [message(topic, f"{number}", f"key {number}") for number in range(20)]
-        assert {type(one) for one in await publisher.send(batch, deadline=soon(10))} == {Confirmation}
-        async with open_subscription(settings, topic, "g", LEASE) as member:
-            (first, *_) = await member.receive(1, max_bytes=1 << 20, wait=timedelta(seconds=20))
-            assert not await member.settle([Retry(first, timedelta(hours=1), keep_order=False)])
+        batch = [make_message(topic, f"{number}", f"key {number}") for number in range(20)]
+        assert {type(outcome) for outcome in await publisher.send(batch, deadline=deadline_in(TIMEOUT_SECONDS))} == {
+            Confirmation
+        }
+        async with open_subscription(settings, topic, "g", LEASE) as consumer:
+            (first, *_) = await consumer.receive(1, max_bytes=1 << 20, wait=timedelta(seconds=20))
+            assert not await consumer.settle([Retry(first, timedelta(hours=1), keep_order=False)])
         assert len(await drain(settings, topic, 19)) == 19
-        await dead_letters.add([record_of(topic, "dead")], deadline=soon(10))
+        await dead_letters.add([record_of(topic, "dead")], deadline=deadline_in(TIMEOUT_SECONDS))
         assert await dead_letters.remove(await dead_letters.find(topic=topic)) == 1
 
 
-async def test_an_unknown_authority_is_said_with_the_setting(servers: RedisServers, tmp_path: Path) -> None:
-    other = authority(tmp_path)
-    error = await refusal(secure(servers, ca_file=other))
+@pytest.mark.full
+async def test_the_error_for_an_unknown_ca_names_the_setting(servers: RedisServers, tmp_path: Path) -> None:
+    other = unrelated_ca(tmp_path)
+    error = await connection_error(secure(servers, ca_file=other))
     assert f"certificate is not accepted by '{other}'" in str(error)
     assert "set 'ca_file'" in str(error)
     assert PASSWORD not in all_texts(error)
 
-    error = await refusal(read_settings(servers.secure_url, {}))
+    error = await connection_error(read_settings(servers.secure_url, {}))
     assert "certificate is not accepted by the system's authorities" in str(error)
 
 
-def authority(folder: Path) -> str:
-    """That has signed nothing."""
+def unrelated_ca(folder: Path) -> str:
+    """Return the file of a CA that has signed no certificate."""
     trustme.CA().cert_pem.write_to_path(folder / "other.pem")
     return str(folder / "other.pem")
 
 
-async def test_who_names_an_authority_trusts_no_other(
+@pytest.mark.full
+async def test_ca_file_replaces_the_system_trust_store(
     servers: RedisServers, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Not the system's besides."""
-    monkeypatch.setenv("SSL_CERT_FILE", str(servers.certificate_authority))  # this is the system's
+    monkeypatch.setenv("SSL_CERT_FILE", str(servers.certificate_authority))  # the system's trust store
     async with open_storage(read_settings(servers.secure_url, {})):
         pass
-    assert "certificate is not accepted by" in str(await refusal(secure(servers, ca_file=authority(tmp_path))))
+    assert "certificate is not accepted by" in str(
+        await connection_error(secure(servers, ca_file=unrelated_ca(tmp_path)))
+    )
 
 
-async def test_a_certificate_for_another_host_is_said(servers: RedisServers) -> None:
-    url = servers.secure_url.replace("127.0.0.1", "127.1")  # the same, and not a name that the certificate has
-    error = await refusal(read_settings(url, {"ca_file": str(servers.certificate_authority)}))
+@pytest.mark.full
+async def test_a_certificate_for_another_host_is_reported(servers: RedisServers) -> None:
+    url = servers.secure_url.replace("127.0.0.1", "127.1")  # the same address, in a form that the certificate lacks
+    error = await connection_error(read_settings(url, {"ca_file": str(servers.certificate_authority)}))
     assert "its certificate is not accepted" in str(error)
     assert "not valid for '127.1'" in str(error)
 
 
-async def test_the_wrong_port_is_said(servers: RedisServers) -> None:
+@pytest.mark.full
+async def test_a_tls_mismatch_suggests_the_other_scheme(servers: RedisServers) -> None:
     tls_on_plain = read_settings(servers.url.replace("://", "s://"), {"request_timeout_seconds": 1})
-    assert "write redis://" in str(await refusal(tls_on_plain))
+    assert "write redis://" in str(await connection_error(tls_on_plain))
 
     plain_on_tls = read_settings(servers.secure_url.replace("s://", "://"), {"request_timeout_seconds": 1})
-    assert "write rediss://" in str(await refusal(plain_on_tls))
+    assert "write rediss://" in str(await connection_error(plain_on_tls))
 
 
-async def test_a_missing_file_is_named_before_anything_is_connected(servers: RedisServers, tmp_path: Path) -> None:
+async def test_a_missing_ca_file_is_reported_before_connecting(tmp_path: Path) -> None:
+    section = {"ca_file": str(tmp_path / "missing.pem"), "password": PASSWORD}
     with pytest.raises(ConfigurationError, match=r"'ca_file' must name .*missing\.pem': No such file") as caught:
-        async with open_publisher(secure(servers, ca_file=str(tmp_path / "missing.pem"))):
+        async with open_publisher(read_settings(f"rediss://{CLOSED_ADDRESS}", section)):
             pass
     assert PASSWORD not in all_texts(caught.value)
 
 
-# --- who is there -------------------------------------------------------------------------------------------------
+# --- Connecting and authenticating ----------------------------------------------------------------------------------
 
 
-async def test_a_wrong_password_is_said_and_not_shown(servers: RedisServers, log: pytest.LogCaptureFixture) -> None:
-    encrypted = read_settings(
-        servers.secure_url.replace(quote(PASSWORD, safe=""), WRONG), {"ca_file": str(servers.certificate_authority)}
-    )
-    for settings in (plain(servers, password=WRONG), encrypted):
-        error = await refusal(settings, ConfigurationError)
-        assert f"authentication failed for user '{USER}': wrong user name or password" in str(error)
-        assert WRONG not in all_texts(error) + log.text
+@pytest.mark.parametrize("url", ["url", *full("secure_url")])
+async def test_a_wrong_password_is_reported_without_its_value(
+    servers: RedisServers, log: pytest.LogCaptureFixture, url: str
+) -> None:
+    section = {"ca_file": str(servers.certificate_authority)} if url == "secure_url" else {}
+    settings = read_settings(getattr(servers, url).replace(quote(PASSWORD, safe=""), WRONG), section)
+
+    error = await connection_error(settings, ConfigurationError)
+
+    assert f"authentication failed for user '{USER}': wrong user name or password" in str(error)
+    assert WRONG not in all_texts(error) + log.text
 
 
-async def test_sentinels_and_nodes_of_a_cluster_that_refuse_a_password_say_so_each(
+@pytest.mark.full
+async def test_a_wrong_password_is_reported_for_each_sentinel_and_cluster_node(
     servers: RedisServers, log: pytest.LogCaptureFixture
 ) -> None:
     wrong = quote(PASSWORD, safe=""), WRONG
-    error = await refusal(read_settings(servers.cluster_url.replace(*wrong), {}), ConfigurationError)
+    error = await connection_error(read_settings(servers.cluster_url.replace(*wrong), {}), ConfigurationError)
     assert str(error).count(f"authentication failed for user '{USER}': wrong user name or password") == 3
     for settings in (
         read_settings(servers.sentinel_url.replace(*wrong), {}),
         read_settings(servers.sentinel_url, {"sentinel_username": USER, "sentinel_password": WRONG}),
     ):
-        error = await refusal(settings, ConfigurationError)
+        error = await connection_error(settings, ConfigurationError)
         assert str(error).count("set 'sentinel_username' and 'sentinel_password'") == 3
     assert WRONG not in all_texts(error) + log.text
     assert PASSWORD not in all_texts(error) + log.text
 
 
-async def test_sentinels_may_ask_for_another_password_than_the_servers(servers: RedisServers) -> None:
+@pytest.mark.full
+async def test_sentinels_can_have_separate_credentials(servers: RedisServers) -> None:
     wrong = servers.sentinel_url.replace(quote(PASSWORD, safe=""), WRONG)
     settings = read_settings(wrong, {"sentinel_username": USER, "sentinel_password": PASSWORD})
-    error = await refusal(settings, ConfigurationError)
+    error = await connection_error(settings, ConfigurationError)
     assert f"authentication failed for user '{USER}': wrong user name or password" in str(error), (
-        "the primary, which they have told"
+        "the error is from the primary, so the Sentinels accepted their password"
     )
 
 
-async def test_nobody_there_and_no_such_host_are_said() -> None:
-    assert f"{CLOSED_ADDRESS}: connection refused" in str(await refusal(read_settings(f"redis://{CLOSED_ADDRESS}", {})))
-    error = await refusal(read_settings(f"redis+cluster://{CLOSED_ADDRESS},no-such-host.invalid:2", {}))
+async def test_a_refused_connection_and_an_unknown_host_are_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    resolve = socket.getaddrinfo
+
+    def resolve_only_loopback(host, *arguments, **options):
+        if host != "127.0.0.1":
+            raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+        return resolve(host, *arguments, **options)
+
+    monkeypatch.setattr(socket, "getaddrinfo", resolve_only_loopback)
+
+    assert f"{CLOSED_ADDRESS}: connection refused" in str(
+        await connection_error(read_settings(f"redis://{CLOSED_ADDRESS}", {}))
+    )
+    error = await connection_error(read_settings(f"redis+cluster://{CLOSED_ADDRESS},no-such-host.invalid:2", {}))
     assert f"{CLOSED_ADDRESS}: connection refused" in str(error)
     assert "no-such-host.invalid:2: the host name cannot be resolved" in str(error)
 
 
-async def test_a_url_that_takes_a_server_for_another_kind_is_said(servers: RedisServers) -> None:
+@pytest.mark.full
+@on_redis_and_valkey
+async def test_a_url_that_does_not_match_the_deployment_is_reported(servers: RedisServers) -> None:
     cases = {
         plain(servers, rest="/99").url: "the server has no database 99",
         servers.url.replace("://", "+cluster://"): "the server is not a Cluster node; write redis://",
         servers.url.replace("://", "+sentinel://") + "/x": "the server is not a Sentinel; write redis://",
         servers.sentinel_url + "x": "the Sentinel does not monitor a primary named 'reliamqx'",
     }
-    for url, fault in cases.items():
-        assert fault in str(await refusal(read_settings(url, {}), ConfigurationError))
+    for url, expected in cases.items():
+        assert expected in str(await connection_error(read_settings(url, {}), ConfigurationError))
 
 
-async def test_a_node_of_a_cluster_that_is_asked_for_anothers_key_says_how_to_write_the_url(
+@pytest.mark.full
+async def test_a_standalone_url_for_a_cluster_node_suggests_the_cluster_scheme(
     servers: RedisServers,
 ) -> None:
     ports = [servers.ports[node].plain for node in servers.cluster_nodes[:2]]
@@ -216,7 +246,7 @@ async def test_a_node_of_a_cluster_that_is_asked_for_anothers_key_says_how_to_wr
                 await declare(settings, "g")
 
 
-async def test_a_server_that_never_answers_is_given_up_by_the_time_that_is_set() -> None:
+async def test_connecting_to_a_silent_server_times_out() -> None:
     async def ignore(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read()
         writer.close()
@@ -224,11 +254,11 @@ async def test_a_server_that_never_answers_is_given_up_by_the_time_that_is_set()
     server = await asyncio.start_server(ignore, "127.0.0.1", 0)
     port = server.sockets[0].getsockname()[1]
     async with server:
-        settings = read_settings(f"redis://127.0.0.1:{port}?request_timeout_seconds=1", {})
-        assert "the connection timed out" in str(await refusal(settings))
+        settings = read_settings(f"redis://127.0.0.1:{port}?request_timeout_seconds=0.3", {})
+        assert "the connection timed out" in str(await connection_error(settings))
 
 
-async def test_a_topic_whose_name_another_program_uses_is_refused_at_once(
+async def test_a_topic_whose_key_has_another_type_is_refused(
     servers: RedisServers, settings: RedisSettings, topic: str
 ) -> None:
     """The key of this topic is the first stream of another one."""
@@ -237,15 +267,16 @@ async def test_a_topic_whose_name_another_program_uses_is_refused_at_once(
             await storage.declare([TopicSpec(f"{topic}/0", ())])
 
 
-# --- what a user may do -------------------------------------------------------------------------------------------
+# --- Permissions ----------------------------------------------------------------------------------------------------
 
 Permit = Callable[..., None]
 
 
 @contextmanager
-def limited(servers: RedisServers, *rules: str) -> Iterator[tuple[RedisSettings, Permit]]:
-    """Make a user of the pair with these permissions, and a function that gives it others."""
-    name, password = f"limited-{uuid.uuid4().hex}", uuid.uuid4().hex
+def restricted_user(servers: RedisServers, *rules: str) -> Iterator[tuple[RedisSettings, Permit]]:
+    """Yield the settings of a user with these ACL rules, and a function that adds rules."""
+    name = f"limited-{uuid.uuid4().hex}"
+    password = uuid.uuid4().hex
     with servers.client(servers.primary) as primary:
 
         def permit(*more: str) -> None:
@@ -258,95 +289,98 @@ def limited(servers: RedisServers, *rules: str) -> Iterator[tuple[RedisSettings,
             primary.execute_command("ACL DELUSER", name)
 
 
-def refused(settings: RedisSettings, outcome: Outcome) -> None:
+def assert_denied(settings: RedisSettings, outcome: Outcome) -> None:
     assert isinstance(outcome, Rejection)
     assert outcome.reason is RejectionReason.REFUSED
     assert f"user '{settings.username}' lacks a permission: " in outcome.detail
     assert "ACL SETUSER" in outcome.detail
 
 
-@pytest.mark.parametrize("which", ["nothing of it", "its facts alone"])
-async def test_a_topic_that_the_user_may_not_write_to_is_refused_and_takes_no_caller_along(
-    servers: RedisServers, settings: RedisSettings, topic: str, which: str, log: pytest.LogCaptureFixture
+@pytest.mark.parametrize("allowed", ["no keys", "only metadata"])
+async def test_messages_for_a_forbidden_topic_are_rejected_and_the_rest_of_the_batch_is_stored(
+    servers: RedisServers, settings: RedisSettings, topic: str, allowed: str, log: pytest.LogCaptureFixture
 ) -> None:
     """P2"""
-    closed = await declare(settings, "g")
-    facts = [f"~reliamq:{{{closed}}}*"] if which == "its facts alone" else []
-    with limited(servers, "+@all", f"~reliamq:{{{topic}*", *facts) as (theirs, permit):
-        async with open_publisher(theirs) as publisher:
-            batch = [message(closed, "no"), message(topic, "yes"), message(closed, "no", "another key")]
-            first, second, third = await publisher.send(batch, deadline=soon(10))
-            refused(theirs, first)
-            refused(theirs, third)
+    forbidden = await declare(settings, "g")
+    metadata = [f"~reliamq:{{{forbidden}}}*"] if allowed == "only metadata" else []
+    with restricted_user(servers, "+@all", f"~reliamq:{{{topic}*", *metadata) as (restricted, permit):
+        async with open_publisher(restricted) as publisher:
+            batch = [
+                make_message(forbidden, "no"),
+                make_message(topic, "yes"),
+                make_message(forbidden, "no", "another key"),
+            ]
+            first, second, third = await publisher.send(batch, deadline=deadline_in(TIMEOUT_SECONDS))
+            assert_denied(restricted, first)
+            assert_denied(restricted, third)
             assert isinstance(second, Confirmation)
 
             permit("~*")
-            (after,) = await publisher.send([message(closed, "after")], deadline=soon(10))
+            (after,) = await publisher.send([make_message(forbidden, "after")], deadline=deadline_in(TIMEOUT_SECONDS))
             assert isinstance(after, Confirmation)
-        assert theirs.password is not None
-        assert theirs.password.get_secret_value() not in log.text
+        assert restricted.password is not None
+        assert restricted.password.get_secret_value() not in log.text
 
-    assert [one.body for one in await drain(settings, closed, 1)] == [b"after"]
+    assert [message.body for message in await drain(settings, forbidden, 1)] == [b"after"]
 
 
-async def test_a_user_who_may_add_to_no_stream_is_refused(servers: RedisServers, topic: str) -> None:
-    """P2: the right is missing for a command in the script."""
-    with limited(servers, "+@all", "~*") as (theirs, permit):
-        async with open_publisher(theirs) as publisher:
+@on_every_version
+async def test_a_message_is_rejected_without_permission_for_xadd(servers: RedisServers, topic: str) -> None:
+    """P2: the permission is missing for a command inside the script."""
+    with restricted_user(servers, "+@all", "~*") as (restricted, permit):
+        async with open_publisher(restricted) as publisher:
             permit("-xadd")
-            (outcome,) = await publisher.send([message(topic, "no")], deadline=soon(10))
-    refused(theirs, outcome)
+            (outcome,) = await publisher.send([make_message(topic, "no")], deadline=deadline_in(TIMEOUT_SECONDS))
+    assert_denied(restricted, outcome)
 
 
-async def test_who_may_not_wait_for_replicas_is_refused_before_anything_is_stored(
+@on_every_version
+async def test_nothing_is_stored_without_permission_to_wait_for_replicas(
     servers: RedisServers, settings: RedisSettings, topic: str
 ) -> None:
-    """P2: else each message would be stored again and again, in doubt each time."""
-    wait = "-waitaof" if servers.name == "valkey" else "-wait"
-    with limited(servers, "+@all", "~*", wait) as (theirs, _):
+    """P2: otherwise every attempt would be in doubt, and every retry would store a duplicate."""
+    wait = "-waitaof" if servers.has_waitaof else "-wait"
+    with restricted_user(servers, "+@all", "~*", wait) as (restricted, _):
         with pytest.raises(NotPermitted, match=f"has no permissions to run the '{wait[1:]}' command"):
-            async with open_publisher(theirs):
+            async with open_publisher(restricted):
                 pass
-        async with open_dead_letters(theirs) as dead_letters:
-            (outcome,) = await dead_letters.add([record_of(topic, "no")], deadline=soon(10))
-            refused(theirs, outcome)
+        async with open_dead_letters(restricted) as dead_letters:
+            (outcome,) = await dead_letters.add([record_of(topic, "no")], deadline=deadline_in(TIMEOUT_SECONDS))
+            assert_denied(restricted, outcome)
 
     async with open_dead_letters(settings) as dead_letters:
         assert list(await dead_letters.find(topic=topic)) == []
 
 
-@pytest.mark.parametrize("which", ["nothing of it", "all but its lanes"])
-async def test_a_worker_that_may_not_read_a_topic_says_so_and_does_not_spin(
-    servers: RedisServers, settings: RedisSettings, topic: str, which: str, log: pytest.LogCaptureFixture
+@pytest.mark.parametrize("allowed", ["no keys", "only metadata"])
+@pytest.mark.full
+async def test_a_consumer_without_read_permission_reports_it_and_backs_off(
+    servers: RedisServers, settings: RedisSettings, topic: str, allowed: str, log: pytest.LogCaptureFixture
 ) -> None:
     async with open_publisher(settings) as publisher:
-        await publisher.send([message(topic, "one")], deadline=soon(10))
-    keys = f"~reliamq:{{{topic}}}*" if which == "all but its lanes" else "~nothing"
-    with limited(servers, "+@all", keys) as (theirs, permit):
-        async with open_subscription(theirs, topic, "g", LEASE) as member:
-            told = await ask_for(2, lambda: member.receive(1, max_bytes=1, wait=timedelta(seconds=1)))
-            assert all(f"user '{theirs.username}' lacks a permission: " in str(error) for error in told)
+        await publisher.send([make_message(topic, "one")], deadline=deadline_in(TIMEOUT_SECONDS))
+    keys = f"~reliamq:{{{topic}}}*" if allowed == "only metadata" else "~nothing"
+    with restricted_user(servers, "+@all", keys) as (restricted, permit):
+        async with open_subscription(restricted, topic, "g", LEASE) as consumer:
+            errors = await collect_errors(2, lambda: consumer.receive(1, max_bytes=1, wait=timedelta(seconds=1)))
+            assert all(f"user '{restricted.username}' lacks a permission: " in str(error) for error in errors)
             # Repeated failures are logged at debug level.
             failures = [record for record in log.records if record.name.startswith("reliamq")]
-            assert 0 < len(told) <= len(failures) < 30
+            assert 0 < len(errors) <= len(failures) < 30
             assert any(record.levelno >= logging.WARNING for record in failures)
 
             permit("~*")
-            came: Sequence[Delivery] = ()
-            with anyio.fail_after(20):
-                while not came:
-                    with suppress(BrokerUnavailable):
-                        came = await member.receive(1, max_bytes=1 << 20, wait=timedelta(seconds=1))
-            assert [one.message.body for one in came] == [b"one"]
+            received = await receive(consumer, 1, retry=True)
+            assert [delivery.message.body for delivery in received] == [b"one"]
 
 
-async def ask_for(seconds: float, ask: Callable[[], Awaitable[object]]) -> list[BrokerUnavailable]:
-    """Ask again and again for so long, and at least until the first error. Return the errors."""
-    told: list[BrokerUnavailable] = []
-    ends = time.monotonic() + seconds
-    while time.monotonic() < ends or not told:
+async def collect_errors(seconds: float, call: Callable[[], Awaitable[object]]) -> list[BrokerUnavailable]:
+    """Repeat a call for this long, and at least until the first error. Return the errors."""
+    errors: list[BrokerUnavailable] = []
+    deadline = time.monotonic() + seconds
+    while time.monotonic() < deadline or not errors:
         try:
-            await ask()
+            await call()
         except BrokerUnavailable as error:
-            told.append(error)
-    return told
+            errors.append(error)
+    return errors

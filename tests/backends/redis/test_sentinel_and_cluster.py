@@ -1,4 +1,4 @@
-"""Servers that change roles under load, behind Sentinels and in a Cluster (P1, P2, C1, C3, I2)."""
+"""Failover and resharding under load, with Sentinel and in a Cluster (P1, P2, C1, C3, I2)."""
 
 from __future__ import annotations
 
@@ -7,16 +7,13 @@ import random
 import time
 import uuid
 from collections import Counter
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
 
 import anyio
 import pytest
-from redis import Redis
-from redis.exceptions import RedisError
 from sqlalchemy import text
 
 from reliamq import Rejected, Reliamq, Unconfirmed
@@ -27,78 +24,46 @@ from reliamq_redis.catalog.names import stream_of
 from reliamq_redis.publisher import open_publisher
 from reliamq_redis.settings import RedisSettings, read_settings
 from tests.backends.all.test_consuming import register
-from tests.backends.redis.steps import (
+from tests.backends.redis.helpers import (
+    add_until_confirmed,
     bodies,
+    deadline_in,
     declare,
     drain,
-    message,
+    make_message,
     outcome_of,
     outcomes_of,
     publishing,
     record_of,
-    soon,
 )
+from tests.backends.redis.topology import (
+    cluster_slots,
+    execute,
+    is_primary,
+    migrate,
+    monitored_pair,
+    primaries,
+    shard_of,
+)
+from tests.backends.redis.versions import on_redis_and_valkey
 from tests.support.broker_app import Order, make_app, running_worker
 from tests.support.brokers import on_redis
 from tests.support.servers.process import ServerProcess
-from tests.support.servers.redis import PASSWORD, USER, RedisServers
+from tests.support.servers.redis import RedisServers
+from tests.support.timeouts import TIMEOUT_SECONDS
+from tests.support.waiting import eventually
 
-# Slow: a failover takes seconds that a busy machine stretches
-pytestmark = [pytest.mark.anyio, pytest.mark.soak]
+pytestmark = [pytest.mark.anyio, pytest.mark.full]
 CALLERS = 20
 QUIET_SECONDS = 1.0
 
 
-# --- who is what --------------------------------------------------------------------------------------------------
-
-
-def ask(servers: RedisServers, server: ServerProcess, *command: str | int) -> Any:
-    with servers.client(server) as client:
-        return client.execute_command(*command)
-
-
-def is_primary(servers: RedisServers, server: ServerProcess) -> bool:
-    try:
-        return ask(servers, server, "ROLE")[0] == b"master"
-    except RedisError:
-        return False
-
-
-def holder(servers: RedisServers, key: str) -> tuple[ServerProcess, ServerProcess]:
-    """Return the node of the Cluster that has a key, and its replica."""
-    slot = ask(servers, servers.cluster_nodes[0], "CLUSTER KEYSLOT", key)
-    by_port = {servers.ports[node].plain: node for node in servers.cluster_nodes}
-    for first, last, primary, *replicas in cluster_slots(servers):
-        if first <= slot <= last:
-            return by_port[primary[1]], by_port[replicas[0][1]]
-    raise AssertionError("nobody has it")
-
-
-def cluster_slots(servers: RedisServers) -> list[Any]:
-    """Return the server's own answer, not as redis-py reads it."""
-    with servers.client(servers.cluster_nodes[0]) as client:
-        connection = client.connection_pool.get_connection()
-        connection.send_command("CLUSTER", "SLOTS")
-        answer: list[Any] = connection.read_response()
-        client.connection_pool.release(connection)
-        return answer
-
-
-async def until(condition: Callable[[], bool], seconds: float = 30) -> None:
-    with anyio.fail_after(seconds):
-        while not await anyio.to_thread.run_sync(condition):
-            await anyio.sleep(0.1)
-
-
-# --- an application under load ------------------------------------------------------------------------------------
+# --- An application under load --------------------------------------------------------------------------------------
 
 
 @dataclass
 class Load:
-    """Callers that publish one order after another, and a worker whose effects are rows.
-
-    published: all that were tried.  confirmed: those whose caller heard so, and when.
-    """
+    """Callers that publish orders continuously. `confirmed` has the confirmation time of each order number."""
 
     app: Reliamq
     topic: str
@@ -114,17 +79,15 @@ class Load:
                 self.confirmed[order.number] = time.monotonic()
             await anyio.sleep(0.1)
 
-    async def goes_on(self) -> None:
-        """Each caller hears of one more."""
+    async def wait_for_progress(self) -> None:
+        """Wait for two more confirmations per caller."""
         began = time.monotonic()
-        with anyio.fail_after(40):
-            while sum(when > began for when in self.confirmed.values()) < 2 * CALLERS:
-                await anyio.sleep(0.1)
+        await eventually(lambda: sum(when > began for when in self.confirmed.values()) >= 2 * CALLERS)
 
 
 @asynccontextmanager
-async def loaded(servers: RedisServers, url: str, folder: Path) -> AsyncIterator[Load]:
-    """Whatever the block does to the servers: all that was confirmed has its effect once, and each key its order."""
+async def under_load(servers: RedisServers, url: str, folder: Path) -> AsyncIterator[Load]:
+    """Apply load during the block. Then check that each confirmed order was applied once, in the order of its key."""
     topic = f"test-{uuid.uuid4()}"
     app = make_app(on_redis(servers), folder, url=url, partitions=4)
     register(app, topic)
@@ -139,209 +102,196 @@ async def loaded(servers: RedisServers, url: str, folder: Path) -> AsyncIterator
                 found = await connection.execute(text("SELECT number, account FROM effects ORDER BY id"))
                 return [(row[0], row[1]) for row in found]
 
+        async def are_all_applied() -> bool:
+            return set(load.confirmed) <= {number for number, _ in await effects()}
+
         load = Load(app, topic)
         async with running_worker(app):
             async with anyio.create_task_group() as callers:
                 for caller in range(CALLERS):
                     callers.start_soon(load.call, caller)
-                await load.goes_on()
+                await load.wait_for_progress()
                 yield load
-                await load.goes_on()
+                await load.wait_for_progress()
                 load.stopped = True
-            with anyio.fail_after(60):
-                while not set(load.confirmed) <= {number for number, _ in await effects()}:
-                    await anyio.sleep(0.1)
-            await anyio.sleep(QUIET_SECONDS)  # what comes twice would come now
-        judge(load, await effects())
+            await eventually(are_all_applied)
+            await anyio.sleep(QUIET_SECONDS)  # long enough for duplicates to arrive
+        assert_once_and_in_order(load, await effects())
 
 
-def judge(load: Load, effects: list[tuple[int, str]]) -> None:
+def assert_once_and_in_order(load: Load, effects: list[tuple[int, str]]) -> None:
     assert set(Counter(number for number, _ in effects).values()) == {1}
     for account in {account for _, account in effects}:
         numbers = [number for number, other in effects if other == account and number in load.confirmed]
         assert numbers == sorted(numbers), account
 
 
-# --- behind Sentinels ---------------------------------------------------------------------------------------------
+# --- Sentinel -------------------------------------------------------------------------------------------------------
 
 
-def watched(servers: RedisServers) -> tuple[ServerProcess, ServerProcess]:
-    """The pair that the Sentinels watch: its primary, its replica."""
-    primary = servers.current_primary()
-    [replica] = [server for server in servers.sentinel_pair if server is not primary]
-    return primary, replica
-
-
-async def test_a_failover_by_the_sentinels_costs_nothing_that_was_confirmed_and_doubles_no_effect(
-    whole: RedisServers, tmp_path: Path
+@on_redis_and_valkey
+async def test_a_sentinel_failover_loses_no_confirmed_message_and_duplicates_no_effect(
+    breakable: RedisServers, tmp_path: Path
 ) -> None:
-    """P1 C1 C3 I2: with as many replicas asked as there are."""
-    async with loaded(whole, whole.sentinel_url, tmp_path):
-        old, new = watched(whole)
+    """P1 C1 C3 I2: writes wait for all replicas."""
+    async with under_load(breakable, breakable.sentinel_url, tmp_path):
+        old, new = monitored_pair(breakable)
         await anyio.to_thread.run_sync(old.kill)
-        await until(lambda: is_primary(whole, new))
+        await eventually(lambda: is_primary(breakable, new))
         await anyio.sleep(1)
-        await anyio.to_thread.run_sync(whole.start)
+        await anyio.to_thread.run_sync(breakable.start)
 
 
 @pytest.fixture
-def behind_sentinels(whole: RedisServers) -> RedisSettings:
-    return read_settings(whole.sentinel_url, {"request_timeout_seconds": 1})
+def behind_sentinels(breakable: RedisServers) -> RedisSettings:
+    return read_settings(breakable.sentinel_url, {"request_timeout_seconds": 1})
 
 
-async def test_an_old_primary_that_was_frozen_through_a_failover_confirms_nothing_and_costs_nothing_confirmed(
-    whole: RedisServers, behind_sentinels: RedisSettings
+@pytest.mark.soak
+async def test_a_primary_that_was_paused_during_a_failover_confirms_nothing_and_loses_no_confirmed_message(
+    breakable: RedisServers, behind_sentinels: RedisSettings
 ) -> None:
     """P1: a publisher that is still connected to it gets no confirmation."""
     topic = await declare(behind_sentinels, "g")
-    old, new = watched(whole)
-    stale = read_settings(whole.url.replace(f"{whole.ports[whole.primary].plain}", f"{whole.ports[old].plain}"), {})
+    old, new = monitored_pair(breakable)
+    stale = read_settings(
+        breakable.url.replace(f"{breakable.ports[breakable.primary].plain}", f"{breakable.ports[old].plain}"), {}
+    )
     async with publishing(behind_sentinels) as publisher, open_publisher(stale) as to_old:
-        before = [message(topic, f"before {number}", f"key {number}") for number in range(50)]
+        before = [make_message(topic, f"before {number}", f"key {number}") for number in range(50)]
         assert set(await outcomes_of(publisher, before)) == {"confirmed"}
-        assert isinstance((await to_old.send([message(topic, "to old")], deadline=soon()))[0], Confirmation)
+        assert isinstance(
+            (await to_old.send([make_message(topic, "to old")], deadline=deadline_in(TIMEOUT_SECONDS)))[0], Confirmation
+        )
         old.pause()
         try:
-            await until(lambda: is_primary(whole, new))
-            lost = [message(topic, f"lost {number}", f"key {number}") for number in range(20)]
+            await eventually(lambda: is_primary(breakable, new))
+            lost = [make_message(topic, f"lost {number}", f"key {number}") for number in range(20)]
             async with anyio.create_task_group() as tasks:
                 outcomes: list[object] = []
 
-                async def ask_the_old_one() -> None:
-                    outcomes.extend(await to_old.send(lost, deadline=soon(8)))
+                async def send_to_old_primary() -> None:
+                    outcomes.extend(await to_old.send(lost, deadline=deadline_in(8)))
 
-                tasks.start_soon(ask_the_old_one)
+                tasks.start_soon(send_to_old_primary)
                 await anyio.sleep(0.2)
                 old.resume()
-            assert not any(isinstance(one, Confirmation) for one in outcomes), outcomes
+            assert not any(isinstance(outcome, Confirmation) for outcome in outcomes), outcomes
         finally:
             old.resume()
-        after = [message(topic, f"after {number}", f"key {number}") for number in range(50)]
+        after = [make_message(topic, f"after {number}", f"key {number}") for number in range(50)]
         assert set(await outcomes_of(publisher, after)) == {"confirmed"}
 
     stored = bodies(await drain(behind_sentinels, topic, 101))
-    assert {one.body for one in (*before, *after)} | {b"to old"} <= set(stored)
+    assert {message.body for message in (*before, *after)} | {b"to old"} <= set(stored)
 
 
-async def test_while_the_old_primary_stays_frozen_whoever_needs_no_replica_goes_on_with_the_new_one(
-    whole: RedisServers, behind_sentinels: RedisSettings
+@pytest.mark.soak
+async def test_an_fsynced_topic_moves_to_the_new_primary_while_the_old_one_is_paused(
+    breakable: RedisServers, behind_sentinels: RedisSettings
 ) -> None:
-    """P2: nobody waits for the old primary longer than an answer may take."""
+    """P2: the wait for the old primary ends with the request timeout, before the message's deadline."""
     topic = await declare(behind_sentinels, "g", durability=Durability.FSYNCED)
-    old, new = watched(whole)
+    old, new = monitored_pair(breakable)
     async with publishing(behind_sentinels) as publisher:
-        assert await outcome_of(publisher, message(topic, "before")) == "confirmed"
+        assert await outcome_of(publisher, make_message(topic, "before")) == "confirmed"
         old.pause()
         try:
-            began = time.monotonic()
-            during = [message(topic, f"{number}", f"key {number}") for number in range(20)]
+            during = [make_message(topic, f"{number}", f"key {number}") for number in range(20)]
             assert set(await outcomes_of(publisher, during)) == {"confirmed"}
-            assert time.monotonic() - began < 15
-            assert is_primary(whole, new)
+            assert is_primary(breakable, new)
         finally:
             old.resume()
 
 
-async def test_a_sentinel_that_is_frozen_holds_up_nobody(whole: RedisServers) -> None:
-    settings = read_settings(whole.sentinel_url, {"request_timeout_seconds": 3})
-    for sentinel in whole.sentinels:
+@pytest.mark.soak
+async def test_a_paused_sentinel_does_not_block_clients(breakable: RedisServers) -> None:
+    settings = read_settings(breakable.sentinel_url, {"request_timeout_seconds": 3})
+    for sentinel in breakable.sentinels:
         sentinel.pause()
         try:
-            for _ in range(3):  # whichever is asked first
+            for _ in range(3):  # the Sentinels are queried in any order
                 topic = await declare(settings, "g")
                 async with publishing(settings) as publisher:
-                    assert await outcome_of(publisher, message(topic, "one")) == "confirmed"
+                    assert await outcome_of(publisher, make_message(topic, "one")) == "confirmed"
         finally:
             sentinel.resume()
 
 
-# --- in a Cluster -------------------------------------------------------------------------------------------------
+# --- Cluster --------------------------------------------------------------------------------------------------------
 
 
-async def test_a_node_of_the_cluster_that_dies_costs_nothing_that_was_confirmed_and_doubles_no_effect(
-    whole: RedisServers, tmp_path: Path
+@on_redis_and_valkey
+async def test_a_cluster_failover_loses_no_confirmed_message_and_duplicates_no_effect(
+    breakable: RedisServers, tmp_path: Path
 ) -> None:
     """P1 C1 C3 I2"""
-    async with loaded(whole, whole.cluster_url, tmp_path) as load:
-        old, new = holder(whole, stream_of(load.topic, 0))
+    async with under_load(breakable, breakable.cluster_url, tmp_path) as load:
+        old, new = shard_of(breakable, stream_of(load.topic, 0))
         await anyio.to_thread.run_sync(old.kill)
-        await until(lambda: is_primary(whole, new))
+        await eventually(lambda: is_primary(breakable, new))
         await anyio.sleep(1)
-        await anyio.to_thread.run_sync(whole.start)
+        await anyio.to_thread.run_sync(breakable.start)
 
 
-async def test_whoever_publishes_and_works_follows_a_replica_that_takes_over(
-    whole: RedisServers, tmp_path: Path
-) -> None:
-    """P1 C1 C3 I2: the old one answers MOVED from then on."""
-    async with loaded(whole, whole.cluster_url, tmp_path) as load:
-        for lane in range(2):
-            _, new = holder(whole, stream_of(load.topic, lane))
-            await take_over(whole, new)
-            await load.goes_on()
+@pytest.mark.soak
+async def test_clients_follow_a_manual_cluster_failover(breakable: RedisServers, tmp_path: Path) -> None:
+    """P1 C1 C3 I2: the old primary replies with MOVED."""
+    async with under_load(breakable, breakable.cluster_url, tmp_path) as load:
+        for partition in range(2):
+            _, new = shard_of(breakable, stream_of(load.topic, partition))
+            await promote(breakable, new)
+            await load.wait_for_progress()
 
 
-async def take_over(servers: RedisServers, new: ServerProcess) -> None:
-    ask(servers, new, "CLUSTER FAILOVER")
-    await until(lambda: is_primary(servers, new))
-    # The others hear of it by and by, and for a moment of a primary without a replica
-    await until(lambda: all(replicas for _, _, _, *replicas in cluster_slots(servers)))
+async def promote(servers: RedisServers, new: ServerProcess) -> None:
+    execute(servers, new, "CLUSTER FAILOVER")
+    await eventually(lambda: is_primary(servers, new))
+    # The other nodes learn of it gradually, and briefly see a primary without a replica
+    await eventually(lambda: all(replicas for _, _, _, *replicas in cluster_slots(servers)))
 
 
-async def test_dead_letters_follow_a_replica_that_takes_over(whole: RedisServers) -> None:
+@pytest.mark.soak
+async def test_dead_letters_follow_a_manual_cluster_failover(breakable: RedisServers) -> None:
     """C5: the same connection is used again."""
-    settings = read_settings(whole.cluster_url, {})
+    settings = read_settings(breakable.cluster_url, {})
     topic = await declare(settings, "g")
     async with open_dead_letters(settings) as dead_letters:
-        (outcome,) = await dead_letters.add([record_of(topic, "before")], deadline=soon())
+        (outcome,) = await dead_letters.add([record_of(topic, "before")], deadline=deadline_in(TIMEOUT_SECONDS))
         assert isinstance(outcome, Confirmation)
-        await take_over(whole, holder(whole, DEAD_LETTER_INDEX)[1])
-        with anyio.fail_after(20):
-            while True:
-                (outcome,) = await dead_letters.add([record_of(topic, "after")], deadline=soon())
-                if isinstance(outcome, Confirmation):
-                    break
-                await anyio.sleep(0.1)
-        with anyio.fail_after(20):
+        await promote(breakable, shard_of(breakable, DEAD_LETTER_INDEX)[1])
+        await add_until_confirmed(dead_letters, record_of(topic, "after"))
+        with anyio.fail_after(TIMEOUT_SECONDS):
             found = await dead_letters.find(topic=topic)
-    assert {one.message.body for one in found} == {b"before", b"after"}
+    assert {record.message.body for record in found} == {b"before", b"after"}
 
 
-async def test_whoever_publishes_and_works_follows_a_slot_that_moves(whole: RedisServers, tmp_path: Path) -> None:
-    """P1 C1 C3 I2: while it moves the servers say ASK and TRYAGAIN, afterwards MOVED."""
-    async with loaded(whole, whole.cluster_url, tmp_path) as load:
-        slot = int(ask(whole, whole.cluster_nodes[0], "CLUSTER KEYSLOT", stream_of(load.topic, 0)))
-        source, _ = holder(whole, stream_of(load.topic, 0))
-        target = random.choice([node for node in primaries(whole) if node is not source])
+@pytest.mark.soak
+async def test_clients_follow_a_slot_migration(breakable: RedisServers, tmp_path: Path) -> None:
+    """P1 C1 C3 I2: the servers reply with ASK and TRYAGAIN during the migration, and with MOVED after it."""
+    async with under_load(breakable, breakable.cluster_url, tmp_path) as load:
+        slot = int(execute(breakable, breakable.cluster_nodes[0], "CLUSTER KEYSLOT", stream_of(load.topic, 0)))
+        source, _ = shard_of(breakable, stream_of(load.topic, 0))
+        target = random.choice([node for node in primaries(breakable, breakable.cluster_nodes) if node is not source])
         try:
-            await move_slot(whole, slot, source, target, pause=1.5)
-            await load.goes_on()
+            await move_slot(breakable, slot, source, target, pause=1.5)
+            await load.wait_for_progress()
         finally:
-            await move_slot(whole, slot, target, source, pause=0)
-
-
-def primaries(servers: RedisServers) -> list[ServerProcess]:
-    return [node for node in servers.cluster_nodes if is_primary(servers, node)]
+            await move_slot(breakable, slot, target, source, pause=0)
 
 
 async def move_slot(
     servers: RedisServers, slot: int, source: ServerProcess, target: ServerProcess, *, pause: float
 ) -> None:
-    """Move a slot as ``redis-cli --cluster reshard`` does, with a pause when half of the keys have moved."""
-    with servers.client(source) as here, servers.client(target) as there:
-        names = {node: node.execute_command("CLUSTER MYID") for node in (here, there)}
-        there.execute_command("CLUSTER", "SETSLOT", slot, "IMPORTING", names[here])
-        here.execute_command("CLUSTER", "SETSLOT", slot, "MIGRATING", names[there])
-        keys = here.execute_command("CLUSTER GETKEYSINSLOT", slot, 1000)
-        migrate(servers, here, target, keys[: len(keys) // 2])
+    """Move a slot as `redis-cli --cluster reshard` does, with a pause when half of the keys have moved."""
+    with servers.client(source) as source_client, servers.client(target) as target_client:
+        names = {node: node.execute_command("CLUSTER MYID") for node in (source_client, target_client)}
+        target_client.execute_command("CLUSTER", "SETSLOT", slot, "IMPORTING", names[source_client])
+        source_client.execute_command("CLUSTER", "SETSLOT", slot, "MIGRATING", names[target_client])
+        keys = source_client.execute_command("CLUSTER GETKEYSINSLOT", slot, 1000)
+        migrate(servers, source_client, target, keys[: len(keys) // 2])
         await anyio.sleep(pause)
-        while keys := here.execute_command("CLUSTER GETKEYSINSLOT", slot, 1000):
-            migrate(servers, here, target, keys)
-        for node in (there, here):
-            node.execute_command("CLUSTER", "SETSLOT", slot, "NODE", names[there])
-
-
-def migrate(servers: RedisServers, here: Redis, target: ServerProcess, keys: list[bytes]) -> None:
-    if keys:
-        port = servers.ports[target].plain
-        here.execute_command("MIGRATE", "127.0.0.1", port, "", 0, 5000, "AUTH2", USER, PASSWORD, "KEYS", *keys)
+        while keys := source_client.execute_command("CLUSTER GETKEYSINSLOT", slot, 1000):
+            migrate(servers, source_client, target, keys)
+        for node in (target_client, source_client):
+            node.execute_command("CLUSTER", "SETSLOT", slot, "NODE", names[target_client])

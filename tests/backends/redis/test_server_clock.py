@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from datetime import timedelta
 from pathlib import Path
 
-import anyio
 import pytest
 
 from reliamq.spi import Durability
@@ -19,12 +18,13 @@ from reliamq_redis.publisher import open_publisher
 from reliamq_redis.settings import read_settings
 from reliamq_redis.wire.servers import open_servers
 from tests import ROOT
-from tests.backends.redis.steps import declare, drain, message, soon
+from tests.backends.redis.helpers import deadline_in, declare, drain, make_message
 from tests.support.installing import system_program
 from tests.support.servers.own_redis import OwnServer
-from tests.support.waiting import wait_until
+from tests.support.timeouts import TIMEOUT_SECONDS
+from tests.support.waiting import eventually, wait_until
 
-pytestmark = [pytest.mark.server, pytest.mark.anyio]
+pytestmark = [pytest.mark.full("valkey"), pytest.mark.anyio]
 
 CLOCK_SOURCE = ROOT / "tests" / "system" / "chaos" / "infrastructure" / "clock.c"
 STEP_SECONDS = 3600
@@ -46,7 +46,7 @@ class ServerWithClock:
             patch.setenv("CLOCK_OFFSET_FILE", str(self._offset))
             self.server = OwnServer(folder / "server", "valkey")
 
-        self.url = f"redis://127.0.0.1:{self.server.port}?replicas=0&lanes=1&member_timeout_seconds=2"
+        self.url = f"redis://127.0.0.1:{self.server.port}?replicas=0&partitions=1&member_timeout_seconds=2"
 
     def step_back(self) -> None:
         before, _ = self.server("TIME")
@@ -67,9 +67,9 @@ async def test_the_stream_of_a_dead_consumer_is_taken_over(broker: ServerWithClo
     settings = read_settings(broker.url, {})
     topic = await declare(settings, "g", durability=Durability.FSYNCED)
     async with open_publisher(settings) as publisher:
-        await publisher.send([message(topic, "one")], deadline=soon())
+        await publisher.send([make_message(topic, "one")], deadline=deadline_in(TIMEOUT_SECONDS))
 
-    # What a consumer leaves behind when it dies. Its name sorts first, so the only stream is assigned to it.
+    # Simulates a crashed consumer. Its name sorts first, so the only stream is assigned to it.
     async with open_servers(settings) as servers:
         await servers.run(JOIN, [TopicKeys(topic).members("g")], ["0 dead", 2000])
         assert await ShareLease(servers, ShareKeys(topic, 0, "g"), "0 dead", 2, "dead").acquire()
@@ -106,9 +106,10 @@ async def test_a_lock_lasts_for_its_lease_and_no_longer(broker: ServerWithClock)
         first_token = await lock.take("abandoned", 2)
         broker.step_back()
 
-        with anyio.fail_after(20):
-            while (next_token := await lock.take("abandoned", 2)) is None:
-                assert await lock.take("held", 0.001) is None
-                await asyncio.sleep(0.1)
+        async def take_abandoned() -> int | None:
+            assert await lock.take("held", 0.001) is None
+            return await lock.take("abandoned", 2)
+
+        next_token = await eventually(take_abandoned)
 
     assert next_token > first_token

@@ -1,4 +1,4 @@
-"""What a URL of Redis says, and that what would weaken a promise cannot be set and is refused by its name (P1 C1)."""
+"""Parsing of Redis URLs and settings. Options that would weaken a guarantee are refused (P1, C1)."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ HIDDEN = "hidden-one"
 
 
 def all_texts(error: BaseException | None) -> str:
-    """Text and repr of an exception and of all that are shown with it."""
+    """Return the text and repr of an exception and of every exception in its traceback."""
     texts = []
     while error is not None:
         texts += [str(error), repr(error)]
@@ -24,7 +24,7 @@ def secret(settings: RedisSettings) -> str | None:
     return settings.password.get_secret_value() if settings.password else None
 
 
-# --- where the servers are ----------------------------------------------------------------------------------------
+# --- Addresses ------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("flavour", ["redis", "valkey"])
@@ -37,7 +37,7 @@ def secret(settings: RedisSettings) -> str | None:
         ("+cluster", "", Deployment.CLUSTER, 6379),
     ],
 )
-def test_a_scheme_says_how_the_servers_are_found_and_whether_the_way_to_them_is_encrypted(
+def test_the_scheme_selects_the_deployment_and_tls(
     flavour: str, secure: str, suffix: str, path: str, deployment: Deployment, port: int
 ) -> None:
     scheme = f"{flavour}{secure}{suffix}"
@@ -66,7 +66,7 @@ def test_there_is_no_other_scheme() -> None:
         ("redis+cluster://a,b:1", ("a:6379", "b:1"), None, 0),
     ],
 )
-def test_a_url_names_servers_and_its_path_a_database_or_what_the_sentinels_watch(
+def test_the_url_has_the_servers_and_a_database_or_primary_name(
     url: str, servers: tuple[str, ...], primary: str | None, database: int
 ) -> None:
     settings = read_settings(url, {})
@@ -75,7 +75,7 @@ def test_a_url_names_servers_and_its_path_a_database_or_what_the_sentinels_watch
 
 
 @pytest.mark.parametrize(
-    ("url", "fault"),
+    ("url", "expected"),
     [
         ("redis://a,b", r"several servers require Sentinel \(redis\+sentinel://\) or a Cluster"),
         ("rediss://a,b/0", "several servers"),
@@ -90,18 +90,18 @@ def test_a_url_names_servers_and_its_path_a_database_or_what_the_sentinels_watch
         ("redis://a/1/2", "'/1/2' must be the number"),
     ],
 )
-def test_what_does_not_go_together_is_named(url: str, fault: str) -> None:
-    with pytest.raises(ConfigurationError, match=fault):
+def test_contradictory_settings_are_reported(url: str, expected: str) -> None:
+    with pytest.raises(ConfigurationError, match=expected):
         read_settings(url, {})
 
 
 @pytest.mark.parametrize("port", ["²", "0", "65536", "-1", "6379x", ""])
-def test_what_is_no_port_is_named(port: str) -> None:
+def test_an_invalid_port_is_reported(port: str) -> None:
     with pytest.raises(ConfigurationError, match="not a valid host:port"):
         read_settings(f"redis://host:{port}", {})
 
 
-# --- what can be set ----------------------------------------------------------------------------------------------
+# --- Options --------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("setting", FORBIDDEN)
@@ -129,7 +129,7 @@ def test_a_setting_that_weakens_a_promise_is_refused_by_name_in_the_section_and_
         "trim_interval_seconds=x",
     ],
 )
-def test_a_wrong_value_or_a_misspelt_name_is_named(query: str) -> None:
+def test_an_invalid_value_or_unknown_name_is_reported(query: str) -> None:
     name, _, value = query.partition("=")
     with pytest.raises(ConfigurationError, match=f"settings of Redis: {name}: "):
         read_settings(f"redis://127.0.0.1?{query}", {})
@@ -137,18 +137,18 @@ def test_a_wrong_value_or_a_misspelt_name_is_named(query: str) -> None:
         read_settings("redis://127.0.0.1", {name: value})
 
 
-def test_what_the_url_sets_goes_before_the_section() -> None:
+def test_the_url_overrides_the_configuration_section() -> None:
     settings = read_settings("redis://a?lanes=8", {"lanes": 2, "replicas": 2})
 
     assert (settings.lanes, settings.replicas) == (8, 2)
 
 
-def test_a_message_is_confirmed_by_a_replica_unless_somebody_says_otherwise() -> None:
+def test_confirmation_waits_for_one_replica_by_default() -> None:
     """P1"""
     assert read_settings("redis://a", {}).replicas == 1
 
 
-# --- whose password -----------------------------------------------------------------------------------------------
+# --- Credentials ----------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -163,7 +163,7 @@ def test_a_message_is_confirmed_by_a_replica_unless_somebody_says_otherwise() ->
         ("redis://orders:pw@a", {"username": "others", "password": "other"}, "orders", "pw"),
     ],
 )
-def test_a_password_without_a_user_is_the_default_users(
+def test_credentials_come_from_the_url_or_section_and_the_user_has_a_default(
     url: str, section: dict[str, object], user: str | None, password: str | None
 ) -> None:
     settings = read_settings(url, section)
@@ -172,7 +172,7 @@ def test_a_password_without_a_user_is_the_default_users(
 
 
 @pytest.mark.parametrize(
-    ("url", "section", "fault"),
+    ("url", "section", "expected"),
     [
         ("redis://user@host", {}, "the user has no password"),
         ("redis://user:@host", {}, "the user has no password"),
@@ -196,10 +196,10 @@ def test_a_password_without_a_user_is_the_default_users(
         ("redis+sentinel://host/p", {"sentinel_password": [HIDDEN]}, "sentinel_password: "),
     ],
 )
-def test_a_fault_is_named_without_the_password(url: str, section: dict[str, object], fault: str) -> None:
+def test_errors_do_not_contain_the_password(url: str, section: dict[str, object], expected: str) -> None:
     with pytest.raises(ConfigurationError) as caught:
         read_settings(url, section)
-    assert fault in str(caught.value)
+    assert expected in str(caught.value)
     assert HIDDEN not in all_texts(caught.value)
 
 

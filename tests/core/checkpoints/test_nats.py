@@ -1,4 +1,4 @@
-"""S5: a NATS stream loses its end while the groups' progress survives, as in a power cut without ``sync_interval``."""
+"""S5: a NATS stream loses its end while the groups' progress survives, as in a power cut without `sync_interval`."""
 
 import time
 from collections import defaultdict
@@ -11,9 +11,10 @@ import pytest
 
 from reliamq import BrokerUnavailable, Delivery, Plain, Rejected, Reliamq, Settings, Unconfirmed
 from reliamq_nats.records import Reader
-from tests.core.checkpoints.ledger import RECOVERY_SECONDS, Ledger, Payment, loss_reports, wait_for_loss_report
+from tests.core.checkpoints.ledger import Ledger, Payment, loss_reports, wait_for_loss_report
 from tests.support.outbox import running
 from tests.support.servers.restorable import run_restorable_nats
+from tests.support.tiers import full
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.server, pytest.mark.anyio]
@@ -26,7 +27,7 @@ def server(tmp_path):
 
 
 def only_stream(server, name):
-    """Let snapshot and restore affect one stream, and not the notes."""
+    """Let snapshot and restore affect one stream, and not the metadata stream with the groups' progress."""
     server.data = server.data / "jetstream" / "$G" / "streams" / name
 
 
@@ -44,8 +45,8 @@ async def handle_and_truncate(ledger, server):
     return published_at
 
 
-@pytest.mark.parametrize("later", [range(200, 205), range(200, 230)], ids=["fewer", "more"])
-@pytest.mark.parametrize("worker", ["running", "restarted"])
+@pytest.mark.parametrize("later", [*full(range(200, 205)), range(200, 230)], ids=["fewer", "more"])
+@pytest.mark.parametrize("worker", [*full("running"), "restarted"])
 async def test_messages_at_reused_sequence_numbers_are_handled(server, tmp_path, caplog, worker, later):
     ledger = Ledger(server.url, f"sqlite:///{tmp_path}/app.db")
 
@@ -76,6 +77,7 @@ async def jetstream_of(server):
         yield client.jetstream(timeout=30)
 
 
+@pytest.mark.full
 async def test_an_external_stream_that_was_restored_is_read_from_its_surviving_end(server, caplog):
     app = Reliamq(Settings(broker=server.url, durability="development"))
     payments = app.topic("payments", Payment, external=Plain())
@@ -98,12 +100,12 @@ async def test_an_external_stream_that_was_restored_is_read_from_its_surviving_e
 
     async with app, running(app.run_worker):
         await write(range(100, 120))
-        await eventually(lambda: len(handled) == 21, seconds=RECOVERY_SECONDS)
+        await eventually(lambda: len(handled) == 21)
 
     server.restore()
     await write(range(200, 230))
     async with app, running(app.run_worker):
-        await eventually(lambda: len(handled) >= 51, seconds=RECOVERY_SECONDS)
+        await eventually(lambda: len(handled) >= 51)
 
     assert sorted(handled) == [0, *range(100, 120), *range(200, 230)]
     await wait_for_loss_report(caplog)
@@ -124,9 +126,10 @@ async def test_a_deleted_stream_is_created_again(server, tmp_path, caplog):
         await wait_for_loss_report(caplog)
 
 
+@pytest.mark.full
 async def test_groups_that_read_the_same_partition_keep_their_consumers(server):
     """A new consumer makes every partition check for a truncation, which must not cause more new consumers."""
-    app = Reliamq(Settings(broker=f"{server.url}&shares=1", durability="development"))
+    app = Reliamq(Settings(broker=f"{server.url}&partitions=1", durability="development"))
     payments = app.topic("payments", Payment)
     handled = []
     created = []
@@ -134,20 +137,20 @@ async def test_groups_that_read_the_same_partition_keep_their_consumers(server):
     async def book(payment: Payment) -> None:
         handled.append(payment.number)
 
-    async def note_creation(request):
+    async def record_creation(request):
         created.append(request.subject)
 
     for group in ("ledger", "audit", "mail"):
         app.handler(payments, group=group, effects="repeatable")(book)
 
     async with await nats.connect(server.url.partition("?")[0]) as client:
-        await client.subscribe("$JS.EVENT.ADVISORY.CONSUMER.CREATED.>", cb=note_creation)
+        await client.subscribe("$JS.EVENT.ADVISORY.CONSUMER.CREATED.>", cb=record_creation)
         await client.flush()
 
         async with app, running(app.run_worker):
             for number in range(30):
                 await payments.publish(Payment(number=number))
-                await eventually(lambda number=number: handled.count(number) == 3, seconds=RECOVERY_SECONDS)
+                await eventually(lambda number=number: handled.count(number) == 3)
 
     assert 1 <= len(created) <= 9
 
@@ -177,14 +180,14 @@ class DelayedPull:
         monkeypatch.setattr(Reader, "_pull", delayed_pull)
 
 
-@pytest.mark.parametrize("other_group", ["reading", "full"])
+@pytest.mark.parametrize("other_group", full("reading", "full"))
 async def test_lost_records_that_arrive_after_a_reconnect_do_not_hide_their_successors(
     server, monkeypatch, other_group
 ):
     """One group's read spans the restore, while another group of the same process reads the restored stream."""
     if other_group == "full":  # it then leaves its consumer idle, and the delayed group continues with that consumer
         monkeypatch.setattr("reliamq.logkit.share.MAX_BUFFERED_MESSAGES", 1)
-    app = Reliamq(Settings(broker=f"{server.url}&shares=1", durability="development"))
+    app = Reliamq(Settings(broker=f"{server.url}&partitions=1", durability="development"))
     payments = app.topic("payments", Payment, key=lambda payment: "account")
     groups_by_number = defaultdict(set)
     may_finish = anyio.Event()
@@ -196,15 +199,16 @@ async def test_lost_records_that_arrive_after_a_reconnect_do_not_hide_their_succ
             await may_finish.wait()
 
     async def wait_until_handled(number, *, groups):
-        await eventually(lambda: len(groups_by_number[number]) >= groups, seconds=RECOVERY_SECONDS)
+        await eventually(lambda: len(groups_by_number[number]) >= groups)
 
     async def publish_and_wait(number, *, groups):
-        with anyio.fail_after(RECOVERY_SECONDS):
-            while True:
-                with suppress(BrokerUnavailable, Rejected, Unconfirmed):  # the server has just restarted
-                    await payments.publish(Payment(number=number))
-                    break
-                await anyio.sleep(0.2)
+        async def is_published():
+            with suppress(BrokerUnavailable, Rejected, Unconfirmed):  # the server has just restarted
+                await payments.publish(Payment(number=number))
+                return True
+            return False
+
+        await eventually(is_published)
         await wait_until_handled(number, groups=groups)
 
     for group in ("ledger", "audit"):
@@ -217,7 +221,7 @@ async def test_lost_records_that_arrive_after_a_reconnect_do_not_hide_their_succ
 
         delayed.is_armed = True
         await publish_and_wait(100, groups=1)
-        await eventually(delayed.has_records.is_set, seconds=RECOVERY_SECONDS)
+        await eventually(delayed.has_records.is_set)
         await anyio.to_thread.run_sync(server.restore)
         await publish_and_wait(200, groups=1)
 

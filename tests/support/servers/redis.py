@@ -34,7 +34,7 @@ from tests.support.servers.cluster import (
 from tests.support.servers.process import ServerProcess, wait_for_servers
 from tests.support.timeouts import TIMEOUT_SECONDS
 
-__all__ = ["PASSWORD", "SERVICE", "USER", "Ports", "RedisPair", "RedisServers", "ValkeyServers"]
+__all__ = ["PASSWORD", "SERVICE", "USER", "Ports", "Redis7Pair", "RedisPair", "RedisServers", "ValkeyServers"]
 
 SERVICE = "reliamq"  # the name under which the Sentinels monitor their primary
 PAIR = ("primary", "replica")
@@ -126,6 +126,8 @@ class RedisPair(Cluster):
 
     name = "redis-pair"
     product: ClassVar[str] = "redis"
+    package: ClassVar[str] = "redis"
+    has_waitaof: ClassVar[bool] = True
     server_names: ClassVar[tuple[str, ...]] = PAIR
     port_range: ClassVar[range] = range(16_000, 18_000)
 
@@ -154,7 +156,7 @@ class RedisPair(Cluster):
     @classmethod
     def server_program(cls) -> str:
         """Return the path of the server, which also runs as a Sentinel."""
-        return program(f"{cls.product}-server", cls.product)
+        return program(f"{cls.product}-server", cls.package)
 
     @property
     def breakable(self) -> Sequence[ServerProcess]:
@@ -246,6 +248,14 @@ class RedisPair(Cluster):
     def _process(cls, folder: Path) -> ServerProcess:
         mode = ["--sentinel"] if folder.name in SENTINELS else []
         return ServerProcess(f"{cls.name} {folder.name}", folder, [cls.server_program(), "server.conf", *mode])
+
+
+class Redis7Pair(RedisPair):
+    """A pair of Redis 7.0, the last version without WAITAOF."""
+
+    name = "redis-7"
+    package = "redis-7"
+    has_waitaof = False
 
 
 class RedisServers(RedisPair):
@@ -358,6 +368,7 @@ class ValkeyServers(RedisServers):
 
     name = "valkey"
     product = "valkey"
+    package = "valkey"
     port_range = range(18_000, 20_000)
 
 

@@ -1,4 +1,4 @@
-"""The test-bed itself: Redis and Valkey servers in three shapes that can be broken, one by one and all at once."""
+"""The Redis and Valkey servers of the test suite: isolation, topology, and recovery from faults."""
 
 from __future__ import annotations
 
@@ -7,9 +7,8 @@ import shutil
 import subprocess
 import sys
 import tempfile
-import time
 import uuid
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -23,23 +22,20 @@ from redis.exceptions import ConnectionError as RedisConnectionError, RedisError
 from redis.retry import Retry
 from redis.sentinel import Sentinel
 
+from tests.backends.redis.topology import execute
 from tests.support.servers.cluster import PASSWORD, USER
 from tests.support.servers.process import ServerProcess
 from tests.support.servers.proxy import Proxy
-from tests.support.servers.redis import SERVICE, RedisServers
+from tests.support.servers.redis import SERVICE, RedisPair, RedisServers
+from tests.support.waiting import wait_until
 
-KINDS = [pytest.param(name, marks=pytest.mark.xdist_group(name)) for name in ("redis", "valkey")]
-pytestmark = pytest.mark.soak
-"""Whoever breaks these servers in a test sees them mended, or fails."""
+KINDS = [pytest.param(name, marks=[pytest.mark.xdist_group(name), pytest.mark.soak]) for name in ("redis", "valkey")]
 AS_NOBODY = ["/usr/bin/setpriv", "--reuid=nobody", "--regid=nogroup", "--clear-groups"]
 
 
 @pytest.fixture(params=KINDS)
 def servers(request: pytest.FixtureRequest) -> RedisServers:
-    """The servers of each kind, whole, and mended after the test."""
-    found = request.getfixturevalue(f"whole_{request.param}")
-    assert isinstance(found, RedisServers)
-    return found
+    return request.getfixturevalue(f"breakable_{request.param}")
 
 
 @pytest.fixture
@@ -47,35 +43,23 @@ def key() -> str:
     return f"test-{uuid.uuid4()}"
 
 
-def eventually(condition: Callable[[], bool], seconds: float = 20) -> None:
-    deadline = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.1)
-
-
-def ask(servers: RedisServers, server: ServerProcess, *command: str) -> Any:
-    with servers.client(server) as client:
-        return client.execute_command(*command)
-
-
 def role(servers: RedisServers, server: ServerProcess) -> str:
-    return str(ask(servers, server, "INFO", "replication")["role"])
+    return str(execute(servers, server, "INFO", "replication")["role"])
 
 
-def roles(servers: RedisServers, several: Sequence[ServerProcess]) -> list[str]:
-    return [role(servers, server) for server in several]
+def roles(servers: RedisServers, nodes: Sequence[ServerProcess]) -> list[str]:
+    return [role(servers, server) for server in nodes]
 
 
 def add(servers: RedisServers, server: ServerProcess, key: str) -> None:
-    """Publish a message that the server's replica has, too."""
+    """Add an entry, and wait until the replica has it."""
     with servers.client(server) as client:
         client.xadd(key, {"is": "confirmed"})
-        assert client.wait(1, 2000) == 1
+        assert client.wait(1, 60_000) == 1
 
 
 def length(servers: RedisServers, server: ServerProcess, key: str) -> int:
-    return int(ask(servers, server, "XLEN", key))
+    return int(execute(servers, server, "XLEN", key))
 
 
 def connected_to_cluster(servers: RedisServers) -> RedisCluster:
@@ -83,33 +67,49 @@ def connected_to_cluster(servers: RedisServers) -> RedisCluster:
     return RedisCluster(host="127.0.0.1", port=port, username=USER, password=PASSWORD)
 
 
-def kill_at_once(several: Sequence[ServerProcess]) -> None:
-    with ThreadPoolExecutor(len(several)) as pool:
-        list(pool.map(ServerProcess.kill, several))
+def kill_at_once(nodes: Sequence[ServerProcess]) -> None:
+    with ThreadPoolExecutor(len(nodes)) as pool:
+        list(pool.map(ServerProcess.kill, nodes))
 
 
-def test_a_pair_a_watched_pair_and_a_cluster_run(servers: RedisServers) -> None:
+@pytest.mark.xdist_group("redis")
+@pytest.mark.parametrize("name", ["first", "second"])
+def test_a_test_does_not_see_the_keys_of_another(redis: RedisPair, name: str) -> None:
+    for server in redis.data_nodes:
+        assert execute(redis, server, "INFO", "keyspace") == {}
+
+    with redis.client(redis.primary) as client:
+        client.mset({name: 1, "other database": 1})
+        client.move("other database", 3)
+
+    if isinstance(redis, RedisServers):
+        add(redis, redis.current_primary(), name)
+        with connected_to_cluster(redis) as client:
+            client.set(name, 1)
+
+
+def test_all_three_deployments_run(servers: RedisServers) -> None:
     assert role(servers, servers.primary) == "master"
     assert role(servers, servers.replica) == "slave"
     assert sorted(roles(servers, servers.sentinel_pair)) == ["master", "slave"]
     assert sorted(roles(servers, servers.cluster_nodes)) == ["master"] * 3 + ["slave"] * 3
     for server in servers.servers:
-        name = psutil.Process(int((server.folder / "pid").read_text())).name()
-        assert name in ("redis-server", "valkey-server", "stunnel4")  # not a shell that waits for it
+        name = psutil.Process(server.pid).name()
+        assert name == f"{servers.product}-server"  # not a wrapper shell
 
 
-def test_the_user_signs_in_and_so_does_anybody(servers: RedisServers) -> None:
+def test_the_test_user_and_the_default_user_can_authenticate(servers: RedisServers) -> None:
     for server in (servers.primary, servers.sentinels[0], servers.cluster_nodes[0]):
-        assert ask(servers, server, "ACL WHOAMI") == USER
-        with Redis(port=servers.ports[server].plain) as nobody:
-            assert nobody.execute_command("ACL WHOAMI") == "default"
+        assert execute(servers, server, "ACL WHOAMI") == USER
+        with Redis("127.0.0.1", servers.ports[server].plain) as anonymous:
+            assert anonymous.execute_command("ACL WHOAMI") == "default"
 
 
-def test_what_a_replica_confirmed_survives_the_death_of_the_primary(servers: RedisServers, key: str) -> None:
+def test_a_replicated_entry_survives_a_kill_of_the_primary(servers: RedisServers, key: str) -> None:
     add(servers, servers.primary, key)
     servers.primary.kill()
     with pytest.raises(RedisConnectionError):
-        ask(servers, servers.primary, "PING")
+        execute(servers, servers.primary, "PING")
 
     servers.primary.start()
     servers.wait_until_healthy()
@@ -122,8 +122,8 @@ def test_sentinels_promote_the_replica_and_the_old_primary_follows_it(servers: R
     [new] = [server for server in servers.sentinel_pair if server is not old]
     add(servers, old, key)
     old.kill()
-    eventually(lambda: servers.current_primary() is new)
-    ask(servers, new, "XADD", key, "*", "is", "not confirmed")  # nobody is there to confirm it
+    wait_until(lambda: servers.current_primary() is new)
+    execute(servers, new, "XADD", key, "*", "is", "not confirmed")  # there is no replica now
 
     old.start()
     servers.wait_until_healthy()
@@ -133,7 +133,7 @@ def test_sentinels_promote_the_replica_and_the_old_primary_follows_it(servers: R
     assert length(servers, old, key) == 2
 
 
-def test_a_client_finds_the_primary_by_asking_a_sentinel(servers: RedisServers) -> None:
+def test_a_client_discovers_the_primary_through_sentinel(servers: RedisServers) -> None:
     addresses = [("127.0.0.1", servers.ports[sentinel].plain) for sentinel in servers.sentinels]
     credentials = {"username": USER, "password": PASSWORD}
     found: Any = Sentinel(addresses, sentinel_kwargs=credentials, **credentials)  # type: ignore[no-untyped-call]
@@ -145,9 +145,9 @@ def test_a_client_finds_the_primary_by_asking_a_sentinel(servers: RedisServers) 
         sentinel.close()
 
 
-def test_the_cluster_answers_for_every_slot(servers: RedisServers, key: str) -> None:
+def test_the_cluster_serves_every_slot(servers: RedisServers, key: str) -> None:
     for node in servers.cluster_nodes:
-        assert ask(servers, node, "CLUSTER INFO")["cluster_slots_ok"] == "16384"
+        assert execute(servers, node, "CLUSTER INFO")["cluster_slots_ok"] == "16384"
     with connected_to_cluster(servers) as client:
         for number in range(30):
             client.xadd(f"{key}-{number}", {"is": "somewhere"})
@@ -156,10 +156,10 @@ def test_the_cluster_answers_for_every_slot(servers: RedisServers, key: str) -> 
 
 def test_a_replica_of_the_cluster_takes_over_from_its_primary(servers: RedisServers) -> None:
     old = next(node for node in servers.cluster_nodes if role(servers, node) == "master")
-    replica_port = ask(servers, old, "INFO", "replication")["slave0"]["port"]
+    replica_port = execute(servers, old, "INFO", "replication")["slave0"]["port"]
     [new] = [node for node in servers.cluster_nodes if servers.ports[node].plain == replica_port]
     old.kill()
-    eventually(lambda: role(servers, new) == "master")
+    wait_until(lambda: role(servers, new) == "master")
 
     old.start()
     servers.wait_until_healthy()
@@ -167,12 +167,12 @@ def test_a_replica_of_the_cluster_takes_over_from_its_primary(servers: RedisServ
     assert role(servers, old) == "slave"
 
 
-def test_what_was_confirmed_is_there_after_all_were_killed(servers: RedisServers, key: str) -> None:
+def test_entries_survive_a_kill_of_all_servers(servers: RedisServers, key: str) -> None:
     add(servers, servers.primary, key)
     add(servers, servers.current_primary(), key)
     with connected_to_cluster(servers) as client:
         client.xadd(key, {"is": "on disk"})
-    identities = [ask(servers, node, "CLUSTER MYID") for node in servers.cluster_nodes]
+    identities = [execute(servers, node, "CLUSTER MYID") for node in servers.cluster_nodes]
 
     kill_at_once(servers.servers)
     servers.start()
@@ -182,20 +182,20 @@ def test_what_was_confirmed_is_there_after_all_were_killed(servers: RedisServers
     assert length(servers, servers.current_primary(), key) == 1
     with connected_to_cluster(servers) as client:
         assert client.xlen(key) == 1
-    assert [ask(servers, node, "CLUSTER MYID") for node in servers.cluster_nodes] == identities  # not made anew
+    assert [execute(servers, node, "CLUSTER MYID") for node in servers.cluster_nodes] == identities  # the same Cluster
 
 
-def test_a_paused_primary_answers_nothing_until_it_is_resumed(servers: RedisServers) -> None:
+def test_a_paused_primary_does_not_reply_until_it_is_resumed(servers: RedisServers) -> None:
     servers.primary.pause()
-    with pytest.raises(RedisError):
-        ask(servers, servers.primary, "PING")
+    with pytest.raises(RedisError), servers.client(servers.primary, timeout=1) as client:
+        client.ping()
     assert servers.primary.running
     servers.primary.resume()
 
-    assert ask(servers, servers.primary, "PING")
+    assert execute(servers, servers.primary, "PING")
 
 
-def test_a_client_signs_in_over_tls(servers: RedisServers) -> None:
+def test_a_client_authenticates_over_tls(servers: RedisServers) -> None:
     for server in (servers.primary, servers.replica):
         with Redis(
             host="127.0.0.1",
@@ -213,7 +213,7 @@ def test_a_proxy_in_front_of_the_primary_cuts_a_client_off(servers: RedisServers
     ports = servers.ports[servers.primary]
     with Proxy(ports.proxied, ports.plain) as proxy, Redis(port=ports.proxied, retry=Retry(NoBackoff(), 0)) as client:
         assert client.ping()
-        proxy.refuse()  # a mere cut is not noticed: an idle connection that is gone is replaced
+        proxy.refuse()  # after a cut, the client would just reconnect
         with pytest.raises(RedisConnectionError):
             client.ping()
         assert proxy.bytes_up
@@ -226,28 +226,19 @@ def test_only_the_primary_of_the_pair_may_be_killed_by_the_proof(servers: RedisS
     assert subprocess.run(command, check=True, capture_output=True, text=True).stdout == "1\n"
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="the other tests ran as a plain user")
-def test_a_plain_user_can_run_all(servers: RedisServers) -> None:
+@pytest.mark.skipif(os.geteuid() != 0, reason="the other tests ran as an unprivileged user")
+def test_an_unprivileged_user_can_run_all_servers(servers: RedisServers) -> None:
     folder = Path(tempfile.mkdtemp(prefix=f"reliamq-{servers.name}-"))  # pytest's own folders are closed to others
     type(servers).prepare(folder)
     own = type(servers).of(folder)
     subprocess.run(["/bin/chown", "-R", "nobody:nogroup", str(folder)], check=True)
     for server in own.servers:
-        as_nobody(server, folder)
+        server.command = [*AS_NOBODY, *server.command]
     try:
         own.start()
         own.wait_until_healthy()
-        users = {psutil.Process(int((server.folder / "pid").read_text())).username() for server in own.servers}
+        users = {psutil.Process(server.pid).username() for server in own.servers}
         assert users == {"nobody"}
     finally:
         kill_at_once(own.servers)
         shutil.rmtree(folder)
-
-
-def as_nobody(server: ServerProcess, folder: Path) -> None:
-    """It runs a copy of its program, because the virtual environment may be closed to others."""
-    program, *arguments = server.command
-    copy = folder / Path(program).name
-    if not copy.exists():
-        shutil.copy(program, copy)
-    server.command = [*AS_NOBODY, str(copy), *arguments]

@@ -1,4 +1,4 @@
-"""The long forms on Redis and Valkey: many seeds, many messages, and primaries that die.  ``make soak`` runs them."""
+"""Soak tests on Redis and Valkey, with many seeds, many messages, and killed primaries."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ import psutil
 import pytest
 
 from reliamq_redis.settings import read_settings
-from tests.backends.all.test_consuming import handle_slowly, stop_cleanly, storm
-from tests.backends.redis.steps import declare
+from tests.backends.all.test_consuming import handle_slowly, rebalance_repeatedly, stop_cleanly
+from tests.backends.redis.helpers import declare
 from tests.backends.redis.test_publishing import confirm_and_kill
 from tests.integrations.proving.test_prove import BROKEN, prove
 from tests.integrations.proving.test_prove_cluster import NO_VIOLATIONS, kill_broker
@@ -22,22 +22,20 @@ from tests.system.soak.test_long_forms import Note, note
 
 pytestmark = [pytest.mark.soak, pytest.mark.anyio, pytest.mark.timeout(7200)]
 KINDS = ("redis", "valkey")
-IDLE_SECONDS, MOST_OF_A_CORE = 30.0, 0.01
+IDLE_SECONDS = 30.0
+MAX_CPU_FRACTION = 0.01
 
 
 @pytest.fixture(params=[pytest.param(kind, marks=pytest.mark.xdist_group(kind)) for kind in KINDS])
 def servers(request: pytest.FixtureRequest) -> RedisServers:
-    """Whole, and made so again afterwards."""
-    found = request.getfixturevalue(f"whole_{request.param}")
-    assert isinstance(found, RedisServers)
-    return found
+    return request.getfixturevalue(f"breakable_{request.param}")
 
 
 @pytest.mark.parametrize("seed", range(1, 11))
 def test_twenty_thousand_messages_while_everything_is_killed(
     servers: RedisServers, seed: int, record_property: Note
 ) -> None:
-    """A process every five seconds and the primary every five: never two servers at once, but the only primary."""
+    """An application process and the primary are each killed every five seconds."""
     code, counters = prove(
         *("--broker", servers.url, "--messages", "20000", "--seed", str(seed), "--kill-every", "5"),
         *("--kill-broker", kill_broker(servers), "--kill-broker-every", "5", "--deadline", "600"),
@@ -54,7 +52,7 @@ def test_twenty_thousand_messages_while_everything_is_killed(
 
 @pytest.mark.parametrize("seed", range(1, 4))
 @pytest.mark.parametrize(("rule", "counter"), BROKEN)
-def test_a_broken_rule_is_caught_whatever_the_seed(
+def test_a_broken_rule_is_detected_with_every_seed(
     servers: RedisServers, rule: str, counter: str, seed: int, record_property: Note
 ) -> None:
     code, counters = prove(
@@ -81,13 +79,11 @@ async def test_a_hundred_clean_stops_under_load(servers: RedisServers, tmp_path:
     await stop_cleanly(on_redis(servers), tmp_path, f"soak-{time.time_ns()}", stops=100)
 
 
-async def test_a_storm_of_a_minute(servers: RedisServers, tmp_path: Path) -> None:
-    await storm(on_redis(servers), tmp_path, f"soak-{time.time_ns()}", seconds=60, messages=6_000)
+async def test_a_minute_of_rebalances(servers: RedisServers, tmp_path: Path) -> None:
+    await rebalance_repeatedly(on_redis(servers), tmp_path, f"soak-{time.time_ns()}", seconds=60, messages=6_000)
 
 
-def test_a_worker_that_has_nothing_to_do_costs_less_than_a_hundredth_of_a_core(
-    servers: RedisServers, tmp_path: Path
-) -> None:
+def test_an_idle_worker_uses_less_than_one_percent_of_a_core(servers: RedisServers, tmp_path: Path) -> None:
     service = Service(on_redis(servers), tmp_path, f"soak-{time.time_ns()}")
     service.publish({"number": 1, "account": "a"})
     with service.worker() as worker:
@@ -96,4 +92,4 @@ def test_a_worker_that_has_nothing_to_do_costs_less_than_a_hundredth_of_a_core(
         process = psutil.Process(worker.pid)
         before = sum(process.cpu_times()[:2])
         time.sleep(IDLE_SECONDS)
-        assert sum(process.cpu_times()[:2]) - before < MOST_OF_A_CORE * IDLE_SECONDS
+        assert sum(process.cpu_times()[:2]) - before < MAX_CPU_FRACTION * IDLE_SECONDS

@@ -1,4 +1,4 @@
-"""C13: what only the streams of other programs have.  ``tests/backends/all`` has what all brokers share."""
+"""External topics on Redis (C13). `tests/backends/all` covers the behavior that all brokers share."""
 
 from __future__ import annotations
 
@@ -18,7 +18,8 @@ from redis import Redis
 
 from reliamq import ConfigurationError, Delivery, Durability, InvalidMessage, Plain, Reliamq, RetryAfter
 from reliamq.spi import Severity
-from tests.backends.all.test_foreign_topics import letters
+from tests.backends.all.test_external_topics import letters
+from tests.backends.redis.versions import on_every_version
 from tests.support.broker_app import make_app, running_worker
 from tests.support.brokers import on_redis
 from tests.support.docs import python, titled
@@ -46,33 +47,34 @@ def stream() -> str:
     return f"shop:invoices:{uuid.uuid4()}"
 
 
-def noting(app: Reliamq, stream: str) -> list[tuple[str, Any]]:
+def record_invoices(app: Reliamq, stream: str) -> list[tuple[str, Any]]:
     seen: list[tuple[str, Any]] = []
 
     @app.handler(app.topic(stream, Invoice, external=Plain(), key=lambda _: "all"), group="g", effects="repeatable")
-    async def note(invoice: Invoice, delivery: Delivery) -> None:
+    async def record(invoice: Invoice, delivery: Delivery) -> None:
         seen.append((delivery.message.id, invoice))
 
     return seen
 
 
-async def test_the_fields_of_an_entry_are_those_of_the_model_and_its_id_is_its_place(
+async def test_entry_fields_map_to_model_fields_and_the_position_is_the_id(
     servers: RedisServers, client: Redis, stream: str, tmp_path: Path
 ) -> None:
-    app, whole = make_app(on_redis(servers), tmp_path), Invoice(number=2, paid=True, amount=0.1, note="")
-    seen = noting(app, stream)
-    # These names are no CloudEvents attributes here
+    app = make_app(on_redis(servers).with_long_timeouts(), tmp_path)
+    complete = Invoice(number=2, paid=True, amount=0.1, note="")
+    seen = record_invoices(app, stream)
+    # These fields are not CloudEvents attributes here
     first = client.xadd(stream, {"number": "1", "note": "Zoë", "id": "7", "type": "x", "source": "y"}).decode()
     client.xadd(stream, {"number": "9", "note": b"Zo\xeb"})
 
     async with app, running_worker(app):
-        second = (await app.topics[stream].publish(whole)).position
+        second = (await app.topics[stream].publish(complete)).position
         await eventually(lambda: len(seen) == 2)
-        (letter,) = await letters(app, stream, 1)
+        (dead_letter,) = await letters(app, stream, 1)
 
-    assert seen == [(f"{stream}/{first}", Invoice(number=1, note="Zoë")), (f"{stream}/{second}", whole)]
+    assert seen == [(f"{stream}/{first}", Invoice(number=1, note="Zoë")), (f"{stream}/{second}", complete)]
     assert client.xrange(stream)[-1][1] == {b"number": b"2", b"paid": b"true", b"amount": b"0.1", b"note": b""}
-    assert letter.message.body == rb'{"number": "9", "note": "Zo\udceb"}'
+    assert dead_letter.message.body == rb'{"number": "9", "note": "Zo\udceb"}'
 
 
 async def test_a_model_with_a_list_or_none_is_rejected_with_the_advice_to_name_a_field(
@@ -83,7 +85,7 @@ async def test_a_model_with_a_list_or_none_is_rejected_with_the_advice_to_name_a
     class Nested(BaseModel):
         lines: list[int] | None
 
-    app = make_app(on_redis(servers), tmp_path)
+    app = make_app(on_redis(servers).with_long_timeouts(), tmp_path)
     nested = app.topic(stream, Nested, external=Plain())
 
     async with app:
@@ -93,15 +95,17 @@ async def test_a_model_with_a_list_or_none_is_rejected_with_the_advice_to_name_a
     assert not client.exists(stream)
 
 
-async def test_a_start_names_a_stream_with_maxlen_and_a_worker_says_what_was_removed_unread(
+@on_every_version
+@pytest.mark.full
+async def test_maxlen_expiry_and_removed_unread_entries_are_reported(
     servers: RedisServers, client: Redis, stream: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    app = make_app(on_redis(servers), tmp_path)
-    seen = noting(app, stream)
+    app = make_app(on_redis(servers).with_long_timeouts(), tmp_path)
+    seen = record_invoices(app, stream)
     client.xadd(stream, {"number": 0})
     async with app, running_worker(app):
         await eventually(lambda: len(seen) == 1)
-    assert [one.severity for one in await app.audit() if one.promise == "C13"] == [Severity.NOTE]
+    assert [finding.severity for finding in await app.audit() if finding.promise == "C13"] == [Severity.NOTE]
 
     for number in range(1, 6):
         client.xadd(stream, {"number": number}, maxlen=2, approximate=False)
@@ -109,20 +113,25 @@ async def test_a_start_names_a_stream_with_maxlen_and_a_worker_says_what_was_rem
     async with app, running_worker(app):
         await eventually(lambda: len(seen) == 3)
 
-    said = [one.getMessage() for one in caplog.records if one.levelno >= logging.WARNING]
+    reported = [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
     assert [invoice.number for _, invoice in seen] == [0, 4, 5]
-    for words in ("MAXLEN, XTRIM or XDEL is in use (2 of 6", "EXPIRE is set", "what group g had not read is removed"):
-        assert any(line.startswith(f"stream {stream}: {words}") for line in said)
-    assert any("the stream's owner removed entries before the group read them" in line for line in said)
+    for expected in (
+        "MAXLEN, XTRIM or XDEL is in use (2 of 6",
+        "EXPIRE is set",
+        "what group g had not read is removed",
+    ):
+        assert any(line.startswith(f"stream {stream}: {expected}") for line in reported)
+    assert any("the stream's owner removed entries before the group read them" in line for line in reported)
 
 
-async def test_a_dead_letter_waits_for_no_replica_if_its_foreign_topic_does_not(
+@pytest.mark.full
+async def test_a_dead_letter_has_the_durability_of_its_external_topic(
     servers: RedisServers, client: Redis, stream: str, tmp_path: Path
 ) -> None:
     """C5"""
-    usual = make_app(on_redis(servers), tmp_path, replicas=5).settings  # more than there are
-    app = Reliamq(usual.model_copy(update={"durability": Durability.DEVELOPMENT}))
-    noting(app, stream)
+    base = make_app(on_redis(servers), tmp_path, replicas=5).settings  # more than there are
+    app = Reliamq(base.model_copy(update={"durability": Durability.DEVELOPMENT}))
+    record_invoices(app, stream)
     client.xadd(stream, {"number": "none"})
 
     async with app, running_worker(app):
@@ -131,23 +140,26 @@ async def test_a_dead_letter_waits_for_no_replica_if_its_foreign_topic_does_not(
     assert client.xpending(stream, "reliamq:g")["pending"] == 0
 
 
-async def test_a_key_of_another_type_is_refused_and_a_missing_one_is_said(
+async def test_a_key_of_another_type_is_refused_and_a_missing_key_is_reported(
     servers: RedisServers, client: Redis, stream: str, tmp_path: Path
 ) -> None:
-    app = make_app(on_redis(servers), tmp_path)
-    noting(app, stream)
+    app = make_app(on_redis(servers).with_long_timeouts(), tmp_path)
+    record_invoices(app, stream)
     client.rpush(stream, "job")
 
     with pytest.raises(ConfigurationError, match="the key of that name is a list, not a stream"):
         await app.declare()
     client.delete(stream)
     await app.declare()
-    said = [(one.subject, one.found, one.severity) for one in await app.audit() if one.promise == "C13"]
-    assert said == [(f"stream {stream}", "none so far", Severity.RISKS)]
+    reported = [
+        (finding.subject, finding.found, finding.severity) for finding in await app.audit() if finding.promise == "C13"
+    ]
+    assert reported == [(f"stream {stream}", "none so far", Severity.RISKS)]
 
 
 @pytest.mark.parametrize("name", ["{}", "{{tenant}}:{}"])
-async def test_on_a_cluster_a_long_retry_comes_again_without_a_new_entry(
+@pytest.mark.full
+async def test_a_delayed_retry_on_a_cluster_adds_no_entry_to_the_external_stream(
     servers: RedisServers, stream: str, tmp_path: Path, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """C6"""
@@ -159,16 +171,16 @@ async def test_on_a_cluster_a_long_retry_comes_again_without_a_new_entry(
     invoices = app.topic(name.format(stream), Invoice, external=Plain(), key=lambda _: "all")
 
     @app.handler(invoices, group="g", effects="repeatable")
-    async def note(invoice: Invoice, delivery: Delivery) -> None:
+    async def record(invoice: Invoice, delivery: Delivery) -> None:
         if (invoice.number, delivery.attempt) == (1, 1):
             raise RetryAfter(timedelta(seconds=1), keep_order=False)
         if invoice.number == 1:
             await counted.wait()
         seen.append((invoice.number, delivery.attempt))
 
-    async def unfinished_retries() -> int | None:
+    async def has_one_pending_retry() -> bool:
         by_topic = {status.topic: status.unfinished for status in (await app.status()).groups or ()}
-        return by_topic[f"reliamq.again.{invoices.name}"]
+        return by_topic[f"reliamq.again.{invoices.name}"] == 1
 
     async with app:
         for number in (1, 2):
@@ -176,9 +188,7 @@ async def test_on_a_cluster_a_long_retry_comes_again_without_a_new_entry(
 
         async with running_worker(app):
             await eventually(lambda: len(seen) == 1)
-            with anyio.fail_after(60):
-                while await unfinished_retries() != 1:
-                    await anyio.sleep(0.05)
+            await eventually(has_one_pending_retry)
 
             counted.set()
             await eventually(lambda: len(seen) == 2)
@@ -186,7 +196,8 @@ async def test_on_a_cluster_a_long_retry_comes_again_without_a_new_entry(
     assert seen == [(2, 1), (1, 2)]
 
 
-async def test_the_programs_of_the_manual_work_together(
+@pytest.mark.full
+async def test_the_documented_programs_work_together(
     servers: RedisServers,
     tmp_path: Path,
     stream: str,

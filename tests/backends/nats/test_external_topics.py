@@ -1,4 +1,4 @@
-"""C13 on NATS: which streams are joined, what is said about them, and which subject a message gets."""
+"""External topics on NATS (C13): declaring, auditing, consuming, and choosing the subject of a message."""
 
 from __future__ import annotations
 
@@ -44,12 +44,12 @@ from tests.support.external_topics import Invoice
 from tests.support.servers.nats import NatsCluster, OwnNats, run_nats
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("nats")]
+pytestmark = [pytest.mark.anyio, pytest.mark.server]
 
 
-@pytest.fixture(scope="module")
-def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[OwnNats]:
-    with run_nats(tmp_path_factory.mktemp("foreign")) as server:
+@pytest.fixture
+def server(tmp_path: Path) -> Iterator[OwnNats]:
+    with run_nats(tmp_path) as server:
         yield server
 
 
@@ -59,40 +59,43 @@ def topic() -> str:
 
 
 class Stream:
-    """The stream of another program, and an application whose group ``g`` collects what it gets from there."""
+    """An external stream, and an application whose group `g` records the messages from it."""
 
     def __init__(self, client: Client, url: str, name: str, folder: Path) -> None:
-        self.client, self.streams, self.name, self.seen = client, client.jetstream(), name, list[Message]()
+        self.client = client
+        self.streams = client.jetstream()
+        self.name = name
+        self.seen = list[Message]()
         self.settings = Settings(broker=url, database=f"sqlite:///{folder}/database.db")
 
-    async def make(self, *subjects: str, **config: Any) -> None:
-        names = [f"{self.name}.{one}" for one in subjects or ["*"]]
+    async def create(self, *subjects: str, **config: Any) -> None:
+        names = [f"{self.name}.{subject}" for subject in subjects or ["*"]]
         await self.streams.add_stream(name=self.name, subjects=names, **config)
 
     async def write(self, *numbers: int, to: str = "ada", headers: dict[str, str] | None = None) -> None:
         for number in numbers:
             await self.streams.publish(f"{self.name}.{to}", body_of(number), headers=headers)
 
-    def app(self, foreign: Plain | CloudEvents | None = Plain(), **options: Any) -> Reliamq:  # noqa: B008  # frozen
+    def app(self, external: Plain | CloudEvents | None = Plain(), **options: Any) -> Reliamq:  # noqa: B008  # frozen
         app = Reliamq(self.settings)
 
-        @app.handler(app.topic(self.name, Invoice, foreign=foreign, **options), group="g", effects="repeatable")
+        @app.handler(app.topic(self.name, Invoice, external=external, **options), group="g", effects="repeatable")
         async def collect(invoice: Invoice, delivery: Delivery) -> None:
             self.seen.append(delivery.message)
 
         return app
 
-    async def has_handled(self, *numbers: int) -> None:
+    async def assert_handled(self, *numbers: int) -> None:
         await eventually(lambda: len(self.seen) >= len(numbers))
-        assert [one.body for one in self.seen] == [body_of(number) for number in numbers]
+        assert [message.body for message in self.seen] == [body_of(number) for number in numbers]
 
-    async def work_until(self, *numbers: int) -> None:
+    async def consume(self, *numbers: int) -> None:
         async with self.app() as app, running_worker(app):
-            await self.has_handled(*numbers)
+            await self.assert_handled(*numbers)
 
     async def send(self, key: bytes | None, headers: Mapping[str, str], body: bytes = b"{}") -> Outcome:
         app = Reliamq(self.settings)
-        topic = app.topic(self.name, Invoice, foreign=Plain())
+        topic = app.topic(self.name, Invoice, external=Plain())
         message = replace(topic.message(Invoice(number=1, account="")), key=key, headers=headers, body=body)
         async with with_external_topics(app.backend, [topic]).publisher() as publisher:
             (outcome,) = await publisher.send([message], deadline=float("inf"))
@@ -110,43 +113,45 @@ def body_of(number: int) -> bytes:
 
 
 def losses_in(caplog: pytest.LogCaptureFixture) -> Sequence[str]:
-    said = [one.getMessage() for one in caplog.records if one.name == "reliamq.nats"]
-    return [re.sub(r"stream \S+ |[,;].*", "", one) for one in said]
+    lines = [record.getMessage() for record in caplog.records if record.name == "reliamq.nats"]
+    return [re.sub(r"stream \S+ |[,;].*", "", line) for line in lines]
 
 
-# --- joining ---------------------------------------------------------------------------------------------------------
+# --- Declaring and auditing -----------------------------------------------------------------------------------------
 
 
-def test_a_log_that_knows_no_foreign_topics_does_not_pass_for_one_that_does() -> None:
+def test_only_a_log_that_supports_external_topics_implements_the_protocol() -> None:
     assert isinstance(open_backend("nats://host"), JoinsForeign)
     assert not isinstance(open_backend("postgresql://host/database"), JoinsForeign)
 
 
 @pytest.mark.parametrize("ending", ["", ".created"])
-async def test_a_missing_stream_is_named_and_nothing_is_made(stream: Stream, ending: str) -> None:
+async def test_a_missing_stream_is_reported_and_not_created(stream: Stream, ending: str) -> None:
     stream.name += ending
     with pytest.raises(ConfigurationError, match=f"there is no stream {stream.name}.*ask its owner to create it"):
         await stream.app().declare()
 
-    assert ("existence", "C13") in {(one.setting, one.promise) for one in await stream.app().audit()}
-    assert not [one for one in await stream.streams.streams_info() if stream.name in str(one.config.name)]
+    assert ("existence", "C13") in {(finding.setting, finding.promise) for finding in await stream.app().audit()}
+    assert not [info for info in await stream.streams.streams_info() if stream.name in str(info.config.name)]
 
 
 @pytest.mark.parametrize("retention", ["workqueue", "interest"])
-async def test_a_stream_that_removes_what_was_read_takes_no_group_but_messages(stream: Stream, retention: str) -> None:
-    await stream.make("all", retention=retention)
+async def test_a_stream_that_deletes_consumed_messages_allows_publishing_but_no_group(
+    stream: Stream, retention: str
+) -> None:
+    await stream.create("all", retention=retention)
     with pytest.raises(ConfigurationError, match=f"stream {stream.name} has retention '{retention}'"):
         await stream.app().declare()
 
-    invoices = (publishing := Reliamq(stream.settings)).topic(stream.name, Invoice, foreign=Plain())
+    invoices = (publishing := Reliamq(stream.settings)).topic(stream.name, Invoice, external=Plain())
     async with publishing:
         await invoices.publish(Invoice(number=1, account="ada"))
     assert (await stream.streams.stream_info(stream.name)).state.last_seq == 1
 
 
 @pytest.mark.parametrize("routes", [["a.*", "a.b"], ["a..b"], ["a", ""]])
-async def test_routes_that_the_server_does_not_take_are_named(stream: Stream, routes: list[str]) -> None:
-    await stream.make()
+async def test_invalid_routes_are_reported(stream: Stream, routes: list[str]) -> None:
+    await stream.create()
     with pytest.raises(ConfigurationError, match="does not accept the routes"):
         await stream.app(Plain(routes=routes)).declare()
 
@@ -164,45 +169,50 @@ LIMITS = {"max_age": 3600, "max_msgs": 9, "max_bytes": 999, "max_msgs_per_subjec
         ({"max_msgs_per_subject": 1, "discard": "new", "discard_new_per_subject": True}, {}),
     ],
 )
-async def test_what_cannot_be_promised_is_said_by_name_and_stops_no_start(
+async def test_risky_stream_settings_are_reported_and_do_not_prevent_startup(
     stream: Stream, config: dict[str, Any], risks: dict[str, object], caplog: pytest.LogCaptureFixture
 ) -> None:
-    await stream.make(**config)
+    await stream.create(**config)
     async with stream.app() as app:
-        findings = [one for one in await app.audit() if one.promise == "C13"]
+        findings = [finding for finding in await app.audit() if finding.promise == "C13"]
 
-    assert {(one.subject, one.setting, one.found, one.severity) for one in findings} == {
+    assert {(finding.subject, finding.setting, finding.found, finding.severity) for finding in findings} == {
         (f"stream {stream.name}", "max_msg_size", "unlimited", Severity.NOTE),
         *((f"stream {stream.name}", name, str(found), Severity.RISKS) for name, found in risks.items()),
     }
     assert [name for name in risks if f"stream {stream.name}: {name} is " not in caplog.text] == []
 
 
-async def test_too_few_replicas_are_judged_as_for_any_topic(stream: Stream) -> None:
-    await stream.make()
+async def test_the_audit_reports_too_few_replicas(stream: Stream) -> None:
+    await stream.create()
     app = stream.app()
     async with app.backend.storage() as storage:
         findings = await storage.audit([replace(app.specs()[0], durability=Durability.REPLICATED)])
 
-    losing = [(one.subject, one.setting, one.promise) for one in findings if one.severity is Severity.LOSES]
+    losing = [
+        (finding.subject, finding.setting, finding.promise)
+        for finding in findings
+        if finding.severity is Severity.LOSES
+    ]
     assert losing == [(f"stream {stream.name}", "replicas", "S2")]
 
 
-async def test_an_own_topic_and_a_stream_of_the_same_name_do_not_share_their_progress(stream: Stream) -> None:
-    await stream.make()
+@pytest.mark.full
+async def test_a_managed_topic_and_an_external_stream_of_the_same_name_have_separate_progress(stream: Stream) -> None:
+    await stream.create()
     await stream.write(1)
-    await stream.work_until(1)
+    await stream.consume(1)
 
     async with stream.app(None) as app, running_worker(app):
         await app.topics[stream.name].publish(Invoice(number=2, account="ada"))
-        await stream.has_handled(1, 2)
+        await stream.assert_handled(1, 2)
 
 
-# --- reading ---------------------------------------------------------------------------------------------------------
+# --- Consuming ------------------------------------------------------------------------------------------------------
 
 
 async def test_a_group_gets_and_counts_only_its_routes(stream: Stream) -> None:
-    await stream.make(">")
+    await stream.create(">")
     for number, subject in enumerate(["a.1", "b", "c", "a.2", "b"]):
         await stream.write(number, to=subject)
 
@@ -212,102 +222,108 @@ async def test_a_group_gets_and_counts_only_its_routes(stream: Stream) -> None:
             await eventually(lambda: len(stream.seen) == 3)
         after = ((await app.status()).groups or ())[0]
 
-    assert sorted(one.body for one in stream.seen) == [body_of(0), body_of(2), body_of(3)]
+    assert sorted(message.body for message in stream.seen) == [body_of(0), body_of(2), body_of(3)]
     assert (before.topic, before.unfinished, before.oldest_seconds is None) == (stream.name, 3, False)
     assert (after.unfinished, after.oldest_seconds) == (0, None)
 
 
 async def test_a_group_that_starts_at_the_latest_gets_only_later_messages(stream: Stream) -> None:
-    await stream.make()
+    await stream.create()
     await stream.write(1)
     async with stream.app(groups=[GroupSpec("g", "latest")]) as app, running_worker(app):
         await stream.write(2)
-        await stream.has_handled(2)
+        await stream.assert_handled(2)
 
 
-async def test_a_plain_message_has_its_subject_as_key_its_place_as_id_and_all_its_headers(stream: Stream) -> None:
-    await stream.make()
+async def test_a_plain_message_has_its_subject_as_key_its_position_as_id_and_all_its_headers(stream: Stream) -> None:
+    await stream.create()
     await stream.write(1, headers=(headers := {"Note": "50%25 ü", "ce-onlygroup": "other", "reliamq-retry": "["}))
-    await stream.work_until(1)
+    await stream.consume(1)
 
-    (message,), stored = stream.seen, await stream.streams.get_msg(stream.name, 1)
+    (message,) = stream.seen
+    stored = await stream.streams.get_msg(stream.name, 1)
     assert (message.key, message.headers) == (f"{stream.name}.ada".encode(), headers)
     assert stored.time is not None
     assert message.time.timestamp() == pytest.approx(stored.time.timestamp(), abs=0.001)
     assert re.fullmatch(r"1-\d{19}", message.id)
 
 
-async def test_a_binary_event_is_read_in_any_case_and_its_extensions_become_headers(stream: Stream) -> None:
-    await stream.make()
+async def test_cloudevents_headers_are_case_insensitive_and_extensions_become_headers(stream: Stream) -> None:
+    await stream.create()
     event = {"Ce-Id": "1", "CE-type": "Invoice", "ce-source": "/caf%C3%A9", "ce-partitionkey": "k", "ce-tenant": "t"}
     await stream.write(1, headers={**event, "ce-specversion": "1.0", "note": "n"})
     async with stream.app(CloudEvents()) as app, running_worker(app):
-        await stream.has_handled(1)
+        await stream.assert_handled(1)
 
-    assert [(one.id, one.key, one.headers) for one in stream.seen] == [("/café 1", b"k", {"tenant": "t", "note": "n"})]
+    assert [(message.id, message.key, message.headers) for message in stream.seen] == [
+        ("/café 1", b"k", {"tenant": "t", "note": "n"})
+    ]
 
 
-async def test_a_stream_that_was_made_again_is_read_from_its_start_with_new_ids(
+async def test_a_recreated_stream_is_read_from_its_start_with_new_ids(
     stream: Stream, caplog: pytest.LogCaptureFixture
 ) -> None:
-    await stream.make()
+    await stream.create()
     await stream.write(1, 2)
-    await stream.work_until(1, 2)
+    await stream.consume(1, 2)
     await stream.streams.delete_stream(stream.name)
-    await stream.make()
+    await stream.create()
     await stream.write(3, 4, 5)
 
-    await stream.work_until(1, 2, 3, 4, 5)
+    await stream.consume(1, 2, 3, 4, 5)
     assert losses_in(caplog) == ["was recreated"]
 
 
 @pytest.mark.soak
-async def test_a_running_worker_follows_a_stream_that_is_made_again(
-    stream: Stream, caplog: pytest.LogCaptureFixture
-) -> None:
-    await stream.make()
+async def test_a_running_worker_follows_a_recreated_stream(stream: Stream, caplog: pytest.LogCaptureFixture) -> None:
+    await stream.create()
     async with stream.app() as app, running_worker(app):
         await stream.write(1, 2)
-        await stream.has_handled(1, 2)
+        await stream.assert_handled(1, 2)
         await stream.streams.delete_stream(stream.name)
-        await stream.make()
+        await stream.create()
         await stream.write(3, 4, 5)
-        await stream.has_handled(1, 2, 3, 4, 5)
+        await stream.assert_handled(1, 2, 3, 4, 5)
     assert losses_in(caplog) == ["was recreated"]
 
 
 @pytest.mark.parametrize(
-    ("limit", "routes", "left"),
+    ("limit", "routes", "remaining"),
     [({"max_msgs": 2}, [], (3, 4)), ({"max_msgs": 2}, ["*.*"], (3, 4)), ({"max_msgs_per_subject": 1}, [], (1, 4))],
 )
 async def test_messages_that_a_limit_removed_unread_are_logged(
-    stream: Stream, limit: dict[str, Any], routes: list[str], left: tuple[int, ...], caplog: pytest.LogCaptureFixture
+    stream: Stream,
+    limit: dict[str, Any],
+    routes: list[str],
+    remaining: tuple[int, ...],
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
-    await stream.make(**limit)
+    await stream.create(**limit)
     async with stream.app(Plain(routes=routes)) as app:
         await stream.write(1, to="bob")
         await stream.write(2, 3, 4)
         async with running_worker(app):
             await eventually(lambda: len(stream.seen) == 2)
 
-    assert sorted(one.body for one in stream.seen) == [body_of(number) for number in left]
+    assert sorted(message.body for message in stream.seen) == [body_of(number) for number in remaining]
     assert losses_in(caplog) == ["has removed 2 messages after sequence 0"]
 
 
-async def test_what_was_removed_before_a_group_began_or_after_it_read_is_no_loss(
+@pytest.mark.full
+async def test_messages_removed_before_a_group_started_or_after_it_read_them_are_not_reported_as_lost(
     stream: Stream, caplog: pytest.LogCaptureFixture
 ) -> None:
-    await stream.make(max_msgs=1)
+    await stream.create(max_msgs=1)
     await stream.write(1, 2)
-    await stream.work_until(2)
+    await stream.consume(2)
     await stream.write(3)
-    await stream.work_until(2, 3)
+    await stream.consume(2, 3)
 
     assert losses_in(caplog) == []
 
 
 async def with_stream(url: str, name: str, call: Any) -> Any:
-    """What a call on a new ``ExternalStream`` returns."""
+    """Call a function with a new `ExternalStream`, and return its result."""
     connection = Connection(settings := read_settings(url, {}))
     try:
         return await call(ExternalStream(connection, settings, name, Foreign(lambda message: message)))
@@ -316,42 +332,49 @@ async def with_stream(url: str, name: str, call: Any) -> Any:
 
 
 async def test_a_stream_that_ends_before_the_progress_of_a_group_is_an_error(stream: Stream, server: OwnNats) -> None:
-    await stream.make()
-    start = await with_stream(server.url, stream.name, lambda one: one.join(reads=True))
+    await stream.create()
+    start = await with_stream(server.url, stream.name, lambda external: external.join(reads=True))
 
     with pytest.raises(BrokerUnavailable, match=r"ends before a group's progress.*the group resumes"):
-        await with_stream(server.url, stream.name, lambda one: one.read(start + 5))
+        await with_stream(server.url, stream.name, lambda external: external.read(start + 5))
 
 
 @pytest.mark.soak
-async def test_positions_outlast_restarts_of_the_server_and_changes_of_the_stream(tmp_path: Path) -> None:
+async def test_positions_survive_server_restarts_and_stream_updates(tmp_path: Path) -> None:
     starts = set[int]()
     with run_nats(tmp_path) as server:
-        for turn in range(3):
+        for restart in range(3):
             async with await plain_client.connect(f"127.0.0.1:{server.port}") as client:
-                change = client.jetstream().update_stream if turn else client.jetstream().add_stream
-                await change(name="s", subjects=["s"], description=str(turn))
-            starts.add(await with_stream(server.url, "s", lambda one: one.join(reads=True)))
+                change = client.jetstream().update_stream if restart else client.jetstream().add_stream
+                await change(name="s", subjects=["s"], description=str(restart))
+            starts.add(await with_stream(server.url, "s", lambda external: external.join(reads=True)))
             server.process.stop()
             server.start()
     assert len(starts) == 1
 
 
 @pytest.mark.soak
-async def test_positions_outlast_a_change_of_the_leader(nats: NatsCluster, topic: str) -> None:
-    starts, leaders = set[int](), set[object]()
+@pytest.mark.xdist_group("nats")
+async def test_positions_survive_a_leader_change(nats: NatsCluster, topic: str) -> None:
+    starts = set[int]()
+    leaders = set[object]()
     async with open_owner(nats, topic) as owner, await plain_client.connect(nats.url.partition(",")[0]) as client:
-        while len(leaders) < 2:
-            with suppress(TimeoutError, BrokerUnavailable):  # nobody answers a question that comes during the election
+
+        async def has_seen_two_leaders() -> bool:
+            with suppress(TimeoutError, BrokerUnavailable):  # a request during the election gets no reply
                 await client.request(f"$JS.API.STREAM.LEADER.STEPDOWN.{topic}", timeout=5)
             with suppress(TimeoutError, BrokerUnavailable):
                 if (cluster := (await owner.streams.stream_info(topic)).cluster) and cluster.leader:
-                    starts.add(await with_stream(nats.url, topic, lambda one: one.join(reads=True)))
+                    starts.add(await with_stream(nats.url, topic, lambda external: external.join(reads=True)))
                     leaders.add(cluster.leader)
+            return len(leaders) >= 2
+
+        await eventually(has_seen_two_leaders)
+
     assert len(starts) == 1
 
 
-# --- publishing ------------------------------------------------------------------------------------------------------
+# --- Publishing -----------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -363,10 +386,10 @@ async def test_positions_outlast_a_change_of_the_leader(nats: NatsCluster, topic
         (["a", "*.b"], b"ada", "x.b", "x.b"),
     ],
 )
-async def test_a_message_goes_to_the_subject_that_it_names_or_that_its_key_completes(
+async def test_the_subject_comes_from_a_header_or_from_the_key(
     stream: Stream, subjects: list[str], key: bytes, named: str | None, chosen: str
 ) -> None:
-    await stream.make(*subjects)
+    await stream.create(*subjects)
     outcome = await stream.send(key, {"subject": f"{stream.name}.{named}"} if named else {})
 
     stored = await stream.streams.get_msg(stream.name, 1)
@@ -374,7 +397,7 @@ async def test_a_message_goes_to_the_subject_that_it_names_or_that_its_key_compl
 
 
 @pytest.mark.parametrize(
-    ("subjects", "key", "headers", "words"),
+    ("subjects", "key", "headers", "expected"),
     [
         (["a", "b"], b"a", {}, "its subject is ambiguous"),
         (["*.b"], b"a", {}, "header 'subject'"),
@@ -387,13 +410,13 @@ async def test_a_message_goes_to_the_subject_that_it_names_or_that_its_key_compl
     ids=lambda value: ascii(value)[:20],
 )
 async def test_a_message_without_a_subject_or_with_a_wrong_header_is_rejected_with_the_reason(
-    stream: Stream, subjects: list[str], key: bytes | None, headers: dict[str, str], words: str
+    stream: Stream, subjects: list[str], key: bytes | None, headers: dict[str, str], expected: str
 ) -> None:
-    await stream.make(*subjects)
+    await stream.create(*subjects)
     outcome = await stream.send(key, headers)
 
     assert isinstance(outcome, Rejection)
-    assert (outcome.reason, words in outcome.detail) == (RejectionReason.INVALID, True)
+    assert (outcome.reason, expected in outcome.detail) == (RejectionReason.INVALID, True)
     assert (await stream.streams.stream_info(stream.name)).state.messages == 0
 
 
@@ -407,28 +430,28 @@ async def test_a_message_without_a_subject_or_with_a_wrong_header_is_rejected_wi
         ({"max_bytes": 100, "discard": "new"}, 200, RejectionReason.STORAGE_FULL),
     ],
 )
-async def test_what_a_stream_cannot_take_is_rejected(
+async def test_a_message_that_the_stream_cannot_store_is_rejected(
     stream: Stream, config: dict[str, Any] | None, size: int, reason: RejectionReason
 ) -> None:
     if config is not None:
-        await stream.make(**config)
+        await stream.create(**config)
     outcome = await stream.send(b"ada", {"note": "n"}, bytes(size))
 
     assert isinstance(outcome, Rejection)
     assert outcome.reason is reason
 
 
-@pytest.mark.parametrize("answer", [b"", b"thanks", b'{"stream":"another","seq":1}'])
-async def test_the_answer_of_another_subscriber_confirms_nothing(
-    stream: Stream, answer: bytes, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("reply", [b"", b"thanks", b'{"stream":"another","seq":1}'])
+async def test_a_reply_from_another_subscriber_is_not_a_confirmation(
+    stream: Stream, reply: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("reliamq_nats.foreign.CONFIG_CACHE_SECONDS", 1000)
 
     async def respond(message: Msg) -> None:
-        await message.respond(answer)
+        await message.respond(reply)
 
-    await stream.make()
-    invoices = (app := Reliamq(stream.settings)).topic(stream.name, Invoice, key=lambda _: "k", foreign=Plain())
+    await stream.create()
+    invoices = (app := Reliamq(stream.settings)).topic(stream.name, Invoice, key=lambda _: "k", external=Plain())
     messages = [invoices.message(Invoice(number=1, account="ada"))]
     async with with_external_topics(app.backend, [invoices]).publisher() as publisher:
         await publisher.send(messages, deadline=float("inf"))
@@ -439,50 +462,55 @@ async def test_the_answer_of_another_subscriber_confirms_nothing(
     assert isinstance(outcome, InDoubt)
 
 
-# --- the page --------------------------------------------------------------------------------------------------------
+# --- Documentation and edge cases -----------------------------------------------------------------------------------
 
 
-async def test_the_plain_client_and_the_rights_on_the_page_work_with_an_application(tmp_path: Path) -> None:
+@pytest.mark.full
+async def test_the_documented_client_and_permissions_work_with_an_application(tmp_path: Path) -> None:
     names: dict[str, Any] = {}
     exec(titled("brokers/nats.md", "plain_nats.py"), names)  # noqa: S102  # the manual's own example
-    (rights,) = re.findall(r"permissions: \{.*?\n\}", (DOCS / "brokers/nats.md").read_text(), re.DOTALL)
-    rights = rights.replace('"reliamq.>"', '"reliamq.>", "invoice.*"')
-    users = f"{{ user: page, password: p, {rights} }}, {{ user: owner, password: p }}"
+    (permissions,) = re.findall(r"permissions: \{.*?\n\}", (DOCS / "brokers/nats.md").read_text(), re.DOTALL)
+    permissions = permissions.replace('"reliamq.>"', '"reliamq.>", "invoice.*"')
+    users = f"{{ user: documented, password: p, {permissions} }}, {{ user: owner, password: p }}"
     with run_nats(tmp_path, f"authorization {{ users: [{users}] }}") as server:
         url = f"nats://owner:p@127.0.0.1:{server.port}"
         async with await plain_client.connect(url) as client:
-            stream = Stream(client, server.url.replace("://", "://page:p@"), "invoices", tmp_path)
+            stream = Stream(client, server.url.replace("://", "://documented:p@"), "invoices", tmp_path)
             await stream.streams.add_stream(name="invoices", subjects=["invoice.*"])
             assert isinstance(await stream.send(b"bob", {}, body_of(2)), Confirmation)
 
-        got = await names["write_and_read"](url)
+        received = await names["write_and_read"](url)
         async with stream.app() as app:
             assert ((await app.status()).groups or ())[0].unfinished == 2
             async with running_worker(app):
                 await eventually(lambda: len(stream.seen) == 2)
 
-    assert got == [("invoice.bob", body_of(2)), ("invoice.ada", b'{"number": 1, "account": "ada"}')]
-    assert {one.body for one in stream.seen} == {body for _, body in got}
+    assert received == [("invoice.bob", body_of(2)), ("invoice.ada", b'{"number": 1, "account": "ada"}')]
+    assert {message.body for message in stream.seen} == {body for _, body in received}
 
 
-def test_a_server_that_may_change_the_time_of_a_streams_creation_is_a_risk() -> None:
+def test_a_server_version_that_may_change_the_creation_time_of_a_stream_is_a_risk() -> None:
     def risks(version: tuple[int, int]) -> list[str]:
         found = audit_external_stream("invoices", {"config": {}}, 2**20, version)
-        return [f"{one.setting} {one.found}" for one in found if one.severity is Severity.RISKS]
+        return [f"{finding.setting} {finding.found}" for finding in found if finding.severity is Severity.RISKS]
 
     assert (risks((2, 14)), risks((2, 15))) == (["server version 2.14"], [])
 
 
-async def test_a_subject_that_is_no_utf8_stops_no_worker(nats: NatsCluster) -> None:
+@pytest.mark.xdist_group("nats")
+@pytest.mark.full
+async def test_a_subject_with_invalid_utf8_does_not_stop_the_worker(nats: NatsCluster) -> None:
     """C11"""
-    app, seen, topic = Reliamq(Settings(broker=nats.url)), list[bytes | None](), f"test-{uuid.uuid4()}"
+    app = Reliamq(Settings(broker=nats.url, backends={"nats": nats.options}))
+    seen = list[bytes | None]()
+    topic = f"test-{uuid.uuid4()}"
 
-    @app.handler(app.topic(topic, Invoice, foreign=Plain()), group="g", effects="repeatable")
-    async def note(invoice: Invoice, delivery: Delivery) -> None:
+    @app.handler(app.topic(topic, Invoice, external=Plain()), group="g", effects="repeatable")
+    async def record_key(invoice: Invoice, delivery: Delivery) -> None:
         seen.append(delivery.message.key)
 
     async with open_owner(nats, topic) as owner, app, running_worker(app):
         body = b'{"number": 1, "account": "ada"}'
         await owner.streams._nc._send_command(b"PUB %b.Zo\xeb %d\r\n%b\r\n" % (topic.encode(), len(body), body))
         await owner.streams._nc.flush()
-        await eventually(lambda: seen == [topic.encode() + rb".Zo\xeb"], 20)
+        await eventually(lambda: seen == [topic.encode() + rb".Zo\xeb"])
