@@ -71,7 +71,7 @@ BAD_MODULES = {
 }
 
 
-@pytest.mark.parametrize("fault", BAD_MODULES)
+@pytest.mark.parametrize("problem", BAD_MODULES)
 def test_an_import_error_is_one_line_with_its_location_in_user_code(run: Run, folder: Path, problem: str) -> None:
     source, expected = BAD_MODULES[problem]
     (folder / "bad.py").write_text(source)
@@ -118,6 +118,7 @@ def test_commands_that_need_a_shared_broker_refuse_an_in_memory_broker(run: Run,
     assert "in the memory of one process" in done.stderr
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("arguments", "expected"),
     [
@@ -204,6 +205,7 @@ def test_bad_settings_name_the_file_or_the_field(run: Run, folder: Path, text: s
     assert "Traceback" not in done.stderr
 
 
+@pytest.mark.full
 def test_dead_letters_are_listed_shown_replayed_and_dropped(run: Run, folder: Path) -> None:
     (folder / "orders.ndjson").write_text('{"number": 1, "account": "broken"}\n{"number": 2, "account": "broken"}\n')
     assert run("publish", "orders", "--app", "orders:app", "--file", "orders.ndjson").returncode == 0

@@ -56,6 +56,15 @@ def test_dead_letters_of_other_applications_are_skipped_unless_selected(run: Run
     assert remaining(run, "--topic", "mails") == ["2"]
 
 
+@pytest.mark.usefixtures("initialized")
+def test_a_replayed_dead_letter_leaves_the_queue(run: Run, dead_ids: list[str]) -> None:
+    assert run("dead-letters", "replay", "orders:app", "0").stdout == "1 replayed\n"
+
+    listed = run("dead-letters", "list", "orders:app").stdout.splitlines()
+    assert [line.split("\t")[0] for line in listed] == ["3"]
+
+
+@pytest.mark.full
 def test_an_id_selects_only_dead_letters_of_the_application(run: Run, dead_ids: list[str]) -> None:
     refused = run("dead-letters", "drop", "0", "1", "--app", "orders:app")
     named = run("dead-letters", "drop", "1", "--app", "orders:app", "--group", "other group")
@@ -67,7 +76,7 @@ def test_an_id_selects_only_dead_letters_of_the_application(run: Run, dead_ids: 
 
 @pytest.mark.full
 @pytest.mark.parametrize(
-    ("arguments", "answer", "code", "still_there"),
+    ("arguments", "answer", "code", "expected_ids"),
     [
         (["drop", "--all"], b"n\n", 1, ["0", "3"]),
         (["drop", "0"], b"y\n", 0, ["3"]),

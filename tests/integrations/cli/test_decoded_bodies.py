@@ -45,6 +45,7 @@ async def fail_and_add(app: Reliamq) -> None:
         await eventually(dead_letters.list)
 
 
+@pytest.mark.full
 def test_show_decodes_only_with_reveal_and_explains_an_unavailable_store(
     run: Run, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

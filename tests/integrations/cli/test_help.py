@@ -14,6 +14,7 @@ from tests.support.timeouts import TIMEOUT_SECONDS
 HEAVY = ("sqlalchemy", "pydantic", "rich", "anyio", "reliamq.app")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("arguments", [["--version"], ["--help"], ["run", "--help"]])
 def test_version_and_help_load_nothing_heavy(arguments: list[str]) -> None:
     program = (
@@ -38,6 +39,7 @@ def test_every_command_is_listed_with_its_summary(run: Run) -> None:
         assert summary in " ".join(listing.split())
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("name", COMMANDS)
 def test_every_command_has_its_own_help(run: Run, name: str) -> None:
     done = run(name, "--help")

@@ -88,6 +88,7 @@ def test_the_tree_has_a_branch_for_each_caused_message(run: Run, folder: Path) -
     ]
 
 
+@pytest.mark.full
 def test_user_text_is_escaped_and_no_body_is_shown(run: Run, folder: Path) -> None:
     add_orders(folder, "a\x1b[2J\nb", {"correlationid": "\x1b]0;title\x07", "causationid": "x\n└─ forged"})
 
@@ -100,6 +101,7 @@ def test_user_text_is_escaped_and_no_body_is_shown(run: Run, folder: Path) -> No
     assert [text for text in ("\x1b", "987654321") if text in tree + as_json] == []
 
 
+@pytest.mark.full
 def test_an_empty_or_truncated_result_is_explained(run: Run, folder: Path) -> None:
     add_orders(folder, "ada", {}, {})
 

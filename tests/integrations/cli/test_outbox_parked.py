@@ -108,6 +108,7 @@ def test_nothing_is_purged_without_confirmation_or_with_an_unknown_id(run: Run, 
     assert counts(run) == (1, 3)
 
 
+@pytest.mark.full
 def test_an_id_selects_its_rows_in_all_topics(run: Run, parked: list[str], folder: Path) -> None:
     anyio.run(_park_another, f"sqlite:///{folder}/database.db", parked[0])
 
@@ -117,6 +118,7 @@ def test_an_id_selects_its_rows_in_all_topics(run: Run, parked: list[str], folde
     assert counts(run) == (1, 2)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("command", [["purge", "--yes"], ["requeue"]])
 def test_all_selects_only_the_topics_of_the_application(
     run: Run, parked: list[str], folder: Path, command: list[str]
@@ -130,6 +132,7 @@ def test_all_selects_only_the_topics_of_the_application(
     assert json.loads(run("outbox", "show", parked[0], *APP).stdout)["topic"] == "mails"
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("change", [("max_message_bytes=1000", "sensitive=True"), ('"orders"', '"renamed"')])
 def test_the_body_of_a_sensitive_or_unknown_topic_is_shown_only_on_request(
     run: Run, parked: list[str], folder: Path, change: tuple[str, str]

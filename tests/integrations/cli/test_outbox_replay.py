@@ -102,6 +102,7 @@ def test_a_replay_needs_confirmation(run: Run, sent: Sent) -> None:
     assert (status(run)["waiting"], status(run)["kept"]) == (1, 0)
 
 
+@pytest.mark.full
 def test_since_until_and_topic_select_the_rows(run: Run, sent: Sent) -> None:
     sent(orders, 5, 3, 1)
     sent(letters, 3)
@@ -125,6 +126,7 @@ def test_the_status_has_the_count_and_the_age_of_retained_rows(run: Run, sent: S
     assert round((datetime.now(UTC) - since).total_seconds() / 3600, 1) == 3.0
 
 
+@pytest.mark.full
 def test_a_range_that_starts_before_the_retention_period_gives_a_warning(run: Run, sent: Sent) -> None:
     sent(orders, 20, 1)
 
@@ -135,10 +137,11 @@ def test_a_range_that_starts_before_the_retention_period_gives_a_warning(run: Ru
     assert expired.startswith("reliamq: rows sent before ")
     assert expired.endswith("have expired (outbox.keep)")
     assert oldest.startswith("reliamq: the oldest retained row was sent at ")
-    times = map(datetime.fromisoformat, re.findall(r"\d{4}-\S+Z", done.stderr))
+    times = map(datetime.fromisoformat, re.findall(r"\d{4}-\S+[\dZ]", done.stderr))
     assert [round((datetime.now(UTC) - time) / timedelta(hours=1)) for time in times] == [24, 20]
 
 
+@pytest.mark.full
 def test_an_empty_range_needs_no_confirmation(run: Run, sent: Sent) -> None:
     sent(orders)  # creates the tables
     empty = run("outbox", "replay", "--since", "2h", "--app", "orders:app")
@@ -149,6 +152,7 @@ def test_an_empty_range_needs_no_confirmation(run: Run, sent: Sent) -> None:
     assert (outside.returncode, outside.stdout, outside.stderr) == (0, "0 replayed\n", "")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("arguments", "expected"),
     [
@@ -185,6 +189,7 @@ def test_without_retention_the_error_names_the_setting(run: Run, sent: Sent, fol
     assert "sent rows are not kept, so there is nothing to replay; set outbox.keep" in done.stderr
 
 
+@pytest.mark.full
 def test_a_missing_table_is_reported_until_the_application_has_started(run: Run, folder: Path) -> None:
     async def create_old_tables() -> None:
         async with open_engine(f"sqlite:///{folder}/database.db") as engine:

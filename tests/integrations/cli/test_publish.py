@@ -37,8 +37,9 @@ def stored(folder: Path) -> list[int]:
     return anyio.run(read)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
-    ("content", "form", "command"),
+    ("content", "file_format", "command"),
     [
         (gzip.compress(LINES.encode(), mtime=0), "gzip", "gunzip -c file"),
         (LINES.encode("utf-16"), "UTF-16 text", "iconv -f UTF-16 -t UTF-8 file"),

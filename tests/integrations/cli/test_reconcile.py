@@ -70,6 +70,7 @@ def test_every_id_is_listed_and_stays_text(shop: Service, tmp_path: Path, monkey
     assert '  missing: b\\x1b[31m"\\n\n' in reconcile().out
 
 
+@pytest.mark.full
 def test_a_terminal_user_must_confirm_a_repair(shop: Service, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(terminal, "sys", SimpleNamespace(stdin=SimpleNamespace(isatty=lambda: True)))
 
@@ -81,6 +82,7 @@ def test_a_terminal_user_must_confirm_a_repair(shop: Service, monkeypatch: pytes
     assert (confirmed.code, json.loads(confirmed.out)["repaired"]) == (0, 2)
 
 
+@pytest.mark.full
 def test_an_unreadable_broker_and_invalid_arguments_exit_with_2(shop: Service) -> None:
     shop.wipe()
     shop.broker_file.write_text("no database" * 100)

@@ -101,6 +101,7 @@ def test_the_command_line_overrides_the_setting(run: Run, folder: Path, line: st
     assert "there is no module 'given'" in run(*line.split()).stderr
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("dead_letters")
 @pytest.mark.parametrize(
     ("setting", "arguments", "dropped"),
@@ -124,6 +125,7 @@ def test_ids_may_contain_a_colon(
     assert remaining(run) == set(IDS) - dropped
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("dead_letters")
 @pytest.mark.parametrize(
     ("arguments", "error"),

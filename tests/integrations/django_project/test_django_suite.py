@@ -15,9 +15,23 @@ DATABASES["orders"].setdefault("OPTIONS", {}).update(sslmode="disable", server_s
 DATABASE_ROUTERS = ["testapp.router.Router"]
 RELIAMQ |= {"alias": "orders", "tables": {"prefix": "mq_", "schema": "Mess-ages"}}
 """
+MAIN_PATHS = [
+    "commits_or_rolls_back_with_its_transaction",
+    "outside_of_a_transaction_is_refused",
+    "a_duplicate_delivery_has_no_effect",
+    "that_the_update_missed",
+    "a_failure_undoes_the_effect",
+    "cannot_end_its_transaction",
+    "a_commit_in_doubt",
+    "a_parked_row_is_requeued",
+    "replayed_only_to_its_group",
+    "only_the_deployment_checks",
+    "commands_get_the_application",
+]
+"""Each string is part of the name of one test that `make test` runs."""
 
 
-@matrix("installed-sqlite", full=["newest-sqlite", "installed-mysql"])
+@matrix(full=["newest-sqlite", "installed-mysql"])
 def test_guard_connections_admin_checks_and_tasks_work_in_a_project(project: Project) -> None:
     project.configure("DATABASES['default']['ATOMIC_REQUESTS'] = True")
     if project.url.startswith("postgresql"):
@@ -30,9 +44,13 @@ def test_guard_connections_admin_checks_and_tasks_work_in_a_project(project: Pro
 
 
 @pytest.mark.parametrize("project", ["installed-postgresql"], indirect=True)
-def test_the_outbox_and_the_inbox_work_with_concurrent_transactions_on_postgresql(project: Project) -> None:
-    output = project.manage(
-        "test", "--noinput", "testapp", "-k", "OutboxTests", "-k", "update_missed", "-k", "duplicate_delivery"
-    )
+def test_the_main_paths_work_on_postgresql(project: Project) -> None:
+    output = project.manage("test", "--noinput", "testapp", *(f"-k{name}" for name in MAIN_PATHS))
 
-    assert "Ran 7 tests" in output
+    assert f"Ran {len(MAIN_PATHS)} tests" in output
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("project", ["installed-postgresql"], indirect=True)
+def test_the_outbox_works_with_concurrent_transactions_on_postgresql(project: Project) -> None:
+    project.manage("test", "--noinput", "testapp.tests.test_outbox")

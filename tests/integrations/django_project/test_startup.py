@@ -59,6 +59,7 @@ def test_workers_run_the_setup_in_manage_py_and_log_although_existing_loggers_ar
         assert run.stop() == 0
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("project", ["installed-postgresql"], indirect=True)
 def test_run_takes_a_topic_and_starts_the_relay(project: Project) -> None:
     place_orders(project, 3, crashes={})

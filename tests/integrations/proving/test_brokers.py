@@ -62,6 +62,7 @@ def test_no_broker_is_killed_before_the_previous_one_has_recovered(tmp_path: Pat
     assert {name for _, name in killer.kills} == {"one", "two"}
 
 
+@pytest.mark.full
 def test_the_seed_determines_which_brokers_are_killed(tmp_path: Path) -> None:
     chosen = []
     for _ in range(2):

@@ -9,6 +9,7 @@ import pytest
 from reliamq import Reliamq, Settings, Tenant
 from tests.integrations.saga_operations.shop import create_app
 from tests.support import databases
+from tests.support.tiers import full
 
 
 @pytest.fixture
@@ -17,7 +18,7 @@ def settings(tmp_path: Path) -> Settings:
     return Settings(**urls, relay={"poll": "20ms"}, outbox={"keep": "1d"})
 
 
-@pytest.fixture(params=["sqlite", "psycopg", databases.MYSQL, pytest.param("asyncpg", marks=pytest.mark.soak)])
+@pytest.fixture(params=["sqlite", *full("psycopg"), databases.MYSQL, pytest.param("asyncpg", marks=pytest.mark.soak)])
 def app(request: pytest.FixtureRequest, settings: Settings, tmp_path: Path) -> Reliamq:
     url = databases.database_url(request, request.param, tmp_path)
     return create_app(Settings(broker=settings.broker, database=url, relay=settings.relay, tables={"prefix": "mq_"}))

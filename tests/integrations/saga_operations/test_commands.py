@@ -8,6 +8,7 @@ from functools import partial
 from pathlib import Path
 
 import anyio
+import pytest
 
 from reliamq import Settings, Tenant
 from tests.integrations.saga_operations.shop import check_out, create_app, row, store
@@ -39,6 +40,7 @@ def test_the_output_matches_the_manual(tmp_path: Path, settings: Settings) -> No
     assert re.findall(r"Z  (\w+)", last_step) == ["completed"]
 
 
+@pytest.mark.full
 def test_sensitive_state_needs_reveal_and_cannot_control_the_terminal(tmp_path: Path, settings: Settings) -> None:
     write_app(tmp_path, settings, "sensitive=True")
     anyio.run(store, create_app(settings), row("1", 1, state='"secret\x1b[2J\u202e"'))
@@ -56,6 +58,7 @@ def test_sensitive_state_needs_reveal_and_cannot_control_the_terminal(tmp_path: 
     assert (unknown.returncode, "no saga 'returns'; it has checkout" in unknown.stderr) == (2, True)
 
 
+@pytest.mark.full
 def test_all_tenants_are_listed_unless_one_is_selected(
     tmp_path: Path, settings: Settings, tenants: list[Tenant], broken_tenant: Tenant
 ) -> None:

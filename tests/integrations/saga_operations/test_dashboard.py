@@ -69,6 +69,7 @@ async def test_the_list_of_topics_omits_the_topic_of_the_timeouts(settings: Sett
     assert [topic["name"] for topic in listed["topics"]] == ["charges", "orders", "payments"]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("tenant", [None, "north"])
 async def test_every_link_works_and_ids_are_escaped(
     settings: Settings, tenants: list[Tenant], tenant: str | None
@@ -106,6 +107,7 @@ async def test_pages_neither_skip_nor_repeat_instances_with_equal_start_times(
     assert (oldest, sorted(others)) == ("z", sorted(ids))
 
 
+@pytest.mark.full
 async def test_tenants_are_merged_and_an_unavailable_tenant_is_reported(
     settings: Settings, tenants: list[Tenant], broken_tenant: Tenant, monkeypatch: pytest.MonkeyPatch
 ) -> None:

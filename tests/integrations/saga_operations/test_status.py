@@ -40,6 +40,7 @@ async def test_the_status_counts_only_open_instances_and_is_empty_before_the_tab
     assert 3599 < checkout.oldest_seconds < 9000
 
 
+@pytest.mark.full
 async def test_the_status_survives_grants_that_predate_the_saga_tables(settings: Settings, postgresql_url: str) -> None:
     await store(create_app(Settings(broker=settings.broker, database=postgresql_url)), row("1", 1))
     await sql(
@@ -81,6 +82,7 @@ async def test_a_broken_tenant_is_reported_and_does_not_hide_the_others(
     assert gauges(names.OPEN_SAGAS) == gauges(names.SAGA_AGE) == {}
 
 
+@pytest.mark.full
 async def test_counts_and_pages_read_the_index_of_open_instances(app: Reliamq) -> None:
     table = saga_tables(app.settings.tables).instance
     queries = SagaQueries(app._registry.sagas.values(), app.settings.tables)

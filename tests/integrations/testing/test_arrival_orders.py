@@ -122,6 +122,7 @@ async def test_each_order_runs_without_and_then_with_duplicates_and_gets_new_fak
     assert recorder.runs == [[1, 2], [2, 1], [1, 1, 2, 2, 1, 1, 2, 2], [2, 2, 1, 1, 2, 2, 1, 1]]
 
 
+@pytest.mark.full
 async def test_orders_that_differ_only_in_equal_steps_run_once() -> None:
     recorder = Recorder()
 
@@ -132,6 +133,7 @@ async def test_orders_that_differ_only_in_equal_steps_run_once() -> None:
     assert recorder.runs == [[1, 1, 2], [1, 2, 1], [2, 1, 1]]
 
 
+@pytest.mark.full
 async def test_an_early_message_waits_for_the_start_and_is_retried_before_the_timeout() -> None:
     shop = Shop()
 
@@ -157,6 +159,7 @@ async def test_an_ignored_late_payment_is_found_and_its_order_is_named() -> None
     assert str(failure.value.__cause__).startswith("the customer has paid")
 
 
+@pytest.mark.full
 async def test_a_failure_report_mentions_the_duplicates() -> None:
     recorder = Recorder()
 
@@ -168,6 +171,7 @@ async def test_a_failure_report_mentions_the_duplicates() -> None:
         await arrival_orders(recorder.app, recorder.steps(1), is_seen_once, setup=recorder.setup)
 
 
+@pytest.mark.full
 async def test_a_dead_letter_fails_the_run() -> None:
     shop = Shop(late="undeclared")
 
@@ -175,6 +179,7 @@ async def test_a_dead_letter_fails_the_run() -> None:
         await arrival_orders(shop.app, shop.steps, nothing)
 
 
+@pytest.mark.full
 async def test_a_dead_letter_of_an_added_application_fails_the_run_unless_it_is_allowed() -> None:
     recorder = Recorder()
     other = Reliamq()
@@ -191,6 +196,7 @@ async def test_a_dead_letter_of_an_added_application_fails_the_run_unless_it_is_
     assert await arrival_orders(recorder.app, recorder.steps(1), nothing, setup=setup, allow_dead_letters=True) == 2
 
 
+@pytest.mark.full
 async def test_pending_timeouts_fire_before_the_invariant_unless_the_final_wait_is_shorter() -> None:
     shop = Shop()
 
@@ -200,6 +206,7 @@ async def test_pending_timeouts_fire_before_the_invariant_unless_the_final_wait_
     assert shop.outcomes == ["cancelled", "open"]
 
 
+@pytest.mark.full
 async def test_timeouts_that_never_end_point_to_the_final_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("reliamq.testing.staging.stage.MAX_CLOCK_STEPS", 3)
     shop = Shop(late="remind")
@@ -208,6 +215,7 @@ async def test_timeouts_that_never_end_point_to_the_final_wait(monkeypatch: pyte
         await arrival_orders(shop.app, shop.steps[:1], nothing)
 
 
+@pytest.mark.full
 async def test_the_messages_belong_to_the_tenant(tmp_path: Path) -> None:
     settings = Settings(database=f"sqlite:///{tmp_path}/main.db")
     shop = Shop(settings=settings, tenants=lambda: [Tenant("acme", database=f"sqlite:///{tmp_path}/acme.db")])
@@ -217,6 +225,7 @@ async def test_the_messages_belong_to_the_tenant(tmp_path: Path) -> None:
     assert shop.outcomes == ["shipped"] * 4
 
 
+@pytest.mark.full
 async def test_a_fake_that_the_runs_share_is_not_blamed_on_an_order() -> None:
     recorder = Recorder()
 

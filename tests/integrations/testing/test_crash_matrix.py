@@ -43,12 +43,13 @@ PAIRS = [
         {"entries": 2},
     ),
 ]
-MARKS = {
-    handlers.calls_out_of_a_transaction: (),
-    handlers.commits_separately: pytest.mark.full,
-    handlers.records_first: pytest.mark.full,
-    handlers.trusts_finally: pytest.mark.full,
+FULL = {
+    handlers.calls_out_of_a_transaction,
+    handlers.commits_separately,
+    handlers.records_first,
+    handlers.trusts_finally,
 }
+"""The handlers for `make test-full`. The others run in `make soak`."""
 
 
 async def matrix_of(handler: Callable, effects: str, expected: dict[str, int], **options: str) -> Sequence[Cut]:
@@ -75,7 +76,7 @@ async def matrix_of(handler: Callable, effects: str, expected: dict[str, int], *
 
 @pytest.mark.parametrize(
     ("faulty", "corrected", "expected"),
-    [pytest.param(*pair, marks=MARKS.get(pair[0][0], pytest.mark.soak)) for pair in PAIRS],
+    [pytest.param(*pair, marks=pytest.mark.full if pair[0][0] in FULL else pytest.mark.soak) for pair in PAIRS],
     ids=[pair[0][0].__name__ for pair in PAIRS],
 )
 async def test_the_harmful_line_is_found_and_the_corrected_handler_passes(
@@ -93,6 +94,7 @@ async def test_the_harmful_line_is_found_and_the_corrected_handler_passes(
     assert sys.getprofile() is None
 
 
+@pytest.mark.full
 async def test_a_crash_is_simulated_at_each_await_each_statement_and_the_end() -> None:
     cuts = await matrix_of(handlers.calls_with_a_key, "transaction", CHARGED | BOOKED)
 
@@ -104,6 +106,7 @@ async def test_the_message_is_redelivered_after_a_crash() -> None:
         await matrix_of(handlers.skips_redeliveries, "repeatable", CHARGED)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("handler", [handlers.charges_in_a_task_group, handlers.translates_every_error])
 async def test_a_crash_is_not_a_failed_attempt_even_if_the_handler_wraps_it(handler: Callable) -> None:
     assert await matrix_of(handler, "repeatable", CHARGED)
@@ -136,6 +139,7 @@ async def test_concurrent_handlers_cause_no_false_positive() -> None:
     assert [cut.after.text for cut, _ in caught.value.culprits] == ["charges.append(order.number)  # harmful"]
 
 
+@pytest.mark.full
 async def test_a_scenario_that_keeps_state_between_runs_is_refused() -> None:
     app = Reliamq(Settings())
     seen = set()

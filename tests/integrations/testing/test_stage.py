@@ -21,6 +21,7 @@ from tests import ROOT
 from tests.core.topics.test_codecs import Scramble
 from tests.integrations.testing.shop import Booked, Mailer, Order, Shop, metadata
 from tests.support.brokers import ON, broker_params
+from tests.support.tiers import full
 from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 
 pytestmark = pytest.mark.anyio
@@ -313,7 +314,7 @@ async def test_the_real_broker_and_database_are_untouched_and_the_settings_are_r
 
 
 @pytest.mark.parametrize(
-    "server", ["postgresql_url", pytest.param("mysql_url", marks=pytest.mark.xdist_group("mysql"))]
+    "server", [*full("postgresql_url"), pytest.param("mysql_url", marks=pytest.mark.xdist_group("mysql"))]
 )
 def test_a_database_server_gets_a_database_for_the_test_which_is_dropped(
     server: str, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch

@@ -16,6 +16,7 @@ from reliamq.database import open_sync_engine
 from reliamq.spi import StoreUnavailable
 from reliamq.testing import Stage, crash_matrix, run
 from tests.integrations.testing.shop import Booked, Order, booked, metadata
+from tests.support.tiers import full
 
 pytestmark = pytest.mark.anyio
 
@@ -53,7 +54,9 @@ def shop(tmp_path: Path) -> TenantShop:
     return TenantShop(tmp_path)
 
 
-@pytest.fixture(params=["sqlite", "postgresql_url", pytest.param("mysql_url", marks=pytest.mark.xdist_group("mysql"))])
+@pytest.fixture(
+    params=["sqlite", *full("postgresql_url"), pytest.param("mysql_url", marks=pytest.mark.xdist_group("mysql"))]
+)
 def server(request: pytest.FixtureRequest) -> str | None:
     return None if request.param == "sqlite" else request.getfixturevalue(request.param)
 
@@ -87,6 +90,7 @@ async def test_each_tenant_gets_fresh_tables_and_the_real_databases_are_untouche
         engine.connect()
 
 
+@pytest.mark.full
 async def test_a_second_run_starts_with_empty_tables(shop: TenantShop) -> None:
     for _ in range(2):
         async with run(shop.app, metadata=metadata) as stage:
@@ -96,6 +100,7 @@ async def test_a_second_run_starts_with_empty_tables(shop: TenantShop) -> None:
             assert await shop.booked("acme") == [1]
 
 
+@pytest.mark.full
 async def test_delayed_messages_and_schedules_of_each_tenant_follow_the_tests_clock(shop: TenantShop) -> None:
     runs: list[tuple[str, str]] = []
 
@@ -116,6 +121,7 @@ async def test_delayed_messages_and_schedules_of_each_tenant_follow_the_tests_cl
     assert sorted(runs) == [("acme", "03:00"), ("bolt", "03:00")]
 
 
+@pytest.mark.full
 async def test_a_tenant_that_is_added_during_the_test_gets_its_own_tables(shop: TenantShop, tmp_path: Path) -> None:
     async with run(shop.app, metadata=metadata) as stage:
         await stage.settled()
@@ -131,6 +137,7 @@ async def test_a_tenant_that_is_added_during_the_test_gets_its_own_tables(shop: 
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.full
 async def test_a_test_can_replace_the_list_of_tenants(shop: TenantShop, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shop.app, "tenants", lambda: [Tenant("main")])
 
@@ -143,6 +150,7 @@ async def test_a_test_can_replace_the_list_of_tenants(shop: TenantShop, monkeypa
             await shop.place("acme", 1)
 
 
+@pytest.mark.full
 async def test_a_function_that_is_replaced_during_the_test_reaches_no_real_database(
     shop: TenantShop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -182,6 +190,7 @@ async def test_an_invalid_list_is_refused_and_the_application_is_restored(shop: 
     assert (shop.app.tenants, shop.app.is_open) == (list_tenants, False)
 
 
+@pytest.mark.full
 async def test_settled_waits_for_a_tenant_database_that_is_slow_to_open(
     shop: TenantShop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -195,6 +204,7 @@ async def test_settled_waits_for_a_tenant_database_that_is_slow_to_open(
         assert not stage.retried
 
 
+@pytest.mark.full
 async def test_the_crash_matrix_works_with_tenants() -> None:
     app = Reliamq(Settings(), tenants=lambda: [Tenant("acme", schema="acme")])
     orders = app.topic("orders", Order)
@@ -212,6 +222,7 @@ async def test_the_crash_matrix_works_with_tenants() -> None:
     assert await crash_matrix(app, scenario, metadata=metadata)
 
 
+@pytest.mark.full
 async def test_a_batch_handler_gets_the_messages_of_one_tenant_at_a_time(shop: TenantShop) -> None:
     batches: list[tuple[str, list[int]]] = []
 

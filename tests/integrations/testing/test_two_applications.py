@@ -11,6 +11,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 
 from reliamq import Backoff, ConfigurationError, DeadLetter, Delivery, Reliamq, Settings, Tenant, outbox
 from reliamq.testing import run
+from tests.support.tiers import full
 
 pytestmark = pytest.mark.anyio
 
@@ -60,7 +61,7 @@ async def place(shop, *numbers):
         outbox.add_all(session, shop.topics["orders"], [Placed(number=number) for number in numbers])
 
 
-@pytest.mark.parametrize("driver", ["first", "added"])
+@pytest.mark.parametrize("driver", ["first", *full("added")])
 async def test_a_message_travels_to_the_other_application_and_back(driver):
     notified = []
     shop = create_shop(notified)
@@ -82,6 +83,7 @@ async def test_a_message_travels_to_the_other_application_and_back(driver):
     assert not fulfillment.is_open
 
 
+@pytest.mark.full
 async def test_failures_belong_to_their_application_and_the_clock_to_both():
     notified = []
     ticks = []
@@ -104,6 +106,7 @@ async def test_failures_belong_to_their_application_and_the_clock_to_both():
         assert stage.now == other.now
 
 
+@pytest.mark.full
 async def test_the_added_application_may_have_tenants():
     notified = []
     shop = create_shop(notified)

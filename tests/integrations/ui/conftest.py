@@ -21,6 +21,7 @@ from reliamq.spi import Confirmation, DeadLetterRecord
 from reliamq.ui import Page
 from tests.support import databases
 from tests.support.installing import system_program
+from tests.support.tiers import full
 from tests.support.timeouts import TIMEOUT_SECONDS
 from tests.support.waiting import eventually
 
@@ -84,7 +85,7 @@ async def shop(tmp_path: Path) -> Shop:
     return shop
 
 
-@pytest.fixture(params=databases.DRIVERS)
+@pytest.fixture(params=["sqlite", *full("psycopg", "asyncpg"), databases.MYSQL])
 def database_url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     return databases.database_url(request, request.param, tmp_path)
 

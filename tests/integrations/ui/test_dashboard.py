@@ -183,6 +183,7 @@ async def test_a_message_is_found_in_the_dead_letter_queue_and_in_the_outbox(
     } == {200}
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("body", "shown"),
     [
@@ -274,6 +275,7 @@ async def test_a_replay_that_the_broker_rejects_fails_with_the_reason_and_loses_
     assert (job["state"], "200" in job["trouble"], await shop.dead_letter_ids()) == ("failed", True, ["order-1"])
 
 
+@pytest.mark.full
 async def test_parked_rows_of_all_tenants_are_requeued_and_dropped(tmp_path: Path) -> None:
     tenants = [Tenant(name, database=f"sqlite:///{tmp_path}/{name}.db") for name in ("north", "south")]
     app = Reliamq(Settings(broker=f"embedded:///{tmp_path}/broker.db"), tenants=lambda: tenants)
@@ -296,6 +298,7 @@ async def test_parked_rows_of_all_tenants_are_requeued_and_dropped(tmp_path: Pat
     assert (dropped["done"], requeued["done"], left["tenant"], left["state"]) == (1, 3, "north", "waiting")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("path", "sent", "status", "expected"),
     [
@@ -322,6 +325,7 @@ async def test_an_invalid_request_is_refused_with_the_reason(
     assert (await dashboard.post(path, content=sent, headers=HTML)).status_code == status
 
 
+@pytest.mark.full
 async def test_every_response_matches_the_valid_openapi_document(shop: Shop, dashboard: httpx.AsyncClient) -> None:
     checkout = Saga("checkout", Order)
 

@@ -31,6 +31,7 @@ async def shown(client: httpx.AsyncClient, message_id: str, *, reveal: bool = Tr
     return {**sighting["message"], "html": page.raise_for_status().text}
 
 
+@pytest.mark.full
 async def test_a_body_is_downloaded_decrypted_and_deserialized_within_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bodies, "MAX_DECODED_BYTES", 10_000)
     monkeypatch.setattr(bodies, "MAX_SHOWN_BYTES", 5000)

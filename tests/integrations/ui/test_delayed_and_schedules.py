@@ -56,6 +56,7 @@ async def test_delayed_messages_come_in_pages_by_due_time_without_their_bodies(
     assert "secret" not in html
 
 
+@pytest.mark.full
 async def test_the_pages_of_tenants_with_equal_due_times_neither_skip_nor_repeat_a_message(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -79,6 +80,7 @@ async def test_the_pages_of_tenants_with_equal_due_times_neither_skip_nor_repeat
     assert "tenant 'east' cannot be read" in error
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("start", ["x", "nan:1:", "1:1", f"1:{10**19}:"])
 async def test_an_invalid_cursor_is_refused(dashboard: httpx.AsyncClient, start: str) -> None:
     assert (await dashboard.get("/delayed", params={"start": start})).status_code == 400

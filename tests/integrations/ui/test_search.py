@@ -54,11 +54,13 @@ async def test_an_empty_or_huge_query_is_refused(dashboard: httpx.AsyncClient, q
     assert (await dashboard.get("/search", params={"q": query})).status_code == 400
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("query", [" ", "\0", "%", "a\nb", "x" * 1000], ids=range(5))
 async def test_an_unusual_query_causes_no_server_error(dashboard: httpx.AsyncClient, query: str) -> None:
     assert (await dashboard.get("/search", params={"q": query}, headers=HTML)).status_code in (200, 400)
 
 
+@pytest.mark.full
 async def test_the_page_of_a_tenants_message_has_its_dead_letter_and_nothing_of_other_tenants(tmp_path: Path) -> None:
     shop = Shop(tmp_path)
     tenants = [Tenant(name, database=f"sqlite:///{tmp_path}/{name}.db") for name in ("north", "south")]

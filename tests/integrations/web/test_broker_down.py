@@ -16,6 +16,7 @@ from reliamq.settings import load_settings
 from reliamq.spi import BrokerUnavailable, DurabilityError, StoreUnavailable
 from tests.core.brokers.conftest import ProxiedRedis, remote as remote
 from tests.integrations.web.shops import ORDERS, Placed, Shop, make_shop
+from tests.support.tiers import full
 from tests.support.timeouts import TIMEOUT_SECONDS
 from tests.support.waiting import eventually
 
@@ -42,6 +43,7 @@ async def create_orders(app: Reliamq) -> None:
         await session.run_sync(lambda plain: ORDERS.create(plain.connection()))
 
 
+@pytest.mark.parametrize("framework", ["fastapi", *full("litestar", "starlette")])
 async def test_orders_are_accepted_during_an_outage_and_handled_after_it(
     framework: str, remote: ProxiedRedis, tmp_path: Path
 ) -> None:
@@ -110,7 +112,9 @@ async def test_nothing_is_sent_to_a_broker_that_comes_back_and_fails_the_audit(
 
 
 async def test_a_reachable_broker_that_fails_the_audit_stops_the_start(remote: ProxiedRedis, tmp_path: Path) -> None:
-    api = make_shop("fastapi", application(remote, tmp_path, durability="replicated", start_deadline=TIMEOUT_SECONDS)).api
+    api = make_shop(
+        "fastapi", application(remote, tmp_path, durability="replicated", start_deadline=TIMEOUT_SECONDS)
+    ).api
     with Redis(host="127.0.0.1", port=remote.server.port) as client:
         client.config_set("maxmemory-policy", "allkeys-lru")
         client.config_set("maxmemory", "1gb")

@@ -22,6 +22,7 @@ def current_user(session: reliamq.fastapi.SyncSession) -> int:
     return int(session.execute(text("SELECT 1")).scalar_one())
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("driver", ["sqlite", "psycopg"])
 async def test_a_burst_of_synchronous_requests_does_not_deadlock(
     request: pytest.FixtureRequest, tmp_path: Path, driver: str
@@ -41,6 +42,7 @@ async def test_a_burst_of_synchronous_requests_does_not_deadlock(
     assert [response.status_code for response in responses] == [200] * 100
 
 
+@pytest.mark.full
 async def test_the_pool_size_limits_the_connections_of_transactions(postgresql_url: str) -> None:
     app = Reliamq(Settings(broker=f"memory://{uuid.uuid4()}", database=postgresql_url, database_pool_size=20))
     all_connected = asyncio.Barrier(20)

@@ -76,6 +76,7 @@ async def test_a_commit_that_the_database_refuses_is_a_500(framework: str, defer
             assert await stored(deferred_app) == (number, number)
 
 
+@pytest.mark.full
 async def test_a_transaction_that_failed_unnoticed_is_a_500(framework: str, deferred_app: Reliamq) -> None:
     async with make_shop(framework, deferred_app, relay="apart").served() as client:
         assert [(await client.post(f"/{kind}/1/swallow")).status_code for kind in KINDS] == [500, 500]
@@ -94,6 +95,7 @@ async def test_an_exception_rolls_back_and_a_returned_error_commits(framework: s
         assert stage.published(shop.topic) == [Placed(number=2)]
 
 
+@pytest.mark.full
 async def test_each_tenant_has_its_own_transactions(framework: str, tmp_path: Path) -> None:
     tenants = [Tenant("acme", database=f"sqlite:///{tmp_path}/acme.db")]
     app = Reliamq(Settings(broker=f"memory://{uuid.uuid4()}"), tenants=lambda: tenants)
@@ -120,6 +122,7 @@ async def test_each_tenant_has_its_own_transactions(framework: str, tmp_path: Pa
             await stored(app)
 
 
+@pytest.mark.full
 async def test_a_tenants_transaction_is_in_its_schema(postgresql_url: str) -> None:
     with open_sync_engine(postgresql_url) as engine, engine.begin() as connection:
         connection.execute(text("CREATE SCHEMA acme; CREATE TABLE acme.orders (number integer)"))
