@@ -1,10 +1,10 @@
-"""An application on a broker of its own, in memory or in a file, with a database."""
+"""An application with its own embedded broker and SQLite database."""
 
 from __future__ import annotations
 
 import uuid
 from collections.abc import AsyncIterator, Callable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import asynccontextmanager
 from datetime import timedelta
 from pathlib import Path
 
@@ -38,7 +38,7 @@ def settings(broker: str, folder: Path, *, lease: float = 30.0, prefetch: int = 
     )
 
 
-@pytest.fixture(params=[*soak("memory"), "embedded"])  # the same, without a file
+@pytest.fixture(params=[*soak("memory"), "embedded"])  # both use the same code
 def broker(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     return f"memory://{uuid.uuid4()}" if request.param == "memory" else f"embedded:///{tmp_path}/broker.db"
 
@@ -50,12 +50,9 @@ def app(broker: str, tmp_path: Path) -> Reliamq:
 
 @asynccontextmanager
 async def working(app: Reliamq) -> AsyncIterator[Callable[[], None]]:
-    """Run the application's worker; stopped cleanly at the end.  Gives the function that asks it to stop."""
+    """Open the application and run its worker, which stops gracefully at the end. Yield a function that stops it."""
     stop = anyio.Event()
     async with app, anyio.create_task_group() as tasks:
         tasks.start_soon(app.run_worker, stop)
         yield stop.set
         stop.set()
-
-
-Working = Callable[[Reliamq], AbstractAsyncContextManager[Callable[[], None]]]

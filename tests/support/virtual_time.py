@@ -25,6 +25,7 @@ Limits:
 - The clock does not wait for sockets, subprocesses or other threads, such as those of `reliamq.sync` and of credential
   providers.
 - A synchronous handler that blocks stops the clock, unless it waits for a `ThreadEvent`.
+- A loop that never waits for a timer, such as endless immediate redeliveries, nearly stops the clock.
 - `datetime.now()`, and so `Message.time`, stays real.
 - Polling still costs processor time. Skip hours or days with `Stage.advance`.
 """

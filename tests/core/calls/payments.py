@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
-from datetime import timedelta
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
@@ -16,13 +15,12 @@ from sqlalchemy import Column, Integer, MetaData, String, Table, select
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
-from reliamq import Backoff, IdempotencyKey, Reliamq, Settings, Topic, outbox
+from reliamq import IdempotencyKey, Reliamq, Settings, Topic, outbox
 from reliamq.database import open_engine
-from tests.support.timeouts import TIMEOUT_SECONDS
+from tests.support.waiting import eventually
 
 metadata = MetaData()
 receipts = Table("receipts", metadata, Column("number", Integer), Column("reference", String(100)))
-AT_ONCE = Backoff(attempts=20, first=timedelta(milliseconds=1), ceiling=timedelta(milliseconds=1))
 
 
 class Charge(BaseModel):
@@ -70,10 +68,11 @@ class Payments:
             return list(await session.scalars(select(receipts.c.reference).order_by(receipts.c.number)))
 
     async def until_stored(self, count: int) -> list[str]:
-        with anyio.fail_after(TIMEOUT_SECONDS):
-            while len(stored := await self.stored()) < count:
-                await anyio.sleep(0.02)
-        return stored
+        async def has_enough() -> bool:
+            return len(await self.stored()) >= count
+
+        await eventually(has_enough)
+        return await self.stored()
 
     @asynccontextmanager
     async def working(self) -> AsyncIterator[None]:

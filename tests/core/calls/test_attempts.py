@@ -42,6 +42,8 @@ from tests.core.calls.payments import (
     store_in_thread,
 )
 from tests.support.databases import MYSQL
+from tests.support.tiers import full
+from tests.support.timeouts import TIMEOUT_SECONDS
 
 pytestmark = pytest.mark.anyio
 Function = Callable[..., Any]
@@ -52,7 +54,7 @@ def payments() -> Payments:
     return Payments()
 
 
-@pytest.fixture(params=["sqlite", "postgresql", MYSQL])
+@pytest.fixture(params=["sqlite", *full("postgresql"), MYSQL])
 def server(request: pytest.FixtureRequest) -> str | None:
     fixture = {"postgresql": "postgresql_url", "aiomysql": "mysql_url"}.get(request.param)
     return fixture and request.getfixturevalue(fixture)
@@ -69,7 +71,10 @@ async def check_one_call_and_one_commit(payments: Payments, server: str | None) 
         assert (stage.retried, stage.dead_letters) == ([], [])
 
 
-@pytest.mark.parametrize(("call", "handler"), [(charge_card, store_in_thread), (charge_card_in_thread, store)])
+@pytest.mark.parametrize(
+    ("call", "handler"),
+    [(charge_card, store_in_thread), pytest.param(charge_card_in_thread, store, marks=pytest.mark.full)],
+)
 async def test_the_result_is_stored_and_published_and_a_duplicate_makes_no_call(
     payments: Payments, server: str | None, call: Function, handler: Function
 ) -> None:
@@ -78,6 +83,7 @@ async def test_the_result_is_stored_and_published_and_a_duplicate_makes_no_call(
     await check_one_call_and_one_commit(payments, server)
 
 
+@pytest.mark.full
 async def test_a_router_passes_the_call_on(payments: Payments) -> None:
     router = Router(group="payments")
     router.handler(payments.charges, effects="transaction", call=charge_card)(store)
@@ -94,6 +100,7 @@ def store_with_psycopg(charge: Charge, key: IdempotencyKey, _: Receipt, connecti
     connection.execute("INSERT INTO receipts VALUES (%s, %s)", (charge.number, key))
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("handler", [store_with_asyncpg, store_with_psycopg])
 async def test_the_handler_can_take_a_native_connection(
     payments: Payments, postgresql_url: str, handler: Function
@@ -108,7 +115,7 @@ async def test_the_handler_can_take_a_native_connection(
         assert await payments.stored() == payments.provider.keys
 
 
-@pytest.mark.parametrize("handler", [store, store_in_thread])
+@pytest.mark.parametrize("handler", [store, *full(store_in_thread)])
 async def test_no_transaction_and_no_connection_is_held_during_the_call(server: str | None, handler: Function) -> None:
     """Three calls wait for each other, although the pool has one connection. Then each call writes to the inbox."""
     payments = Payments(Settings(database_pool_size=1))
@@ -139,6 +146,7 @@ async def test_no_transaction_and_no_connection_is_held_during_the_call(server: 
         assert sorted(await payments.stored()) == ["request 1", "request 2", "request 3"]
 
 
+@pytest.mark.full
 async def test_a_call_without_a_result_needs_no_parameter_and_a_union_matches_in_any_order(payments: Payments) -> None:
     seen: list[object] = []
 
@@ -185,6 +193,7 @@ async def test_a_conflict_repeats_only_the_handler_and_any_other_error_the_call_
         assert len(stage.published(payments.paid)) == 1
 
 
+@pytest.mark.full
 async def test_a_dead_letter_of_the_call_stores_nothing_and_its_replay_has_the_same_key(payments: Payments) -> None:
     async def refuse_once(provider: Provider, key: IdempotencyKey) -> Receipt:
         receipt = provider.charge(key)
@@ -207,6 +216,8 @@ async def test_a_dead_letter_of_the_call_stores_nothing_and_its_replay_has_the_s
         assert len(set(payments.provider.keys)) == 1
 
 
+@pytest.mark.full
+@pytest.mark.usefixtures("virtual_time")
 async def test_a_timeout_of_the_call_is_named_and_counts_for_the_circuit_breaker(payments: Payments) -> None:
     async def hang() -> Receipt:
         await anyio.sleep_forever()
@@ -226,6 +237,8 @@ async def test_a_timeout_of_the_call_is_named_and_counts_for_the_circuit_breaker
         assert (record.group, record.reason) == ("payments", "TimeoutError: the external call took longer than 0.01 s")
 
 
+@pytest.mark.full
+@pytest.mark.usefixtures("virtual_time")
 async def test_an_outage_of_the_provider_uses_up_no_attempt_with_a_breaker_and_a_rate_limit(payments: Payments) -> None:
     def fail_three_times(provider: Provider, key: IdempotencyKey) -> Receipt:
         receipt = provider.charge(key)
@@ -243,6 +256,7 @@ async def test_an_outage_of_the_provider_uses_up_no_attempt_with_a_breaker_and_a
         assert await payments.stored() == ["request 4"]
 
 
+@pytest.mark.full
 async def test_a_call_that_returns_a_coroutine_stores_nothing(payments: Payments) -> None:
     def forget_to_await(charge: Charge, provider: Provider, key: IdempotencyKey) -> Receipt:
         return charge_card(charge, provider, key)  # type: ignore[return-value]
@@ -257,9 +271,10 @@ async def test_a_call_that_returns_a_coroutine_stores_nothing(payments: Payments
         assert await payments.stored() == []
 
 
+@pytest.mark.full
 async def test_tenants_with_the_same_message_id_have_their_own_leases_keys_and_results() -> None:
     payments = Payments(tenants=lambda: [Tenant("acme", schema="acme"), Tenant("bolt", schema="bolt")])
-    both_started = threading.Barrier(2, timeout=30)
+    both_started = threading.Barrier(2, timeout=TIMEOUT_SECONDS)
 
     def call(provider: Provider, key: IdempotencyKey, tenant: Tenant) -> Receipt:
         provider.charge(key)
@@ -290,7 +305,7 @@ async def matrix_of(call: Function) -> list[str]:
     payments = Payments()
     payments.register(call)
 
-    async def story(stage: Stage) -> None:
+    async def scenario(stage: Stage) -> None:
         provider = Provider()
         stage.replace(Provider, provider)
         await stage.publish(payments.charges, Charge())
@@ -299,15 +314,17 @@ async def matrix_of(call: Function) -> list[str]:
         assert len(set(provider.keys)) == 1
         assert len(await payments.stored()) == len(stage.published(payments.paid)) == 1
 
-    cuts = await crash_matrix(payments.app, story, metadata=metadata)
+    cuts = await crash_matrix(payments.app, scenario, metadata=metadata)
     return [cut.handler.rpartition(".")[2] for cut in cuts]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("call", [pytest.param(charge_card, marks=pytest.mark.soak), charge_card_in_thread])
 async def test_the_crash_matrix_crashes_the_call_and_the_handler(call: Function) -> None:
     assert set(await matrix_of(call)) == {call.__name__, "store"}
 
 
+@pytest.mark.full
 async def test_the_crash_matrix_blames_only_the_line_of_the_call_that_is_unsafe_to_repeat() -> None:
     with pytest.raises(UnsafeToRepeat, match="charge_without_a_key is not safe to repeat") as caught:
         await matrix_of(charge_without_a_key)

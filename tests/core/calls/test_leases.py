@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable
 from datetime import timedelta
 from pathlib import Path
@@ -19,7 +18,6 @@ from reliamq.spi import EffectBusy, LeaseGrant, LeaseLost, ProcessedId, StoreUna
 from reliamq.stores.leases import open_lease_store
 from reliamq.topics import type_name
 from tests.core.calls.payments import (
-    AT_ONCE,
     Charge,
     Payments,
     Provider,
@@ -29,14 +27,15 @@ from tests.core.calls.payments import (
 )
 from tests.support.databases import MYSQL, database_url
 from tests.support.tenants import sql
+from tests.support.tiers import full
+from tests.support.virtual_time import ThreadEvent
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 LONG = timedelta(minutes=5)
-SHORT_LEASE = WorkerSettings(lease=timedelta(seconds=0.6))
 IDENTITY = ProcessedId("charges", "payments", type_name(Charge), "charge-1")
 BROKEN_INBOX = "CREATE TRIGGER broken BEFORE INSERT ON reliamq_processed BEGIN SELECT * FROM no_such_table; END"
-REDIS = pytest.param("redis", marks=pytest.mark.xdist_group("redis"))
+REDIS = pytest.param("redis", marks=[pytest.mark.xdist_group("redis"), pytest.mark.full])
 
 
 class ScriptedLeases(MemoryLeaseStore):
@@ -56,7 +55,7 @@ class ScriptedLeases(MemoryLeaseStore):
         return isinstance(grant, LeaseGrant)
 
 
-@pytest.fixture(params=["sqlite", "psycopg", MYSQL, REDIS])
+@pytest.fixture(params=["sqlite", *full("psycopg"), MYSQL, REDIS])
 def settings(request: pytest.FixtureRequest, tmp_path: Path) -> Settings:
     """Settings for each kind of lease store. The lease is long, so that no renewal races with a test."""
     worker = WorkerSettings(lease=LONG)
@@ -76,13 +75,13 @@ async def test_a_worker_whose_lease_was_taken_during_the_call_commits_nothing(se
             assert isinstance(await leases.acquire(identity, lease=LONG), LeaseGrant)
         return provider.charge(key)
 
-    payments.register(lose_the_lease, retry=AT_ONCE)
+    payments.register(lose_the_lease)
 
     async with payments.working():
         await payments.charges.publish(Charge(), id=identity.message_id)
-        await eventually(lambda: len(attempts) == 2)
+        await eventually(lambda: len(attempts) >= 2)
 
-    assert [type(error) for error in attempts] == [LeaseLost, EffectBusy]
+    assert [type(error) for error in attempts[:2]] == [LeaseLost, EffectBusy]
     assert len(payments.provider.keys) == 1
     for table in ("receipts", "reliamq_processed", "reliamq_outbox"):
         assert await sql(str(settings.database), f"SELECT count(*) FROM {table}") == [0]
@@ -121,6 +120,7 @@ async def test_a_second_worker_makes_no_call_while_the_first_one_runs_or_after_i
     assert second.provider.keys == third.provider.keys == []
 
 
+@pytest.mark.usefixtures("virtual_time")
 async def test_of_two_workers_that_both_believe_they_hold_the_lease_one_result_commits(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -149,9 +149,10 @@ async def test_of_two_workers_that_both_believe_they_hold_the_lease_one_result_c
     assert "another worker has committed its result first" in caplog.text
 
 
+@pytest.mark.usefixtures("virtual_time")
 async def test_the_call_is_cancelled_when_a_renewal_is_refused(tmp_path: Path) -> None:
     leases = ScriptedLeases()
-    payments = Payments(local_settings(tmp_path, worker=SHORT_LEASE), lease_store=leases)
+    payments = Payments(local_settings(tmp_path), lease_store=leases)
     cancelled = []
 
     async def hang() -> Receipt:
@@ -174,6 +175,7 @@ async def test_the_call_is_cancelled_when_a_renewal_is_refused(tmp_path: Path) -
         assert await payments.stored() == []
 
 
+@pytest.mark.usefixtures("virtual_time")
 async def test_a_slow_round_of_renewals_does_not_revive_a_lease_that_was_released_meanwhile() -> None:
     other = ProcessedId("charges", "payments", "other", "other")
     is_renewing = anyio.Event()
@@ -198,7 +200,7 @@ async def test_a_slow_round_of_renewals_does_not_revive_a_lease_that_was_release
         raise ConnectionError
 
     leases = SlowLeases()
-    async with LeaseGuard(leases, lease=timedelta(seconds=0.06)) as guard, anyio.create_task_group() as tasks:
+    async with LeaseGuard(leases, lease=WorkerSettings().lease) as guard, anyio.create_task_group() as tasks:
         tasks.start_soon(guard.apply, other, wait_for_two_more_rounds)
         await eventually(lambda: renewals)
 
@@ -222,6 +224,8 @@ def fail(times: float) -> Callable[[], bool]:
     return answer
 
 
+@pytest.mark.full
+@pytest.mark.usefixtures("virtual_time")
 async def test_a_short_outage_of_the_lease_store_does_not_repeat_the_call(tmp_path: Path) -> None:
     leases = ScriptedLeases()
     leases.on_extend = fail(2)
@@ -234,11 +238,12 @@ async def test_a_short_outage_of_the_lease_store_does_not_repeat_the_call(tmp_pa
         assert await payments.until_stored(1) == ["request 1"]
 
 
+@pytest.mark.usefixtures("virtual_time")
 async def test_nothing_commits_while_the_store_cannot_confirm_the_lease_and_no_attempt_counts(tmp_path: Path) -> None:
     leases = ScriptedLeases()
     leases.on_extend = fail(float("inf"))
-    payments = Payments(local_settings(tmp_path, worker=SHORT_LEASE), lease_store=leases)
-    payments.register(charge_card, retry=AT_ONCE)  # under load, the broker's short lease may expire repeatedly
+    payments = Payments(local_settings(tmp_path), lease_store=leases)
+    payments.register(charge_card)
     attempts = payments.record_attempts()
 
     async with payments.working():
@@ -250,6 +255,7 @@ async def test_nothing_commits_while_the_store_cannot_confirm_the_lease_and_no_a
         assert await payments.stored() == []
 
 
+@pytest.mark.usefixtures("virtual_time")
 async def test_no_call_is_made_while_the_database_could_not_store_its_result(tmp_path: Path) -> None:
     settings = local_settings(tmp_path)
     payments = Payments(settings, lease_store=MemoryLeaseStore())
@@ -267,15 +273,16 @@ async def test_no_call_is_made_while_the_database_could_not_store_its_result(tmp
     assert len(payments.provider.keys) == 1
 
 
+@pytest.mark.usefixtures("virtual_time")
 async def test_a_thread_that_outlives_its_attempt_keeps_the_lease_and_its_result_is_discarded(tmp_path: Path) -> None:
     leases = ScriptedLeases()
     payments = Payments(local_settings(tmp_path), lease_store=leases)
-    may_return = threading.Event()
+    may_return = ThreadEvent()
     starts: list[None] = []
 
     def hang_once(provider: Provider, key: IdempotencyKey) -> Receipt:
         receipt = provider.charge(key)
-        may_return.wait(60)
+        may_return.wait()
         return receipt
 
     @payments.app.middleware
@@ -283,7 +290,7 @@ async def test_a_thread_that_outlives_its_attempt_keeps_the_lease_and_its_result
         starts.append(None)
         await call_next()
 
-    payments.register(hang_once, timeout=timedelta(seconds=0.5), retry=AT_ONCE)
+    payments.register(hang_once, timeout=timedelta(seconds=0.5))
 
     async with payments.working():
         await payments.charges.publish(Charge(), id="charge-1")
@@ -298,6 +305,7 @@ async def test_a_thread_that_outlives_its_attempt_keeps_the_lease_and_its_result
     assert await leases.is_free()
 
 
+@pytest.mark.usefixtures("virtual_time")
 async def test_a_shutdown_cancels_the_call_after_the_grace_period_and_releases_the_lease(tmp_path: Path) -> None:
     leases = ScriptedLeases()
     settings = local_settings(tmp_path, worker=WorkerSettings(stop_deadline=timedelta(0)))
@@ -319,6 +327,8 @@ async def test_a_shutdown_cancels_the_call_after_the_grace_period_and_releases_t
     assert await sql(str(settings.database), "SELECT count(*) FROM reliamq_processed") == [0]
 
 
+@pytest.mark.full
+@pytest.mark.usefixtures("virtual_time")
 async def test_a_message_that_the_former_lease_handler_has_completed_is_skipped(tmp_path: Path) -> None:
     former = Payments(local_settings(tmp_path))
     current = Payments(local_settings(tmp_path))
@@ -335,6 +345,7 @@ async def test_a_message_that_the_former_lease_handler_has_completed_is_skipped(
     assert (len(former.provider.keys), len(current.provider.keys)) == (1, 0)
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("_unhurried_history")
 async def test_reconciliation_finds_and_repairs_a_result_that_the_database_has_lost(tmp_path: Path) -> None:
     """The lease store survives the restore, and must not hide the loss."""
@@ -346,12 +357,11 @@ async def test_reconciliation_finds_and_repairs_a_result_that_the_database_has_l
     app = payments.app
 
     async def until_reconciled(*, handled: int, missing: int) -> None:
-        with anyio.fail_after(60):
-            while True:
-                groups = [totals for totals in (await app.reconcile()).groups if totals.group == "payments"]
-                if [(totals.handled, totals.missing) for totals in groups] == [(handled, missing)]:
-                    return
-                await anyio.sleep(0.1)
+        async def has_totals() -> bool:
+            groups = [totals for totals in (await app.reconcile()).groups if totals.group == "payments"]
+            return [(totals.handled, totals.missing) for totals in groups] == [(handled, missing)]
+
+        await eventually(has_totals)
 
     stop = anyio.Event()
     async with payments.working(), anyio.create_task_group() as tasks:

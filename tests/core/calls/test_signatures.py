@@ -70,7 +70,7 @@ async def takes_batch(charges: list[Charge], receipt: Receipt, deliveries: list[
         (charge_card, takes_token, {}, "'token' is a fencing token"),
     ],
 )
-def test_a_mistake_is_named(call: Function, handler: Function, options: dict[str, Any], message: str) -> None:
+def test_the_error_names_the_mistake(call: Function, handler: Function, options: dict[str, Any], message: str) -> None:
     payments = Payments()
     topic = payments.app.topic("both", Charge, Paid)
     register = payments.app.handler(topic, group="payments", call=call, **{"effects": "transaction", **options})
@@ -80,6 +80,7 @@ def test_a_mistake_is_named(call: Function, handler: Function, options: dict[str
     assert payments.app.handlers == []
 
 
+@pytest.mark.full
 @pytest.mark.anyio
 async def test_the_result_may_be_another_model_of_the_topic() -> None:
     app = Reliamq(Settings())

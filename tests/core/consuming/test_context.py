@@ -16,7 +16,10 @@ from sqlalchemy.orm import Session
 
 from reliamq import Batch, Delivery, Reliamq
 from reliamq.testing import run
-from tests.support.local_app import QUICK, Order, working
+from tests.core.consuming.conftest import (
+    THREE_ATTEMPTS,
+)
+from tests.support.local_app import Order, working
 from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 from tests.support.waiting import eventually
 
@@ -102,7 +105,7 @@ async def handle_orders(app: Reliamq, probe: Probe, *, calls: int) -> None:
 async def test_each_attempt_starts_from_the_context_of_the_worker(app: Reliamq) -> None:
     probe = Probe()
 
-    @app.handler(app.topic("orders", Order), group="g", effects="repeatable", concurrency=1, retry=QUICK)
+    @app.handler(app.topic("orders", Order), group="g", effects="repeatable", concurrency=1, retry=THREE_ATTEMPTS)
     async def handle(order: Order, delivery: Delivery) -> None:
         probe()
         if delivery.attempt == 1:
@@ -112,21 +115,22 @@ async def test_each_attempt_starts_from_the_context_of_the_worker(app: Reliamq) 
     assert probe.seen == ["worker"] * 8
 
 
-async def test_middleware_shares_its_context_with_the_synchronous_handler_of_one_message(app: Reliamq) -> None:
+@pytest.mark.full
+async def test_middleware_shares_its_context_with_the_synchronous_handler_of_one_message(sql_app: Reliamq) -> None:
     probe = Probe()
     in_handler: list[str] = []
 
-    @app.middleware
+    @sql_app.middleware
     async def authenticate(delivery: Delivery, call_next: Callable[[], Awaitable[None]]) -> None:
         probe()
         await anyio.sleep(0.001)
         await call_next()
 
-    @app.handler(app.topic("orders", Order), group="g", effects="lease", concurrency=1)
+    @sql_app.handler(sql_app.topic("orders", Order), group="g", effects="lease", concurrency=1)
     def handle(order: Order) -> None:
         in_handler.append(current_user.get())
 
-    await handle_orders(app, probe, calls=4)
+    await handle_orders(sql_app, probe, calls=4)
     assert probe.seen == ["worker"] * 4
     assert in_handler == ["leaked"] * 4
 
@@ -143,8 +147,9 @@ async def test_each_batch_starts_from_the_context_of_the_worker(app: Reliamq) ->
     assert probe.seen == ["worker"] * 2
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("is_async", [True, False])
-async def test_calls_that_share_a_commit_do_not_share_a_context(app: Reliamq, is_async: bool) -> None:
+async def test_calls_that_share_a_commit_do_not_share_a_context(sql_app: Reliamq, is_async: bool) -> None:
     probe = Probe()
     batch = Batch(size=4, within=timedelta(minutes=1))
 
@@ -154,13 +159,17 @@ async def test_calls_that_share_a_commit_do_not_share_a_context(app: Reliamq, is
     def handle_sync(order: Order, session: Session) -> None:
         probe()
 
-    register = app.handler(app.topic("orders", Order), group="g", effects="transaction", concurrency=1, batch=batch)
+    register = sql_app.handler(
+        sql_app.topic("orders", Order), group="g", effects="transaction", concurrency=1, batch=batch
+    )
     register(handle_async if is_async else handle_sync)
 
-    await handle_orders(app, probe, calls=4)
+    await handle_orders(sql_app, probe, calls=4)
     assert probe.seen == ["worker"] * 4
 
 
+@pytest.mark.full
+@pytest.mark.usefixtures("virtual_time")
 async def test_each_scheduled_run_starts_from_the_context_of_the_worker() -> None:
     app = Reliamq()
     probe = Probe()
@@ -176,6 +185,7 @@ async def test_each_scheduled_run_starts_from_the_context_of_the_worker() -> Non
     assert set(probe.seen) == {"unset"}
 
 
+@pytest.mark.full
 def test_the_language_and_time_zone_of_django_are_reset_for_each_message(tmp_path: Path) -> None:
     command = [sys.executable, "-c", DJANGO_PROGRAM]
 

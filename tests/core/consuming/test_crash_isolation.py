@@ -1,4 +1,4 @@
-"""A suspect runs alone in its process (C4)."""
+"""A possible poison message runs alone in its process (C4)."""
 
 from __future__ import annotations
 
@@ -10,10 +10,12 @@ from reliamq.consuming.crash_isolation import CrashIsolation
 pytestmark = pytest.mark.anyio
 
 
-async def test_a_suspect_waits_for_those_that_run_and_keeps_new_ones_out() -> None:
-    isolation, log, finish = CrashIsolation(), list[str](), anyio.Event()
+async def test_an_isolated_attempt_waits_for_running_attempts_and_blocks_new_ones() -> None:
+    isolation = CrashIsolation()
+    log = list[str]()
+    finish = anyio.Event()
 
-    async def other(name: str) -> None:
+    async def run_normally(name: str) -> None:
         while isolation.barrier is not None:
             await isolation.barrier.wait()
         isolation.enter()
@@ -22,35 +24,35 @@ async def test_a_suspect_waits_for_those_that_run_and_keeps_new_ones_out() -> No
         log.append(f"{name} ends")
         isolation.leave()
 
-    async def suspect(name: str) -> None:
+    async def run_isolated(name: str) -> None:
         async with isolation.alone():
             log.append(f"{name} starts")
             await anyio.sleep(0.01)
             log.append(f"{name} ends")
 
     async with anyio.create_task_group() as tasks:
-        tasks.start_soon(other, "first")
+        tasks.start_soon(run_normally, "first")
         await anyio.wait_all_tasks_blocked()
-        tasks.start_soon(suspect, "one")
-        tasks.start_soon(suspect, "two")
+        tasks.start_soon(run_isolated, "one")
+        tasks.start_soon(run_isolated, "two")
         await anyio.wait_all_tasks_blocked()
-        tasks.start_soon(other, "later")
+        tasks.start_soon(run_normally, "later")
         await anyio.wait_all_tasks_blocked()
         assert log == ["first starts"]
         finish.set()
 
-    suspected = [log.index(f"{name} {what}") for name in ("one", "two") for what in ("starts", "ends")]
-    assert log.index("first ends") < min(suspected)
-    assert suspected[1] == suspected[0] + 1
-    assert suspected[3] == suspected[2] + 1
+    positions = [log.index(f"{name} {event}") for name in ("one", "two") for event in ("starts", "ends")]
+    assert log.index("first ends") < min(positions)
+    assert positions[1] == positions[0] + 1
+    assert positions[3] == positions[2] + 1
 
 
-async def test_a_suspect_that_is_cancelled_while_it_waits_lets_the_others_go_on() -> None:
+async def test_cancelling_a_waiting_isolated_attempt_unblocks_the_others() -> None:
     isolation = CrashIsolation()
     isolation.enter()
     with anyio.move_on_after(0.01):
         async with isolation.alone():
-            raise AssertionError("somebody else runs")
+            raise AssertionError("another attempt is running")
 
     assert isolation.barrier is None
     isolation.leave()

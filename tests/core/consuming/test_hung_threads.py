@@ -2,22 +2,30 @@
 
 from __future__ import annotations
 
+import asyncio
 import signal
 import subprocess
-import threading
 from collections.abc import Iterator
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
+import anyio
 import pytest
 
-from reliamq import Reliamq
+from reliamq import Backoff, Reliamq
+from reliamq.consuming.hung_threads import GRACE_SECONDS, MAX_THREADS, MAX_TRANSACTION_SECONDS, HungThreads
+from reliamq.consuming.time_limit import TimeLimit
 from tests.integrations.cli import RELIAMQ
 from tests.support.local_app import Order, working
+from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS, TIMEOUT_SECONDS
+from tests.support.virtual_time import ThreadEvent
 from tests.support.waiting import eventually, wait_until
 
 pytestmark = pytest.mark.anyio
+
+EVERY_SECOND = Backoff(attempts=100, factor=1)  # during a long delay, a worker counts as idle instead of stalled
+AFTER_A_MINUTE = Backoff(first=timedelta(minutes=1))
 
 SERVICE = """
 import threading
@@ -51,60 +59,70 @@ SETTINGS = 'broker = "embedded:///broker.db"\ndatabase = "sqlite:///database.db"
 
 
 @pytest.fixture
-def release(monkeypatch: pytest.MonkeyPatch) -> Iterator[threading.Event]:
-    """The event for which hung handlers wait. Threads count as hung at once."""
-    monkeypatch.setattr("reliamq.consuming.hung_threads.GRACE_SECONDS", 0.0)
-    event = threading.Event()
+def release(virtual_time: None) -> Iterator[ThreadEvent]:
+    """The event for which hung handlers wait."""
+    event = ThreadEvent()
     yield event
     event.set()
 
 
 @pytest.mark.parametrize(
-    ("effects", "limit", "value"),
-    [
-        ("transaction", "reliamq.app.worker.STALL_TIMEOUT", 0.5),
-        ("transaction", "reliamq.consuming.hung_threads.MAX_TRANSACTION_SECONDS", 0.5),
-        ("repeatable", "reliamq.consuming.hung_threads.MAX_THREADS", 2),
-    ],
+    ("effects", "count", "retry"),
+    [("transaction", 1, EVERY_SECOND), pytest.param("repeatable", MAX_THREADS, AFTER_A_MINUTE, marks=pytest.mark.full)],
 )
 async def test_a_worker_is_not_live_while_hung_threads_block_it(
-    app: Reliamq, release: threading.Event, monkeypatch: pytest.MonkeyPatch, effects: Any, limit: str, value: float
+    sql_app: Reliamq, release: ThreadEvent, effects: Any, count: int, retry: Backoff
 ) -> None:
-    monkeypatch.setattr(limit, value)
-    orders = app.topic("orders", Order)
+    orders = sql_app.topic("orders", Order)
     handled: set[int] = set()
 
-    @app.handler(orders, group="g", effects=effects, timeout=timedelta(seconds=0.2))
+    @sql_app.handler(orders, group="g", effects=effects, timeout=timedelta(seconds=1), retry=retry)
     def handle(order: Order) -> None:
         release.wait()
         handled.add(order.number)
 
-    async with working(app):
-        for number in range(2):
+    async with working(sql_app):
+        for number in range(count):
             await orders.publish(Order(number=number))
-        await eventually(lambda: not app.health().live)
-        assert "synchronous handlers hang" in app.health().not_live[0]
+        await eventually(lambda: not sql_app.health().live)
+        assert "synchronous handlers hang" in sql_app.health().not_live[0]
 
         release.set()
-        await eventually(lambda: app.health().live and handled == {0, 1})
+        await eventually(lambda: sql_app.health().live and handled == set(range(count)))
 
 
-async def test_a_hung_thread_without_a_transaction_does_not_fail_liveness(
-    app: Reliamq, release: threading.Event, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("reliamq.app.worker.STALL_TIMEOUT", 1.5)
+async def test_a_hung_thread_without_a_transaction_does_not_fail_liveness(app: Reliamq, release: ThreadEvent) -> None:
     orders = app.topic("orders", Order)
 
-    @app.handler(orders, group="g", effects="repeatable", timeout=timedelta(seconds=0.2))
+    @app.handler(orders, group="g", effects="repeatable", timeout=timedelta(seconds=3), retry=EVERY_SECOND)
     def handle(order: Order) -> None:
         release.wait()
 
     async with working(app):
         await orders.publish(Order(number=1))
-        await eventually(lambda: "none was finished for" in str(app.health().not_ready), seconds=30)
+        await eventually(lambda: "none was finished for" in str(app.health().not_ready))
+        await anyio.sleep(GRACE_SECONDS)
         assert app.health().live
 
 
+@pytest.mark.usefixtures("virtual_time")
+async def test_a_hung_transaction_eventually_requires_a_restart_even_if_other_messages_progress() -> None:
+    threads = HungThreads()
+    limit = TimeLimit(asyncio.current_task())
+    limit.thread_effects = "transaction"
+    threads.add(limit)
+
+    await anyio.sleep(MAX_TRANSACTION_SECONDS - 1)
+    assert threads.restart_reason(is_stalled=False) is None
+
+    await anyio.sleep(2)
+    assert "synchronous handlers hang" in threads.restart_reason(is_stalled=False)
+
+    limit.thread_effects = ""  # the thread has ended
+    assert threads.restart_reason(is_stalled=False) is None
+
+
+@pytest.mark.full
 def test_the_supervisor_replaces_a_worker_that_a_hung_thread_blocks(tmp_path: Path) -> None:
     (tmp_path / "service.py").write_text(SERVICE)
     (tmp_path / "reliamq.toml").write_text(SETTINGS)
@@ -115,9 +133,9 @@ def test_the_supervisor_replaces_a_worker_that_a_hung_thread_blocks(tmp_path: Pa
     with (tmp_path / "log").open("wb") as log:
         supervisor = subprocess.Popen([*RELIAMQ, "run", "service:app"], cwd=tmp_path, stdout=log, stderr=log)
     try:
-        wait_until(lambda: len(list(tmp_path.glob("handled-*"))) == 2)
+        wait_until(lambda: len(list(tmp_path.glob("handled-*"))) == 2, PROGRAM_TIMEOUT_SECONDS)
     finally:
         supervisor.send_signal(signal.SIGTERM)
-        supervisor.wait(30)
+        supervisor.wait(TIMEOUT_SECONDS)
 
     assert "the worker stops so that it is restarted" in (tmp_path / "log").read_text()

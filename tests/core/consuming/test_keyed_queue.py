@@ -1,7 +1,6 @@
-"""The lanes of a worker keep a key's order through retries, and never delay another key for it (C3, C6).
+"""A worker's handler tasks keep each key's order through retries, without delaying other keys (C3, C6).
 
-This is about the order in which a worker runs handlers, not about what a broker delivers.  So the broker here is a
-simple one that is always right, and these tests do without the model that those of the brokers share.
+These tests cover the order in which a worker runs handlers, so their broker is a minimal model without faults.
 """
 
 from __future__ import annotations
@@ -21,35 +20,37 @@ from tests.support.tiers import examples
 keys = st.one_of(st.none(), st.binary(max_size=3))
 
 
-def held(key: bytes | None, number: int, receipt: int = 0) -> InFlight:
+def in_flight(key: bytes | None, number: int, receipt: int = 0) -> InFlight:
     message = Message("t", b"", f"id-{number}", "T", "tests", datetime.now(UTC), key=key)
     return InFlight(Delivery(message, "g", str(number), receipt))
 
 
-def number_of(one: InFlight) -> int:
-    return int(one.delivery.position)
+def number_of(entry: InFlight) -> int:
+    return int(entry.delivery.position)
 
 
 def backlog_of(chosen: Sequence[bytes | None]) -> KeyedQueue:
     backlog = KeyedQueue()
     for number, key in enumerate(chosen):
-        backlog.add(held(key, number))
+        backlog.add(in_flight(key, number))
     return backlog
 
 
-@given(chosen=st.lists(keys, max_size=40), lanes=st.integers(1, 5), lots=st.randoms(use_true_random=True))
-def test_a_key_is_in_one_lane_at_a_time_and_no_lane_idles_while_a_key_is_ready(
-    chosen: Sequence[bytes | None], lanes: int, lots: random.Random
+@given(chosen=st.lists(keys, max_size=40), tasks=st.integers(1, 5), generator=st.randoms(use_true_random=True))
+def test_a_key_runs_in_one_task_at_a_time_and_no_task_idles_while_a_key_is_ready(
+    chosen: Sequence[bytes | None], tasks: int, generator: random.Random
 ) -> None:
-    backlog, running, ran = backlog_of(chosen), list[InFlight](), list[int]()
+    backlog = backlog_of(chosen)
+    running = list[InFlight]()
+    ran = list[int]()
     while len(ran) < len(chosen):
-        while len(running) < lanes and (taken := backlog.take(0.0)) is not None:
+        while len(running) < tasks and (taken := backlog.take(0.0)) is not None:
             running.append(taken)
-        busy = [one.delivery.message.key for one in running if one.delivery.message.key is not None]
-        assert len(busy) == len(set(busy)), "a key ran in two lanes"
+        busy = [entry.delivery.message.key for entry in running if entry.delivery.message.key is not None]
+        assert len(busy) == len(set(busy)), "a key ran in two tasks"
         waiting = set(range(len(chosen))) - {*map(number_of, running), *ran}
-        assert len(running) == lanes or all(chosen[number] in busy for number in waiting), "a lane idled"
-        done = running.pop(lots.randrange(len(running)))
+        assert len(running) == tasks or all(chosen[number] in busy for number in waiting), "a task idled"
+        done = running.pop(generator.randrange(len(running)))
         backlog.finish(done.delivery.message.key)
         ran.append(number_of(done))
 
@@ -60,22 +61,23 @@ def test_a_key_is_in_one_lane_at_a_time_and_no_lane_idles_while_a_key_is_ready(
 
 
 @given(chosen=st.lists(keys, max_size=40), started=st.integers(0, 5))
-def test_clearing_takes_out_all_that_has_not_started(chosen: Sequence[bytes | None], started: int) -> None:
+def test_clearing_removes_every_delivery_that_has_not_started(chosen: Sequence[bytes | None], started: int) -> None:
     backlog = backlog_of(chosen)
     running = [taken for _ in range(started) if (taken := backlog.take(0.0)) is not None]
 
     left = backlog.clear()
 
     assert sorted(map(number_of, (*running, *left))) == list(range(len(chosen)))
-    for one in running:
-        backlog.finish(one.delivery.message.key)
+    for entry in running:
+        backlog.finish(entry.delivery.message.key)
     assert backlog.take(0.0) is None
 
 
 @given(chosen=st.lists(keys, min_size=1, max_size=40))
-def test_what_waits_behind_a_stuck_message_of_its_key_can_be_taken_out(chosen: Sequence[bytes | None]) -> None:
+def test_deliveries_behind_a_stuck_message_can_be_removed(chosen: Sequence[bytes | None]) -> None:
     backlog = backlog_of(chosen)
-    stuck, _ = backlog.take(1.0), backlog.take(5.0)
+    stuck = backlog.take(1.0)
+    _ = backlog.take(5.0)
     assert stuck is not None
 
     taken = backlog.take_behind_stuck(before=2.0)
@@ -89,7 +91,7 @@ Receipt = tuple[bytes, int, int]  # the key, the message's number in it, and the
 
 @dataclass
 class Broker:
-    """A broker that keeps the order of each key.  held: the deliveries that the worker can still settle."""
+    """A broker that keeps the order of each key. `held` has the deliveries that the worker can still settle."""
 
     queues: dict[bytes, list[int]]
     held: set[Receipt] = field(default_factory=set)
@@ -103,19 +105,21 @@ class Broker:
         self.held.update(taken)
         return taken
 
-    def give_back(self, one: Receipt) -> None:
+    def requeue(self, receipt: Receipt) -> None:
         """Put a message and the later ones of its key back in their places, unless the worker has lost it (C12)."""
-        if one in self.held:
-            for other in [other for other in self.held if other[0] == one[0] and other[1] >= one[1]]:
+        if receipt in self.held:
+            for other in [other for other in self.held if other[0] == receipt[0] and other[1] >= receipt[1]]:
                 self.held.remove(other)
-                self.queues[one[0]] = sorted([*self.queues[one[0]], other[1]])
+                self.queues[receipt[0]] = sorted([*self.queues[receipt[0]], other[1]])
 
 
 class Worker:
-    """A worker with two lanes.  Its settlements reach the broker later."""
+    """A worker with two tasks. Its settlements reach the broker later."""
 
     def __init__(self, broker: Broker, failing: set[tuple[bytes, int]]) -> None:
-        self.broker, self.failing, self.backlog = broker, failing, KeyedQueue()
+        self.broker = broker
+        self.failing = failing
+        self.backlog = KeyedQueue()
         self.running: list[InFlight] = []
         self.settlements: list[tuple[str, Receipt]] = []
         self.arriving: list[Receipt] | None = None
@@ -128,11 +132,11 @@ class Worker:
             self.arriving = self.broker.receive(limit)
 
     def arrive(self) -> None:
-        """Receive the broker's answer, some time after the question."""
-        for one in self.arriving or ():
-            delivered = held(one[0], one[1], one)  # type: ignore[arg-type]  # a receipt may be anything
+        """Receive the broker's reply, some time after the request."""
+        for receipt in self.arriving or ():
+            delivered = in_flight(receipt[0], receipt[1], receipt)  # type: ignore[arg-type]  # a receipt may be anything
             if self.backlog.is_blocked(delivered):
-                self.settlements.append(("release", one))
+                self.settlements.append(("release", receipt))
             else:
                 self.backlog.add(delivered)
         self.arriving = None
@@ -140,43 +144,43 @@ class Worker:
     def settle(self) -> None:
         """Let the next settlement reach the broker."""
         if self.settlements:
-            kind, one = self.settlements.pop(0)
+            kind, receipt = self.settlements.pop(0)
             if kind == "ack":
-                self.broker.held.discard(one)
+                self.broker.held.discard(receipt)
             else:
-                self.broker.give_back(one)
+                self.broker.requeue(receipt)
 
     def start(self) -> None:
-        """Let a free lane start the next handler."""
+        """Let a free task start the next handler."""
         if len(self.running) < 2 and (taken := self.backlog.take(0.0)) is not None:
             self.running.append(taken)
 
-    def end(self, place: int) -> None:
+    def end(self, index: int) -> None:
         """Let a handler return or fail."""
         if not self.running:
             return
-        one: Receipt = self.running.pop(place % len(self.running)).delivery.receipt  # type: ignore[assignment]
-        key, number, _ = one
+        receipt: Receipt = self.running.pop(index % len(self.running)).delivery.receipt  # type: ignore[assignment]
+        key, number, _ = receipt
         if (key, number) in self.failing:
             self.failing.discard((key, number))
-            self.settlements += [("retry", one)]
+            self.settlements += [("retry", receipt)]
             self.settlements += [("release", left.delivery.receipt) for left in self.backlog.take_back(key)]  # type: ignore[misc]
         else:
             assert number <= len(self.done[key]), "ran before an earlier message of its key was finished"
-            if number == len(self.done[key]):  # otherwise the message came again, and its processed id says so
+            if number == len(self.done[key]):  # otherwise the inbox would skip this duplicate
                 self.done[key].append(number)
-            self.settlements.append(("ack", one))
+            self.settlements.append(("ack", receipt))
         self.backlog.finish(key)
 
 
 @given(
     sizes=st.lists(st.integers(1, 6), min_size=1, max_size=3),
     fails=st.sets(st.tuples(st.integers(0, 2), st.integers(0, 5))),
-    lots=st.randoms(use_true_random=True),
+    generator=st.randoms(use_true_random=True),
 )
 @settings(deadline=None, max_examples=examples(250))
-def test_whatever_fails_or_expires_and_whenever_the_broker_hears_of_it_a_keys_messages_run_in_order(
-    sizes: list[int], fails: set[tuple[int, int]], lots: random.Random
+def test_each_key_stays_in_order_through_failures_expired_leases_and_late_settlements(
+    sizes: list[int], fails: set[tuple[int, int]], generator: random.Random
 ) -> None:
     broker = Broker({bytes([key]): list(range(size)) for key, size in enumerate(sizes)})
     worker = Worker(broker, {(bytes([key]), number) for key, number in fails})
@@ -184,13 +188,13 @@ def test_whatever_fails_or_expires_and_whenever_the_broker_hears_of_it_a_keys_me
         if not broker.held and not any(broker.queues.values()):
             break
         kinds = ["receive", "arrive", "start", "end", "settle", "expire"]
-        action = lots.choices(kinds, [4, 4, 6, 6, 4, 1 if step < 200 else 0])[0]
+        action = generator.choices(kinds, [4, 4, 6, 6, 4, 1 if step < 200 else 0])[0]
         if action == "receive":
-            worker.receive(lots.randint(1, 8))
+            worker.receive(generator.randint(1, 8))
         elif action == "expire" and broker.held:
-            broker.give_back(lots.choice(sorted(broker.held)))
+            broker.requeue(generator.choice(sorted(broker.held)))
         elif action == "end":
-            worker.end(lots.randint(0, 1))
+            worker.end(generator.randint(0, 1))
         elif action in ("arrive", "start", "settle"):
             getattr(worker, action)()
 

@@ -1,4 +1,4 @@
-"""Types that a group does not want, types that nobody knows yet, and old versions of a type."""
+"""Message types without a handler, unknown types, and old versions of a type."""
 
 from __future__ import annotations
 
@@ -16,11 +16,14 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from reliamq import Backoff, ConfigurationError, Delivery, Reliamq, Topic, message
 from reliamq.consuming import unknown
 from reliamq.spi import Undecodable
-from tests.core.consuming.test_hard_cases import dead_letters_of
-from tests.support.local_app import Cancelled, Order, settings, working
+from tests.core.consuming.conftest import (
+    default_settings,
+    wait_for_dead_letters,
+)
+from tests.support.local_app import Cancelled, Order, working
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("virtual_time")]
 
 
 class Refund(BaseModel):
@@ -28,56 +31,49 @@ class Refund(BaseModel):
     account: str = "ada"
 
 
-@pytest.fixture(autouse=True)
-def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(unknown, "MIN_DELAY_SECONDS", 0.02)
-
-
 def by_account(model: Any) -> str:
     return getattr(model, "account", "ada")
 
 
-def with_patience(broker: str, folder: Path, seconds: float) -> Reliamq:
-    usual = settings(broker, folder)
-    worker = usual.worker.model_copy(update={"unknown_patience": timedelta(seconds=seconds)})
-    return Reliamq(usual.model_copy(update={"worker": worker}))
-
-
-def noting(app: Reliamq, topic: Topic[Any], seen: list[int]) -> None:
+def record_orders(app: Reliamq, topic: Topic[Any], seen: list[int]) -> None:
     @app.handler(topic, group="g", effects="repeatable")
-    async def take(order: Order) -> None:
+    async def handle(order: Order) -> None:
         seen.append(order.number)
 
 
 NEWER = Topic("orders", Order, Refund, key=by_account)
 
 
-async def test_a_group_passes_over_types_without_a_handler_and_says_so_at_its_start(
+async def test_a_group_skips_types_without_a_handler_and_logs_them_at_startup(
     app: Reliamq, caplog: pytest.LogCaptureFixture
 ) -> None:
     """C14"""
     caplog.set_level(logging.INFO, "reliamq")
-    orders, seen = app.topic("orders", Order, Cancelled, key=by_account), list[int]()
-    noting(app, orders, seen)
+    orders = app.topic("orders", Order, Cancelled, key=by_account)
+    seen = list[int]()
+    record_orders(app, orders, seen)
 
-    async with working(app), app.dead_letters() as desk:
+    async with working(app), app.dead_letters() as queue:
         await orders.publish(Cancelled(number=1))
         await orders.publish(Order(number=2))
         await eventually(lambda: seen == [2])
-        assert await desk.list() == []
+        assert await queue.list() == []
 
-    assert [one.unfinished for one in (await app.status()).groups or ()] == [0]
+    assert [group.unfinished for group in (await app.status()).groups or ()] == [0]
     assert "group 'g' has no handler for ['Cancelled'], and skips them" in caplog.text
-    assert [one for one in caplog.records if one.levelno >= logging.WARNING and "development" not in one.message] == []
+    warnings = [record.message for record in caplog.records if record.levelno >= logging.WARNING]
+    assert [warning for warning in warnings if "development" not in warning] == []
 
 
 async def test_an_unknown_type_waits_with_its_key_until_a_new_version_handles_it(
-    broker: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+    broker: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """C14 C3: other keys go on, and the new version has all its attempts."""
-    old, new, seen = Reliamq(settings(broker, tmp_path)), Reliamq(settings(broker, tmp_path)), list[int]()
-    noting(old, old.topic("orders", Order, key=by_account), seen)
-    noting(new, orders := new.topic("orders", Order, Refund, key=by_account), seen)
+    """C14 C3: other keys continue, and the new version has all its attempts."""
+    old = Reliamq(default_settings(broker))
+    new = Reliamq(default_settings(broker))
+    seen = list[int]()
+    record_orders(old, old.topic("orders", Order, key=by_account), seen)
+    record_orders(new, orders := new.topic("orders", Order, Refund, key=by_account), seen)
 
     @new.handler(orders, group="g", effects="repeatable")
     async def refund(refund: Refund, delivery: Delivery) -> None:
@@ -88,7 +84,7 @@ async def test_an_unknown_type_waits_with_its_key_until_a_new_version_handles_it
             for model in (Refund(number=1), Order(number=2), Order(number=3, account="bob")):
                 await orders.publish(model)
             await eventually(lambda: seen == [3])
-            await anyio.sleep(0.2)
+            await anyio.sleep(20)
         tasks.start_soon(new.run_worker, stop := anyio.Event())
         await eventually(lambda: len(seen) == 3)
         stop.set()
@@ -97,46 +93,50 @@ async def test_an_unknown_type_waits_with_its_key_until_a_new_version_handles_it
     assert caplog.text.count("does not know type 'Refund'") == 1
 
 
-async def test_an_unknown_type_becomes_dead_letters_after_one_wait_for_all_its_messages(
-    broker: str, tmp_path: Path
-) -> None:
+@pytest.mark.full
+async def test_an_unknown_type_becomes_dead_letters_after_one_wait_for_all_its_messages(app: Reliamq) -> None:
     """C14 C5"""
-    app, seen = with_patience(broker, tmp_path, 0.5), list[int]()
-    noting(app, orders := app.topic("orders", Order, key=by_account), seen)
+    seen: list[int] = []
+    record_orders(app, orders := app.topic("orders", Order, key=by_account), seen)
 
     async with working(app):
-        for number in range(40):  # one wait for each would take 20 seconds
+        for number in range(40):
             await app.publish(NEWER.message(Refund(number=number)))
         await orders.publish(Order(number=40))
+        await anyio.sleep(app.settings.worker.unknown_patience.total_seconds() - 1)
+        assert seen == []
+
         await eventually(lambda: seen == [40])
-        letters = await dead_letters_of(app)
+        records = await wait_for_dead_letters(app)
 
-    assert letters[0].message.type == "Refund"
-    assert "the topic does not know type 'Refund', and no newer worker came" in letters[0].reason
+    assert records[0].message.type == "Refund"
+    assert "the topic does not know type 'Refund', and no newer worker came" in records[0].reason
 
 
-@pytest.mark.parametrize(("choice", "left"), [("give way", 1), ("pass", 0)])
-async def test_a_topic_can_let_the_key_of_an_unknown_type_go_on(app: Reliamq, choice: Any, left: int) -> None:
+@pytest.mark.parametrize(("choice", "lag"), [("give way", 1), ("pass", 0)])
+async def test_a_topic_can_keep_an_unknown_type_from_blocking_its_key(app: Reliamq, choice: Any, lag: int) -> None:
     """C14"""
-    orders, seen = app.topic("orders", Order, key=by_account, unknown=choice), list[int]()
-    noting(app, orders, seen)
+    orders = app.topic("orders", Order, key=by_account, unknown=choice)
+    seen = list[int]()
+    record_orders(app, orders, seen)
 
     async with working(app):
         await app.publish(NEWER.message(Refund(number=1)))
         await orders.publish(Order(number=2))
         await eventually(lambda: seen == [2])
 
-    assert [(one.unfinished, one.dead_letters) for one in (await app.status()).groups or ()] == [(left, 0)]
+    assert [(group.unfinished, group.dead_letters) for group in (await app.status()).groups or ()] == [(lag, 0)]
 
 
-def test_a_flood_of_different_unknown_types_takes_bounded_memory_and_still_ends(
+def test_many_different_unknown_types_use_bounded_memory_and_still_time_out(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """C10 C14"""
     clock = [0.0]
-    moved = type("Moved", (), {"monotonic": staticmethod(lambda: clock[0])})
+    fake_clock = type("FakeClock", (), {"monotonic": staticmethod(lambda: clock[0])})
     monkeypatch.setattr(unknown.logger, "disabled", True)
-    types, delivery = unknown.UnknownTypes(timedelta(minutes=1), moved, keep_order=True), NEWER.message(Order(number=1))
+    types = unknown.UnknownTypes(timedelta(minutes=1), fake_clock, keep_order=True)
+    delivery = NEWER.message(Order(number=1))
 
     def waiting() -> int:
         return sum(types.wait(Delivery(delivery, "g", "", 1), f"type {n}") is not None for n in range(3000))
@@ -159,26 +159,27 @@ class Placed(BaseModel):
 
 
 @message(type="order-placed")
-class PlacedInBrief(BaseModel):
+class PlacedSummary(BaseModel):
     number: int
 
 
 async def test_each_group_reads_a_type_with_its_own_class(app: Reliamq) -> None:
-    orders, seen = app.topic("orders", Placed, PlacedInBrief), list[BaseModel]()
+    orders = app.topic("orders", Placed, PlacedSummary)
+    seen = list[BaseModel]()
 
     @app.handler(orders, group="whole", effects="repeatable")
     async def whole(order: Placed) -> None:
         seen.append(order)
 
     @app.handler(orders, group="brief", effects="repeatable")
-    async def brief(order: PlacedInBrief) -> None:
+    async def brief(order: PlacedSummary) -> None:
         seen.append(order)
 
     async with working(app):
         await orders.publish(Placed(number=1, currency="EUR"))
         await eventually(lambda: len(seen) == 2)
 
-    assert sorted(seen, key=repr) == [Placed(number=1, currency="EUR"), PlacedInBrief(number=1)]
+    assert sorted(seen, key=repr) == [Placed(number=1, currency="EUR"), PlacedSummary(number=1)]
 
 
 def test_a_type_that_a_class_only_inherits_is_refused_beside_its_parent() -> None:
@@ -189,12 +190,16 @@ def test_a_type_that_a_class_only_inherits_is_refused_beside_its_parent() -> Non
             Topic("orders", *models)
 
 
-async def test_a_message_that_took_effect_under_its_old_type_has_none_after_an_upcast(
+@pytest.mark.full
+async def test_a_message_that_was_applied_under_its_old_type_is_not_applied_again_after_an_upcast(
     broker: str, tmp_path: Path
 ) -> None:
     """I1: a worker died before its acknowledgement, and the new version gets the message again."""
-    old, new = Reliamq(settings(broker, tmp_path)), Reliamq(settings(f"embedded:///{tmp_path}/again.db", tmp_path))
-    before, after, seen = old.topic("orders", Order, key=by_account), new.topic("orders", Refund, key=by_account), []
+    old = Reliamq(default_settings(broker, tmp_path))
+    new = Reliamq(default_settings(f"embedded:///{tmp_path}/again.db", tmp_path))
+    before = old.topic("orders", Order, key=by_account)
+    after = new.topic("orders", Refund, key=by_account)
+    seen = []
     after.upcast("Order")(lambda body: (Refund, body))
 
     @old.handler(before, group="g", effects="transaction")
@@ -205,7 +210,8 @@ async def test_a_message_that_took_effect_under_its_old_type_has_none_after_an_u
     async def refund(refund: Refund, session: AsyncSession) -> None:
         seen.append(refund)
 
-    first, second = before.message(Order(number=1)), before.message(Order(number=2))
+    first = before.message(Order(number=1))
+    second = before.message(Order(number=2))
     async with working(old):
         await old.publish(first)
         await eventually(lambda: len(seen) == 1)
@@ -217,7 +223,9 @@ async def test_a_message_that_took_effect_under_its_old_type_has_none_after_an_u
     assert seen == [Order(number=1), Refund(number=2)]
 
 
-async def test_an_upcast_message_has_the_policy_of_its_new_handler_and_dies_with_its_own_bytes(app: Reliamq) -> None:
+async def test_an_upcast_message_uses_the_policy_of_its_new_handler_and_is_dead_lettered_unchanged(
+    app: Reliamq,
+) -> None:
     """C5"""
     orders = app.topic("orders", Refund)
     orders.upcast("Order")(lambda body: ("Refund", body | {"number": 7}))
@@ -228,13 +236,13 @@ async def test_an_upcast_message_has_the_policy_of_its_new_handler_and_dies_with
 
     async with working(app):
         await app.publish(sent := NEWER.message(Order(number=1)))
-        (letter,) = await dead_letters_of(app)
+        (record,) = await wait_for_dead_letters(app)
 
-    assert (letter.message.type, letter.message.body, letter.reason) == ("Order", sent.body, "ValueError: 7")
-    assert letter.handler.endswith("refuse")
+    assert (record.message.type, record.message.body, record.reason) == ("Order", sent.body, "ValueError: 7")
+    assert record.handler.endswith("refuse")
 
 
-def test_upcasts_follow_one_another_and_none_runs_twice() -> None:
+def test_upcasts_are_chained_and_none_runs_twice() -> None:
     orders = Topic("orders", Placed)
     orders.upcast("Order")(lambda body: (Placed, body))
     orders.upcast(Placed)(lambda body: {"currency": "EUR", "number": body["number"] + 10**30})
@@ -243,9 +251,9 @@ def test_upcasts_follow_one_another_and_none_runs_twice() -> None:
 
 
 @pytest.mark.parametrize(
-    ("upcast", "body", "says"),
+    ("upcast", "body", "expected"),
     [
-        (lambda body: body["lacking"], b"{}", "the upcast of type 'Order' failed: KeyError: 'lacking'"),
+        (lambda body: body["missing"], b"{}", "the upcast of type 'Order' failed: KeyError: 'missing'"),
         (lambda body: None, b"{}", "it must return a dict, or a type and a dict, not None"),
         (lambda body: {"number": object()}, b"{}", "the upcast of type 'Order' failed"),
         (lambda body: ("Gone", body), b"{}", "type 'Gone' is not one of"),
@@ -253,16 +261,16 @@ def test_upcasts_follow_one_another_and_none_runs_twice() -> None:
         (lambda body: body, b"{", "its body is not JSON"),
     ],
 )
-def test_an_upcast_that_fails_says_why(upcast: Any, body: bytes, says: str) -> None:
+def test_a_failed_upcast_reports_the_reason(upcast: Any, body: bytes, expected: str) -> None:
     """C11"""
     orders = Topic("orders", Order)
     orders.upcast(Order)(upcast)
 
-    with pytest.raises(Undecodable, match=says):
+    with pytest.raises(Undecodable, match=expected):
         orders.decode(replace(orders.message(Order(number=1)), body=body))
 
 
-def test_wrong_declarations_of_versions_name_what_is_wrong() -> None:
+def test_an_invalid_version_declaration_names_the_mistake() -> None:
     orders = Topic("orders", Order)
     orders.upcast(Order)(dict)
 

@@ -21,7 +21,7 @@ from reliamq.testing import run
 from tests.support.local_app import Cancelled, Order, working
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("virtual_time")]
 ONCE = Backoff(attempts=1)
 
 
@@ -99,7 +99,7 @@ async def test_an_outage_keeps_the_order_counts_no_attempt_and_is_logged_once(
         assert (stage.dead_letters, stage.retried) == ([], [])
 
     warnings = [record.getMessage() for record in caplog.records if record.name == "reliamq.consuming"]
-    assert 1 <= len(warnings) <= 2  # a second one after 30 s of real time
+    assert len(warnings) == 1
     assert "cannot be read now" in warnings[0]
 
 
@@ -165,7 +165,7 @@ async def test_a_consumer_downloads_no_more_than_prefetch_bytes_at_a_time(
 
     @app.handler(orders, group="billing", effects="repeatable", concurrency=8, batch=batching)
     async def bill(batch: list[Order]) -> None:
-        await eventually(lambda: store.downloads >= most, seconds=60)
+        await eventually(lambda: store.downloads >= most)
         await anyio.sleep(0.005)
         in_memory.append(store.downloads - len(handled))
         handled.extend(batch)
@@ -174,23 +174,22 @@ async def test_a_consumer_downloads_no_more_than_prefetch_bytes_at_a_time(
         for number in range(13):  # the last one closes the fourth batch
             await orders.publish(Order(number=number))
     async with working(app):
-        await eventually(lambda: len(handled) >= 12, seconds=60)
+        await eventually(lambda: len(handled) >= 12, seconds=30)
 
     assert max(in_memory) == most
     assert store.downloads == len(handled)
 
 
 async def test_waiting_for_room_has_no_time_limit_and_ends_when_the_worker_stops(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(time_limit, "OVERHEAD_SECONDS", 0.1)
     app = app_with_budget(tmp_path)
     store = Store(100_000)
     orders = app.topic("orders", Order, claim_check=store)
     attempts: list[int] = []
     may_finish = anyio.Event()
 
-    @app.handler(orders, group="billing", effects="repeatable", retry=ONCE)
+    @app.handler(orders, group="billing", effects="repeatable", retry=ONCE, timeout=timedelta(hours=1))
     async def bill(order: Order, delivery: Delivery) -> None:
         attempts.append(delivery.attempt)
         await may_finish.wait()
@@ -200,9 +199,9 @@ async def test_waiting_for_room_has_no_time_limit_and_ends_when_the_worker_stops
             await orders.publish(Order(number=number))
 
     async with working(app) as stop:
-        await eventually(lambda: bool(attempts), seconds=60)
+        await eventually(lambda: bool(attempts))
         caplog.clear()
-        await anyio.sleep(0.3)
+        await anyio.sleep(time_limit.OVERHEAD_SECONDS + 1)
         assert "timed out" not in caplog.text
 
         stop()
@@ -210,9 +209,8 @@ async def test_waiting_for_room_has_no_time_limit_and_ends_when_the_worker_stops
         may_finish.set()
     assert attempts == [1]
 
-    monkeypatch.undo()
     async with working(app):
-        await eventually(lambda: len(attempts) >= 3, seconds=60)
+        await eventually(lambda: len(attempts) >= 3)
     assert set(attempts) == {1}
 
 

@@ -1,4 +1,4 @@
-"""Delays grow up to their ceiling, within their jitter, and add up to what the window must exceed (C6, I5)."""
+"""Retry delays grow up to their ceiling, and their sum bounds the deduplication window (C6, I5)."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from reliamq.handlers import Backoff
 from reliamq.spi import ConfigurationError
 
 DAY = timedelta(days=1)
-TICK = timedelta(microseconds=2)  # what a float of seconds and a timedelta may differ by
+TICK = timedelta(microseconds=2)  # the rounding error between float seconds and a timedelta
 short = st.timedeltas(min_value=timedelta(0), max_value=timedelta(minutes=10))
 
 
@@ -30,8 +30,8 @@ def policies(draw: st.DrawFn) -> Backoff:
 
 @given(policy=policies(), failures=st.integers(1, 5_000))
 def test_a_delay_is_between_its_jitters_bounds_and_below_the_ceiling(policy: Backoff, failures: int) -> None:
-    whole = Backoff(attempts=1, first=policy.first, factor=policy.factor, ceiling=policy.ceiling, jitter=0)
-    full = whole.delay(failures)
+    without_jitter = Backoff(attempts=1, first=policy.first, factor=policy.factor, ceiling=policy.ceiling, jitter=0)
+    full = without_jitter.delay(failures)
 
     delay = policy.delay(failures)
 
@@ -41,10 +41,10 @@ def test_a_delay_is_between_its_jitters_bounds_and_below_the_ceiling(policy: Bac
 
 @given(policy=policies(), failures=st.integers(1, 5_000))
 def test_delays_without_jitter_never_shrink_and_start_with_the_first(policy: Backoff, failures: int) -> None:
-    even = Backoff(first=policy.first, factor=policy.factor, ceiling=policy.ceiling, jitter=0)
+    without_jitter = Backoff(first=policy.first, factor=policy.factor, ceiling=policy.ceiling, jitter=0)
 
-    assert even.delay(1) == policy.first
-    assert even.delay(failures) <= even.delay(failures + 1)
+    assert without_jitter.delay(1) == policy.first
+    assert without_jitter.delay(failures) <= without_jitter.delay(failures + 1)
 
 
 @given(first=st.timedeltas(min_value=timedelta(seconds=1), max_value=timedelta(minutes=1)), factor=st.floats(1.01, 10))
@@ -54,6 +54,7 @@ def test_every_growing_schedule_reaches_its_ceiling(first: timedelta, factor: fl
     assert policy.delay(1_000) == policy.ceiling
 
 
+@pytest.mark.full
 @given(own=policies(), other=policies(), errors=st.lists(st.sampled_from([OSError(), ValueError()]), min_size=200))
 @example(Backoff(jitter=0), Backoff(3, DAY, ceiling=DAY, jitter=0), [OSError(), OSError(), *[ValueError()] * 6])
 def test_the_longest_time_is_not_below_the_delays_after_any_errors(
@@ -82,12 +83,12 @@ def test_the_longest_time_counts_policies_for_exceptions_and_the_most_specific_o
 
 
 @given(delay=short, limit=short)
-def test_a_key_waits_for_delays_up_to_its_limit(delay: timedelta, limit: timedelta) -> None:
+def test_retries_are_blocking_up_to_the_configured_delay(delay: timedelta, limit: timedelta) -> None:
     assert Backoff(keep_order_up_to=limit).keeps_order(delay) is (delay <= limit)
 
 
 @pytest.mark.parametrize(
-    "wrong",
+    "invalid",
     [
         {"attempts": 0},
         {"first": timedelta(seconds=-1)},
@@ -96,12 +97,12 @@ def test_a_key_waits_for_delays_up_to_its_limit(delay: timedelta, limit: timedel
         {"jitter": 1.5},
     ],
 )
-def test_a_policy_out_of_range_is_refused_by_name(wrong: dict[str, object]) -> None:
-    with pytest.raises(ConfigurationError, match=next(iter(wrong))):
-        Backoff(**wrong)  # type: ignore[arg-type]
+def test_a_policy_out_of_range_is_refused_by_name(invalid: dict[str, object]) -> None:
+    with pytest.raises(ConfigurationError, match=next(iter(invalid))):
+        Backoff(**invalid)  # type: ignore[arg-type]
 
 
-def test_whoever_tries_for_ever_can_still_start() -> None:
-    """The delays were added up one by one, for hours."""
+def test_the_total_delay_of_nearly_unlimited_attempts_is_computed_quickly() -> None:
+    """Adding the delays one by one would take hours."""
     assert Backoff(attempts=10**12, factor=3, ceiling=timedelta(days=1)).longest() > timedelta(days=10**6)
     assert Backoff(attempts=60, ceiling=timedelta.max).longest() > timedelta(days=10**6)

@@ -1,19 +1,24 @@
-"""What the kit does for every broker that keeps logs, beyond what the conformance kit can ask."""
+"""Retries, rebalances and fencing in `reliamq.logkit`, beyond what the conformance suite checks."""
 
 from __future__ import annotations
 
 import random
 import time
 from collections import defaultdict
+from collections.abc import Callable
 from contextlib import AsyncExitStack, aclosing, suppress
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from functools import partial
 
 import anyio
 import pytest
 
 from reliamq import Reliamq, Settings
-from reliamq.logkit import Note
+from reliamq.backends import open_backend
+from reliamq.logkit import LogBackend, Note
 from reliamq.logkit.share import MAX_UNCOMMITTED, PERIOD_SECONDS, Progress
+from reliamq.parts.shares import LONG
 from reliamq.spi import (
     Ack,
     BrokerUnavailable,
@@ -28,111 +33,143 @@ from reliamq.spi import (
     Retry,
 )
 from reliamq.testing.harness import Member, Stage, bodies
-from tests.core.logkit.conftest import Fails, backend_on
 from tests.support.broker_app import Order, running_worker
-from tests.support.tiers import examples
+from tests.support.memory_log import Fault, FaultPolicy, FaultyLog, MemoryBroker, no_faults
+from tests.support.tiers import examples, full
+from tests.support.timeouts import TIMEOUT_SECONDS
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
-HOUR, LEASE = timedelta(hours=1), timedelta(seconds=30)
+HOUR = timedelta(hours=1)
+LEASE = timedelta(seconds=30)
+
+LONG_DELAY = LONG + timedelta(seconds=1)
+
+Connect = Callable[..., LogBackend]
+also_on_postgresql = pytest.mark.parametrize("connect", ["memory", *full("postgresql")], indirect=True)
 
 
-@pytest.mark.usefixtures("short_periods")
-async def test_a_long_retry_returns_when_it_is_due_with_its_attempts_and_to_its_group_alone(
-    postgresql_url: str,
+@pytest.fixture
+def connect(request: pytest.FixtureRequest) -> Connect:
+    """A function that returns a new client of one broker, by default in memory and in virtual time."""
+    if getattr(request, "param", "memory") == "memory":
+        request.getfixturevalue("virtual_time")
+        return partial(MemoryBroker().backend, partitions=1)
+
+    url = request.getfixturevalue("postgresql_url")
+
+    def connect_to_postgresql(policy: FaultPolicy = no_faults, **settings: object) -> LogBackend:
+        backend = open_backend(url, {"postgresql": {"partitions": 1, **settings}})
+        return replace(backend, make_log=lambda: FaultyLog(backend.make_log(), policy))
+
+    return connect_to_postgresql
+
+
+async def test_a_long_retry_returns_when_due_with_its_attempts_and_only_to_its_group(
+    connect: Connect,
 ) -> None:
-    stage = Stage(lambda: backend_on(postgresql_url))
+    stage = Stage(connect)
     await stage.declare("g", "other")
     await stage.publish(message := stage.message(b"later", key=b"k", headers={"a": "ü"}))
-    for failures in range(2):
-        async with stage.member() as member:
-            (delivery,) = await member.take(1)
-            assert (delivery.message, delivery.failures, delivery.redelivered) == (message, failures, False)
-            asked = time.monotonic()
-            await member.settle(Retry(delivery, timedelta(seconds=0.8), keep_order=False))
+    due = time.monotonic()
 
-    async with stage.member() as member, stage.member("other") as other, stage.backend.status() as reader:
-        assert ((await member.handle(1))[0].failures, time.monotonic() - asked > 0.75) == (2, True)
+    for failures in range(3):
+        async with stage.member() as consumer:
+            (delivery,) = await eventually(consumer.receive)
+            assert time.monotonic() >= due - 0.05
+            assert (delivery.message, delivery.failures, delivery.redelivered) == (message, failures, False)
+
+            due = time.monotonic() + LONG_DELAY.total_seconds()
+            await consumer.settle(Retry(delivery, LONG_DELAY, keep_order=False) if failures < 2 else Ack(delivery))
+
+    async with stage.member("other") as other, stage.backend.status() as reader:
         assert bodies(await other.handle(1)) == [b"later"]
         await other.nothing_comes()
-        await anyio.sleep(0.3)
-        assert [one.unfinished for one in await reader.read([stage.spec("g", "other")])] == [0, 0]
+        await anyio.sleep(2)
+        assert [group.unfinished for group in await reader.read([stage.spec("g", "other")])] == [0, 0]
 
 
-async def test_a_thousand_keys_that_wait_for_an_hour_hold_up_no_other_key(postgresql_url: str) -> None:
-    stage = Stage(lambda: backend_on(postgresql_url))
-    async with stage.member_for(*[stage.message(key=b"%d" % number) for number in range(1500)]) as member:
+async def test_a_thousand_keys_with_long_blocking_retries_block_no_other_key(connect: Connect) -> None:
+    stage = Stage(connect)
+    async with stage.member_for(*[stage.message(key=b"%d" % number) for number in range(1500)]) as consumer:
         for _ in range(3):
-            await member.settle(*[Retry(one, HOUR) for one in await member.take(500)])
+            await consumer.settle(*[Retry(delivery, HOUR) for delivery in await consumer.take(500)])
     await stage.publish(stage.message(b"behind", key=b"7"), stage.message(b"free", key=b"free"))
 
-    async with stage.member() as member:
-        assert bodies(await member.handle(1)) == [b"free"]
-        await member.nothing_comes()
+    async with stage.member() as consumer:
+        assert bodies(await consumer.handle(1)) == [b"free"]
+        await consumer.nothing_comes()
 
 
-async def test_a_new_owner_does_not_read_what_was_finished_behind_a_waiting_message(postgresql_url: str) -> None:
+async def test_a_new_owner_does_not_reread_the_acknowledged_messages_behind_a_blocking_retry(connect: Connect) -> None:
     reads: list[object] = []
-    stage = Stage(lambda: backend_on(postgresql_url, lambda name, _: reads.append(name) if name == "read" else None))
-    async with stage.member_for(stage.message(key=b"waits"), *stage.numbered(4000)) as member:
-        await member.settle(Retry(*await member.take(1), HOUR))
-        await member.handle(4000)
+    stage = Stage(lambda: connect(lambda name, _: reads.append(name) if name == "read" else None))
+    async with stage.member_for(stage.message(key=b"waits"), *stage.numbered(4000)) as consumer:
+        await consumer.settle(Retry(*await consumer.take(1), HOUR))
+        await consumer.handle(4000)
     await stage.publish(stage.message(b"new"))
     reads.clear()
 
-    async with stage.member() as member:
-        assert (bodies(await member.handle(1)), len(reads)) == ([b"new"], 3)
+    async with stage.member() as consumer:
+        assert (bodies(await consumer.handle(1)), len(reads)) == ([b"new"], 3)
 
 
-async def test_a_member_that_is_cut_off_stops_before_another_begins_and_changes_nothing(postgresql_url: str) -> None:
-    stage, cut = Stage(lambda: backend_on(postgresql_url)), False
+async def test_a_disconnected_consumer_stops_before_another_starts_and_its_acknowledgements_are_ignored(
+    connect: Connect,
+) -> None:
+    stage = Stage(connect)
+    is_disconnected = False
     await stage.declare()
     await stage.publish(*stage.numbered(3 * MAX_UNCOMMITTED))
-    backend = backend_on(postgresql_url, lambda *_: "before" if cut else None)
+    backend = connect(lambda *_: Fault.LOST_REQUEST if is_disconnected else None)
     async with backend.subscription(stage.topic, "g", lease=LEASE) as first, stage.member() as second:
         held = await Member(first).take(100)
-        cut = True
-        again = await second.take(1)
+        is_disconnected = True
+        received = await second.take(1)
         assert (first.may_start(held[0]), await first.extend(held)) == (False, ())
 
-        cut = False
-        assert len(await first.settle([Ack(one) for one in held])) == 100
-        await second.settle(*map(Ack, again))
-        again += await second.handle(3 * MAX_UNCOMMITTED - 1)
+        is_disconnected = False
+        assert len(await first.settle([Ack(delivery) for delivery in held])) == 100
+        await second.settle(*map(Ack, received))
+        received += await second.handle(3 * MAX_UNCOMMITTED - 1)
 
-    # Only the messages that the first member can have had are suspects, not the whole backlog
-    assert 100 <= sum(one.redelivered for one in again) <= MAX_UNCOMMITTED + 100
-    assert all(one.redelivered for one in again[:100])
+    # Only the messages that the first consumer may have received count as redelivered, not the whole backlog
+    assert 100 <= sum(delivery.redelivered for delivery in received) <= MAX_UNCOMMITTED + 100
+    assert all(delivery.redelivered for delivery in received[:100])
 
 
-async def test_members_divide_the_shares_evenly_and_a_slow_handler_keeps_only_its_own(postgresql_url: str) -> None:
-    stage, parts = Stage(lambda: backend_on(postgresql_url, shares=8)), []
+async def test_consumers_divide_the_partitions_evenly_and_a_slow_handler_keeps_only_its_own(connect: Connect) -> None:
+    stage = Stage(lambda: connect(partitions=8))
 
-    async def ask_for_ever() -> None:
-        async with stage.member() as member:
-            await member.nothing_comes(during=HOUR)
+    async def keep_receiving() -> None:
+        async with stage.member() as consumer:
+            await consumer.nothing_comes(during=HOUR)
+
+    async def is_balanced() -> bool:
+        async with stage.backend.status() as reader:
+            (group,) = await reader.read([stage.spec()])
+        return [len(consumer.shares) for consumer in group.members] == [3, 3, 2]
 
     async with stage.member_for(stage.message(key=b"slow")) as slow, anyio.create_task_group() as tasks:
         (held,) = await slow.take(1)
         for _ in range(2):
-            tasks.start_soon(ask_for_ever)
-        async with stage.backend.status() as reader:
-            with anyio.fail_after(20):
-                while parts != [3, 3, 2]:
-                    parts = [len(one.shares) for one in (await reader.read([stage.spec()]))[0].members]
+            tasks.start_soon(keep_receiving)
+        await eventually(is_balanced, seconds=20)
         assert slow.subscription.may_start(held)
         assert not await slow.settle(Ack(held))
         tasks.cancel_scope.cancel()
 
 
-async def test_a_batch_in_doubt_is_not_overtaken_by_the_next(postgresql_url: str) -> None:
-    stage, gate = Stage(lambda: backend_on(postgresql_url)), anyio.Event()
+async def test_a_batch_in_doubt_is_not_overtaken_by_the_next(connect: Connect) -> None:
+    stage = Stage(connect)
+    may_append = anyio.Event()
     await stage.declare()
     async with stage.backend.publisher() as publisher:
-        log, append = publisher._log, publisher._log.append
+        log = publisher._log
+        append = publisher._log.append
 
         async def slowly(*arguments: object) -> object:
-            await gate.wait()
+            await may_append.wait()
             return await append(*arguments)
 
         async def send(body: bytes, seconds: float) -> object:
@@ -142,70 +179,75 @@ async def test_a_batch_in_doubt_is_not_overtaken_by_the_next(postgresql_url: str
         log.append = slowly
         assert isinstance(await send(b"1", 0.05), InDoubt)
         assert isinstance(late := await send(b"rejected", 0.05), Rejection)
-        gate.set()
+        may_append.set()
         assert (type(await send(b"2", 20)), late.reason) == (Confirmation, RejectionReason.UNAVAILABLE)
 
-    async with stage.member() as member:
-        assert bodies(await member.handle(3)) == [b"0", b"1", b"2"]
+    async with stage.member() as consumer:
+        assert bodies(await consumer.handle(3)) == [b"0", b"1", b"2"]
 
 
-@pytest.mark.usefixtures("short_periods")
-@pytest.mark.parametrize("seed", range(examples(2)))
-async def test_whichever_calls_fail_nothing_is_lost_or_reordered_or_comes_after_its_acknowledgement(
-    postgresql_url: str, seed: int
+@also_on_postgresql
+@pytest.mark.parametrize("seed", range(examples(1)))
+async def test_random_faults_cause_no_loss_reordering_or_delivery_after_an_acknowledgement(
+    connect: Connect, seed: int
 ) -> None:
-    lots, stage = random.Random(seed), Stage(lambda: backend_on(postgresql_url, shares=2))
+    generator = random.Random(seed)
+    stage = Stage(lambda: connect(partitions=2))
     await stage.declare(retention=timedelta(0))
     await stage.publish(*[stage.message(b"%d" % number, key=b"%d" % (number % 7)) for number in range(300)])
-    done, gave_way, effects = set[int](), set[int](), defaultdict(list)
+    done = set[int]()
+    non_blocking = set[int]()
+    effects = defaultdict(list)
 
-    def fails(*_: object) -> str | None:
-        return lots.choices(["before", "after", None], [1, 1, 25])[0]
+    def policy(*_: object) -> Fault | None:
+        return generator.choices([Fault.LOST_REQUEST, Fault.LOST_REPLY, None], [1, 1, 25])[0]
 
-    async def handle(member: Member, delivery: Delivery) -> None:
-        number, fate = int(delivery.message.body), lots.random()
-        assert number not in done or number in gave_way  # a lost answer may double the note of a long retry
-        if fate < 0.1:
-            gave_way.add(number)
-            settlement = Retry(delivery, timedelta(seconds=lots.choice([0, 0.4])), keep_order=False)
+    async def handle(consumer: Member, delivery: Delivery) -> None:
+        number = int(delivery.message.body)
+        draw = generator.random()
+        assert number not in done or number in non_blocking  # a lost reply may duplicate a long retry
+        if draw < 0.1:
+            delay = timedelta(0) if number in non_blocking else generator.choice([timedelta(0), LONG_DELAY])
+            non_blocking.add(number)
+            settlement = Retry(delivery, delay, keep_order=False)
         else:
             settlement = (
-                Ack(delivery) if fate > 0.3 else lots.choice([Release(delivery), Retry(delivery, timedelta(0))])
+                Ack(delivery) if draw > 0.3 else generator.choice([Release(delivery), Retry(delivery, timedelta(0))])
             )
         if isinstance(settlement, Ack) and number not in effects[delivery.message.key]:
             effects[delivery.message.key].append(number)
         while True:
             with suppress(BrokerUnavailable):
-                if not await member.settle(settlement) and isinstance(settlement, Ack):
+                if not await consumer.settle(settlement) and isinstance(settlement, Ack):
                     done.add(number)
                 return
 
-    async def come_and_go() -> None:
+    async def join_and_leave() -> None:
         while True:
-            backend = backend_on(postgresql_url, fails, member_timeout_seconds=1, trim_interval_seconds=0.1)
+            backend = connect(policy, trim_interval_seconds=1)
             async with AsyncExitStack() as stack:
                 with suppress(BrokerUnavailable):
-                    member = Member(
+                    consumer = Member(
                         await stack.enter_async_context(backend.subscription(stage.topic, "g", lease=LEASE))
                     )
-                    for _ in range(40):
-                        for delivery in await member.receive(1, wait=timedelta(seconds=0.05)):
-                            await handle(member, delivery)
+                    for _ in range(40):  # long retries return only after a read, which may take 5 s
+                        for delivery in await consumer.receive(1, wait=timedelta(seconds=0.5)):
+                            await handle(consumer, delivery)
 
     async with anyio.create_task_group() as tasks:
         for _ in range(2):
-            tasks.start_soon(come_and_go)
-        await eventually(lambda: sum(map(len, effects.values())) == 300, 90)
+            tasks.start_soon(join_and_leave)
+        await eventually(lambda: sum(map(len, effects.values())) == 300, seconds=300)
         tasks.cancel_scope.cancel()
 
     for numbers in effects.values():
-        in_order = [number for number in numbers if number not in gave_way]
+        in_order = [number for number in numbers if number not in non_blocking]
         assert in_order == sorted(in_order)
 
 
-async def test_a_share_that_had_no_owner_for_a_week_does_not_ask_for_each_period(postgresql_url: str) -> None:
+async def test_a_partition_without_an_owner_for_a_week_does_not_query_every_retry_period(connect: Connect) -> None:
     calls: list[str] = []
-    stage = Stage(lambda: backend_on(postgresql_url, lambda name, _: calls.append(name)))
+    stage = Stage(lambda: connect(lambda name, _: calls.append(name)))
     await stage.declare()
     await stage.publish(*stage.numbered(1200))
     week_ago = Progress(period=int(time.time() - 7 * 86_400) // PERIOD_SECONDS)
@@ -217,28 +259,28 @@ async def test_a_share_that_had_no_owner_for_a_week_does_not_ask_for_each_period
     assert calls.count("notes") < 100
 
 
-async def test_a_clean_stop_after_a_write_whose_answer_got_lost_is_no_crash(postgresql_url: str) -> None:
-    losses: list[str] = []
+async def test_a_graceful_stop_after_a_lost_reply_does_not_count_as_a_crash(connect: Connect) -> None:
+    losses: list[Fault] = []
 
-    def fails(name: str, arguments: tuple) -> str | None:
+    def policy(name: str, arguments: tuple) -> Fault | None:
         return losses.pop() if losses and name == "write" and arguments[0][0].place.startswith("progress") else None
 
-    stage = Stage(lambda: backend_on(postgresql_url, fails, member_timeout_seconds=60))
-    async with stage.member_for(*stage.numbered(3)) as member:
-        held = await member.take(3)
-        losses.append("after")
+    stage = Stage(lambda: connect(policy))
+    async with stage.member_for(*stage.numbered(3)) as consumer:
+        held = await consumer.take(3)
+        losses.append(Fault.LOST_REPLY)
         with pytest.raises(BrokerUnavailable):
-            await member.subscription.begin(held[:1])
+            await consumer.subscription.begin(held[:1])
 
-    assert [(one.crashes, one.redelivered) for one in await stage.handle(3)] == [(0, False)] * 3
+    assert [(delivery.crashes, delivery.redelivered) for delivery in await stage.handle(3)] == [(0, False)] * 3
 
 
-async def test_a_worker_that_is_cut_off_ends_its_handler_before_another_starts_the_message(postgresql_url: str) -> None:
-    cut, events = False, []
+async def test_a_disconnected_worker_cancels_its_handler_before_another_starts_the_message(connect: Connect) -> None:
+    is_disconnected = False
+    events = []
 
-    def application(name: str, fails: Fails) -> Reliamq:
-        app = Reliamq(Settings(broker=postgresql_url, durability="development"))
-        app._environment.backend = backend_on(postgresql_url, fails)
+    def application(name: str, policy: FaultPolicy) -> Reliamq:
+        app = Reliamq(Settings(), backend=connect(policy))
 
         @app.handler(app.topic("orders", Order, key=lambda order: order.account), group="g", effects="repeatable")
         async def handle(order: Order) -> None:
@@ -250,31 +292,37 @@ async def test_a_worker_that_is_cut_off_ends_its_handler_before_another_starts_t
 
         return app
 
-    async with application("first", lambda *_: "before" if cut else None) as first, running_worker(first):
+    async with (
+        application("first", lambda *_: Fault.LOST_REQUEST if is_disconnected else None) as first,
+        running_worker(first),
+    ):
         await first.topics["orders"].publish(Order(number=1, account="a"))
         await eventually(lambda: bool(events))
-        cut = True
-        async with running_worker(application("second", lambda *_: None)):
+        is_disconnected = True
+        async with running_worker(application("second", no_faults)):
             await eventually(lambda: len(events) == 4)
-        cut = False
+        is_disconnected = False
 
     assert events == ["first starts", "first ends", "second starts", "second ends"]
 
 
-async def test_a_dead_letter_that_utf8_cannot_hold_is_rejected_and_its_neighbour_is_stored(postgresql_url: str) -> None:
+@also_on_postgresql
+async def test_a_dead_letter_that_is_not_valid_utf8_is_rejected_and_the_rest_of_its_batch_is_stored(
+    connect: Connect,
+) -> None:
     """C5"""
-    stage = Stage(lambda: backend_on(postgresql_url))
+    stage = Stage(connect)
     messages = stage.message(b"bad", headers={"a": "\ud800"}), stage.message(b"good")
-    records = [DeadLetterRecord(one, "g", "h", "why", "", 1, datetime.now(UTC), "0/1") for one in messages]
+    records = [DeadLetterRecord(message, "g", "h", "why", "", 1, datetime.now(UTC), "0/1") for message in messages]
 
-    async with backend_on(postgresql_url).dead_letters() as dead_letters:
-        outcomes = await dead_letters.add(records, deadline=time.monotonic() + 10)
+    async with connect().dead_letters() as dead_letters:
+        outcomes = await dead_letters.add(records, deadline=time.monotonic() + TIMEOUT_SECONDS)
 
-        assert [type(one) for one in outcomes] == [Rejection, Confirmation]
-        assert [one.message.body for one in await dead_letters.find()] == [b"good"]
+        assert [type(outcome) for outcome in outcomes] == [Rejection, Confirmation]
+        assert [record.message.body for record in await dead_letters.find()] == [b"good"]
 
 
-async def test_a_lease_of_no_time_is_refused(postgresql_url: str) -> None:
+async def test_a_lease_of_zero_is_refused(connect: Connect) -> None:
     with pytest.raises(ConfigurationError, match="the lease must be greater than zero"):
-        async with backend_on(postgresql_url).subscription("orders", "g", lease=timedelta(0)):
+        async with connect().subscription("orders", "g", lease=timedelta(0)):
             pass

@@ -1,4 +1,4 @@
-"""The proof on the brokers that keep logs, while processes and servers are killed."""
+"""`reliamq prove` on the log-based brokers, while processes and servers are killed."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from tests.support.fixtures.postgresql import PostgresqlBroker
 from tests.support.servers.nats import NatsCluster
 from tests.support.tiers import soak
 
-pytestmark = [pytest.mark.parametrize("seed", [1, *soak(*range(2, 11))])]
+pytestmark = [pytest.mark.full, pytest.mark.parametrize("seed", [1, *soak(*range(2, 11))])]
 
 
-def check(url: str, seed: int, *more: str) -> dict[str, int]:
-    options = ("--seed", str(seed), "--seconds", "8", "--kill-every", "1", *more)
+def check(url: str, seed: int, *extra_options: str) -> dict[str, int]:
+    options = ("--seed", str(seed), "--seconds", "8", "--kill-every", "1", *extra_options)
     code, counters = prove("--broker", f"{url}?member_timeout_seconds=2", *options, timeout=580)
 
     assert {name: counters[name] for name in NO_VIOLATIONS} == NO_VIOLATIONS
@@ -28,7 +28,7 @@ def check(url: str, seed: int, *more: str) -> dict[str, int]:
 
 
 @pytest.mark.xdist_group("nats")
-def test_on_nats_nothing_is_lost_doubled_or_reordered_while_servers_are_killed(nats: NatsCluster, seed: int) -> None:
+def test_on_nats_nothing_is_lost_duplicated_or_reordered_while_servers_are_killed(nats: NatsCluster, seed: int) -> None:
     counters = check(
         nats.url, seed, "--kill-broker", f"{sys.executable} -m tests.support.servers nats", "--kill-broker-every", "3"
     )
@@ -38,10 +38,11 @@ def test_on_nats_nothing_is_lost_doubled_or_reordered_while_servers_are_killed(n
 
 @pytest.mark.xdist_group("postgresql")
 @pytest.mark.soak
-def test_on_postgresql_nothing_is_lost_doubled_or_reordered_while_it_restarts(
+def test_on_postgresql_nothing_is_lost_duplicated_or_reordered_while_it_restarts(
     postgresql: PostgresqlBroker, seed: int
 ) -> None:
-    (server,), restarts = postgresql.servers, 0
+    (server,) = postgresql.servers
+    restarts = 0
     with ThreadPoolExecutor(1) as pool:  # the server must be started from this thread
         proof = pool.submit(check, postgresql.url, seed)
         while restarts < 2 and not wait([proof], timeout=4).done:

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import socket
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -12,7 +11,7 @@ import httpx
 import pytest
 from pydantic import BaseModel
 
-from reliamq import Delivery, Outage, Reliamq, Topic
+from reliamq import CircuitBreaker, Delivery, Reliamq, Topic
 from reliamq.settings import Settings
 from reliamq.testing import Stage
 
@@ -29,52 +28,41 @@ def parcels() -> Topic[Parcel]:
 
 
 class Carrier:
-    """A server on loopback.  It drops the connection for a negative number.  taken: the numbers that it accepted."""
+    """A mock HTTP service that drops the connection for a negative number.
+
+    Attributes:
+        accepted: The numbers of the successful requests.
+    """
 
     def __init__(self) -> None:
-        self._port = _bound(0)  # it never listens, and keeps the port ours while the server is down
-        self._server: asyncio.Server | None = None
-        self.url, self.taken = f"http://127.0.0.1:{self._port.getsockname()[1]}", list[int]()
+        self.is_up = False
+        self.accepted: list[int] = []
 
-    async def start(self) -> None:
-        self._server = await asyncio.start_server(self._answer, sock=_bound(self._port.getsockname()[1]))
+    def client(self) -> httpx.AsyncClient:
+        return httpx.AsyncClient(transport=httpx.MockTransport(self._respond), base_url="http://carrier")
 
-    async def stop(self) -> None:
-        if self._server is not None:
-            self._server.close()
-            await self._server.wait_closed()
+    async def _respond(self, request: httpx.Request) -> httpx.Response:
+        await asyncio.sleep(0.001)  # lets calls overlap
+        if not self.is_up:
+            raise httpx.ConnectError("connection refused")
 
-    async def aclose(self) -> None:
-        await self.stop()
-        self._port.close()
+        number = int(request.url.path.removeprefix("/"))
+        if number < 0:
+            raise httpx.RemoteProtocolError("the server disconnected")
 
-    async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        number = int((await reader.readuntil(b"\r\n\r\n")).split()[1][1:])
-        if number >= 0:
-            self.taken.append(number)
-            writer.write(b"HTTP/1.1 204 No Content\r\nConnection: close\r\n\r\n")
-        writer.close()
-        await writer.wait_closed()
-
-
-def _bound(port: int) -> socket.socket:
-    made = socket.socket()
-    made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
-    made.bind(("127.0.0.1", port))
-    return made
+        self.accepted.append(number)
+        return httpx.Response(204)
 
 
 @pytest.fixture
-async def carrier() -> AsyncIterator[Carrier]:
-    """It is down at first."""
-    made = Carrier()
-    yield made
-    await made.aclose()
+def carrier() -> Carrier:
+    """A carrier that is initially down."""
+    return Carrier()
 
 
 @dataclass
 class Shipping:
-    """An application whose handler calls the carrier.  calls: the number and the attempt of each call."""
+    """An application whose handler calls the carrier. `calls` has the number and the attempt of each call."""
 
     app: Reliamq
     calls: list[tuple[int, int]] = field(default_factory=list)
@@ -85,16 +73,16 @@ class Shipping:
 
 
 def shipping(carrier: Carrier, settings: Settings | None = None, **options: Any) -> Shipping:
-    made = Shipping(Reliamq(settings or Settings()))
-    made.app.provide(httpx.AsyncClient, lambda: httpx.AsyncClient(base_url=carrier.url, trust_env=False))
-    options = {"effects": "repeatable", "outage": Outage(on=httpx.TransportError)} | options
+    shop = Shipping(Reliamq(settings or Settings()))
+    shop.app.provide(httpx.AsyncClient, carrier.client)
+    options = {"effects": "repeatable", "outage": CircuitBreaker(on=httpx.TransportError)} | options
 
-    @made.app.handler(parcels(), group="shipping", **options)
+    @shop.app.handler(parcels(), group="shipping", **options)
     async def ship(parcel: Parcel, delivery: Delivery, client: httpx.AsyncClient) -> None:
-        made.calls.append((parcel.number, delivery.attempt))
+        shop.calls.append((parcel.number, delivery.attempt))
         await client.get(f"/{parcel.number}")
 
-    return made
+    return shop
 
 
 async def send(stage: Stage, numbers: Iterable[int], accounts: int = 25) -> None:
@@ -106,5 +94,6 @@ async def send(stage: Stage, numbers: Iterable[int], accounts: int = 25) -> None
 def each_once_in_order(done: list[int], count: int, accounts: int = 25) -> bool:
     """Return whether ``done`` has the numbers below ``count``, those of each account in their order."""
     return all(
-        [one for one in done if one % accounts == key] == list(range(key, count, accounts)) for key in range(accounts)
+        [number for number in done if number % accounts == key] == list(range(key, count, accounts))
+        for key in range(accounts)
     )

@@ -1,4 +1,4 @@
-"""An application for worker processes.  Its handler notes the time of each call, and the process that made it."""
+"""An application for worker processes. Its handler records the time of each call, and the process that made it."""
 
 import os
 import time
@@ -6,7 +6,7 @@ from datetime import timedelta
 
 from pydantic import BaseModel
 
-from reliamq import Rate, Reliamq
+from reliamq import RateLimit, Reliamq
 
 
 class Job(BaseModel):
@@ -22,7 +22,7 @@ app = Reliamq()
 jobs = app.topic("jobs", Job, key=key)
 
 
-@app.handler(jobs, group="limited", effects="repeatable", rate=Rate(RATE, per=timedelta(seconds=1)))
+@app.handler(jobs, group="limited", effects="repeatable", rate=RateLimit(RATE, per=timedelta(seconds=1)))
 async def call(job: Job) -> None:
     with open("calls", "a") as calls:  # noqa: ASYNC230  # one short write
         calls.write(f"{time.monotonic()} {os.getpid()}\n")

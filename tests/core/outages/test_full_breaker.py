@@ -13,7 +13,7 @@ from reliamq.consuming.postponed import Postponed
 from reliamq.testing.staging.clock import StageClock
 
 PAUSE = timedelta(seconds=10)
-PATIENCE = timedelta(minutes=1)
+POISON_TIMEOUT = timedelta(minutes=1)
 HEALTHY = "healthy"
 
 
@@ -24,7 +24,7 @@ class Consumer:
         self.clock = StageClock(0)
         self.handled: set[str] = set()
         self.counted: set[str] = set()
-        outage = CircuitBreaker(on=ConnectionError, pause=PAUSE, longest_pause=PAUSE, patience=PATIENCE)
+        outage = CircuitBreaker(on=ConnectionError, pause=PAUSE, longest_pause=PAUSE, patience=POISON_TIMEOUT)
         self._breaker = BreakerStateMachine(outage, Backoff(), "test", self.clock)
 
     def deliver(self, messages: Iterable[str]) -> None:

@@ -12,6 +12,9 @@ import pytest
 from sqlalchemy import make_url
 
 from reliamq import Delivery, Reliamq, Settings
+from tests.core.consuming.conftest import (
+    wait_until_drained,
+)
 from tests.support.broker_app import Broker, Order, make_app, publish, running_worker
 from tests.support.brokers import broker as broker, on_redis, topic as topic
 from tests.support.servers.cluster import free_ports
@@ -20,7 +23,7 @@ from tests.support.servers.proxy import Proxy
 from tests.support.servers.redis import RedisServers
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.anyio, pytest.mark.server]
+pytestmark = [pytest.mark.anyio, pytest.mark.full]
 
 
 @pytest.fixture
@@ -36,8 +39,8 @@ def proxy(database: str) -> Iterator[Proxy]:
     target = make_url(database).port
     assert target is not None
     (port,) = free_ports(1, PORTS)
-    with Proxy(port, target) as made:
-        yield made
+    with Proxy(port, target) as running:
+        yield running
 
 
 class Worker:
@@ -69,14 +72,12 @@ async def lose_and_regain_the_database(
         await publish(healthy.app, topic, range(10), accounts=10)
         await eventually(lambda: len(isolated.attempts) == 10 and isolated.app.health().ready)
         # A lease handler that is still recording its effect would keep its partition until the attempt times out
-        with anyio.fail_after(60):
-            while any(group.unfinished for group in (await healthy.app.status()).groups):
-                await anyio.sleep(0.1)
+        await wait_until_drained(healthy.app)
 
         getattr(proxy, fault)()
         try:
             await publish(healthy.app, topic, range(10, 50), accounts=20)
-            await eventually(lambda: "its database is unreachable" in str(isolated.app.health().not_ready), seconds=30)
+            await eventually(lambda: "its database is unreachable" in str(isolated.app.health().not_ready))
             assert isolated.app.health().live
 
             await publish(healthy.app, topic, range(50, 60), accounts=20)
@@ -105,7 +106,7 @@ async def lose_and_regain_the_database(
 async def test_a_worker_without_its_database_releases_its_partitions_and_is_not_ready(
     redis: RedisServers, database: str, proxy: Proxy, topic: str, tmp_path: Path, effects: str, fault: str
 ) -> None:
-    settings = make_app(on_redis(redis), tmp_path).settings
+    settings = make_app(on_redis(redis).with_long_timeouts(), tmp_path).settings
 
     await lose_and_regain_the_database(settings, database, proxy, topic, effects=effects, fault=fault)
 
@@ -132,7 +133,7 @@ async def test_a_transactional_handler_that_is_running_is_cancelled_and_its_mess
         proxy.refuse()
         try:
             async with running_worker(healthy.app):
-                await eventually(lambda: 0 in healthy.attempts, seconds=60)
+                await eventually(lambda: 0 in healthy.attempts)
         finally:
             proxy.heal()
 

@@ -1,4 +1,4 @@
-"""Clients are closed also by whoever is cancelled, and when the event loop ends."""
+"""Clients are closed even after a cancellation, and when the event loop ends."""
 
 from __future__ import annotations
 
@@ -13,13 +13,18 @@ from reliamq.parts.presence import Presence
 from reliamq.parts.shares import present
 from reliamq.runtime import tasks
 from reliamq.spi import BrokerUnavailable
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.usefixtures("virtual_time")
 
 
 class Client:
-    """Starts when it may."""
+    """Finishes starting when `may_start` is set."""
 
     def __init__(self) -> None:
-        self.may_start, self.starting, self.closed = asyncio.Event(), asyncio.Event(), False
+        self.may_start = asyncio.Event()
+        self.starting = asyncio.Event()
+        self.closed = False
 
     async def start(self) -> None:
         self.starting.set()
@@ -38,21 +43,15 @@ async def cancelled_while_starting(client: Client) -> None:
     assert opening.cancelled()
 
 
-@pytest.fixture(autouse=True)
-def _impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(closing, "CLOSE_SECONDS", 0.05)
-
-
 def test_a_client_whose_start_is_cancelled_is_closed_when_it_has_started() -> None:
     async def main() -> None:
         client = Client()
         await cancelled_while_starting(client)
         assert not client.closed
         client.may_start.set()
-        while not client.closed:  # nobody tells
-            await asyncio.sleep(0.01)
+        await eventually(lambda: client.closed)
 
-    asyncio.run(asyncio.wait_for(main(), 5))
+    asyncio.run(asyncio.wait_for(main(), 2 * closing.CLOSE_SECONDS))
 
 
 def test_a_client_that_is_still_starting_at_the_end_of_the_event_loop_is_closed() -> None:
@@ -66,31 +65,28 @@ def test_a_client_that_is_still_starting_at_the_end_of_the_event_loop_is_closed(
     assert clients[0].closed
 
 
-async def forgets_a_cancellation() -> None:
+async def swallows_a_cancellation() -> None:
     """As ``asyncio.wait_for`` may before Python 3.12."""
     with suppress(asyncio.CancelledError):
         await asyncio.sleep(60)
     await asyncio.sleep(60)
 
 
-def test_a_task_whose_client_forgets_a_cancellation_is_ended(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tasks, "INSIST_SECONDS", 0.05)
-
+def test_a_task_whose_client_swallows_a_cancellation_is_ended() -> None:
     async def main() -> None:
-        task = asyncio.create_task(forgets_a_cancellation())
+        task = asyncio.create_task(swallows_a_cancellation())
         await asyncio.sleep(0)
         await closing.end_tasks({task})
         assert task.cancelled()
 
-    asyncio.run(asyncio.wait_for(main(), 5))
+    asyncio.run(asyncio.wait_for(main(), 2 * tasks.INSIST_SECONDS))
 
 
-class Member(Presence):
+class Consumer(Presence):
     async def join(self) -> None:
         with suppress(asyncio.CancelledError):
             await asyncio.sleep(60)
-        while not self.is_idle():
-            await asyncio.sleep(0.01)
+        await eventually(self.is_idle)
 
     def handed(self) -> int:
         return 0
@@ -99,11 +95,11 @@ class Member(Presence):
         return BrokerUnavailable("", what)
 
 
-def test_a_member_whose_client_forgets_a_cancellation_leaves_at_once() -> None:
+def test_a_consumer_whose_client_swallows_a_cancellation_leaves_immediately() -> None:
     async def main() -> None:
-        member = Member("a member", logging.getLogger(), ())
-        async with present(member, name="a member"):
-            with member.asking():
+        consumer = Consumer("a consumer", logging.getLogger(), ())
+        async with present(consumer, name="a consumer"):
+            with consumer.asking():
                 await asyncio.sleep(0.01)
 
     asyncio.run(asyncio.wait_for(main(), 1))

@@ -39,7 +39,7 @@ async def test_a_password_file_is_read_as_editors_and_shells_write_it(tmp_path: 
     ("content", "problem"),
     [(b"\n", "empty"), (b"s3cret\nmore", "several lines"), (b"s3cret\xff", "not UTF-8"), (b"s3cret\0", "printable")],
 )
-async def test_a_file_without_a_password_is_a_mistake(tmp_path: Path, content: bytes, problem: str) -> None:
+async def test_a_file_without_a_password_is_a_configuration_error(tmp_path: Path, content: bytes, problem: str) -> None:
     (tmp_path / "password").write_bytes(content)
 
     with pytest.raises(ConfigurationError, match=problem) as raised:
@@ -140,11 +140,11 @@ def test_a_call_that_outlives_its_event_loop_leaves_no_coroutine_unawaited() -> 
 
     source = CredentialSource(credentials=provide)
 
-    async def give_up() -> None:
+    async def cancel_the_request() -> None:
         with anyio.move_on_after(0):
             await source.get()
 
-    asyncio.run(give_up())
+    asyncio.run(cancel_the_request())
     loop_is_closed.set()
 
     assert source._call is not None
@@ -186,7 +186,7 @@ async def test_a_function_that_hangs_is_abandoned(monkeypatch: pytest.MonkeyPatc
         (lambda: Credentials("s3cret", expires_at=time.time() * 1000), "Unix timestamp in seconds"),
     ],
 )
-async def test_a_function_that_can_never_work_is_a_mistake(provider: Any, problem: str) -> None:
+async def test_a_function_that_can_never_work_is_a_configuration_error(provider: Any, problem: str) -> None:
     with pytest.raises(ConfigurationError, match=problem) as raised:
         await CredentialSource(credentials=provider).get()
 
@@ -204,7 +204,7 @@ async def test_errors_and_reprs_show_no_secret() -> None:
     assert "s3cret" not in f"{source!r} {Credentials('s3cret')!r} {traceback.format_exception(raised.value)}"
 
 
-def shake_hands(client_context: ssl.SSLContext, authority: trustme.CA) -> None:
+def handshake(client_context: ssl.SSLContext, authority: trustme.CA) -> None:
     """Connect in memory to a server whose certificate is from `authority`."""
     server_context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     authority.issue_cert("broker").configure_cert(server_context)
@@ -227,9 +227,9 @@ def test_a_replaced_authority_is_no_longer_trusted(tmp_path: Path) -> None:
     context = reloading_ssl_context("tls://broker", ca_file=str(file))
 
     file.unlink()
-    shake_hands(context, old)
+    handshake(context, old)
 
     new.cert_pem.write_to_path(file)
-    shake_hands(context, new)
+    handshake(context, new)
     with pytest.raises(ssl.SSLCertVerificationError):
-        shake_hands(context, old)
+        handshake(context, old)

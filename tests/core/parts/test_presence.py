@@ -1,4 +1,4 @@
-"""What a member is told that cannot join its group."""
+"""The errors of a consumer that cannot join its group."""
 
 from __future__ import annotations
 
@@ -12,17 +12,18 @@ import pytest
 
 from reliamq.parts.presence import Presence
 from reliamq.spi import BrokerUnavailable, NotPermitted
+from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("virtual_time")]
 
 REFUSED = NotPermitted("broker://b", "Read on group 'g'", "grant it")
 
 
-class Member(Presence):
-    """Has a share in each join that raises nothing.  The last one is repeated."""
+class Consumer(Presence):
+    """Each join raises the next error, or acquires a partition for None. The last outcome repeats."""
 
     def __init__(self, *joins: Exception | None) -> None:
-        super().__init__("group 'g'", logging.getLogger("tests"), (OSError,), rejoin_seconds=0.001)
+        super().__init__("group 'g'", logging.getLogger("tests"), (OSError,))
         self._joins: Iterator[Exception | None] = chain(joins, repeat(joins[-1]))
 
     async def join(self) -> None:
@@ -38,32 +39,35 @@ class Member(Presence):
         return BrokerUnavailable("broker://b", f"{what}: {error}")
 
 
-async def told(member: Member) -> Exception:
-    """The first error that somebody who receives gets."""
-    staying = asyncio.create_task(member.stay())
+async def first_error(consumer: Consumer) -> Exception:
+    """Return the first error that a call of `receive` would raise."""
+
+    async def receive() -> Exception | None:
+        with consumer.asking():
+            await anyio.sleep(0.01)
+        try:
+            consumer.check()
+        except Exception as error:
+            return error
+        return None
+
+    membership = asyncio.create_task(consumer.stay())
     try:
-        with anyio.fail_after(5):
-            while True:
-                with member.asking():
-                    await anyio.sleep(0.001)
-                try:
-                    member.check()
-                except Exception as error:
-                    return error
+        return await eventually(receive)
     finally:
-        staying.cancel()
+        membership.cancel()
 
 
-async def test_a_right_that_is_missing_at_the_start_is_not_waited_for() -> None:
-    assert await told(Member(REFUSED, REFUSED)) is REFUSED
+async def test_a_missing_permission_at_startup_is_a_permanent_error() -> None:
+    assert await first_error(Consumer(REFUSED, REFUSED)) is REFUSED
 
 
-async def test_a_right_that_a_working_member_loses_is_waited_for() -> None:
-    error = await told(Member(None, REFUSED))
+async def test_a_permission_that_a_running_consumer_loses_is_a_transient_error() -> None:
+    error = await first_error(Consumer(None, REFUSED))
 
     assert isinstance(error, BrokerUnavailable)
     assert "Read on group 'g'" in str(error)
 
 
-async def test_an_outage_at_the_start_is_waited_for() -> None:
-    assert isinstance(await told(Member(OSError("away"))), BrokerUnavailable)
+async def test_an_outage_at_startup_is_a_transient_error() -> None:
+    assert isinstance(await first_error(Consumer(OSError("unreachable"))), BrokerUnavailable)

@@ -1,4 +1,4 @@
-"""Chains sent in waves, for backends that learn what became of a message after they have sent the next (P5)."""
+"""`send_in_waves` keeps the key order on brokers that confirm messages asynchronously (P5)."""
 
 from __future__ import annotations
 
@@ -29,25 +29,26 @@ def message(key: str | None, number: int) -> Message:
 
 
 class Broker:
-    """answers: by ids, in place of a confirmation."""
+    """Confirms every message, unless `answers` has an outcome or an error for its id."""
 
     def __init__(self, **answers: Outcome | Exception) -> None:
-        self.answers, self.waves = answers, list[list[str]]()
+        self.answers = answers
+        self.waves = list[list[str]]()
 
     async def send(self, batch: Sequence[Message]) -> Sequence[Outcome]:
-        self.waves.append([one.id for one in batch])
+        self.waves.append([sent.id for sent in batch])
         await anyio.lowlevel.checkpoint()
         outcomes = []
-        for one in batch:
-            answer = self.answers.get(one.id, Confirmation(one.id))
+        for sent in batch:
+            answer = self.answers.get(sent.id, Confirmation(sent.id))
             if isinstance(answer, Exception):
                 raise answer
             outcomes.append(answer)
         return outcomes
 
 
-def soon() -> float:
-    return time.monotonic() + 10
+def distant_deadline() -> float:
+    return time.monotonic() + 3600
 
 
 BATCH = [message("a", 0), message("b", 0), message("a", 1), message(None, 0), message("a", 2), message("b", 1)]
@@ -56,36 +57,41 @@ BATCH = [message("a", 0), message("b", 0), message("a", 1), message(None, 0), me
 async def test_each_wave_has_one_message_of_a_key() -> None:
     broker = Broker()
 
-    outcomes = await send_in_waves(broker.send, BATCH, soon())
+    outcomes = await send_in_waves(broker.send, BATCH, distant_deadline())
 
-    assert [one.message_id for one in outcomes] == [one.id for one in BATCH]
+    assert [outcome.message_id for outcome in outcomes] == [sent.id for sent in BATCH]
     assert broker.waves == [["a0", "b0", "None0"], ["a1", "b1"], ["a2"]]
 
 
 @pytest.mark.parametrize(
-    "failure", [Rejection("a1", RejectionReason.TOO_LARGE, "no"), InDoubt("a1", "who knows")], ids=["rejected", "doubt"]
+    "failure", [Rejection("a1", RejectionReason.TOO_LARGE, "no"), InDoubt("a1", "no reply")], ids=["rejected", "doubt"]
 )
-async def test_a_key_stops_at_what_is_not_confirmed(failure: Outcome) -> None:
+async def test_a_key_stops_at_its_first_unconfirmed_message(failure: Outcome) -> None:
     broker = Broker(a1=failure)
 
-    outcomes = await send_in_waves(broker.send, BATCH, soon())
+    outcomes = await send_in_waves(broker.send, BATCH, distant_deadline())
 
     assert outcomes[2] == failure
-    assert [one.message_id for one in outcomes if isinstance(one, Confirmation)] == ["a0", "b0", "None0", "b1"]
+    assert [outcome.message_id for outcome in outcomes if isinstance(outcome, Confirmation)] == [
+        "a0",
+        "b0",
+        "None0",
+        "b1",
+    ]
     assert isinstance(outcomes[4], Rejection)
     assert outcomes[4].reason is BEHIND
 
 
-async def test_a_broker_that_goes_away_between_waves_leaves_what_was_confirmed_confirmed() -> None:
-    outcomes = await send_in_waves(Broker(a1=BrokerUnavailable("b", "gone")).send, BATCH, soon())
+async def test_an_outage_between_waves_keeps_the_earlier_confirmations() -> None:
+    outcomes = await send_in_waves(Broker(a1=BrokerUnavailable("b", "gone")).send, BATCH, distant_deadline())
 
-    reasons = {one.message_id: one.reason for one in outcomes if isinstance(one, Rejection)}
+    reasons = {outcome.message_id: outcome.reason for outcome in outcomes if isinstance(outcome, Rejection)}
     assert reasons == {"a1": RejectionReason.UNAVAILABLE, "b1": RejectionReason.UNAVAILABLE, "a2": BEHIND}
 
 
-async def test_a_broker_that_is_away_from_the_beginning_is_unavailable() -> None:
+async def test_an_outage_before_the_first_wave_raises() -> None:
     with pytest.raises(BrokerUnavailable):
-        await send_in_waves(Broker(a0=BrokerUnavailable("b", "gone")).send, BATCH, soon())
+        await send_in_waves(Broker(a0=BrokerUnavailable("b", "gone")).send, BATCH, distant_deadline())
 
 
 async def test_no_wave_but_the_first_begins_after_the_deadline() -> None:
@@ -94,13 +100,13 @@ async def test_no_wave_but_the_first_begins_after_the_deadline() -> None:
     outcomes = await send_in_waves(broker.send, BATCH, time.monotonic())
 
     assert broker.waves == [["a0", "b0", "None0"]]
-    late = [one for one in outcomes if isinstance(one, Rejection)]
-    assert [one.message_id for one in late] == ["a1", "a2", "b1"]
-    assert all(one.reason is BEHIND for one in late)
+    late = [outcome for outcome in outcomes if isinstance(outcome, Rejection)]
+    assert [outcome.message_id for outcome in late] == ["a1", "a2", "b1"]
+    assert all(outcome.reason is BEHIND for outcome in late)
 
 
-async def test_nothing_is_sent_of_nothing() -> None:
+async def test_an_empty_batch_sends_nothing() -> None:
     broker = Broker()
 
-    assert list(await send_in_waves(broker.send, [], soon())) == []
+    assert list(await send_in_waves(broker.send, [], distant_deadline())) == []
     assert broker.waves == []

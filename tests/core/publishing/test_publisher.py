@@ -1,4 +1,4 @@
-"""The coalescing publisher over a backend that misbehaves on purpose: what callers are told (P2, P5, P7)."""
+"""The outcomes that the batching publisher reports when its backend fails (P2, P5, P7)."""
 
 from __future__ import annotations
 
@@ -15,22 +15,26 @@ import pytest
 
 from reliamq.publishing import ConfirmingPublisher
 from reliamq.spi import Confirmation, InvalidMessage, Message, Outcome, Rejection, RejectionReason, Unconfirmed
+from tests.support.timeouts import TIMEOUT_SECONDS
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 
-SOON = timedelta(seconds=5)
+DEADLINE = timedelta(seconds=5)
+REAL_DEADLINE = timedelta(seconds=TIMEOUT_SECONDS)  # for the tests that do not run in virtual time
 
 
 class Backend:
-    """Answers each batch with what ``answer`` says; remembers what it was sent."""
+    """Records each batch, and returns the outcomes that `answer` computes for it."""
 
     gathering_rounds = 8
 
     def __init__(self, answer: Callable[[Sequence[Message]], Sequence[Outcome]]) -> None:
-        self.answer, self.batches = answer, list[list[str]]()
+        self.answer = answer
+        self.batches = list[list[str]]()
 
     def route(self, message: Message) -> None:
-        """One for all."""
+        """Use the same route for all messages."""
 
     async def send(self, batch: Sequence[Message], *, deadline: float, chained: bool = False) -> Sequence[Outcome]:
         self.batches.append([message.id for message in batch])
@@ -44,7 +48,7 @@ class Silent:
     gathering_rounds = 1
 
     def route(self, message: Message) -> None:
-        """One for all."""
+        """Use the same route for all messages."""
 
     async def send(self, batch: Sequence[Message], *, deadline: float, chained: bool = False) -> Sequence[Outcome]:
         await anyio.sleep_forever()
@@ -52,24 +56,25 @@ class Silent:
 
 
 class Partitioned(Backend):
-    """Stores each key at a place of its own; the place of ``stuck`` answers nothing until it is freed."""
+    """Has a partition for each key. The partition of `stuck` does not respond until `freed` is set."""
 
     def __init__(self, answer: Callable[[Sequence[Message]], Sequence[Outcome]], stuck: bytes) -> None:
         super().__init__(answer)
-        self.stuck, self.freed = stuck, anyio.Event()
-        self.under_way: set[bytes | None] = set()
+        self.stuck = stuck
+        self.freed = anyio.Event()
+        self.in_flight: set[bytes | None] = set()
 
     def route(self, message: Message) -> bytes | None:
         return message.key
 
     async def send(self, batch: Sequence[Message], *, deadline: float, chained: bool = False) -> Sequence[Outcome]:
         (key,) = {message.key for message in batch}
-        assert key not in self.under_way, "two batches of one route at the same time"
-        self.under_way.add(key)
+        assert key not in self.in_flight, "two batches of one route at the same time"
+        self.in_flight.add(key)
         if key == self.stuck:
             await self.freed.wait()
         outcomes = await super().send(batch, deadline=deadline, chained=chained)
-        self.under_way.remove(key)
+        self.in_flight.remove(key)
         return outcomes
 
 
@@ -78,7 +83,7 @@ def message(number: int, key: bytes = b"ada") -> Message:
 
 
 def confirmed(batch: Sequence[Message]) -> Sequence[Outcome]:
-    return [Confirmation(each.id) for each in batch]
+    return [Confirmation(sent.id) for sent in batch]
 
 
 @asynccontextmanager
@@ -89,9 +94,11 @@ async def running(publisher: ConfirmingPublisher) -> AsyncIterator[None]:
         tasks.cancel_scope.cancel()
 
 
-async def test_closing_answers_those_too_who_wait_for_room_and_names_them() -> None:
+@pytest.mark.usefixtures("virtual_time")
+async def test_closing_fails_and_lists_the_messages_that_wait_for_capacity() -> None:
     """P7"""
-    publisher, answers = ConfirmingPublisher(Silent(), max_messages=2), list[str]()
+    publisher = ConfirmingPublisher(Silent(), max_messages=2)
+    answers = list[str]()
 
     async def publish(number: int) -> None:
         with pytest.raises(Unconfirmed):
@@ -108,25 +115,27 @@ async def test_closing_answers_those_too_who_wait_for_room_and_names_them() -> N
     assert sorted(left) == sorted(answers) == sorted(map(str, range(20)))
 
 
-async def test_closing_lets_those_who_wait_for_room_go_first() -> None:
+@pytest.mark.usefixtures("virtual_time")
+async def test_closing_first_sends_the_messages_that_wait_for_capacity() -> None:
     """P7"""
     publisher = ConfirmingPublisher(Backend(confirmed), max_messages=1)
     async with running(publisher):
-        waiting = [asyncio.ensure_future(publisher.publish(message(number), deadline=SOON)) for number in range(10)]
+        waiting = [asyncio.ensure_future(publisher.publish(message(number), deadline=DEADLINE)) for number in range(10)]
         await anyio.lowlevel.checkpoint()
-        assert await publisher.drain(SOON) == []
-        assert [(await each).message_id for each in waiting] == list(map(str, range(10)))
+        assert await publisher.drain(DEADLINE) == []
+        assert [(await task).message_id for task in waiting] == list(map(str, range(10)))
 
 
-async def test_a_message_that_the_backend_stumbles_over_does_not_take_its_neighbours_along() -> None:
+@pytest.mark.usefixtures("virtual_time")
+async def test_a_message_that_makes_the_backend_raise_does_not_fail_the_rest_of_its_batch() -> None:
     """P2"""
 
-    def stumble(batch: Sequence[Message]) -> Sequence[Outcome]:
-        if any(each.id == "3" for each in batch):
+    def raise_for_one(batch: Sequence[Message]) -> Sequence[Outcome]:
+        if any(sent.id == "3" for sent in batch):
             raise KeyError("3")
         return confirmed(batch)
 
-    publisher = ConfirmingPublisher(Backend(stumble))
+    publisher = ConfirmingPublisher(Backend(raise_for_one))
     async with running(publisher):
         tasks = [
             asyncio.ensure_future(publisher.publish(message(number), deadline=timedelta(seconds=1)))
@@ -137,7 +146,8 @@ async def test_a_message_that_the_backend_stumbles_over_does_not_take_its_neighb
     assert [type(answer) for answer in answers] == [Confirmation] * 3 + [Unconfirmed] + [Confirmation] * 2
 
 
-async def test_what_was_refused_for_now_is_not_overtaken_by_what_came_later() -> None:
+@pytest.mark.usefixtures("virtual_time")
+async def test_a_message_with_a_transient_rejection_is_not_overtaken() -> None:
     """P5"""
     refusals = 1
 
@@ -145,48 +155,48 @@ async def test_what_was_refused_for_now_is_not_overtaken_by_what_came_later() ->
         nonlocal refusals
         if refusals:
             refusals -= 1
-            return [Rejection(each.id, RejectionReason.STORAGE_FULL, "full") for each in batch]
-        stored.extend(each.id for each in batch)
+            return [Rejection(sent.id, RejectionReason.STORAGE_FULL, "full") for sent in batch]
+        stored.extend(sent.id for sent in batch)
         return confirmed(batch)
 
     stored = list[str]()
     publisher = ConfirmingPublisher(Backend(full_at_first), batch=1)
     async with running(publisher):
-        await asyncio.gather(*(publisher.publish(message(number), deadline=SOON) for number in range(3)))
+        await asyncio.gather(*(publisher.publish(message(number), deadline=DEADLINE) for number in range(3)))
 
     assert stored == ["0", "1", "2"]
 
 
-async def test_a_place_that_is_stuck_holds_up_no_message_that_is_stored_elsewhere() -> None:
+@pytest.mark.usefixtures("virtual_time")
+async def test_a_stuck_partition_blocks_no_other_partition() -> None:
     """P5 P6"""
     backend = Partitioned(confirmed, stuck=b"bob")
     publisher = ConfirmingPublisher(backend)
     done: list[str] = []
 
     async def publish(number: int, key: bytes) -> None:
-        done.append((await publisher.publish(message(number, key), deadline=SOON)).message_id)
+        done.append((await publisher.publish(message(number, key), deadline=DEADLINE)).message_id)
 
     async with running(publisher), anyio.create_task_group() as callers:
         for number in range(40):
             callers.start_soon(publish, number, [b"ada", b"bob", b"cyd", b"dan"][number % 4])
-        with anyio.fail_after(2):
-            while len(done) < 30:
-                await anyio.sleep(0.01)
-        assert not {int(one) % 4 for one in done} & {1}
+        await eventually(lambda: len(done) >= 30, seconds=2)
+        assert not {int(message_id) % 4 for message_id in done} & {1}
         backend.freed.set()
 
     assert sorted(map(int, done)) == list(range(40))
-    assert len(backend.batches) < 10, "what gathers goes out together"
-    of_bob = [int(one) for batch in backend.batches for one in batch if int(one) % 4 == 1]
+    assert len(backend.batches) < 10, "queued messages are sent in batches"
+    of_bob = [int(message_id) for batch in backend.batches for message_id in batch if int(message_id) % 4 == 1]
     assert of_bob == sorted(of_bob)
 
 
-async def test_nothing_is_kept_of_callers_who_gave_up_behind_a_send_that_lasts() -> None:
-    """P6: their places are others' by then, so that what waits behind it would grow without end."""
+@pytest.mark.usefixtures("virtual_time")
+async def test_messages_that_time_out_behind_a_slow_send_are_freed() -> None:
+    """P6: their capacity is reused, so the queue would otherwise grow without bound."""
     publisher = ConfirmingPublisher(Silent(), max_messages=10)
     numbers = range(10_000, 10_045)
     async with running(publisher):
-        lasting = publisher.publish(message(0), deadline=timedelta(hours=1))
+        slow = publisher.publish(message(0), deadline=timedelta(hours=1))
         await anyio.wait_all_tasks_blocked()  # it is being sent, alone
         for start in numbers[::9]:
             late = [publisher.publish(message(start + n), deadline=timedelta(milliseconds=1)) for n in range(9)]
@@ -194,45 +204,47 @@ async def test_nothing_is_kept_of_callers_who_gave_up_behind_a_send_that_lasts()
             assert [type(answer) for answer in answers] == [Unconfirmed] * 9
         del late, answers
         gc.collect()
-        messages = [one for one in gc.get_objects() if type(one) is Message]  # isinstance asks lazy objects
-        kept = {one.id for one in messages} & set(map(str, numbers))
-        assert len(kept) <= 9, "of the last who gave up, at most"
-        assert not asyncio.ensure_future(lasting).done()
+        messages = [item for item in gc.get_objects() if type(item) is Message]  # isinstance evaluates lazy objects
+        kept = {item.id for item in messages} & set(map(str, numbers))
+        assert len(kept) <= 9, "only the last round may remain"
+        assert not asyncio.ensure_future(slow).done()
 
 
-async def test_callers_who_do_a_little_before_they_publish_on_leave_together_all_the_same() -> None:
-    """What is published while a batch is answered for goes into the next one."""
+@pytest.mark.usefixtures("virtual_time")
+async def test_callers_that_yield_between_messages_still_share_batches() -> None:
+    """Messages that are published while a batch is being confirmed join the next batch."""
     backend = Backend(confirmed)
     publisher = ConfirmingPublisher(backend)
 
-    async def publish_on(caller: int) -> None:
+    async def keep_publishing(caller: int) -> None:
         for number in range(10):
-            await publisher.publish(message(caller * 10 + number), deadline=SOON)
+            await publisher.publish(message(caller * 10 + number), deadline=DEADLINE)
             for _ in range(caller % 6):
                 await asyncio.sleep(0)
 
     async with running(publisher), anyio.create_task_group() as callers:
         for caller in range(32):
-            callers.start_soon(publish_on, caller)
+            callers.start_soon(keep_publishing, caller)
 
     assert len(backend.batches) == 10
 
 
-async def test_what_is_on_its_way_again_at_its_deadline_may_be_stored() -> None:
-    """P2; it was refused for now before, and a neighbour has more time."""
+@pytest.mark.usefixtures("virtual_time")
+async def test_a_message_that_is_being_resent_at_its_deadline_is_unconfirmed() -> None:
+    """P2: it had a transient rejection, and another message of its batch has a later deadline."""
     stored = list[str]()
 
     def late(batch: Sequence[Message]) -> Sequence[Outcome]:
         if len(backend.batches) == 1:
-            return [Rejection(each.id, RejectionReason.UNAVAILABLE, "too few replicas") for each in batch]
-        stored.extend(each.id for each in batch)
+            return [Rejection(sent.id, RejectionReason.UNAVAILABLE, "too few replicas") for sent in batch]
+        stored.extend(sent.id for sent in batch)
         return confirmed(batch)
 
     backend = Slow(late)
     publisher = ConfirmingPublisher(backend)
     async with running(publisher):
         short = asyncio.ensure_future(publisher.publish(message(1), deadline=timedelta(seconds=0.3)))
-        long = asyncio.ensure_future(publisher.publish(message(2), deadline=SOON))
+        long = asyncio.ensure_future(publisher.publish(message(2), deadline=DEADLINE))
         with pytest.raises(Unconfirmed):
             await short
         await long
@@ -249,30 +261,32 @@ class Slow(Backend):
         return await super().send(batch, deadline=deadline, chained=chained)
 
 
-async def test_what_a_backend_stumbled_over_may_be_stored_whatever_it_says_afterwards() -> None:
+@pytest.mark.usefixtures("virtual_time")
+async def test_a_message_stays_unconfirmed_after_a_backend_error_despite_a_later_rejection() -> None:
     """P2"""
 
-    def stumble_then_refuse(batch: Sequence[Message]) -> Sequence[Outcome]:
+    def raise_then_reject(batch: Sequence[Message]) -> Sequence[Outcome]:
         if len(backend.batches) == 1:
             raise ValueError("after it was stored")
-        return [Rejection(each.id, RejectionReason.REFUSED, "no right any more") for each in batch]
+        return [Rejection(sent.id, RejectionReason.REFUSED, "permission revoked") for sent in batch]
 
-    backend = Backend(stumble_then_refuse)
+    backend = Backend(raise_then_reject)
     publisher = ConfirmingPublisher(backend)
     async with running(publisher):
         answers = await asyncio.gather(
-            *(publisher.publish(message(number), deadline=SOON) for number in range(2)), return_exceptions=True
+            *(publisher.publish(message(number), deadline=DEADLINE) for number in range(2)), return_exceptions=True
         )
 
     assert [type(answer) for answer in answers] == [Unconfirmed, Unconfirmed]
 
 
-async def test_closing_waits_no_longer_than_there_is_somebody_to_wait_for() -> None:
-    """P7; the publisher is stopped while it is closed, and a caller waits for room."""
+@pytest.mark.usefixtures("virtual_time")
+async def test_closing_returns_as_soon_as_no_caller_is_waiting() -> None:
+    """P7: the publisher is stopped while it is closed, and a caller waits for room."""
     publisher = ConfirmingPublisher(Silent(), max_messages=1)
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(publisher.run)
-        callers = [asyncio.ensure_future(publisher.publish(message(number), deadline=SOON)) for number in range(2)]
+        callers = [asyncio.ensure_future(publisher.publish(message(number), deadline=DEADLINE)) for number in range(2)]
         await anyio.sleep(0.02)
         closing = asyncio.create_task(publisher.drain(timedelta(seconds=60)))
         await anyio.sleep(0.02)
@@ -284,27 +298,30 @@ async def test_closing_waits_no_longer_than_there_is_somebody_to_wait_for() -> N
     assert [type(answer) for answer in answers] == [Unconfirmed, Unconfirmed]
 
 
-async def test_whoever_went_away_is_not_named_when_closing() -> None:
+@pytest.mark.usefixtures("virtual_time")
+async def test_closing_does_not_list_the_message_of_a_cancelled_caller() -> None:
     """P7"""
     publisher = ConfirmingPublisher(Silent())
     async with running(publisher):
-        gone, stays = (asyncio.ensure_future(publisher.publish(message(number), deadline=SOON)) for number in range(2))
+        cancelled, waiting = (
+            asyncio.ensure_future(publisher.publish(message(number), deadline=DEADLINE)) for number in range(2)
+        )
         await anyio.sleep(0.02)
-        gone.cancel()
+        cancelled.cancel()
         assert await publisher.drain(timedelta(0)) == ["1"]
         with pytest.raises(Unconfirmed):
-            await stays
+            await waiting
 
 
 async def test_threads_publish_from_event_loops_of_their_own() -> None:
-    """P2: each is told its own outcome, and the application's own loop goes on."""
+    """P2: each thread gets its own outcome, and the application's loop keeps running."""
 
     def judge(batch: Sequence[Message]) -> Sequence[Outcome]:
         invalid = RejectionReason.INVALID
-        return [Rejection(each.id, invalid, "odd") if int(each.id) % 2 else Confirmation(each.id) for each in batch]
+        return [Rejection(sent.id, invalid, "odd") if int(sent.id) % 2 else Confirmation(sent.id) for sent in batch]
 
     async def publish(number: int) -> Confirmation:
-        return await publisher.publish(message(number), deadline=SOON)
+        return await publisher.publish(message(number), deadline=REAL_DEADLINE)
 
     publisher = ConfirmingPublisher(Backend(judge))
     async with running(publisher):
@@ -315,14 +332,14 @@ async def test_threads_publish_from_event_loops_of_their_own() -> None:
         assert (await publish(4)).message_id == "4"
 
 
-async def test_a_thread_that_the_publishers_loop_waits_for_is_told_so_after_its_deadline() -> None:
+async def test_a_thread_that_blocks_the_loop_of_the_publisher_gets_an_error_at_its_deadline() -> None:
     async def publish() -> None:
         with pytest.raises(Unconfirmed, match="the event loop that opened the application is blocked or stopped"):
             await publisher.publish(message(1), deadline=timedelta(milliseconds=10))
 
     publisher = ConfirmingPublisher(Backend(confirmed))
     async with running(publisher):
-        await publisher.publish(message(0), deadline=SOON)
+        await publisher.publish(message(0), deadline=REAL_DEADLINE)
         with ThreadPoolExecutor(1) as pool:
             pool.submit(asyncio.run, publish()).result()  # blocks this loop
-        assert (await publisher.publish(message(2), deadline=SOON)).message_id == "2"
+        assert (await publisher.publish(message(2), deadline=REAL_DEADLINE)).message_id == "2"

@@ -5,7 +5,7 @@ properties are checked:
 
 - loss: when the broker reports no lag, every confirmed message has been handled.
 - order: a handler starts only after the previous message with its key has been handled. Duplicates are allowed.
-- progress: the lag reaches zero within `RECOVERY_SECONDS`, and a worker ends only when it is stopped or killed.
+- progress: the lag reaches zero within `RECOVERY_SECONDS`, and no consuming worker ends by itself.
 
 `python -m tests.system.simulation.simulation SEED` prints the trace of a run.
 """
@@ -39,7 +39,7 @@ BACKLOG = 180
 MESSAGES = 240
 FAULT_SECONDS = 60
 LONGEST_FAULT_SECONDS = 20  # twice the default session timeout
-RECOVERY_SECONDS = 120
+RECOVERY_SECONDS = 60
 HANDLER_ERROR_RATE = 0.08
 LAST_FAILING_ATTEMPT = 3  # later retries would be non-blocking, and so would not keep the order
 PACKET_LOSS_RATE = 0.02
@@ -162,20 +162,22 @@ class Simulation:
 
     async def _work(self, stop: anyio.Event, worker: Process) -> None:
         app = self._create_app(worker)
+        has_consumed = False
 
         @app.handler(app.topics["jobs"], group="workers", effects="repeatable")
         async def handle(job: Job, delivery: Delivery) -> None:
-            await self._handle(worker, job.number, delivery.attempt)
+            nonlocal has_consumed
+            has_consumed = True
+            if not worker.is_killed:
+                await self._handle(worker, job.number, delivery.attempt)
 
-        is_open = False
         try:
             async with app:
-                is_open = True
                 await app.run_worker(stop)
-        except* BrokerUnavailable:
+        except* BrokerUnavailable:  # acceptable only during startup
             self._record(f"{worker.name} cannot reach the broker, and exits")
 
-        if is_open and not (stop.is_set() or worker.is_killed):
+        if has_consumed and not (stop.is_set() or worker.is_killed):
             self._report(f"progress: {worker.name} has ended by itself")
 
     async def _handle(self, worker: Process, number: int, attempt: int) -> None:

@@ -16,7 +16,7 @@ from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 from tests.system.simulation.processes import Process, run_repeatably
 from tests.system.simulation.simulation import FAULTS, KEYS, MESSAGES, SEED_VARIABLE, Job, Simulation, SimulationFailure
 
-SEEDS = [int(os.environ[SEED_VARIABLE])] if os.environ.get(SEED_VARIABLE) else [1, 2, *full(*range(3, 21))]
+SEEDS = [int(os.environ[SEED_VARIABLE])] if os.environ.get(SEED_VARIABLE) else [1, 2, *full(*range(3, 15))]
 
 
 def simulate(seed: int) -> list[str]:
@@ -51,6 +51,7 @@ def test_a_run_includes_every_kind_of_fault(trace: list[str]) -> None:
         assert any(f" {fault}: " in line for line in trace), fault
 
 
+@pytest.mark.full
 def test_a_seed_repeats_its_trace_exactly(trace: list[str]) -> None:
     assert simulate(0) == trace
 

@@ -11,6 +11,7 @@ from reliamq import Reliamq
 from reliamq.settings import Settings
 from tests.support.local_app import Order, working
 from tests.support.memory_log import MemoryBroker
+from tests.support.tiers import full
 from tests.support.virtual_time import use_virtual_time
 from tests.support.waiting import eventually
 
@@ -35,7 +36,7 @@ async def test_the_clock_stands_still_while_a_worker_thread_is_busy() -> None:
 
 
 @pytest.mark.usefixtures("virtual_time")
-@pytest.mark.parametrize("broker", ["memory log", "embedded"])
+@pytest.mark.parametrize("broker", ["memory log", *full("embedded")])
 async def test_the_clock_advances_while_a_transaction_waits_for_a_sleeping_one(broker, tmp_path) -> None:
     settings = Settings(broker=f"embedded:///{tmp_path}/broker.db", database=f"sqlite:///{tmp_path}/database.db")
     app = Reliamq(settings, backend=MemoryBroker().backend() if broker == "memory log" else None)

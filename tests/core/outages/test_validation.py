@@ -1,4 +1,4 @@
-"""A wrong outage or rate is refused with an error that names the field."""
+"""An invalid circuit breaker or rate limit is refused with an error that names the field."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def register(app: Reliamq | None = None, **options: Any) -> None:
 
 
 @pytest.mark.parametrize(
-    ("make", "arguments", "said"),
+    ("create", "arguments", "expected"),
     [
         (CircuitBreaker, {"on": ()}, "CircuitBreaker: on must be an exception class"),
         (CircuitBreaker, {"on": [OSError]}, "CircuitBreaker: on must be an exception class"),
@@ -47,14 +47,16 @@ def register(app: Reliamq | None = None, **options: Any) -> None:
         (register, {"rate": 100}, "ship: rate must be a RateLimit"),
     ],
 )
-def test_a_wrong_argument_is_named(make: Callable[..., object], arguments: dict[str, object], said: str) -> None:
-    with pytest.raises(ConfigurationError, match=said):
-        make(**arguments)
+def test_the_error_names_the_invalid_argument(
+    create: Callable[..., object], arguments: dict[str, object], expected: str
+) -> None:
+    with pytest.raises(ConfigurationError, match=expected):
+        create(**arguments)
 
 
 @pytest.mark.anyio
 @pytest.mark.parametrize("tenants", [None, list], ids=["no tenants", "tenants"])
-async def test_a_rate_is_refused_at_the_start_without_one_database(tenants: Any) -> None:
+async def test_a_rate_limit_is_refused_at_startup_without_a_main_database(tenants: Any) -> None:
     app = Reliamq(Settings(broker="memory://refused"), tenants=tenants)
     register(app, rate=RateLimit(100))
     with pytest.raises(ConfigurationError, match=r"rate of handler .*ship needs a database"):
