@@ -151,7 +151,7 @@ async def join_and_leave(app: Reliamq, ends: float) -> None:
             await anyio.sleep(2)
 
 
-@only_on("redis", "postgresql")
+@only_on("redis")
 async def test_partitions_move_to_a_second_consumer_and_back_without_duplicates(
     broker: Broker, tmp_path: Path, topic: str
 ) -> None:

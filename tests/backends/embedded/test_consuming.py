@@ -529,8 +529,8 @@ async def test_a_stale_receipt_does_not_affect_the_current_delivery(backend: Emb
 
 async def test_messages_of_an_in_doubt_receive_are_not_overtaken(tmp_path: Path) -> None:
     """C3: the consumer never saw the message, so it must not own the key. A trigger delays the claim."""
-    backend = EmbeddedBackend(f"embedded:///{tmp_path}/broker.db?patience_seconds=2")
-    await declare(backend)
+    backend = EmbeddedBackend(f"embedded:///{tmp_path}/broker.db?patience_seconds=3")
+    await declare(EmbeddedBackend(backend.url))
     may_continue = threading.Event()
 
     def slow_down(connection: sqlite3.Connection) -> None:

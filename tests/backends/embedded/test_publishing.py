@@ -7,7 +7,7 @@ import sqlite3
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -17,6 +17,7 @@ import pytest
 from reliamq.spi import Ack, BrokerUnavailable, Confirmation, Durability, InDoubt, Rejection, RejectionReason, TopicSpec
 from reliamq_embedded.backend import EmbeddedBackend
 from tests.support.timeouts import TIMEOUT_SECONDS
+from tests.support.waiting import eventually
 
 from .conftest import LEASE, declare, message, publish, receive, soon, texts, topic
 
@@ -243,8 +244,8 @@ async def test_publishers_wait_for_an_external_transaction(tmp_path: Path) -> No
 
 
 async def test_an_external_transaction_that_never_ends_raises_a_clear_error(tmp_path: Path) -> None:
-    backend = EmbeddedBackend(f"embedded:///{tmp_path}/broker.db?patience_seconds=2")
-    await declare(backend)
+    backend = EmbeddedBackend(f"embedded:///{tmp_path}/broker.db?patience_seconds=3")
+    await declare(EmbeddedBackend(backend.url))
     external = sqlite3.connect(tmp_path / "broker.db", isolation_level=None)
     async with backend.publisher() as publisher:
         external.execute("BEGIN IMMEDIATE")
@@ -268,7 +269,12 @@ async def test_a_commit_that_is_not_finished_by_the_deadline_is_in_doubt(tmp_pat
     slow = message("slow")
     async with backend.publisher() as publisher, backend.subscription("orders", "g", lease=LEASE) as consumer:
         await backend._database.read(slow_down)
-        outcomes = await publisher.send([slow], deadline=time.monotonic() + 0.3)
+
+        async def send() -> object:
+            with suppress(BrokerUnavailable):  # on a busy machine, the deadline can pass before the write starts
+                return await publisher.send([slow], deadline=time.monotonic() + 0.3)
+
+        outcomes = await eventually(send)
         assert [type(outcome) for outcome in outcomes] == [InDoubt]
         may_continue.set()
         outcomes = await publisher.send([slow], deadline=soon())

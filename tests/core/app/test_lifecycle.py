@@ -180,14 +180,18 @@ async def test_a_deadline_that_passes_leaves_the_message_unconfirmed(tmp_path: P
         await orders.publish(Order(number=0))
         external = sqlite3.connect(tmp_path / "b.db", isolation_level=None)
         external.execute("BEGIN IMMEDIATE")
+        with_default_deadline = asyncio.ensure_future(orders.publish(Order(number=2)))
+        await anyio.wait_all_tasks_blocked()
         try:
-            with anyio.fail_after(TIMEOUT_SECONDS):
-                with pytest.raises((Unconfirmed, ReliamqError)):
-                    await orders.publish(Order(number=1), deadline=timedelta(seconds=0.5))
+            with pytest.raises((Unconfirmed, ReliamqError)):
+                await orders.publish(Order(number=1), deadline=timedelta(seconds=0.5))
+            assert not with_default_deadline.done()
         finally:
             external.execute("ROLLBACK")
             external.close()
-        await orders.publish(Order(number=2))
+
+        await with_default_deadline
+        await orders.publish(Order(number=3))
 
 
 async def test_closing_logs_the_unconfirmed_ids_and_no_caller_hangs(

@@ -16,7 +16,6 @@ from reliamq.database import open_sync_engine
 from reliamq.settings import Settings
 from tests.support.waiting import eventually
 
-RECOVERY_SECONDS = 90
 NO_EFFECT = -1
 effects = Table(
     "effects", MetaData(), Column("position", Integer, primary_key=True), Column("number", Integer, nullable=False)

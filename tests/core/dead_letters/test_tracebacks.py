@@ -21,7 +21,10 @@ class Order(BaseModel):
 
 @pytest.mark.parametrize(
     "broker",
-    [pytest.param(name, marks=pytest.mark.xdist_group(name)) for name in ("nats", "postgresql")],
+    [
+        pytest.param("nats", marks=pytest.mark.xdist_group("nats")),
+        pytest.param("postgresql", marks=[pytest.mark.xdist_group("postgresql"), pytest.mark.full]),
+    ],
     indirect=True,
 )
 @pytest.mark.parametrize("comment", [*full(""), "é" * 200_000], ids=["short statement", "huge statement"])
