@@ -8,6 +8,7 @@ from reliamq.claim_check import ClaimCheck
 from reliamq.operations.audit import audit_all
 from reliamq.spi import Severity
 from tests.core.claim_check.support import THRESHOLD, Billing, invoice
+from tests.support.tenants import sql
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
@@ -76,7 +77,9 @@ async def test_the_audit_reports_rules_that_it_cannot_read(billing, tmp_path, st
 
 @pytest.mark.xdist_group("mysql")
 async def test_a_small_packet_limit_is_reported_and_a_body_within_it_is_relayed(tmp_path, bodies, mysql_url, caplog):
-    billing = Billing(tmp_path, {"url": bodies}, database=mysql_url)
+    (packet_limit,) = await sql(mysql_url, "SELECT @@max_allowed_packet")
+    too_large = ClaimCheck(threshold_bytes=THRESHOLD, max_body_bytes=packet_limit)
+    billing = Billing(tmp_path, {"url": bodies}, database=mysql_url, claim_check=too_large)
     async with billing.app, billing.running():
         await billing.add(invoice(1, size=5_000_000))
         await eventually(lambda: billing.handled)

@@ -122,6 +122,7 @@ async def test_closing_waits_for_an_upload(tmp_path, stub):
     assert (await call).message_id == "first"
 
 
+@pytest.mark.full
 async def test_closing_rejects_and_names_an_upload_that_does_not_finish(tmp_path, stub, caplog):
     billing = Billing(tmp_path, stub.settings, publisher={"close_deadline": "50ms"})
     stub.accepts_uploads.clear()

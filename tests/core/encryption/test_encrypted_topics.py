@@ -293,6 +293,7 @@ async def test_a_handler_cannot_republish_the_decrypted_message() -> None:
     assert "the topic is encrypted, but this message is not" in errors[0]
 
 
+@pytest.mark.full
 async def test_only_a_replay_may_send_plaintext_to_one_group() -> None:
     """A handler sees `only_group` on a replayed message, so that attribute does not exempt its own messages."""
     service = Service(Keyring({"a": OLD}, plaintext="accept"))

@@ -22,10 +22,9 @@ from reliamq.history.results import ReconciliationStatus
 from reliamq.runtime.tasks import background_tasks
 from reliamq.telemetry import names
 from reliamq.telemetry.registry import metrics_registry
-from tests.support.databases import MYSQL, database_url
+from tests.support.databases import KINDS, database_url
 from tests.support.outbox import running
 from tests.support.tenants import Order, sql
-from tests.support.tiers import full, soak
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("_unhurried_history")]
@@ -98,7 +97,8 @@ class Service:
         return await self.wait_for_status(lambda status: status.verified_until and status.verified_until > now)
 
 
-@pytest.mark.parametrize("url", ["psycopg", *full("sqlite"), MYSQL, *soak("psycopg-15")], indirect=True)
+@pytest.mark.full
+@pytest.mark.parametrize("url", KINDS, indirect=True)
 async def test_a_loss_is_counted_and_holds_back_the_verified_time_until_it_is_repaired(
     url: str, broker: str, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -28,10 +28,8 @@ from reliamq.database import open_sync_engine
 from reliamq.outbox.table import outbox_tables
 from reliamq.sagas.tables import saga_tables
 from reliamq.settings import DEFAULT_TABLES
-from tests.support.databases import MYSQL
 from tests.support.docs import reliamq as run_cli
 from tests.support.outbox import Order, database as database
-from tests.support.tiers import full, soak
 from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 from tests.system.upgrade.released import RELEASES, environment
 
@@ -108,7 +106,7 @@ def differences(engine: Engine) -> list[Any]:
         return list(compare_metadata(MigrationContext.configure(connection), reliamq.metadata))
 
 
-@pytest.mark.parametrize("database", ["psycopg", *full("sqlite"), MYSQL, *soak("psycopg-15")], indirect=True)
+@pytest.mark.full
 async def test_old_tables_work_and_get_their_indexes_only_from_the_command(
     database: str, engine: Engine, tmp_path: Path
 ) -> None:

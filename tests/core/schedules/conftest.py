@@ -15,7 +15,9 @@ from reliamq import outbox
 from reliamq.database import open_engine
 from reliamq.outbox import SqlOutboxStore, delayed
 from reliamq.topics import Topic
+from tests.support.databases import MYSQL
 from tests.support.outbox import Order, database as database, engine as engine, orders
+from tests.support.tiers import full, soak
 
 HOUR = timedelta(hours=1)
 DAY = timedelta(days=1)
@@ -24,6 +26,9 @@ CREATE_FAKE_CLOCK = (
     "CREATE SCHEMA clock",
     "CREATE TABLE clock.now AS SELECT now() AS moment",
     "CREATE FUNCTION clock.statement_timestamp() RETURNS timestamptz STABLE RETURN (SELECT moment FROM clock.now)",
+)
+sqlite_by_default = pytest.mark.parametrize(
+    "database", ["sqlite", *full("psycopg"), MYSQL, *soak("psycopg-15")], indirect=True
 )
 only_sqlite = pytest.mark.parametrize("database", ["sqlite"], indirect=True)
 only_postgresql = pytest.mark.parametrize("database", ["psycopg"], indirect=True)

@@ -23,7 +23,7 @@ from tests.support.docs import python, reliamq, titled
 from tests.support.outbox import running
 from tests.support.waiting import eventually
 
-from .conftest import DAY, PAST, add, cancel, execute, only_postgresql, sent
+from .conftest import DAY, PAST, add, cancel, execute, only_postgresql, sent, sqlite_by_default
 
 pytestmark = pytest.mark.anyio
 OLD_TABLES = ("outbox", "outbox_lease", "outbox_key_lock", "processed", "lease", "lock")
@@ -97,6 +97,7 @@ async def test_a_user_who_may_create_tables_but_no_indexes_can_start_again(
     assert "lacks an index of reliamq_outbox_later" in caplog.text
 
 
+@pytest.mark.full
 @only_postgresql
 async def test_a_read_only_database_does_not_fail_the_creation_of_optional_tables(
     engine: AsyncEngine, caplog: pytest.LogCaptureFixture
@@ -123,6 +124,7 @@ async def test_the_command_reports_a_missing_schedule_table_in_one_line(
     assert "Traceback" not in ended.stderr
 
 
+@sqlite_by_default
 async def test_a_missing_table_is_explained_and_the_next_startup_creates_it(engine: AsyncEngine) -> None:
     await execute(engine, *DROP)
     error = "no table reliamq_outbox_later.*start the application once.*migration"

@@ -24,7 +24,20 @@ from reliamq.spi import TransactionRequired
 from tests.support.databases import MYSQL
 from tests.support.outbox import every_driver, orders, unordered
 
-from .conftest import DAY, HOUR, PAST, DatabaseClock, add, cancel, execute, only_postgresql, only_sqlite, order, sent
+from .conftest import (
+    DAY,
+    HOUR,
+    PAST,
+    DatabaseClock,
+    add,
+    cancel,
+    execute,
+    only_postgresql,
+    only_sqlite,
+    order,
+    sent,
+    sqlite_by_default,
+)
 
 pytestmark = pytest.mark.anyio
 NOON = datetime(2031, 5, 1, 12, tzinfo=UTC)
@@ -57,6 +70,7 @@ async def test_the_messages_of_a_key_are_ordered_by_due_time_and_then_by_inserti
     assert await sent(engine) == [*first, last]
 
 
+@sqlite_by_default
 async def test_cancel_returns_whether_the_message_was_still_delayed(engine: AsyncEngine) -> None:
     await add(engine, "gone", at=PAST)
     assert await sent(engine) == ["gone"]
@@ -70,6 +84,7 @@ async def test_cancel_returns_whether_the_message_was_still_delayed(engine: Asyn
     assert sorted(await sent(engine)) == ["at once", "waits"]
 
 
+@sqlite_by_default
 async def test_a_rollback_undoes_add_and_cancel(engine: AsyncEngine) -> None:
     """O1"""
     await add(engine, "kept", at=PAST)
@@ -81,6 +96,7 @@ async def test_a_rollback_undoes_add_and_cancel(engine: AsyncEngine) -> None:
     assert await sent(engine) == ["kept"]
 
 
+@sqlite_by_default
 async def test_a_message_is_rescheduled_by_cancelling_and_adding_in_one_transaction(
     engine: AsyncEngine, database: str
 ) -> None:
@@ -96,6 +112,7 @@ async def test_a_message_is_rescheduled_by_cancelling_and_adding_in_one_transact
     assert not await cancel(engine, "one")
 
 
+@sqlite_by_default
 async def test_a_message_whose_id_is_in_the_outbox_stays_delayed_and_blocks_no_other(engine: AsyncEngine) -> None:
     await add(engine, "duplicate")
     await execute(engine, "UPDATE reliamq_outbox SET parked_at = 1")
@@ -152,6 +169,7 @@ async def test_selected_rows_can_be_released_before_they_are_due(engine: AsyncEn
     assert await sent(engine) == ["first"]
 
 
+@sqlite_by_default
 async def test_a_driver_connection_adds_and_cancels_delayed_messages(engine: AsyncEngine, database: str) -> None:
     with open_sync_engine(database) as sync_engine, sync_engine.begin() as transaction:
         connection = transaction.connection.driver_connection

@@ -15,10 +15,9 @@ from tests.support.outbox import orders
 
 from .conftest import DAY, PAST, add, cancel, execute, only_postgresql, order, sent
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.full]
 
 
-@pytest.mark.full
 @server_connections
 @pytest.mark.parametrize("waits_from", ["the cancel", "the add"])
 async def test_cancel_finds_a_message_that_is_being_rescheduled(

@@ -101,6 +101,7 @@ async def test_two_services_in_one_database_touch_none_of_each_others_rows(
     assert not [finding for finding in found if "tables" in finding.setting]
 
 
+@pytest.mark.full
 async def test_driver_connections_add_to_the_outbox_of_the_topics_application(postgresql_url: str) -> None:
     shop = Shop(postgresql_url, TableSettings(prefix="shop_", schema="user"))
     await shop.app.create_tables()
@@ -156,6 +157,7 @@ async def test_each_outbox_has_a_trigger_and_a_channel_of_its_own(postgresql_url
     assert len(bodies) == 3
 
 
+@pytest.mark.full
 async def test_the_audit_checks_only_the_tables_of_the_application(postgresql_url: str) -> None:
     own = TableSettings(prefix="shop_", schema="a")
     other = TableSettings(prefix="shop_", schema="b")

@@ -55,6 +55,7 @@ async def test_every_transaction_of_a_session_uses_the_schema(app: Reliamq) -> N
     assert await bookings(app) == {"public": [], "acme": [1, 2], "bolt": [3]}
 
 
+@pytest.mark.full
 async def test_a_synchronous_transaction_uses_the_schema(app: Reliamq) -> None:
     def book() -> None:
         with sync.transaction(app, tenant="acme") as session:
@@ -120,6 +121,7 @@ async def test_the_search_path_of_the_connection_follows_the_schema(postgresql_u
     assert schemas == (["Of-acme", "public"] if search_path else ["Of-acme"])
 
 
+@pytest.mark.full
 async def test_work_for_a_removed_tenant_leaves_no_connection_open(postgresql_url: str) -> None:
     settings = Settings(database=postgresql_url)
     directory = TenantDirectory(lambda: [Tenant("acme")], settings)

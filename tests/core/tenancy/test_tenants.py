@@ -316,6 +316,7 @@ async def test_while_listing_fails_known_tenants_continue_and_unknown_tenants_wa
     assert "secret" not in caplog.text
 
 
+@pytest.mark.full
 async def test_old_processed_ids_and_kept_rows_of_every_tenant_are_removed(
     postgresql_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -126,6 +126,7 @@ async def test_a_message_that_cannot_be_unwrapped_is_dead_lettered_unless_the_gr
     assert "its body has expired" in record.reason
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("virtual_time")
 async def test_a_serializer_works_with_batches(app: Reliamq) -> None:
     orders = app.topic("orders", Order)
@@ -144,6 +145,7 @@ async def test_a_serializer_works_with_batches(app: Reliamq) -> None:
     assert batches == [[1, 2]]
 
 
+@pytest.mark.full
 async def test_a_worker_calls_the_decode_method_of_a_topic_subclass(app: Reliamq) -> None:
     class Doubling(Topic[Order]):
         def decode(self, message: Message) -> Order:

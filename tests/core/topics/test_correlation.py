@@ -130,6 +130,7 @@ async def test_sessions_threads_and_delayed_messages_inherit_the_ids(tmp_path: P
     assert delayed.items() >= inherited.items()
 
 
+@pytest.mark.full
 async def test_a_native_connection_inherits_the_ids(postgresql_url: str) -> None:
     app = Reliamq(Settings(broker=f"memory://{uuid.uuid4()}", database=postgresql_url))
     orders = app.topic("orders", Order)
