@@ -273,6 +273,7 @@ async def test_an_offset_outside_the_log_is_reported_with_the_number_of_affected
     assert f"--topic {topic}:1,2 --reset-offsets" in truncated.fix
 
 
+@pytest.mark.full
 async def test_a_group_that_commits_during_the_audit_is_not_reported(
     admin: Admin, settings: KafkaSettings, monkeypatch: pytest.MonkeyPatch
 ) -> None:

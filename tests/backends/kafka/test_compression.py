@@ -67,6 +67,7 @@ async def test_each_codec_compresses_and_keeps_the_size_limit(settings: KafkaSet
     assert [value for poll in await poll_all(settings, log) for value in poll] == [sent.body for sent in stored]
 
 
+@pytest.mark.full
 async def test_a_fetch_of_compressed_batches_is_unpacked_in_bounded_parts(
     settings: KafkaSettings, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -18,6 +18,7 @@ pytestmark = pytest.mark.xdist_group("kafka")
 
 
 @pytest.mark.full
+@pytest.mark.xdist_group("restorable-kafka")
 @pytest.mark.anyio
 @pytest.mark.promise("S5")
 async def test_a_running_member_skips_nothing_after_the_broker_went_back_in_time(restorable_broker) -> None:

@@ -67,6 +67,7 @@ async def test_a_long_non_blocking_retry_frees_its_partition_and_keeps_its_attem
     assert attempts == [(0, 1), (1, 1), (2, 1), (0, 2), (0, 3)]
 
 
+@pytest.mark.full
 async def test_a_slow_key_with_more_records_than_the_tracking_limit_blocks_no_other_key(
     broker: Broker, tmp_path: Path, topic: str
 ) -> None:

@@ -159,6 +159,7 @@ async def test_due_records_return_unchanged_and_never_early(settings: KafkaSetti
     assert message_of(topic, again.key, again.value, again.headers).only_group == "g"
 
 
+@pytest.mark.full
 async def test_a_returned_record_can_be_delayed_again_and_has_only_the_latest_attempts(
     settings: KafkaSettings, topic: str, name: str
 ) -> None:
@@ -234,6 +235,7 @@ async def test_records_after_a_rejected_record_are_forwarded_once(
     assert sorted(record.value for record in found) == [b"first", b"second", b"third"]
 
 
+@pytest.mark.full
 async def test_a_failing_batch_does_not_reset_the_partition_count_of_a_concurrent_batch(
     settings: KafkaSettings, topic: str, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -266,6 +268,7 @@ async def test_a_long_delay_stays_pending_and_blocks_no_short_delay(
     }
 
 
+@pytest.mark.full
 async def test_the_order_of_equal_delays_is_kept(settings: KafkaSettings, topic: str, name: str) -> None:
     async with open_delay_queue(settings, name) as delays:
         for start in range(0, 600, 100):
@@ -411,6 +414,7 @@ async def test_a_topic_that_rejects_its_record_blocks_no_other_topic(
     assert await records_of(settings, small) == []
 
 
+@pytest.mark.full
 async def test_a_record_that_is_too_large_to_return_to_its_topic_is_rejected(
     settings: KafkaSettings, topic: str, name: str
 ) -> None:

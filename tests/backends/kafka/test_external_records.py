@@ -240,6 +240,7 @@ async def write(
 
 
 @pytest.mark.parametrize("form", [InvalidHeaderBatch, *full(CompressedBatch)])
+@pytest.mark.full
 async def test_a_record_with_a_non_utf8_header_name_is_dead_lettered_and_blocks_nothing(
     broker: Broker, tmp_path: Path, topic: str, form: type[InvalidHeaderBatch]
 ) -> None:

@@ -158,7 +158,7 @@ async def test_new_groups_start_at_the_earliest_or_latest_offset(
 
 
 @pytest.mark.soak
-@pytest.mark.usefixtures("kafka_tls_shutdown")
+@pytest.mark.usefixtures("kafka_connections_closed")
 async def test_a_worker_needs_only_permission_to_read_the_topic_and_its_configs(
     kafka: KafkaCluster,
     settings: KafkaSettings,
@@ -186,6 +186,7 @@ async def test_a_worker_needs_only_permission_to_read_the_topic_and_its_configs(
 # --- reading ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.full
 async def test_compressed_large_and_unusual_records_block_nothing(
     app: Reliamq, kafka: KafkaCluster, topic: str
 ) -> None:

@@ -118,6 +118,7 @@ async def test_a_leaderless_partition_blocks_no_other_and_resumes_with_its_leade
         assert await subscription.settle([Ack(delivery) for delivery in late]) == []
 
 
+@pytest.mark.full
 async def test_a_stale_first_response_of_a_new_coordinator_is_not_mistaken_for_a_restore(
     kafka, settings, topic, monkeypatch, caplog
 ):
@@ -202,6 +203,7 @@ async def test_inconsistent_commit_metadata_skips_no_message(
     assert len({delivery.message.id for delivery in received}) == 30 - PARTITIONS * offset
 
 
+@pytest.mark.full
 async def test_messages_published_after_a_takeover_are_not_treated_as_redelivered(
     backend: KafkaBackend, settings: KafkaSettings, topic: str
 ) -> None:
@@ -339,6 +341,7 @@ async def test_a_consumer_that_lost_its_partitions_resumes_when_the_topic_is_rec
         assert len(await receive(subscription, 9)) == 9
 
 
+@pytest.mark.full
 async def test_a_consumer_commits_its_initial_offsets(backend: KafkaBackend, settings: KafkaSettings) -> None:
     """S2: otherwise the audit would report an added partition until it gets a message."""
     topic = await create_topic(settings, group=None)
@@ -365,6 +368,7 @@ async def test_a_running_consumer_reads_added_partitions(
         assert delivery.position == f"{PARTITIONS + 8}/0"
 
 
+@pytest.mark.full
 async def test_commit_metadata_is_shortened_if_the_broker_has_a_lower_limit(
     backend: KafkaBackend, settings: KafkaSettings, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -426,6 +430,7 @@ async def test_a_consumer_rejoins_after_its_fetch_task_has_failed(
         assert len(await receive(subscription, 9)) == 9
 
 
+@pytest.mark.full
 async def test_a_delivery_can_be_settled_twice_in_one_call(
     backend: KafkaBackend, settings: KafkaSettings, topic: str
 ) -> None:

@@ -130,6 +130,7 @@ async def test_a_disconnected_consumer_starts_no_handler_after_its_session_timeo
             proxy.heal()
 
 
+@pytest.mark.full
 async def test_a_commit_that_fails_after_its_caller_was_cancelled_is_not_an_unhandled_error(
     settings: KafkaSettings, proxied: KafkaSettings, proxies: Sequence[Proxy]
 ) -> None:
@@ -218,6 +219,7 @@ async def test_a_publisher_that_is_closed_while_replicas_are_missing_leaves_noth
 
 
 @pytest.mark.parametrize("seconds", [0.001, 0.004, *full(0.0, 0.002, 0.006, 0.01, 0.02, 0.04)])
+@pytest.mark.usefixtures("kafka_connections_closed")
 async def test_cancelling_a_connection_attempt_leaks_no_connection(settings: KafkaSettings, seconds: float) -> None:
     """An unclosed connection causes a ResourceWarning, which fails the test."""
     for open_client in (open_admin, open_consumer, open_producers):
@@ -229,6 +231,7 @@ async def test_cancelling_a_connection_attempt_leaks_no_connection(settings: Kaf
 
 
 @pytest.mark.parametrize("milliseconds", [4, 20, *full(0, 1, 2, 6, 8, 10, 15, 30, 50, 100)])
+@pytest.mark.usefixtures("kafka_connections_closed")
 async def test_cancelling_a_group_join_leaks_no_connection(settings: KafkaSettings, milliseconds: int) -> None:
     topic = await create_topic(settings)
     async with open_admin(settings) as admin:

@@ -20,6 +20,7 @@ from reliamq import Reliamq
 from reliamq.parts.attempts import Attempts
 from reliamq.settings import Settings
 from reliamq.spi import Confirmation, GroupSpec, NotPermitted, TopicSpec
+from reliamq_kafka.backend import KafkaBackend
 from reliamq_kafka.catalog.internal_topics import DEAD_LETTERS_TOPIC, DELAYS_TOPIC, GROUPS_TOPIC
 from reliamq_kafka.delays.queue import DelayedRetry, open_delay_queue
 from reliamq_kafka.settings import KafkaSettings, read_settings
@@ -27,7 +28,7 @@ from reliamq_kafka.status import open_status
 from reliamq_kafka.storage.retention import trim_topic
 from reliamq_kafka.wire.admin import open_admin
 from reliamq_kafka.wire.records import headers_of
-from tests.backends.kafka.conftest import message, wait_for_records
+from tests.backends.kafka.conftest import message, wait_for_records, write_to_every_topic
 from tests.backends.kafka.test_delays import Stored
 from tests.integrations.cli import RELIAMQ
 from tests.support.broker_app import running_worker
@@ -40,7 +41,7 @@ pytestmark = [
     pytest.mark.anyio,
     pytest.mark.xdist_group("kafka"),
     pytest.mark.full,
-    pytest.mark.usefixtures("kafka_tls_shutdown"),
+    pytest.mark.usefixtures("kafka_connections_closed"),
 ]
 
 KINDS = {"topic": 2, "group": 3}
@@ -152,7 +153,8 @@ async def declare(url: str, name: str) -> None:
 async def test_the_documented_permissions_suffice_for_each_role(
     kafka: KafkaCluster, settings: KafkaSettings, url: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    await declare(kafka.url, f"permitted-{uuid.uuid4()}")  # creates the internal topics
+    # Counting the records of an empty internal topic would need no permission to read it.
+    await write_to_every_topic(KafkaBackend(kafka.url), "other")
     name = f"permitted-{uuid.uuid4()}"
     for role, action in (("declarer", declare), ("publisher", publish), ("worker", consume)):
         await grant_only(settings, ROLES[role], name)

@@ -176,6 +176,7 @@ async def test_batches_that_together_exceed_the_request_limit_are_stored(setting
             assert await asyncio.gather(*sending) == [0] * 10
 
 
+@pytest.mark.full
 async def test_metadata_requests_do_not_auto_create_topics(
     kafka: KafkaCluster, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -199,6 +200,7 @@ async def test_metadata_requests_do_not_auto_create_topics(
     assert all(request._allow_auto_topic_creation is False for request in requests)
 
 
+@pytest.mark.full
 async def test_an_oversized_and_an_invalid_message_do_not_stop_ten_thousand_others(settings: KafkaSettings) -> None:
     """P2 P6: a rejected batch leaves a gap in the partition's sequence numbers, which must not affect callers."""
     topic = await create_topic(settings, **{"cleanup.policy": "compact", "max.message.bytes": "200000"})
@@ -344,6 +346,7 @@ async def test_a_killed_leader_causes_no_loss_or_reordering(
             assert len(bodies) == 30
 
 
+@pytest.mark.full
 async def test_a_producer_stays_in_use_while_it_cannot_be_replaced(
     settings: KafkaSettings, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -106,6 +106,7 @@ async def test_finished_records_are_kept_for_the_longest_declared_retention(
     assert await first_offsets(settings, topic) == [0, 0, 0]
 
 
+@pytest.mark.full
 async def test_only_records_older_than_the_retention_are_deleted(settings: KafkaSettings, topic: str) -> None:
     await declare(settings, topic, "g", retention=timedelta(hours=1))
     two_hours_ago = int((time.time() - 7200) * 1000)
@@ -133,6 +134,7 @@ RELEASED = {
 
 
 @pytest.mark.parametrize(("changed", "removed"), [({}, {0: 2, 1: 2, 2: 2}), ({"segment.ms": "3600000"}, {})])
+@pytest.mark.full
 async def test_an_unregistered_topic_is_trimmed_only_if_it_has_the_configs_of_the_first_release(
     settings: KafkaSettings, changed: dict[str, str], removed: dict[int, int]
 ) -> None:
@@ -145,6 +147,7 @@ async def test_an_unregistered_topic_is_trimmed_only_if_it_has_the_configs_of_th
     assert await trim(settings, topic) == removed
 
 
+@pytest.mark.full
 async def test_trimming_tolerates_concurrent_calls_missing_topics_and_topics_without_groups(
     settings: KafkaSettings, topic: str
 ) -> None:

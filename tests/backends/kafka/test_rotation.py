@@ -33,7 +33,7 @@ pytestmark = [
     pytest.mark.anyio,
     pytest.mark.xdist_group("kafka"),
     pytest.mark.full,
-    pytest.mark.usefixtures("kafka_tls_shutdown"),
+    pytest.mark.usefixtures("kafka_connections_closed"),
 ]
 ACCOUNTS = 5
 

@@ -26,7 +26,7 @@ from tests.support.servers.tcp_stub import serving
 from tests.support.tiers import full
 from tests.support.timeouts import TIMEOUT_SECONDS
 
-pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("kafka_tls_shutdown")]
+pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("kafka_connections_closed")]
 MECHANISMS = ["SCRAM-SHA-512", *full("PLAIN")]
 WRONG = "wr0ng-password"
 

@@ -145,6 +145,7 @@ async def test_by_default_every_topic_is_requested_with_three_replicas_and_two_i
     assert set(requested.values()) == {(3, "2")}
 
 
+@pytest.mark.full
 async def test_concurrent_declarations_are_idempotent(settings: KafkaSettings) -> None:
     """S1"""
     declared = spec("one", GroupSpec("two", "latest"))
@@ -272,6 +273,7 @@ async def test_an_invalid_topic_name_is_a_configuration_error(
         await declare(settings, spec(topic=name))
 
 
+@pytest.mark.full
 async def test_a_new_group_starts_at_the_earliest_or_latest_offset(settings: KafkaSettings) -> None:
     """C9"""
     old = spec("old")
@@ -352,6 +354,7 @@ async def test_the_offsets_of_an_inactive_group_outlast_kafkas_offset_retention(
 
 
 @pytest.mark.parametrize("by", ["declaring", "an administrator"])
+@pytest.mark.full
 async def test_groups_of_a_recreated_topic_start_at_its_first_message(settings: KafkaSettings, by: str) -> None:
     """C9: their initial offsets refer to the deleted log."""
     declared = spec("g")
@@ -386,6 +389,7 @@ async def test_retention_is_raised_and_not_lowered(settings: KafkaSettings) -> N
     ]
 
 
+@pytest.mark.full
 async def test_an_open_publisher_sees_newly_declared_topics_and_groups(
     settings: KafkaSettings,
 ) -> None:
@@ -403,6 +407,7 @@ async def test_an_open_publisher_sees_newly_declared_topics_and_groups(
     assert seen == [Rejection] * 4 + [Confirmation] * 2
 
 
+@pytest.mark.full
 async def test_declaring_and_dead_lettering_work_with_a_clock_that_is_ahead(
     settings: KafkaSettings, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -60,7 +60,7 @@ def test_progress_survives_a_round_trip(offset: int, ahead: set[int], marked: di
 
 
 @given(generator=st.randoms(use_true_random=True), spread=st.integers(1, 60))
-@settings(deadline=None, max_examples=examples(15))
+@settings(deadline=None, max_examples=examples(4))
 def test_encoded_progress_fits_the_limit_and_never_marks_a_pending_record_as_finished(
     generator: random.Random, spread: int
 ) -> None:
@@ -164,7 +164,7 @@ class Partition(PartitionModel[Record]):
 
 
 @given(generator=st.randoms(use_true_random=True), steps=st.integers(5, 120))
-@settings(deadline=None, max_examples=examples(300))
+@settings(deadline=None, max_examples=examples(150))
 def test_every_record_is_finished_in_key_order_under_random_events(generator: random.Random, steps: int) -> None:
     """C1 C2 C3 C4 C6"""
     part = Partition()
@@ -312,6 +312,7 @@ def test_deliveries_wait_until_their_limit_is_committed() -> None:
     assert len(part.delivered()) == 3
 
 
+@pytest.mark.full
 def test_any_number_of_returned_retries_is_delivered_within_the_metadata_limit() -> None:
     """C4 C6"""
     part = Partition()

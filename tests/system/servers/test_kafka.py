@@ -49,7 +49,7 @@ async def test_a_killed_broker_leaves_the_cluster_and_returns(breakable_kafka: K
 
 @pytest.mark.parametrize("mechanism", ["PLAIN", "SCRAM-SHA-512"])
 @pytest.mark.full
-@pytest.mark.usefixtures("kafka_tls_shutdown")
+@pytest.mark.usefixtures("kafka_connections_closed")
 async def test_a_client_authenticates_over_tls(kafka: KafkaCluster, mechanism: str) -> None:
     producer = AIOKafkaProducer(
         bootstrap_servers=kafka.secure_addresses,
