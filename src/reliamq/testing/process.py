@@ -15,7 +15,7 @@ from collections.abc import Sequence
 import anyio
 
 from reliamq.backends import open_backend
-from reliamq.spi import Ack, Confirmation, Outcome, Retry
+from reliamq.spi import Ack, Confirmation, Delivery, Outcome, Retry, Subscription
 from reliamq.testing.harness import HOUR, LEASE, MOMENT, PATIENCE, Stage
 
 
@@ -32,8 +32,12 @@ async def publish(url: str, topic: str, count: int) -> Sequence[Outcome]:
 
 async def consume(url: str, topic: str, count: int) -> None:
     """Receive `count` messages, follow the instruction in each body, and kill this process."""
-    async with Stage(lambda: open_backend(url), topic).member(lease=5 * LEASE) as member:
-        for delivery in await member.take(count):
+    stage = Stage(lambda: open_backend(url), topic)
+    async with stage.member(lease=5 * LEASE) as member, anyio.create_task_group() as tasks:
+        deliveries = await member.take(count)
+        tasks.start_soon(_renew_leases, member.subscription, deliveries)
+
+        for delivery in deliveries:
             retries = {
                 b"retry": Retry(delivery, MOMENT),
                 b"wait": Retry(delivery, HOUR),
@@ -46,6 +50,13 @@ async def consume(url: str, topic: str, count: int) -> None:
                     "the settlement was late"
                 )
         os.kill(os.getpid(), signal.SIGKILL)
+
+
+async def _renew_leases(subscription: Subscription, deliveries: Sequence[Delivery]) -> None:
+    """Renew as a worker does, because a settlement can outlast a lease, for example if it has to declare queues."""
+    while deliveries:
+        await anyio.sleep(LEASE.total_seconds())
+        deliveries = await subscription.extend(deliveries)
 
 
 if __name__ == "__main__":
