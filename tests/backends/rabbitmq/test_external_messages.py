@@ -19,12 +19,13 @@ from yarl import URL
 from reliamq.spi import DeadLetterRecord, GroupSpec, TopicSpec
 from reliamq_rabbitmq.catalog.dead_letters import open_dead_letters
 from reliamq_rabbitmq.catalog.names import group_exchange, others_exchange, sorting_exchange
+from reliamq_rabbitmq.consuming.subscription import open_subscription
 from reliamq_rabbitmq.publisher import open_publisher
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.storage import open_storage
 from reliamq_rabbitmq.wire.connection import open_connection, temporary_channel
 from reliamq_rabbitmq.wire.transport import UNREADABLE, LenientTransport
-from tests.backends.rabbitmq.conftest import deadline, declare, delete_exchange, drain, message
+from tests.backends.rabbitmq.conftest import LEASE, deadline, declare, delete_exchange, drain, message, take
 from tests.support.servers.rabbitmq import RabbitmqCluster
 from tests.support.timeouts import TIMEOUT_SECONDS
 
@@ -136,10 +137,12 @@ async def test_external_dead_letters_with_the_same_id_are_removed_individually(
         exchange = await (await connection.channel()).get_exchange(topic, ensure=False)
         for body in bodies:
             await exchange.publish(aio_pika.Message(body, message_id="1"), "")
-    records = [
-        DeadLetterRecord(incoming, "g", "", "undecodable", "", 0, datetime.now(UTC), "partition 0")
-        for incoming in await drain(settings, topic, len(bodies))
-    ]
+    async with open_subscription(settings, topic, "g", LEASE) as consumer:
+        records = [
+            DeadLetterRecord(delivery.message, "g", "", "undecodable", "", 0, datetime.now(UTC), "partition 0")
+            for delivery in await take(consumer, len(bodies))
+        ]
+
     async with open_dead_letters(settings) as dead_letters:
         await dead_letters.add(records, deadline=deadline())
         for left in range(len(bodies), 0, -1):

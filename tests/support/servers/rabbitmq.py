@@ -204,6 +204,7 @@ class RabbitmqCluster(Cluster):
         """Evaluate Erlang on a node, by default the first. Unlike `control`, this does not start an Erlang VM."""
         node = node or self.nodes[0]
         command = [self._installation.erlang / "erl_call", "-name", node.environment["RABBITMQ_NODENAME"], "-e"]
+        command += ["-h", f"call{secrets.token_hex(8)}"]  # concurrent calls need different node names
         output = _run(command, node, stdin=f"{expression}.\n")
         assert output.startswith("{ok"), f"{expression}: {output}"
 
