@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections import Counter
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 
 import anyio
@@ -17,7 +18,6 @@ from reliamq.database import open_engine
 from tests.integrations.cli import RELIAMQ
 from tests.support.broker_app import Broker, Order, Service, make_app, publish, running_worker
 from tests.support.brokers import only_on
-from tests.support.timeouts import TIMEOUT_SECONDS
 from tests.support.waiting import eventually, wait_until
 
 pytestmark = pytest.mark.anyio
@@ -115,10 +115,13 @@ async def rebalance_repeatedly(broker: Broker, folder: Path, topic: str, *, seco
                     found = await connection.execute(text("SELECT number, account FROM effects ORDER BY id"))
                     return [(row[0], row[1]) for row in found]
 
-            async def is_complete() -> bool:
-                return time.monotonic() >= ends and len(await rows()) >= messages
+            async def has_effects(count: int) -> bool:
+                return len(await rows()) >= count
 
-            await eventually(is_complete, TIMEOUT_SECONDS + 4 * seconds)
+            # The timeout applies to each step, because the throughput depends on the machine
+            await anyio.sleep(seconds)
+            for count in (*range(100, messages, 100), messages):
+                await eventually(partial(has_effects, count))
         effects = await rows()
     assert sorted(number for number, _ in effects) == list(range(messages))
     for account in {account for _, account in effects}:
