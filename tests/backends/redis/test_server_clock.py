@@ -24,7 +24,7 @@ from tests.support.servers.own_redis import OwnServer
 from tests.support.timeouts import TIMEOUT_SECONDS
 from tests.support.waiting import eventually, wait_until
 
-pytestmark = [pytest.mark.full("valkey"), pytest.mark.anyio]
+pytestmark = [pytest.mark.full, pytest.mark.anyio]
 
 CLOCK_SOURCE = ROOT / "tests" / "system" / "chaos" / "infrastructure" / "clock.c"
 STEP_SECONDS = 3600
@@ -44,7 +44,7 @@ class ServerWithClock:
         with pytest.MonkeyPatch.context() as patch:
             patch.setenv("LD_PRELOAD", str(library))
             patch.setenv("CLOCK_OFFSET_FILE", str(self._offset))
-            self.server = OwnServer(folder / "server", "valkey")
+            self.server = OwnServer(folder / "server", "redis")
 
         self.url = f"redis://127.0.0.1:{self.server.port}?replicas=0&partitions=1&member_timeout_seconds=2"
 
