@@ -20,6 +20,7 @@ CHUNK = 400  # values per IN list, which is below every database's limit
 # For a list of positions, MySQL and MariaDB often scan a small table. A DELETE would then wait for every row that an
 # open transaction has just inserted
 BY_PRIMARY_KEY = "FORCE INDEX (PRIMARY)"
+MYSQL_WITH_INDEX_HINT = (8, 0, 20)
 
 
 def position_filters(
@@ -94,11 +95,16 @@ class Removal(Delete):
     """A DELETE that is forced to use the primary key on MySQL and MariaDB."""
 
     inherit_cache = True
+    table: Table
 
 
 @compiles(Removal, "mysql")
 @compiles(Removal, "mariadb")
 def _compile_for_mysql(removal: Removal, compiler: Any, **options: Any) -> str:
-    name = compiler.preparer.format_table(removal.table)  # only the multiple-table syntax accepts an index hint
     plain: str = compiler.visit_delete(removal, **options)
+    if not compiler.dialect.is_mariadb and (compiler.dialect.server_version_info or ()) >= MYSQL_WITH_INDEX_HINT:
+        # With the multiple-table syntax, MySQL may satisfy the hint by scanning the whole primary key
+        return plain.replace("DELETE", f"DELETE /*+ INDEX({compiler.preparer.quote(removal.table.name)} PRIMARY) */", 1)
+
+    name = compiler.preparer.format_table(removal.table)  # only the multiple-table syntax accepts FORCE INDEX
     return plain.replace("DELETE", f"DELETE {name}", 1).replace(" WHERE", f" {BY_PRIMARY_KEY} WHERE", 1)

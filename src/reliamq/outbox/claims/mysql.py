@@ -71,7 +71,9 @@ class MysqlClaims(PlainClaims):
         ready = [bucket for bucket, query in queries.items() if await connection.scalar(query, parameters) is not None]
 
         conditions = (row.bucket == lease_row.bucket, *rows.due, *rows.not_excluded(has_excluded))
-        first = select(row.bucket).where(*conditions).order_by(row.position).limit(1)
+        first = select(row.bucket).where(*conditions).limit(1)
+        if getattr(connection.dialect, "is_mariadb", False):  # with this order, MySQL would scan the primary key
+            first = first.order_by(row.position)
         ready_without_retries = lease_row.bucket.not_in(retrying) & first.scalar_subquery().is_not(None)
         query = rows.free_buckets(or_(lease_row.bucket.in_(ready), ready_without_retries))
         return (await connection.scalars(query, {"relay": relay, **parameters})).all()
@@ -84,6 +86,7 @@ def _first(rows: Rows, bucket: Any, limit: Any, has_excluded: bool) -> Select[An
         row.bucket == bucket,
         *rows.due,
         *rows.not_excluded(has_excluded),
-        ~rows.waiting_for_retry(bucket).exists(),
+        # MySQL would otherwise use a hash antijoin, which reads and sorts the whole bucket
+        ~rows.waiting_for_retry(bucket).prefix_with("/*+ NO_SEMIJOIN() */").exists(),
     )
     return select(row.position).where(*conditions).order_by(row.position).limit(limit)
