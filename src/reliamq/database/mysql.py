@@ -48,11 +48,12 @@ def connect_to_mysql(dialect: Any, options: Mapping[str, Any]) -> Any:
     else:
         options["ssl"] = _context(mode, tls)
 
-    requires_tls = mode not in ("DISABLED", "PREFERRED")
+    uses_tls = mode != "DISABLED"
+    is_required = mode != "PREFERRED"
     if dialect.driver == "aiomysql":
-        connection_class = _requiring_tls("aiomysql") if requires_tls else _aiomysql_connection()
+        connection_class = _tls_connection("aiomysql", is_required=is_required) if uses_tls else _aiomysql_connection()
         return dialect.connect(**options, async_creator_fn=connection_class.open)
-    return _requiring_tls("pymysql")(**options) if requires_tls else dialect.connect(**options)
+    return _tls_connection("pymysql", is_required=is_required)(**options) if uses_tls else dialect.connect(**options)
 
 
 def pymysql_socket(connection: Any) -> int:
@@ -145,8 +146,8 @@ def _context(mode: str, tls: Mapping[str, Any]) -> ssl.SSLContext:
 
 
 @cache
-def _requiring_tls(driver: str) -> Any:
-    """Return a subclass of the driver's connection that does not authenticate without TLS."""
+def _tls_connection(driver: str, *, is_required: bool) -> Any:
+    """Return a subclass of the driver's connection that authenticates without TLS only if TLS is optional."""
     base: Any = import_module("pymysql.connections").Connection if driver == "pymysql" else _aiomysql_connection()
 
     class Connection(base):  # type: ignore[misc]  # the drivers are optional, and have no annotations
@@ -154,7 +155,9 @@ def _requiring_tls(driver: str) -> Any:
 
         def _request_authentication(self) -> Any:
             if not self.server_capabilities & CLIENT_SSL:
-                raise import_module("pymysql").OperationalError(CR_SSL_CONNECTION_ERROR, NO_TLS)
+                if is_required:
+                    raise import_module("pymysql").OperationalError(CR_SSL_CONNECTION_ERROR, NO_TLS)
+                self.client_flag &= ~CLIENT_SSL  # both drivers would still announce TLS, which MySQL rejects
             return super()._request_authentication()
 
     return Connection
