@@ -187,7 +187,11 @@ async def test_a_safe_mysql_server_has_no_findings(tables: str) -> None:
     [
         ("SET GLOBAL innodb_flush_log_at_trx_commit = 2", "innodb_flush_log_at_trx_commit", "2"),
         ("SET GLOBAL read_only = 1", "read_only", "1"),
-        ("ALTER TABLE {database}.reliamq_outbox ENGINE = MyISAM", "tables without transactions", "reliamq_outbox"),
+        (
+            "ALTER TABLE {database}.reliamq_outbox_lease ENGINE = MyISAM",
+            "tables without transactions",
+            "reliamq_outbox_lease",
+        ),
         (
             "ALTER TABLE {database}.reliamq_processed CONVERT TO CHARACTER SET utf8mb4 COLLATE utf8mb4_general_ci",
             "tables that compare loosely",

@@ -15,7 +15,7 @@ from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 
 from reliamq.database import open_engine, open_sync_engine
-from tests.support.databases import DRIVERS, asyncpg_in_full, database_url
+from tests.support.databases import DRIVERS, database_url, servers_in_full
 from tests.support.tiers import full
 
 pytestmark = pytest.mark.anyio
@@ -77,7 +77,7 @@ async def query_twice(engine: AsyncEngine) -> None:
 
 
 @pytest.mark.parametrize("by", ["scope", *full("task")])
-@asyncpg_in_full
+@servers_in_full
 async def test_cancellation_at_any_step_leaves_no_connection_and_no_task(database: str, by: str) -> None:
     for steps in range(1, 1000):
         before = asyncio.all_tasks()

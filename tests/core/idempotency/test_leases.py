@@ -196,6 +196,7 @@ async def test_an_expired_lease_without_a_successor_can_be_extended_and_complete
     assert await store.complete(grant, result=None, keep=KEEP) is True
 
 
+@servers_in_full
 async def test_an_abandoned_effect_starts_again_at_once_with_a_larger_token(store: IdempotencyStore) -> None:
     identity = new_id()
     tokens = []
@@ -271,6 +272,7 @@ async def test_the_memory_store_deletes_an_uncompleted_entry_after_its_retention
 # --- the guard --------------------------------------------------------------------------------------------------------
 
 
+@servers_in_full
 async def test_an_effect_under_a_lease_happens_once_and_gets_its_fencing_token(store: IdempotencyStore) -> None:
     identity = new_id()
     other = new_id()

@@ -177,6 +177,7 @@ async def test_an_id_that_the_database_rejects_counts_as_an_attempt(engine: Asyn
             await leases.apply(identity, lambda _: anyio.lowlevel.checkpoint())
 
 
+@servers_in_full
 async def test_an_unwritable_inbox_does_not_count_as_an_attempt(engine: AsyncEngine, sync_engine: Engine) -> None:
     """C4: a database may be read-only after a failover, which must not dead-letter every message."""
     guard = TransactionGuard(engine, sync_engine)
@@ -223,6 +224,7 @@ async def test_deduplication_is_per_message_type_and_group(engine: AsyncEngine) 
 # --- errors and transaction control in handlers -----------------------------------------------------------------------
 
 
+@servers_in_full
 async def test_an_integrity_error_of_the_handler_is_not_mistaken_for_a_duplicate(
     engine: AsyncEngine, sync_engine: Engine
 ) -> None:
@@ -307,6 +309,7 @@ async def test_a_caught_deadlock_never_commits_a_partial_effect(mysql_url: str) 
         assert await effects(engine) == 50
 
 
+@servers_in_full
 async def test_a_sync_handler_whose_transaction_was_rolled_back_fails(engine: AsyncEngine, sync_engine: Engine) -> None:
     guard = TransactionGuard(engine, sync_engine)
     identity = new_id()
@@ -322,6 +325,7 @@ async def test_a_sync_handler_whose_transaction_was_rolled_back_fails(engine: As
     assert (await effects(engine), await inbox_size(engine)) == (0, 0)
 
 
+@servers_in_full
 async def test_a_handler_can_use_savepoints(engine: AsyncEngine) -> None:
     guard = TransactionGuard(engine)
     identity = new_id()
@@ -359,6 +363,7 @@ async def test_a_handler_that_ends_the_transaction_itself_is_refused(engine: Asy
     assert (await effects(engine), await inbox_size(engine)) == (0, 0)
 
 
+@servers_in_full
 async def test_a_sync_handler_that_commits_or_rolls_back_is_refused(engine: AsyncEngine, sync_engine: Engine) -> None:
     guard = TransactionGuard(engine, sync_engine)
     identity = new_id()
@@ -572,6 +577,7 @@ async def test_cleanup_deletes_only_expired_inbox_rows_in_chunks(
     assert await inbox_size(engine) == 2
 
 
+@servers_in_full
 async def test_cleanup_uses_the_expiry_index(engine: AsyncEngine) -> None:
     explain = "EXPLAIN QUERY PLAN" if engine.dialect.name == "sqlite" else "EXPLAIN"
     async with engine.begin() as connection:
@@ -647,6 +653,7 @@ async def test_the_transaction_of_a_dead_host_does_not_block_redelivery(postgres
         tasks.cancel_scope.cancel()
 
 
+@servers_in_full
 async def test_ids_do_not_expire_while_the_system_is_switched_off(
     engine: AsyncEngine, monkeypatch: pytest.MonkeyPatch
 ) -> None:

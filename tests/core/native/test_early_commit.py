@@ -20,7 +20,19 @@ from reliamq.database.native.sql import controls_transaction
 from reliamq.spi import TransactionRequired
 from tests.support.tiers import full
 
-from .conftest import Body, Inbox, column, effects, entered, maybe_await, open_inbox, processed, value_of, write
+from .conftest import (
+    Body,
+    Inbox,
+    column,
+    effects,
+    entered,
+    maybe_await,
+    open_inbox,
+    other_classes_in_full,
+    processed,
+    value_of,
+    write,
+)
 
 pytestmark = pytest.mark.anyio
 
@@ -221,6 +233,7 @@ async def test_a_replaced_or_failed_transaction_is_not_committed(
     assert (effects(url), processed(url)) == ([], [])
 
 
+@other_classes_in_full
 async def test_a_nested_transaction_is_a_savepoint(kind: str, url: str) -> None:
     async def handler(fails: bool, connection: Any) -> None:
         async with entered(connection.transaction()):

@@ -68,6 +68,7 @@ async def test_concurrent_duplicates_are_applied_once(kind: str, url: str) -> No
     assert (sum(results), effects(url)) == (1, ["m"])
 
 
+@other_classes_in_full
 async def test_a_conflict_is_retried(kind: str, url: str) -> None:
     """I4"""
     states = ["40001", "40P01"]
@@ -82,6 +83,7 @@ async def test_a_conflict_is_retried(kind: str, url: str) -> None:
     assert effects(url) == ["m"]
 
 
+@other_classes_in_full
 async def test_an_invalid_id_counts_as_an_attempt_but_an_outage_does_not(
     kind: str, server: PostgresqlServer, url: str
 ) -> None:

@@ -24,7 +24,6 @@ from reliamq.topics import Topic
 from tests.support.connections import wait_for_blocked
 from tests.support.databases import asyncpg_in_full, servers_in_full
 from tests.support.outbox import Base, Booking, Order, Recorder, add, drain, every_driver, orders, relaying, unordered
-from tests.support.tiers import full
 from tests.support.timeouts import TIMEOUT_SECONDS
 
 pytestmark = pytest.mark.anyio
@@ -114,6 +113,7 @@ async def test_adding_needs_no_connection_until_the_session_flushes(engine: Asyn
         assert engine.pool.checkedout() == 0  # type: ignore[attr-defined]  # of a pool that queues
 
 
+@servers_in_full
 async def test_one_id_in_two_topics_is_two_messages(engine: AsyncEngine, store: SqlOutboxStore) -> None:
     """Ids are unique per topic."""
     async with AsyncSession(engine) as session, session.begin():
@@ -188,6 +188,7 @@ async def test_a_session_on_an_autocommit_driver_is_refused(engine: AsyncEngine)
     assert await ids(engine) == []
 
 
+@servers_in_full
 def test_a_sync_session_on_an_autocommit_driver_is_refused(sync_engine: Engine) -> None:
     """O1"""
     own = create_engine(sync_engine.url, connect_args=AUTOCOMMIT_ARGUMENTS[sync_engine.dialect.name])
@@ -255,7 +256,8 @@ async def test_a_transaction_with_thousands_of_keys_does_not_fill_the_lock_table
                 await session.commit()
 
 
-@pytest.mark.parametrize("bulk_first", [True, *full(False)])
+@pytest.mark.parametrize("bulk_first", [True, False])
+@pytest.mark.full
 async def test_a_bulk_and_a_single_add_of_one_key_wait_for_each_other(postgresql_url: str, bulk_first: bool) -> None:
     """O3: positions follow commits, whichever kind of lock each takes."""
     bulk = [Order(account=f"k{number}", number=1) for number in range(2_000)]

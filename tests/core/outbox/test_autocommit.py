@@ -19,9 +19,10 @@ from reliamq.outbox.autocommit import LOCAL_SETTINGS, SESSION_SETTINGS, Autocomm
 from reliamq.outbox.claims.postgresql import PostgresqlClaims
 from tests.support.outbox import Recorder, add, drain
 from tests.support.servers.pgbouncer import run_pgbouncer
+from tests.support.tiers import full
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.anyio, pytest.mark.parametrize("database", ["psycopg", "asyncpg"], indirect=True)]
+pytestmark = [pytest.mark.anyio, pytest.mark.parametrize("database", ["psycopg", *full("asyncpg")], indirect=True)]
 LEASE = timedelta(seconds=30)
 # A setting must keep its source, or it would no longer follow the server's configuration. asyncpg itself sets jit
 ALL_SETTINGS = text(

@@ -135,6 +135,7 @@ async def test_an_open_application_applies_the_limit_of_its_nats_server(nats: Na
 
 @pytest.mark.anyio
 @pytest.mark.xdist_group("rabbitmq")
+@pytest.mark.full
 async def test_rabbitmq_accepts_headers_just_below_the_limit(rabbitmq: RabbitmqCluster, tmp_path: Path) -> None:
     app = make_app(on_rabbitmq(rabbitmq), tmp_path, partitions=1)
     topic = app.topic(f"test-{uuid4()}", Note, groups=["g"])

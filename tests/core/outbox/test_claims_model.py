@@ -122,12 +122,14 @@ def url(tmp_path: Path) -> str:
 
 @given(steps=steps)
 @settings(max_examples=examples(20), deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@pytest.mark.full
 def test_a_claim_has_prefixes_of_keys_that_no_other_live_relay_holds(url: str, steps: list[Step]) -> None:
     anyio.run(_run_steps, url, steps, timedelta(0))
 
 
 @given(steps=steps_with_replays)
 @settings(max_examples=examples(30), deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@pytest.mark.full
 def test_a_replay_restores_each_sent_row_at_its_position(url: str, steps: list[Step]) -> None:
     anyio.run(_run_steps, url, steps, LEASE)
 

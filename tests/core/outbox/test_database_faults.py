@@ -116,6 +116,7 @@ async def test_a_relay_recovers_after_the_database_is_killed_and_restarted(
 
 
 @pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
+@pytest.mark.full("postgresql")
 async def test_tcp_keepalive_detects_a_dead_host_within_twenty_seconds(
     dedicated_postgresql: PostgresqlServer, database: str, driver: str
 ) -> None:
@@ -133,6 +134,7 @@ async def test_tcp_keepalive_detects_a_dead_host_within_twenty_seconds(
 
 
 @pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
+@pytest.mark.full("postgresql")
 async def test_a_refused_connection_raises_a_sqlalchemy_error(
     dedicated_postgresql: PostgresqlServer, database: str, driver: str
 ) -> None:
@@ -181,6 +183,7 @@ async def outcome_of(database: str) -> tuple[Sequence[int], list[int]]:
 
 
 @pytest.mark.parametrize("direction", ["up", "down"])
+@pytest.mark.full("postgresql")
 async def test_after_an_unanswered_commit_the_message_is_sent_only_if_it_committed(
     proxied: tuple[Proxy, str], database: str, direction: str
 ) -> None:

@@ -14,7 +14,7 @@ from reliamq import outbox
 from reliamq.outbox import SqlOutboxStore
 from tests.core.schedules.conftest import DAY, PAST, add, order, sent
 from tests.support.connections import all_connections, server_connections, transaction, wait_for_blocked
-from tests.support.databases import asyncpg_in_full
+from tests.support.databases import asyncpg_in_full, servers_in_full
 from tests.support.outbox import Booking, Order, orders
 
 pytestmark = pytest.mark.anyio
@@ -42,6 +42,7 @@ async def test_a_duplicate_raises_a_short_integrity_error(engine: AsyncEngine, w
     assert raised.value.orig is not None
 
 
+@servers_in_full
 async def test_other_integrity_errors_are_unchanged(engine: AsyncEngine) -> None:
     async with AsyncSession(engine) as session:
         await session.execute(text("INSERT INTO booking VALUES (1)"))
@@ -53,6 +54,7 @@ async def test_other_integrity_errors_are_unchanged(engine: AsyncEngine) -> None
 
 
 @all_connections
+@pytest.mark.full
 async def test_every_connection_explains_a_duplicate(engine: AsyncEngine, database: str, kind: str) -> None:
     await add(engine, "mail-7")
 
@@ -90,6 +92,7 @@ async def test_a_flush_that_ignores_duplicates_keeps_the_order(engine: AsyncEngi
     assert await pending_numbers(engine) == [1, 2, 3, 4]
 
 
+@servers_in_full
 async def test_the_option_applies_only_to_its_own_message(engine: AsyncEngine) -> None:
     await add(engine, "old")
 

@@ -32,6 +32,7 @@ async def select_all(engine, *columns):
 
 
 @pytest.mark.parametrize("topic", [orders, unordered], ids=["key", "no key"])
+@servers_in_full
 async def test_the_row_equals_that_of_a_flush_and_wakes_the_relay(app, engine, topic):
     flushes = []
 
@@ -52,6 +53,7 @@ async def test_the_row_equals_that_of_a_flush_and_wakes_the_relay(app, engine, t
     assert not flushes
 
 
+@servers_in_full
 async def test_an_error_rolls_back_the_business_change(app, engine):
     async with app.transaction() as session:
         outbox.add(session, orders, ORDER, id="one")

@@ -19,7 +19,7 @@ from tests.support.waiting import eventually
 pytestmark = pytest.mark.anyio
 HOUR = timedelta(hours=1)
 DAY = timedelta(days=1)
-ORDERS = 60
+ORDERS = 12
 
 
 def make_app(folder: Path, database: str, *, keep: timedelta = DAY, effects: bool = True) -> Reliamq:

@@ -12,7 +12,7 @@ from reliamq import outbox
 from tests.support.connections import transaction, wait_for_blocked
 from tests.support.outbox import Order, add, orders
 
-pytestmark = [pytest.mark.anyio, pytest.mark.parametrize("database", ["psycopg"], indirect=True)]
+pytestmark = [pytest.mark.anyio, pytest.mark.full, pytest.mark.parametrize("database", ["psycopg"], indirect=True)]
 MAX_LOCKS = 1_600
 """1,000 keys, and 256 groups in two lock modes."""
 
@@ -35,7 +35,6 @@ async def advisory_locks(engine: AsyncEngine) -> int:
 
 @pytest.mark.parametrize("kind", ["dbapi", "asyncpg"])
 @pytest.mark.parametrize("keys", [2_000, pytest.param(20_000, marks=pytest.mark.soak)])
-@pytest.mark.full
 async def test_single_inserts_hold_a_bounded_number_of_locks(
     engine: AsyncEngine, database: str, kind: str, keys: int
 ) -> None:
@@ -46,7 +45,6 @@ async def test_single_inserts_hold_a_bounded_number_of_locks(
         assert await advisory_locks(engine) < MAX_LOCKS
 
 
-@pytest.mark.full
 async def test_repeated_flushes_add_20000_keys_and_keep_each_locked(engine: AsyncEngine) -> None:
     """O3"""
     async with AsyncSession(engine) as bulk, bulk.begin():
@@ -58,7 +56,6 @@ async def test_repeated_flushes_add_20000_keys_and_keep_each_locked(engine: Asyn
     await adding
 
 
-@pytest.mark.full
 async def test_a_writer_that_waits_for_a_key_does_not_deadlock_a_bulk_transaction(engine: AsyncEngine) -> None:
     async with AsyncSession(engine) as bulk, bulk.begin():
         await add_in_flushes(bulk, range(10))

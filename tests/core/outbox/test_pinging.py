@@ -16,10 +16,11 @@ from reliamq.database import MYSQL as MYSQL_DIALECTS, pinging
 from tests.support.databases import MYSQL
 from tests.support.servers.cluster import free_ports
 from tests.support.servers.postgresql import PORTS, PostgresqlServer, run_postgresql
+from tests.support.tiers import full
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.anyio
-on_servers = pytest.mark.parametrize("database", ["psycopg", "asyncpg", MYSQL], indirect=True)
+on_servers = pytest.mark.parametrize("database", ["psycopg", *full("asyncpg"), MYSQL], indirect=True)
 LAST_STATEMENT = text("SELECT query FROM pg_stat_activity WHERE pid = :number")
 
 

@@ -264,6 +264,7 @@ async def test_a_thousand_keys_awaiting_a_retry_do_not_block_other_keys(
     assert [row.message.key for row in claimed] == [b"good"]
 
 
+@servers_in_full
 async def test_a_relay_that_finds_nothing_due_takes_no_lease_and_writes_nothing(
     engine: AsyncEngine, store: SqlOutboxStore
 ) -> None:
@@ -375,7 +376,7 @@ async def test_a_missing_permission_does_not_count_as_an_attempt(engine: AsyncEn
 
 
 @pytest.mark.parametrize("outage", ["doubt", *soak("transient")])
-@servers_in_full
+@pytest.mark.full
 async def test_the_backlog_of_an_unavailable_topic_does_not_block_other_topics(
     engine: AsyncEngine, store: SqlOutboxStore, outage: str
 ) -> None:
@@ -458,6 +459,7 @@ async def test_a_claim_ends_with_the_row_that_reaches_the_byte_limit(
 
 
 @asyncpg_in_full
+@pytest.mark.full
 async def test_large_rows_are_sent_in_small_claims(engine: AsyncEngine, store: SqlOutboxStore) -> None:
     texts = [f"{number}".zfill(500) for number in range(40)]
     await add(engine, *((text, number) for number, text in enumerate(texts)))
@@ -594,6 +596,7 @@ async def test_requeueing_resets_the_attempts(engine: AsyncEngine, store: SqlOut
     assert {row.attempts for row in await store.claim("relay", limit=450, lease=LEASE)} == {0}
 
 
+@servers_in_full
 async def test_purging_deletes_only_parked_rows(engine: AsyncEngine, store: SqlOutboxStore) -> None:
     one, two, three, waiting = await add(engine, ("a", 1), ("b", 2), ("c", 3), ("d", 4))
     async with engine.begin() as connection:
@@ -711,6 +714,7 @@ async def test_leases_and_retries_use_the_database_clock(
     assert before < due <= after + 2
 
 
+@servers_in_full
 async def test_a_released_lease_is_free_after_the_database_clock_steps_back(
     engine: AsyncEngine, store: SqlOutboxStore
 ) -> None:
@@ -737,6 +741,7 @@ async def test_the_database_clock_is_unambiguous_when_daylight_saving_time_ends(
             assert await connection.scalar(select(now_seconds())) == moment
 
 
+@servers_in_full
 async def test_a_stopping_relay_finishes_its_batch_and_frees_its_claim(
     engine: AsyncEngine, store: SqlOutboxStore
 ) -> None:

@@ -160,6 +160,7 @@ async def test_tables_of_a_migration_lack_their_row_until_the_application_starts
     assert (await retaining_store.status()).kept == 0
 
 
+@pytest.mark.full("postgresql")
 async def test_a_user_without_create_permission_gets_an_error_only_with_retention(postgresql_url: str) -> None:
     """An administrator runs the migrations. Without retention, no migration is needed."""
     role = f"restricted_{make_url(postgresql_url).database}"
@@ -196,10 +197,13 @@ async def execute(engine: AsyncEngine, *statements: str) -> None:
 
 
 @asyncpg_in_full
-async def test_a_replay_sends_the_same_messages_again(engine: AsyncEngine, retaining_store: SqlOutboxStore) -> None:
+@pytest.mark.parametrize("count", [10, *full(450)])
+async def test_a_replay_sends_the_same_messages_again(
+    engine: AsyncEngine, retaining_store: SqlOutboxStore, count: int
+) -> None:
     headers = {"trace": "ü"}
     async with AsyncSession(engine) as session, session.begin():
-        for number in range(450):
+        for number in range(count):
             outbox.add(session, orders, Order(account="ab"[number % 2], number=number), headers=headers)
             outbox.add(session, unordered, Order(account="c", number=number))
     first = Recorder()
@@ -207,10 +211,10 @@ async def test_a_replay_sends_the_same_messages_again(engine: AsyncEngine, retai
     third = Recorder()
     await drain(retaining_store, first, batch=500)
 
-    assert await retaining_store.replay(since=HOUR) == 900
+    assert await retaining_store.replay(since=HOUR) == 2 * count
     assert (await retaining_store.status()).kept == 0
     await drain(retaining_store, second, batch=500)
-    assert await retaining_store.replay(since=HOUR) == 900  # replayed rows are retained again
+    assert await retaining_store.replay(since=HOUR) == 2 * count  # replayed rows are retained again
     await drain(retaining_store, third, batch=500)
 
     def by_id(recorder: Recorder) -> list[Message]:
@@ -221,6 +225,7 @@ async def test_a_replay_sends_the_same_messages_again(engine: AsyncEngine, retai
         assert first.numbers(account) == second.numbers(account) == third.numbers(account)
 
 
+@servers_in_full
 async def test_a_replay_sends_exactly_its_window(engine: AsyncEngine, retaining_store: SqlOutboxStore) -> None:
     ids = await add(engine, *(("a", number) for number in range(5)))
     async with AsyncSession(engine) as session, session.begin():
@@ -363,6 +368,7 @@ async def _kept(store: SqlOutboxStore, expected: int) -> bool:
     return (await store.status()).kept == expected
 
 
+@servers_in_full
 async def test_a_row_whose_position_was_reused_stays_retained_during_a_replay(
     engine: AsyncEngine, retaining_store: SqlOutboxStore
 ) -> None:
@@ -510,7 +516,7 @@ async def test_cleanup_removes_only_expired_rows_oldest_first(
     assert (status.kept, status.waiting) == (50, 1)
 
 
-@servers_in_full
+@pytest.mark.full
 async def test_a_relay_removes_expired_rows_in_batches_while_it_sends(
     engine: AsyncEngine, retaining_store: SqlOutboxStore
 ) -> None:

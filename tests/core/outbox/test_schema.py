@@ -31,6 +31,7 @@ def migrated(database: str) -> Iterator[Engine]:
         yield engine
 
 
+@servers_in_full
 def test_creating_the_tables_is_idempotent(migrated: Engine) -> None:
     outbox.create_tables(migrated, keep=True)
     idempotency.create_tables(migrated)
@@ -54,6 +55,7 @@ def test_processes_that_start_at_once_create_the_tables_once(database: str) -> N
 @pytest.mark.parametrize(
     "named", [[reliamq.metadata], [outbox.metadata, idempotency.metadata]], ids=["whole", "in two parts"]
 )
+@servers_in_full
 def test_alembic_autogenerate_finds_no_difference(migrated: Engine, named: list[MetaData]) -> None:
     if reliamq.metadata in named:  # an application also creates these tables, which are in neither part
         history_tables(DEFAULT_TABLES).metadata.create_all(migrated)
@@ -101,6 +103,7 @@ def drop_index(engine: Engine, table: str, name: str) -> None:
         connection.exec_driver_sql(f"DROP INDEX {name}{on_table}")
 
 
+@servers_in_full
 def test_a_missing_index_is_named(migrated: Engine) -> None:
     """O6 I5: without the indexes, claims and cleanup slow down as the tables grow."""
     drop_index(migrated, "reliamq_outbox", "reliamq_outbox_waiting")

@@ -166,6 +166,7 @@ async def test_a_writer_that_is_cancelled_while_it_waits_leaves_the_queue(tmp_pa
 
 
 @pytest.mark.anyio
+@pytest.mark.full
 async def test_a_killed_writer_leaves_the_queue_although_its_forked_child_lives(tmp_path: Path) -> None:
     command = [sys.executable, "-c", HOLDER, f"sqlite:///{tmp_path}/shop.db"]
     async with await anyio.open_process(command) as holder:  # the child ends when its input is closed

@@ -94,6 +94,7 @@ async def test_a_file_that_is_not_a_database_is_named(tmp_path: Path) -> None:
     ],
 )
 @pytest.mark.anyio
+@pytest.mark.full("postgresql")
 async def test_a_permanent_connection_error_is_a_configuration_error(
     server: PostgresqlServer, driver: str, location: str, expected: str
 ) -> None:

@@ -112,6 +112,7 @@ async def test_only_the_outermost_commit_wakes_the_relay(engine: AsyncEngine, mo
 
 
 @pytest.mark.filterwarnings("ignore:The garbage collector is trying to clean up")  # from SQLAlchemy
+@servers_in_full
 async def test_a_relay_that_is_cancelled_leaves_nothing_running(engine: AsyncEngine, store: SqlOutboxStore) -> None:
     before = asyncio.all_tasks()
     async with anyio.create_task_group() as tasks:

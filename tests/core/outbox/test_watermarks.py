@@ -83,6 +83,7 @@ async def test_a_message_that_commits_late_is_not_skipped(engine: AsyncEngine, s
 
 
 @on_postgresql
+@pytest.mark.full
 async def test_a_slow_refresh_ignores_the_progress_of_a_concurrent_claim(
     engine: AsyncEngine, store: SqlOutboxStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -331,6 +332,7 @@ async def test_a_replay_by_another_process_during_a_claim_keeps_the_order_of_a_k
 
 
 @on_postgresql
+@pytest.mark.full
 async def test_a_claim_on_a_new_server_reads_from_the_start_without_waiting_for_a_refresh(
     engine: AsyncEngine, store: SqlOutboxStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
