@@ -717,8 +717,13 @@ async def test_a_block_is_cancelled_when_its_lease_expires_during_a_store_outage
     with pytest.raises(LeaseLost, match="stock"):
         async with held(store, "stock", lease=30, wait=0) as token:
             assert token == FencingToken("stock", 7)
-            await anyio.sleep(TIMEOUT_SECONDS)
-    assert 29 < anyio.current_time() - started < 61  # the lease, and at most as long for releasing it
+            try:
+                await anyio.sleep_forever()
+            finally:
+                cancelled_at = anyio.current_time()
+
+    assert cancelled_at - started == pytest.approx(30, abs=0.1)
+    assert anyio.current_time() - cancelled_at < 60  # the last renewal and the release each time out
 
 
 @pytest.mark.parametrize("store", [UnavailableLock(), FrozenLock()])
