@@ -3,8 +3,11 @@
 import os
 import shutil
 import signal
+import tempfile
 from contextlib import ExitStack
+from pathlib import Path
 
+import psutil
 import pytest
 from hypothesis import HealthCheck, settings
 
@@ -36,6 +39,7 @@ settings.load_profile("reliamq")
 def pytest_configure(config: pytest.Config) -> None:
     _isolate_cloud_clients()
     _accept_interrupts()
+    _keep_temporary_files_on_disk()
 
     if run_folder() is None:  # the workers of xdist inherit the run
         stack = ExitStack()
@@ -60,6 +64,14 @@ def _isolate_cloud_clients() -> None:
         del os.environ[name]
     os.environ.update(AWS_CONFIG_FILE=os.devnull, AWS_SHARED_CREDENTIALS_FILE=os.devnull)
     os.environ["AWS_EC2_METADATA_DISABLED"] = "true"
+
+
+def _keep_temporary_files_on_disk() -> None:
+    """Avoid a `/tmp` in memory, which many Linux distributions have, and which the embedded broker's audit rejects."""
+    in_memory = [mount.mountpoint for mount in psutil.disk_partitions(all=True) if mount.fstype == "tmpfs"]
+    if any(map(Path(tempfile.gettempdir()).is_relative_to, in_memory)):
+        os.environ["TMPDIR"] = "/var/tmp"  # noqa: S108
+        tempfile.tempdir = None
 
 
 def _accept_interrupts() -> None:

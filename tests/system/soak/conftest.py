@@ -1,4 +1,4 @@
-"""Prints a table of the long forms and their counters at the end of the run."""
+"""Prints a table of the soak tests and their counters at the end of the run."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def pytest_terminal_summary(terminalreporter: Any) -> None:
 
 
 def _table(reports: list[pytest.TestReport]) -> Table:
-    table = Table("long form", "outcome", "seconds", "seen", title="soak")
+    table = Table("test", "outcome", "seconds", "results", title="soak")
     for report in reports:
         seen = " · ".join(f"{name} {value}" for name, value in report.user_properties)
         table.add_row(report.nodeid.rpartition("::")[2], report.outcome, f"{report.duration:.0f}", seen)

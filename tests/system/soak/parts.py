@@ -7,15 +7,15 @@ from pathlib import PurePosixPath
 import pytest
 
 FOLDERS = ("backends", "core", "integrations", "system")
-"""The parts with the slow tests of a folder. They run in parallel, on all clusters."""
+"""The parts with the soak tests of a folder. They run in parallel, on all clusters."""
 BROKERS = ("embedded", "kafka", "rabbitmq", "redis", "valkey")
-LONG_FORMS = {
-    "outbox": "kafka",
-    **{f"long-{broker}": broker for broker in BROKERS},
-    **{f"proofs-{broker}": broker for broker in BROKERS},
-}
-"""The parts with the tests of this package, and the broker of each. They run one test at a time."""
-PARTS = (*FOLDERS, *LONG_FORMS)
+ENDURANCE = (
+    "outbox",
+    *(f"long-{broker}" for broker in BROKERS),
+    *(f"proofs-{broker}" for broker in BROKERS),
+)
+"""The parts with the tests of this package. They run one test at a time."""
+PARTS = (*FOLDERS, *ENDURANCE)
 
 
 def part_of(item: pytest.Item) -> str:

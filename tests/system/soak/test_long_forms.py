@@ -1,4 +1,4 @@
-"""The long forms: many seeds, many messages.  ``make soak`` runs them, by hand before a release."""
+"""Soak tests of the embedded broker, with many seeds and many messages."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ from tests.integrations.proving.test_prove import BROKEN, prove
 pytestmark = pytest.mark.soak
 
 Note = Callable[[str, object], None]
-"""What pytest's ``record_property`` is: the table at the end shows what is noted."""
+"""The type of pytest's `record_property`. The summary table shows the recorded values."""
 NOTED = ("effects", "lost", "doubled", "reordered", "phantom", "redelivered", "kills", "broker_kills")
 
 
 def note(record_property: Note, counters: Mapping[str, object]) -> None:
-    """Have the counters of a proof in the table."""
+    """Add the counters of a proof to the summary table."""
     for name in NOTED:
         if name in counters:
             record_property(name, counters[name])
 
 
 @pytest.mark.parametrize("seed", range(1, 21))
-def test_twenty_thousand_messages_under_fire(seed: int, record_property: Note) -> None:
+def test_twenty_thousand_messages_survive_process_kills(seed: int, record_property: Note) -> None:
     code, counters = prove(
         *("--messages", "20000", "--kill-every", "0.5", "--seed", str(seed), "--deadline", "120"), timeout=1800
     )
@@ -56,5 +56,5 @@ def judge_backlog(broker: str, record_property: Note) -> None:
 
     assert not figures.absent
     (before,), (after,) = (values for label, values in figures.items() if "MiB" in label)
-    record_property("said", f"memory {before:.0f} → {after:.0f} MiB")
+    record_property("result", f"memory {before:.0f} → {after:.0f} MiB")
     assert after < before * 1.5

@@ -2,7 +2,6 @@
 
 import signal
 from contextlib import contextmanager
-from functools import cache
 
 import psycopg
 
@@ -23,11 +22,6 @@ SETTINGS = """
     wal_retrieve_retry_interval = 1s
     log_line_prefix = '%m [%p] %h '
 """
-
-
-@cache
-def _programs():
-    return postgresql_18()
 
 
 class Postgresql(Cluster):
@@ -66,7 +60,7 @@ class Postgresql(Cluster):
             self._initialize(data)
         elif not data.exists():
             self._clone_primary(data)
-        return host.start(_programs() / "postgres", "-D", data, user=NOBODY)
+        return host.start(postgresql_18() / "postgres", "-D", data, user=NOBODY)
 
     def is_healthy(self):
         return bool(self._query("SELECT 1 FROM pg_stat_replication WHERE state = 'streaming'"))
@@ -108,7 +102,7 @@ class Postgresql(Cluster):
     def _initialize(self, data):
         options = ["--username=postgres", "--auth=trust", "--encoding=UTF8", "--locale=C"]
         # Small segments, so that a full disk stops the server within seconds.
-        self.primary.run(_programs() / "initdb", "-D", data, *options, "--wal-segsize=1", user=NOBODY)
+        self.primary.run(postgresql_18() / "initdb", "-D", data, *options, "--wal-segsize=1", user=NOBODY)
 
         with (data / "postgresql.conf").open("a") as file:
             file.write(SETTINGS)
@@ -119,7 +113,7 @@ class Postgresql(Cluster):
     def _clone_primary(self, data):
         self._start_primary()
         source = f"host={self.primary.address} user=postgres connect_timeout=3"
-        self.standby.run(_programs() / "pg_basebackup", "-D", data, "-d", source, "-R", "-c", "fast", user=NOBODY)
+        self.standby.run(postgresql_18() / "pg_basebackup", "-D", data, "-d", source, "-R", "-c", "fast", user=NOBODY)
 
     def _start_primary(self):
         self.start_server(self.primary)

@@ -31,7 +31,7 @@ def is_inside():
 
 
 def missing_requirement():
-    """Install the required programs. Return why this machine cannot run the suite, or None."""
+    """Return why this machine cannot run the suite, or None."""
     if os.geteuid() != 0:
         return "it needs root, for network namespaces and loop devices"
 
