@@ -14,7 +14,7 @@ import pytest
 from playwright.async_api import Browser, Page
 
 from tests.core.dead_letters.conftest import own_broker as own_broker
-from tests.core.dead_letters.test_very_many import receive
+from tests.core.dead_letters.test_scale import receive
 from tests.integrations.ui.conftest import (
     STALL_SECONDS,
     Order,

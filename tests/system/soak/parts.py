@@ -24,7 +24,7 @@ def part_of(item: pytest.Item) -> str:
     if path.parent != PurePosixPath("tests/system/soak"):
         return path.parts[1] if path.parts[1] in FOLDERS else "system"
 
-    if path.name == "test_long_forms_outbox.py" and not item.name.startswith("test_the_proof_"):
+    if path.name == "test_outbox.py" and not item.name.startswith("test_the_proof_"):
         return "outbox"
 
     group = item.get_closest_marker("xdist_group")

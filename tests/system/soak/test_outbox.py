@@ -39,7 +39,7 @@ from tests.support.servers.kafka import KafkaCluster
 from tests.support.servers.postgresql import PostgresqlServer, run_postgresql
 from tests.support.waiting import wait_until
 from tests.system.soak.relaying_service import Order, orders
-from tests.system.soak.test_long_forms import Note, note
+from tests.system.soak.test_embedded import Note, note
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(7200)]
 ON_KAFKA = pytest.mark.xdist_group("kafka")

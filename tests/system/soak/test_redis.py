@@ -18,7 +18,7 @@ from tests.support.broker_app import Service
 from tests.support.brokers import on_redis
 from tests.support.servers.redis import RedisServers
 from tests.support.waiting import wait_until
-from tests.system.soak.test_long_forms import Note, note
+from tests.system.soak.test_embedded import Note, note
 
 pytestmark = [pytest.mark.soak, pytest.mark.anyio, pytest.mark.timeout(7200)]
 KINDS = ("redis", "valkey")

@@ -12,7 +12,7 @@ from tests.integrations.proving.test_prove import BROKEN, prove
 from tests.integrations.proving.test_prove_cluster import NO_VIOLATIONS, kill_broker, url
 from tests.support.brokers import on_kafka
 from tests.support.servers.kafka import KafkaCluster
-from tests.system.soak.test_long_forms import Note, judge_backlog, note
+from tests.system.soak.test_embedded import Note, judge_backlog, note
 
 pytestmark = [pytest.mark.soak, pytest.mark.anyio, pytest.mark.xdist_group("kafka"), pytest.mark.timeout(7200)]
 

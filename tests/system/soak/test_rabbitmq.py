@@ -14,7 +14,7 @@ from tests.integrations.proving.test_prove import BROKEN, prove
 from tests.integrations.proving.test_prove_cluster import NO_VIOLATIONS, kill_broker, url
 from tests.support.brokers import on_rabbitmq
 from tests.support.servers.rabbitmq import RabbitmqCluster
-from tests.system.soak.test_long_forms import Note, note
+from tests.system.soak.test_embedded import Note, note
 
 pytestmark = [pytest.mark.soak, pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq"), pytest.mark.timeout(7200)]
 
