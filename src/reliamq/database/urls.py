@@ -26,7 +26,7 @@ SYNC_ONLY = {"pysqlite", "psycopg2", "pg8000", "pymysql", "mysqldb"}
 FILE_PARAMETERS = {"sslrootcert", "sslcert", "sslkey", "ssl_ca", "ssl_cert", "ssl_key"}
 """Parameters that name files. Drivers report a missing file as if the server were unreachable."""
 
-HOST_LIST = re.compile(r"(postgres(?:ql)?(?:\+\w+)?://(?:[^:/]*(?::[^@]*)?@)?+)([^/?@]*,[^/?@]*)([/?].*)?")
+HOST_LIST = re.compile(r"(postgres(?:ql)?(?:\+\w+)?://(?>(?:[^:/]*(?::[^@]*)?@)?))([^/?@]*,[^/?@]*)([/?].*)?")
 HOST = re.compile(r"(?:\[(?P<ipv6>[^\]]+)\]|(?P<name>[^:\[\]]+))(?::(?P<port>\d+))?")
 DEFAULT_PORT = "5432"
 

@@ -84,12 +84,26 @@ def read_url(url: str, *, default_port: int) -> BrokerUrl:
         ConfigurationError: The URL is invalid.
     """
     try:
-        parts = urlsplit(url)
+        parts = _split(url)
     except ValueError:  # its text may contain the password
         raise _unparsable(url.partition("://")[0]) from None
     if "@" not in parts.netloc and "@" in parts.path + parts.query + parts.fragment:
         raise _unparsable(parts.scheme)
     return _parse(parts, default_port)
+
+
+def _split(url: str) -> SplitResult:
+    """Split a URL, and also accept IPv6 addresses in a server list, which recent versions of `urlsplit` reject."""
+    match = re.fullmatch(r"([^/?#]*//(?>(?:[^/?#]*@)?))([^/?#]*)(.*)", url)
+    if match is None or "," not in match[2] or "[" not in match[2]:
+        return urlsplit(url)
+
+    start, hosts, rest = match.groups()
+    for host in hosts.split(","):
+        parts = urlsplit(f"{start}{host.strip()}{rest}")  # raises ValueError for an invalid address
+
+    credentials, separator, _ = parts.netloc.rpartition("@")
+    return parts._replace(netloc=credentials + separator + hosts)
 
 
 def _unparsable(scheme: str) -> ConfigurationError:

@@ -8,7 +8,6 @@ import time
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, closing, suppress
 from functools import partial
-from urllib.parse import urlsplit
 
 from reliamq.backends import open_backend
 from reliamq.spi import Backend
@@ -34,7 +33,8 @@ class Proxy:
     @asynccontextmanager
     async def backend(self) -> AsyncIterator[Backend]:
         """Run the proxy for the duration of the block, and yield a backend that connects through it."""
-        hosts = urlsplit(self._url).netloc.rpartition("@")[2]
+        authority = re.split("[/?#]", self._url.partition("://")[2])[0]  # urlsplit rejects a list with IPv6 addresses
+        hosts = authority.rpartition("@")[2]
         routes = self._routes.items() or [(0, target) for target in re.findall(r"[^,\s]+:\d+(?=,|$)", hosts)]
         servers = [
             await asyncio.start_server(partial(self._serve, target), "127.0.0.1", port) for port, target in routes

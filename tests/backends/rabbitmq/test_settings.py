@@ -123,3 +123,10 @@ def test_a_contradiction_is_named_without_the_password(url: str, section: dict[s
         read_settings(url, section)
     assert fault in str(caught.value)
     assert "hidden-one" not in all_texts(caught.value)
+
+
+def test_a_server_list_may_have_ipv6_addresses() -> None:
+    settings = read_settings("rabbitmq://ada:a,b@first,[::1]:5673, [::2]/shop", {})
+
+    assert settings.servers == ("first:5672", "[::1]:5673", "[::2]:5672")
+    assert (settings.username, settings.virtual_host) == ("ada", "shop")

@@ -358,3 +358,7 @@ async def test_the_features_of_the_driver_work(kind: str, url: str) -> None:
 )
 def test_harmless_statements_are_not_refused(text: str) -> None:
     assert not controls_transaction(text)
+
+
+def test_a_commit_after_an_escaped_quote_is_found() -> None:
+    assert controls_transaction(r"SELECT E'\''; COMMIT; SELECT 'b'")

@@ -122,7 +122,7 @@ async def test_an_application_runs_on_the_nats_server(tmp_path: Path) -> None:
     command = [program("nats-server", "nats"), *arguments_of("nats-server", ports)]
 
     with serve("NATS", command, tmp_path, None, lambda: is_listening(port), signal.SIGTERM):
-        assert nats.page(monitoring_port, "/varz")["http_host"] == "127.0.0.1"
+        assert nats.read_endpoint(monitoring_port, "/varz")["http_host"] == "127.0.0.1"
         await check_round_trip("nats", ports)
 
 

@@ -229,6 +229,7 @@ def strings_in_source() -> str:
     return "\n".join(strings)
 
 
+@pytest.mark.full("tutorial")
 def test_every_message_on_the_troubleshooting_page_is_in_the_source() -> None:
     page = (DOCS / "operations" / "troubleshooting.md").read_text("utf-8")
     messages = re.findall(r"^\| `(.+?)` \|", page, re.M)

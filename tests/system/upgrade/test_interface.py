@@ -29,9 +29,10 @@ def test_the_stored_interface_matches_the_released_source(release: str) -> None:
     assert stored_interface(release) == interface_of(release)
 
 
-@pytest.mark.parametrize("release", RELEASES)
-def test_everything_that_was_released_is_still_offered(release: str) -> None:
-    assert list(breaks(stored_interface(release), interface_of("today"))) == []
+def test_everything_that_was_released_is_still_offered() -> None:
+    today = interface_of("today")
+
+    assert [(release, change) for release in RELEASES for change in breaks(stored_interface(release), today)] == []
 
 
 def test_the_comparison_covers_every_module_that_the_docs_promise() -> None:

@@ -14,7 +14,7 @@ TOKEN = re.compile(
     r"""
       --[^\n\r]*
     | (?P<comment>/\*)
-    | [eE]'(?:[^'\\]|\\.|''|'[ \t\f]*[\n\r]\s*')*+'
+    | [eE]'(?>(?:[^'\\]+|\\.|''|'[ \t\f]*[\n\r]\s*')*)'  # a possessive quantifier is unreliable on Python 3.11.2
     | '[^']*'
     | "[^"]*"
     | (?P<dollars>\$(?:[A-Za-z_\x80-\U0010ffff][\w\x80-\U0010ffff]*)?\$).*?(?P=dollars)
