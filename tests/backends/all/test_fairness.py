@@ -139,7 +139,7 @@ async def test_waiting_messages_without_a_key_do_not_block_the_other_handlers(
         await app.topics[topic].publish(Refund(account="ada"))
 
         async with running_worker(app):
-            await eventually(lambda: refunds)
+            await eventually(lambda: refunds, seconds=400)  # thousands of messages are moved first
 
     assert refunds[0] < 400
 

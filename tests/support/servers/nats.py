@@ -81,7 +81,7 @@ class NatsCluster(Cluster):
         return [f"nats://127.0.0.1:{port}" for port, _, _ in self.ports]
 
     def clear(self) -> None:
-        """Delete all streams, and with them all consumers and key-value buckets."""
+        """Delete all streams, consumers and key-value buckets, and wait until a new stream can be replicated."""
         with ThreadPoolExecutor(1) as pool:  # this thread may be running an event loop
             wait_for_servers(
                 lambda: pool.submit(asyncio.run, self._try_to_clear()).result(), TIMEOUT_SECONDS, self.servers
@@ -93,6 +93,10 @@ class NatsCluster(Cluster):
                 reply = json.loads((await client.request("$JS.API.STREAM.NAMES", timeout=5)).data)
                 for stream in reply.get("streams") or []:
                     await client.jetstream().delete_stream(stream)
+
+                if len(self.servers) > 1:  # a server reports itself healthy before the leader places replicas on it
+                    await client.jetstream().add_stream(name="probe", num_replicas=len(self.servers))
+                    await client.jetstream().delete_stream("probe")
                 return "error" not in reply and not reply["streams"]
         return False
 
