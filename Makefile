@@ -31,7 +31,8 @@ tests-check tests-test: tests-%: $(VENV)/.installed-dev
 	$(BIN)/$(PYTEST) --tier $*
 
 # Clusters, further servers and slow variations. Selected parts: make test-full PARTS="kafka mysql"
-test-full: install-servers
+# `types` fills the cache of mypy for the tests that check the examples.
+test-full: install-servers types
 	$(BIN)/python -m tests.support.parts $@ $(if $(PARTS),--parts $(PARTS))
 
 lint: $(VENV)/.installed-dev
