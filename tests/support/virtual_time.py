@@ -33,6 +33,7 @@ Limits:
 from __future__ import annotations
 
 import asyncio
+import queue
 import selectors
 import sqlite3
 import sys
@@ -145,8 +146,7 @@ class _WorkerThreads:
 
         self._track_anyio_threads()
         self._track_lock_waits()
-        self._count_calls(aiosqlite.Connection, "_connect")
-        self._count_calls(aiosqlite.Connection, "_execute")
+        self._track_aiosqlite_queues()
 
         self._after(asyncio.BaseEventLoop, "run_in_executor", lambda future, *_: self._jobs.append(future.done))
         self._after(aiosqlite.Connection, "stop", self._track_exit)
@@ -178,6 +178,20 @@ class _WorkerThreads:
                 return await run_sync(run, **options)
 
         self._patch.setattr(anyio.to_thread, "run_sync", tracked)
+
+    def _track_aiosqlite_queues(self) -> None:
+        """Observe the queue and not the connection's methods, because SQLAlchemy also writes to it directly."""
+        calls = self._awaited_calls
+
+        class CallQueue(queue.SimpleQueue):
+            def put_nowait(self, call: tuple) -> None:
+                future, _function = call
+                if future is not None and future.get_loop().is_running():
+                    calls.add(future)
+                    future.add_done_callback(calls.remove)
+                super().put_nowait(call)
+
+        self._patch.setattr(aiosqlite.core, "SimpleQueue", CallQueue)
 
     def _track_lock_waits(self) -> None:
         """Let time pass while a thread waits for another SQLite transaction, whose task may wait for the clock."""
@@ -215,15 +229,6 @@ class _WorkerThreads:
             return result
 
         self._patch.setattr(owner, name, observed)
-
-    def _count_calls(self, owner: object, name: str) -> None:
-        original = getattr(owner, name)
-
-        async def counted(*arguments, **options):
-            with _member_of(self._awaited_calls, object()):
-                return await original(*arguments, **options)
-
-        self._patch.setattr(owner, name, counted)
 
 
 @contextmanager

@@ -118,17 +118,17 @@ def test_every_connection_gets_its_credentials_from_the_backend(tmp_path: Path) 
         entry = {"ENGINE": "rotating", "USER": "shop", "OPTIONS": {"token_file": str(token)}}
         project.configure(f"DATABASES['default'] |= {entry}", "RELIAMQ['relay'] = {'listen': True}")
         place_orders(project, 1, crashes={})
+        # This finds only new listeners, because the last query of an idle one is its liveness probe
         listeners = "SELECT pid FROM pg_stat_activity WHERE query LIKE 'LISTEN%'"
 
         with project.running("reliamq", "relay"), project.running("reliamq", "run"):
+            before = wait_until(lambda: query(url, listeners))
             assert_exactly_once(project, 1)
-            wait_until(lambda: query(url, listeners))
-            before = query(url, listeners)
 
             query(url, "ALTER ROLE shop PASSWORD 'second'")
             token.write_text("second")
             query(url, "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'shop'")
-            place_orders(project, 1, crashes={})
-
-            wait_until(lambda: len(query(url, "SELECT 1 FROM testapp_note")) == 2)
             wait_until(lambda: set(query(url, listeners)) - set(before))
+
+            place_orders(project, 1, crashes={})
+            wait_until(lambda: len(query(url, "SELECT 1 FROM testapp_note")) == 2)

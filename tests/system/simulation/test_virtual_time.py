@@ -1,11 +1,12 @@
 """The virtual clock, on which the simulation and the tests of timeouts rely."""
 
 import asyncio
+import sqlite3
 import time
 
 import anyio
 import pytest
-from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from reliamq import Reliamq
 from reliamq.settings import Settings
@@ -33,6 +34,22 @@ async def test_the_clock_stands_still_while_a_worker_thread_is_busy() -> None:
     with anyio.fail_after(0.01):
         await anyio.to_thread.run_sync(time.sleep, 0.05)
         await asyncio.to_thread(time.sleep, 0.05)
+
+
+@pytest.mark.usefixtures("virtual_time")
+async def test_the_clock_stands_still_while_sqlalchemy_sets_the_isolation_level() -> None:
+    class SlowConnection(sqlite3.Connection):
+        def __setattr__(self, name, value):
+            time.sleep(0.05)
+            super().__setattr__(name, value)
+
+    engine = create_async_engine("sqlite+aiosqlite://", connect_args={"factory": SlowConnection})
+    async with engine.connect() as connection:
+        with anyio.move_on_after(0.01) as timeout:
+            await connection.execution_options(isolation_level="AUTOCOMMIT")
+    await engine.dispose()
+
+    assert not timeout.cancelled_caught
 
 
 @pytest.mark.usefixtures("virtual_time")
