@@ -44,15 +44,22 @@ async def eventually(
 
 
 def wait_until(
-    condition: Callable[[], Any], seconds: float = TIMEOUT_SECONDS, *, describe: Callable[[], object] | None = None
+    condition: Callable[[], Any],
+    seconds: float = TIMEOUT_SECONDS,
+    *,
+    describe: Callable[[], object] | None = None,
+    interval: float | None = None,
 ) -> Any:
-    """Block until a condition is true, and return its result. The arguments are those of `eventually`."""
+    """Block until a condition is true, and return its result.
+
+    `interval` sets a fixed pause between the polls, in seconds. The other arguments are those of `eventually`.
+    """
     started = time.monotonic()
     while not (result := condition()):
         elapsed = time.monotonic() - started
         if elapsed > seconds:
             raise _timeout_error(seconds, describe)
-        time.sleep(_interval(elapsed))
+        time.sleep(interval or _interval(elapsed))
 
     if inspect.iscoroutine(result):
         result.close()

@@ -38,8 +38,11 @@ from tests.support.servers.cluster import Cluster, free_ports
 from tests.support.servers.kafka import KafkaCluster
 from tests.support.servers.postgresql import PostgresqlServer, run_postgresql
 from tests.support.waiting import wait_until
+from tests.system.soak.checks import (
+    RecordProperty,
+    record_counters,
+)
 from tests.system.soak.relaying_service import Order, orders
-from tests.system.soak.test_embedded import Note, note
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(7200)]
 ON_KAFKA = pytest.mark.xdist_group("kafka")
@@ -145,7 +148,11 @@ def _broker(kafka: KafkaCluster) -> str:
 
 @ON_KAFKA
 def test_four_relays_drain_two_hundred_thousand_rows_while_they_and_the_database_are_killed(
-    kafka: KafkaCluster, dedicated_postgresql: PostgresqlServer, database: str, tmp_path: Path, record_property: Note
+    kafka: KafkaCluster,
+    dedicated_postgresql: PostgresqlServer,
+    database: str,
+    tmp_path: Path,
+    record_property: RecordProperty,
 ) -> None:
     """O2 O3 O4"""
     topic = f"soak-{uuid.uuid4()}"
@@ -189,7 +196,7 @@ def _by_account(sent: Sequence[Order]) -> dict[str, list[int]]:
 
 @ON_KAFKA
 def test_a_ten_minute_broker_outage_uses_no_attempt_and_few_transactions(
-    breakable_kafka: KafkaCluster, database: str, tmp_path: Path, record_property: Note
+    breakable_kafka: KafkaCluster, database: str, tmp_path: Path, record_property: RecordProperty
 ) -> None:
     """O5"""
     topic = f"soak-{uuid.uuid4()}"
@@ -261,7 +268,7 @@ async def test_a_hundred_concurrent_transactions_of_a_hot_key_are_sent_in_the_or
 
 @ON_KAFKA
 def test_a_million_rows_cause_no_memory_growth_and_no_table_bloat(
-    kafka: KafkaCluster, database: str, tmp_path: Path, record_property: Note
+    kafka: KafkaCluster, database: str, tmp_path: Path, record_property: RecordProperty
 ) -> None:
     """O6"""
     topic = f"soak-{uuid.uuid4()}"
@@ -297,7 +304,10 @@ def broker(request: pytest.FixtureRequest) -> Callable[[], Sequence[str]]:
 
 @pytest.mark.parametrize("seed", range(1, 11))
 def test_the_proof_holds_on_postgresql(
-    dedicated_postgresql: PostgresqlServer, broker: Callable[[], Sequence[str]], seed: int, record_property: Note
+    dedicated_postgresql: PostgresqlServer,
+    broker: Callable[[], Sequence[str]],
+    seed: int,
+    record_property: RecordProperty,
 ) -> None:
     with dedicated_postgresql.fresh_database() as url:
         code, counters = prove(
@@ -306,7 +316,7 @@ def test_the_proof_holds_on_postgresql(
             *("--kill-every", "2", "--deadline", "300"),
             timeout=3600,
         )
-    note(record_property, counters)
+    record_counters(record_property, counters)
 
     assert {name: counters[name] for name in NO_VIOLATIONS} == NO_VIOLATIONS, counters
     assert code == 0

@@ -12,13 +12,17 @@ from reliamq_redis.settings import read_settings
 from tests.backends.all.test_consuming import handle_slowly, rebalance_repeatedly, stop_cleanly
 from tests.backends.redis.helpers import declare
 from tests.backends.redis.test_publishing import confirm_and_kill
-from tests.integrations.proving.test_prove import BROKEN, prove
-from tests.integrations.proving.test_prove_cluster import NO_VIOLATIONS, kill_broker
+from tests.integrations.proving.test_prove import BROKEN
+from tests.integrations.proving.test_prove_cluster import kill_broker
 from tests.support.broker_app import Service
 from tests.support.brokers import on_redis
 from tests.support.servers.redis import RedisServers
 from tests.support.waiting import wait_until
-from tests.system.soak.test_embedded import Note, note
+from tests.system.soak.checks import (
+    RecordProperty,
+    assert_detects_broken_rule,
+    assert_survives_kills,
+)
 
 pytestmark = [pytest.mark.soak, pytest.mark.anyio, pytest.mark.timeout(7200)]
 KINDS = ("redis", "valkey")
@@ -33,37 +37,18 @@ def servers(request: pytest.FixtureRequest) -> RedisServers:
 
 @pytest.mark.parametrize("seed", range(1, 11))
 def test_twenty_thousand_messages_while_everything_is_killed(
-    servers: RedisServers, seed: int, record_property: Note
+    servers: RedisServers, seed: int, record_property: RecordProperty
 ) -> None:
     """An application process and the primary are each killed every five seconds."""
-    code, counters = prove(
-        *("--broker", servers.url, "--messages", "20000", "--seed", str(seed), "--kill-every", "5"),
-        *("--kill-broker", kill_broker(servers), "--kill-broker-every", "5", "--deadline", "600"),
-        timeout=3600,
-    )
-    note(record_property, counters)
-
-    assert {name: counters[name] for name in NO_VIOLATIONS} == NO_VIOLATIONS, counters
-    assert code == 0, counters
-    assert counters["confirmed"] == counters["committed"] == counters["effects"] == 19_000
-    assert counters["broker_kills"] >= 3
-    assert counters["kills"] >= 5
+    assert_survives_kills(servers.url, kill_broker(servers), seed, record_property, min_kills=5)
 
 
 @pytest.mark.parametrize("seed", range(1, 4))
 @pytest.mark.parametrize(("rule", "counter"), BROKEN)
 def test_a_broken_rule_is_detected_with_every_seed(
-    servers: RedisServers, rule: str, counter: str, seed: int, record_property: Note
+    servers: RedisServers, rule: str, counter: str, seed: int, record_property: RecordProperty
 ) -> None:
-    code, counters = prove(
-        *("--broker", servers.url, "--break", rule, "--messages", "1000"),
-        *("--deadline", "20", "--seed", str(seed)),
-        timeout=600,
-    )
-    note(record_property, counters)
-
-    assert code == 1
-    assert counters[counter] > 0
+    assert_detects_broken_rule(servers.url, rule, counter, seed, record_property)
 
 
 async def test_twenty_thousand_confirmed_messages_and_both_servers_killed(servers: RedisServers) -> None:

@@ -2,7 +2,8 @@
 
 import shutil
 import subprocess
-import time
+
+from tests.support.waiting import wait_until
 
 
 class SetupError(RuntimeError):
@@ -22,9 +23,7 @@ def execute(*command, **options):
 
 def wait_for(condition, description, seconds=180, interval=0.3):
     """Return the first true result of ``condition``. Raises SetupError after ``seconds``."""
-    deadline = time.monotonic() + seconds
-    while not (result := condition()):
-        if time.monotonic() > deadline:
-            raise SetupError(f"timed out after {seconds} s waiting for {description}")
-        time.sleep(interval)
-    return result
+    try:
+        return wait_until(condition, seconds, interval=interval)
+    except TimeoutError as error:
+        raise SetupError(f"timed out waiting for {description}: {error}") from error
