@@ -60,6 +60,27 @@ async def test_the_broker_uses_read_committed_whatever_the_default(
     assert delivery.message.body == b"read committed"
 
 
+@pytest.mark.parametrize(("default", "expected"), [("off", "on"), ("local", "on"), ("remote_apply", "remote_apply")])
+async def test_a_message_is_committed_synchronously_whatever_the_default(
+    postgresql_url: str, default: str, expected: str
+) -> None:
+    await set_default(postgresql_url, f"synchronous_commit = {default}")
+    stage = stage_on(postgresql_url)
+    await stage.declare()
+    async with connected(postgresql_url) as admin:
+        await admin.execute(
+            """CREATE TABLE observed (setting text);
+            CREATE FUNCTION observe() RETURNS trigger LANGUAGE plpgsql AS
+              $$ BEGIN INSERT INTO observed VALUES (current_setting('synchronous_commit')); RETURN NULL; END $$;
+            CREATE CONSTRAINT TRIGGER at_commit AFTER INSERT ON reliamq_record INITIALLY DEFERRED
+              FOR EACH ROW EXECUTE FUNCTION observe()"""
+        )
+
+        await stage.publish(stage.message())
+
+        assert await admin.fetchval("SELECT setting FROM observed") == expected
+
+
 async def test_an_application_starts_with_the_settings_of_neon(postgresql_url: str) -> None:
     await set_default(postgresql_url, "neon.tenant_id = 'a1'")  # the test server has fsync = off, as Neon does
     app = Reliamq(Settings(broker=postgresql_url))
