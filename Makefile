@@ -55,8 +55,11 @@ system-packages:
 		mariadb-server nftables pgbouncer prometheus rsync spin
 
 # The line coverage of src by the tests of `make test`, including their subprocesses.
+# It uses sys.monitoring, because tracing makes the tests several times slower.
 coverage: export COVERAGE_ROOT = $(CURDIR)
 coverage: install-servers
+	@$(BIN)/python -c 'import sys; sys.monitoring' 2>/dev/null || \
+		{ echo "make coverage needs Python 3.12 or newer: make clean coverage PYTHON=python3.13"; exit 1; }
 	rm -rf build/coverage
 	$(BIN)/coverage run -m $(PYTEST) --tier test
 	$(BIN)/coverage combine --quiet
