@@ -218,8 +218,9 @@ async def needs_a_path(job: Job, path: Path) -> None:
 
 def test_a_probe_imports_few_modules_and_reports_why_it_fails(tmp_path: Path) -> None:
     program = (
-        "import sys\nfrom reliamq.cli.main import main\ntry:\n    main()\nfinally:\n"
-        "    print(*(name for name in sys.modules if name.startswith(('reliamq', 'typer', 'json'))), file=sys.stderr)"
+        "import sys\npreloaded = set(sys.modules)\nfrom reliamq.cli.main import main\ntry:\n    main()\nfinally:\n"
+        "    imported = sorted(set(sys.modules) - preloaded)\n"
+        "    print(*(name for name in imported if name.startswith(('reliamq', 'typer', 'json'))), file=sys.stderr)"
     )
 
     def probe(file: Path) -> subprocess.CompletedProcess[str]:

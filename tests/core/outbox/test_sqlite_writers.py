@@ -126,8 +126,8 @@ async def test_threads_do_not_pile_up_behind_a_process_that_is_frozen_in_the_que
 
 
 @pytest.mark.anyio
-@pytest.mark.parametrize("rows", [1, 2])
-@pytest.mark.parametrize("returning", ["", "RETURNING text"])
+# Python 3.13 rejects RETURNING in executemany
+@pytest.mark.parametrize(("rows", "returning"), [(1, ""), (2, ""), (1, "RETURNING text")])
 async def test_an_invalidated_connection_releases_its_lock_although_a_result_is_referenced(
     tmp_path: Path, rows: int, returning: str
 ) -> None:

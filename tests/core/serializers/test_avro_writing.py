@@ -253,7 +253,7 @@ def test_several_types_have_a_subject_each(strategy: Any, subjects: list[str]) -
         ([Order], "order.avsc", {}, r"JSON text, a dict, or a file such as Path"),
         ([Order], Path("missing.avsc"), {}, "cannot be read from missing.avsc"),
         ([Order], "{", {}, "not JSON"),
-        ([Order], "[" * 5000, {}, "nested more than"),
+        ([Order], "[" * 5000 + "]" * 5000, {}, "nested more than"),
         ([Order], "{" + " " * 5_000_000 + "}", {}, "larger than 4 MiB"),
         ([Order], {"type": "record"}, {}, "is invalid"),
         ([Order], record("Order", total="shop.Money"), {}, "shop.Money, which neither it nor its references define"),
