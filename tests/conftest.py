@@ -11,6 +11,7 @@ import psutil
 import pytest
 from hypothesis import HealthCheck, settings
 
+from reliamq_embedded.audit import check_file_system
 from tests import ROOT
 from tests.support.run import run_folder, supervised_run
 
@@ -88,6 +89,16 @@ def _temporary_root_for_nested_pytest(tmp_path_factory: pytest.TempPathFactory) 
     that waits for a nested pytest could time out.
     """
     os.environ["PYTEST_DEBUG_TEMPROOT"] = str(tmp_path_factory.mktemp("nested"))
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _mount_table_outside_linux(tmp_path_factory: pytest.TempPathFactory) -> None:
+    """Let tests expect an empty audit of the embedded broker, which without `/proc` reports an unknown file system."""
+    (mounts,) = check_file_system.__defaults__
+    if not mounts.exists():
+        mounts = tmp_path_factory.mktemp("proc") / "mounts"
+        mounts.write_text("/dev/disk / ext4 rw 0 0\n")
+        check_file_system.__defaults__ = (mounts,)
 
 
 @pytest.fixture(scope="session")
