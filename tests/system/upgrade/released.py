@@ -11,8 +11,8 @@ import os
 import shutil
 import subprocess
 import sys
-import tarfile
 import tomllib
+import zipfile
 from pathlib import Path
 
 from filelock import FileLock
@@ -62,16 +62,16 @@ def _released_source(commit: str) -> Path:
 
 
 def _unpack(commit: str, folder: Path) -> None:
-    command = [shutil.which("git") or "git", "-C", str(ROOT), "archive", commit, "src", "pyproject.toml"]
-    archive = subprocess.run(command, capture_output=True)
+    command = [shutil.which("git") or "git", "archive", "--format=zip", commit, "src", "pyproject.toml"]
+    archive = subprocess.run(command, cwd=ROOT, capture_output=True)
     if archive.returncode:
         reason = archive.stderr.decode(errors="replace").strip()
         raise RuntimeError(
             f"the upgrade tests cannot read the released commit {commit} from Git "
             f"({reason}); in a shallow clone, run: git fetch --unshallow"
         )
-    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
-        files.extractall(folder, filter="data")
+    with zipfile.ZipFile(io.BytesIO(archive.stdout)) as files:
+        files.extractall(folder)
     (folder / "backends").mkdir()
     for package in (folder / "src").glob("reliamq_*"):
         package.rename(folder / "backends" / package.name)
