@@ -59,6 +59,8 @@ TICK_SECONDS = 1e-6
 """Added in each iteration of the event loop, so that rounding cannot keep a deadline in the future forever."""
 THREAD_POLL_SECONDS = 0.002
 JULIAN_DAY_OF_UNIX_EPOCH = 2440587.5
+AIOSQLITE_STOP_METHOD = "stop" if hasattr(aiosqlite.Connection, "stop") else "_stop_running"
+"""`make oldest` uses aiosqlite 0.20, whose connection is itself a thread, and stops at a sentinel in its queue."""
 
 _real_monotonic = time.monotonic
 _real_time = time.time
@@ -149,7 +151,7 @@ class _WorkerThreads:
         self._track_aiosqlite_queues()
 
         self._after(asyncio.BaseEventLoop, "run_in_executor", lambda future, *_: self._jobs.append(future.done))
-        self._after(aiosqlite.Connection, "stop", self._track_exit)
+        self._after(aiosqlite.Connection, AIOSQLITE_STOP_METHOD, self._track_exit)
         self._after(Worker, "submit", self._track_job)
         self._after(Worker, "stop", self._track_job)
 
@@ -184,8 +186,8 @@ class _WorkerThreads:
         calls = self._awaited_calls
 
         class CallQueue(queue.SimpleQueue):
-            def put_nowait(self, call: tuple) -> None:
-                future, _function = call
+            def put_nowait(self, call: object) -> None:
+                future = call[0] if isinstance(call, tuple) else None
                 if future is not None and future.get_loop().is_running():
                     calls.add(future)
                     future.add_done_callback(calls.remove)
@@ -212,7 +214,7 @@ class _WorkerThreads:
         self._patch.setattr(LockRequest, "wait", tracked)
 
     def _track_exit(self, _result: object, connection: aiosqlite.Connection) -> None:
-        thread = connection._thread
+        thread = connection if isinstance(connection, threading.Thread) else connection._thread
         self._jobs.append(lambda: not thread.is_alive())
 
     def _track_job(self, _result: object, _worker: Worker, job=None) -> None:
