@@ -12,7 +12,7 @@ from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import Any
 
-from reliamq.idempotency.fence import ends_transaction
+from reliamq.database.transaction_control import ends_transaction
 from reliamq.spi import TransactionRequired
 
 __all__ = ["ADVICE", "ENDED", "fenced"]

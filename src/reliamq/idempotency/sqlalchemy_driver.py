@@ -15,8 +15,8 @@ from reliamq.database import MYSQL, is_about_values
 from reliamq.database.asyncpg_commits import defer_abort_check
 from reliamq.database.faults import IN_TRANSACTION, InvalidCredentials, known_status
 from reliamq.database.replication import UnreplicatedCommit, checks_every_commit, replicated_commit
+from reliamq.database.transaction_control import ends_transaction
 from reliamq.idempotency.drivers import ID_DISAPPEARED, Transaction, TransactionDriver
-from reliamq.idempotency.fence import ends_transaction
 from reliamq.idempotency.late_threads import OUTAGE_PAUSE
 from reliamq.idempotency.statements import BuildInsert, insert_id, row_of, touch_id
 from reliamq.idempotency.tables import key_of

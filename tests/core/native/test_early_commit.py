@@ -16,7 +16,6 @@ from psycopg import sql
 
 from reliamq.database.native import loan
 from reliamq.database.native.asyncpg_link import SQL_PARAMETERS
-from reliamq.database.native.sql import controls_transaction
 from reliamq.spi import TransactionRequired
 from tests.support.tiers import full
 
@@ -189,7 +188,7 @@ async def test_the_server_refuses_a_commit_that_the_client_overlooks(
     kind: str, url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """I2"""
-    monkeypatch.setattr(loan, "controls_transaction", lambda _: False)
+    monkeypatch.setattr(loan, "ends_transaction", lambda *_, **__: False)
     attempts: list[Body] = [partial(way, text=text) for way in ways_of(kind) for text in COMMITS]
     async with open_inbox(kind, url) as inbox:
         await check_all_or_nothing(inbox, url, attempts)
@@ -216,7 +215,7 @@ async def test_a_replaced_or_failed_transaction_is_not_committed(
     kind: str, url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """I2"""
-    monkeypatch.setattr(loan, "controls_transaction", lambda _: False)
+    monkeypatch.setattr(loan, "ends_transaction", lambda *_, **__: False)
 
     async def handler(text: str, connection: Any) -> None:
         await write(connection, "first half")
@@ -344,21 +343,3 @@ async def test_the_features_of_the_driver_work(kind: str, url: str) -> None:
         assert await inbox.apply("second", handler)
 
     assert effects(url) == ["copied", "copied", "many", "many"]
-
-
-@pytest.mark.parametrize(
-    "text",
-    [
-        "SELECT 'a; COMMIT', \"b; END\", $$; COMMIT$$, $x$ $$; COMMIT $x$, E'\\'; COMMIT' -- ; COMMIT",
-        "SELECT CASE WHEN a THEN 1 END /* /* */ ; COMMIT */",
-        "DO $$ BEGIN PERFORM 1; END $$",
-        "ROLLBACK WORK TO SAVEPOINT s",
-        "PREPARE p AS SELECT 1; CLOSE c",
-    ],
-)
-def test_harmless_statements_are_not_refused(text: str) -> None:
-    assert not controls_transaction(text)
-
-
-def test_a_commit_after_an_escaped_quote_is_found() -> None:
-    assert controls_transaction(r"SELECT E'\''; COMMIT; SELECT 'b'")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable
 from typing import Any
 
-from reliamq.database.native.sql import controls_transaction
+from reliamq.database.transaction_control import ends_transaction
 from reliamq.spi import TransactionRequired
 
 __all__ = ["GONE", "MUST_NOT_END", "Loan", "loan_of"]
@@ -77,7 +77,7 @@ class Loan:
 
     def checked(self, text: str) -> str:
         """Return the SQL text to execute, or raise TransactionRequired if it would end the transaction."""
-        if controls_transaction(text):
+        if ends_transaction(text, "postgresql", has_fence_cursor=True):
             raise TransactionRequired(MUST_NOT_END)
         return text + self.suffix
 

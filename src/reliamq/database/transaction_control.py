@@ -1,0 +1,70 @@
+"""Recognizes SQL text that would end a transaction which belongs to reliamq, so that every driver can refuse it."""
+
+from __future__ import annotations
+
+import re
+from functools import lru_cache
+
+from reliamq.database.scanner import split_statements
+from reliamq.database.tables import MYSQL
+
+__all__ = ["ends_transaction"]
+
+PLAIN_STATEMENT = re.compile(r"\s*(?:SELECT|INSERT|UPDATE|DELETE|WITH)\s(?>[^;]*);?\s*", re.IGNORECASE)
+"""Matches nearly all text that handlers execute, without a scan."""
+MAX_CACHED_LENGTH = 4096
+
+CONTROL_WORDS = {"ABORT", "BEGIN", "COMMIT", "END", "START"}
+MYSQL_CONTROL_WORDS = {
+    *("BEGIN", "COMMIT", "START"),
+    # These commit implicitly
+    *("ALTER", "CACHE", "CHECK", "FLUSH", "GRANT", "INSTALL", "LOCK", "OPTIMIZE"),
+    *("RENAME", "REPAIR", "RESET", "REVOKE", "TRUNCATE", "UNINSTALL"),
+}
+ENABLES_AUTOCOMMIT = re.compile(r" (?:@@)?AUTOCOMMIT (?:: )?= (?!(?:0|'?OFF|FALSE)\b)", re.IGNORECASE)
+
+
+def ends_transaction(text: str, dialect: str, *, has_fence_cursor: bool = False) -> bool:
+    """Return whether any statement in the text begins or ends a transaction. Savepoints do neither.
+
+    Args:
+        text: Any number of statements.
+        dialect: SQLAlchemy's name for the database.
+        has_fence_cursor: Whether an open cursor protects the transaction, so that `CLOSE ALL` counts too.
+    """
+    check = _ends_cached if len(text) <= MAX_CACHED_LENGTH else _ends
+    return check(text, dialect, has_fence_cursor)
+
+
+def _ends(text: str, dialect: str, has_fence_cursor: bool) -> bool:
+    if PLAIN_STATEMENT.fullmatch(text):
+        return False
+    return any(
+        _is_control(tokens, dialect) or (has_fence_cursor and tokens == ["CLOSE", "ALL"])
+        for tokens in split_statements(text, dialect)
+    )
+
+
+_ends_cached = lru_cache(maxsize=512)(_ends)
+
+
+def _is_control(tokens: list[str], dialect: str) -> bool:
+    if tokens[0] == "ROLLBACK":
+        return "TO" not in tokens[:4]
+    if dialect in MYSQL:
+        return _commits_on_mysql(tokens)
+    return tokens[0] in CONTROL_WORDS or tokens[:2] == ["PREPARE", "TRANSACTION"]
+
+
+def _commits_on_mysql(tokens: list[str]) -> bool:
+    match tokens:
+        case ["CREATE" | "DROP", "TEMPORARY" | "PREPARE", *_] | ["CREATE", "OR", "REPLACE", "TEMPORARY", *_]:
+            return False
+        case ["CREATE" | "DROP", *_] | ["LOAD", "INDEX", *_] | ["SET", "PASSWORD", *_]:
+            return True
+        case ["ANALYZE", *_]:  # MariaDB also has ANALYZE SELECT
+            return not {"TABLE", "TABLES"}.isdisjoint(tokens[:3])
+        case ["SET", *_]:
+            return ENABLES_AUTOCOMMIT.search(" ".join(tokens)) is not None
+        case _:
+            return tokens[0] in MYSQL_CONTROL_WORDS
