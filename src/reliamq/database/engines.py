@@ -86,6 +86,7 @@ def open_sync_engine(url: str, *, stays_busy: bool = False, pool_size: int = DEF
 def _close_late_connections(engine: Engine) -> threading.Event:
     """Return an event. Once it is set, connections that are returned to the engine's pool are closed."""
     # `dispose` closes only idle connections. A thread that outlives its attempt, or the relay of a tenant that was
+    # removed, returns its connection later
     is_closed = threading.Event()
 
     @event.listens_for(engine, "checkin")

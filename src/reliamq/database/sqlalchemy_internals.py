@@ -14,12 +14,19 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from sqlalchemy import Connection, Dialect, Engine
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.pool import ConnectionPoolEntry
-from sqlalchemy.util import await_only
+from sqlalchemy.util import await_only, greenlet_spawn
 
 if TYPE_CHECKING:  # an engine does not need the ORM
     from sqlalchemy.orm import Mapper
 
-__all__ = ["await_in_listener", "cache_flush_tables", "engine_isolation_level", "flush_last", "wrap_isolation_errors"]
+__all__ = [
+    "await_in_listener",
+    "cache_flush_tables",
+    "engine_isolation_level",
+    "flush_last",
+    "run_in_greenlet",
+    "wrap_isolation_errors",
+]
 
 T = TypeVar("T")
 
@@ -28,6 +35,12 @@ def await_in_listener(coroutine: Coroutine[Any, Any, T]) -> T:
     """Await a coroutine from a synchronous event listener of an async engine."""
     # The public `AdaptedConnection.run_async` needs a connection, which a `do_connect` listener does not have yet
     return await_only(coroutine)
+
+
+async def run_in_greenlet(function: Callable[..., T], /, *arguments: Any) -> T:
+    """Call a synchronous function that uses the DB-API connections of an async engine."""
+    # The public `AsyncConnection.run_sync` needs a checkout, which would keep a connection open
+    return await greenlet_spawn(function, *arguments)
 
 
 def engine_isolation_level(dialect: Dialect) -> str | None:

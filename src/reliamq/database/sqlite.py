@@ -6,12 +6,12 @@ import sqlite3
 import time
 from typing import Any
 
-from sqlalchemy import Connection, Engine, event
+from sqlalchemy import URL, Connection, Engine, event
 
 from reliamq.database.faults import is_busy
 from reliamq.database.turns import BEGIN_WRITING, QueueingConnection
 
-__all__ = ["BUSY_SECONDS", "READING", "REPEATED", "wait_for_writers"]
+__all__ = ["BUSY_SECONDS", "READING", "REPEATED", "is_in_memory", "wait_for_writers"]
 
 BUSY_SECONDS = 60.0
 """A statement fails after waiting this long for another writer."""
@@ -24,6 +24,13 @@ READING = "reliamq_reading"
 """The execution option for read-only connections. On SQLite, they take no write lock."""
 REPEATED = "reliamq_repeated"
 """The execution option for changes that are redone if a power failure loses them. SQLite skips the fsync for them."""
+
+
+def is_in_memory(url: URL) -> bool:
+    """Return whether a URL names a SQLite database that is lost when its connection closes."""
+    if url.get_backend_name() != "sqlite":
+        return False
+    return not url.database or ":memory:" in url.database or url.query.get("mode") == "memory"
 
 
 def wait_for_writers(engine: Engine) -> None:

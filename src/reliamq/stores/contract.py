@@ -79,8 +79,8 @@ class Relays(Protocol):
 class Databases(ABC):
     """The databases that hold an application's outboxes and inboxes: a single one, or one for each tenant.
 
-    Engines are created on first use and closed when `async with` ends. An instance cannot be reused. Instances share
-    no connection pools, so that each purpose (handlers, relay, monitoring) has its own.
+    Engines are created on first use and closed when `async with` ends. An instance cannot be reused. Each purpose
+    (handlers, relay, monitoring) has its own instance and pools. Only the background work for tenants shares a pool.
 
     Args:
         settings: The application's settings.

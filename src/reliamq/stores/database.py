@@ -20,27 +20,18 @@ from reliamq.stores.optional_tables import create_optional_tables, is_optional
 
 __all__ = ["Database", "create_tables_in"]
 
-MAX_BACKGROUND_TASKS = 8
-"""How many tenants of one database are relayed, counted or prepared at once. This leaves connections for handlers."""
-
 
 class Database:
-    """The engines of one database, created on first use.
+    """The pools for the user's transactions in one database, created on first use.
 
     Args:
         url: The database URL, or None if neither the tenant nor the settings name a database.
         pool_size: See `reliamq.database.open_engine`.
         stays_busy: See `reliamq.database.open_engine`.
-
-    Attributes:
-        tenant_count: How many tenants share this database.
-        background_slots: Limits the concurrent background work on this database.
     """
 
     def __init__(self, url: str | None, *, pool_size: int, stays_busy: bool = False) -> None:
         self.url = url
-        self.tenant_count = 0
-        self.background_slots = asyncio.Semaphore(max(1, min(MAX_BACKGROUND_TASKS, pool_size - 1)))
 
         self._pool_size = pool_size
         self._stays_busy = stays_busy
@@ -52,19 +43,16 @@ class Database:
         # A test client may run each request in a new event loop
         self._reservations: WeakKeyDictionary[asyncio.AbstractEventLoop, asyncio.Semaphore] = WeakKeyDictionary()
 
-    async def engine(self) -> AsyncEngine:
-        """Return the async engine. Raises the errors of `reliamq.database.open_engine`."""
+    async def session_engine(self) -> AsyncEngine:
+        """Return the engine for async sessions. Raises the errors of `reliamq.database.open_engine`."""
         if self._engine is None:
             opening = open_engine(self._require_url(), stays_busy=self._stays_busy, pool_size=self._pool_size)
             self._engine = await self._stack.enter_async_context(opening)
+            self._configure(self._engine.sync_engine)
             if self._is_closed:  # work for a removed tenant can still use the engine, but it pools no connections
                 await self._stack.aclose()
 
         return self._engine
-
-    async def session_engine(self) -> AsyncEngine:
-        """Return the engine for the user's async sessions."""
-        return await self.engine()
 
     async def native_source(self, connection_class: str) -> NativeSource:
         """Return the pool for native connections of the named class. Raises ConfigurationError without PostgreSQL."""
@@ -79,11 +67,12 @@ class Database:
         return NativeSource(self._native_pools[connection_class])
 
     def sync_engine(self) -> Engine:
-        """Return the engine for threads. Raises the errors of `engine`."""
+        """Return the engine for threads. Raises the errors of `session_engine`."""
         if self._sync_engine is None:
             opening = open_sync_engine(self._require_url(), stays_busy=self._stays_busy, pool_size=self._pool_size)
             with ExitStack() as stack:
                 self._sync_engine = stack.enter_context(opening)
+                self._configure(self._sync_engine)
                 if not self._is_closed:
                     self._stack.enter_context(stack.pop_all())
 
@@ -121,6 +110,9 @@ class Database:
         """Close the idle connections now, and the others when they are returned."""
         self._is_closed = True
         await self._stack.aclose()
+
+    def _configure(self, engine: Engine) -> None:
+        """Prepare a new engine for sessions."""
 
     def _require_url(self) -> str:
         if self.url is None:

@@ -1,4 +1,4 @@
-"""The engines and tables of one tenant. Tenants in the same database share its connection pool."""
+"""The engines and tables of one tenant. Tenants in the same database share its connection pools."""
 
 from __future__ import annotations
 
@@ -15,8 +15,9 @@ from reliamq.idempotency.tables import placed, processed
 from reliamq.outbox.table import describe_missing_retention, outbox_tables
 from reliamq.settings import Settings, Tenant
 from reliamq.spi import ConfigurationError
-from reliamq.stores.database import Database, create_tables_in
+from reliamq.stores.database import create_tables_in
 from reliamq.stores.optional_tables import create_optional_tables, has_all_tables, is_optional
+from reliamq.tenancy.pools import DatabasePools
 from reliamq.tenancy.search_path import search_schema_first
 
 __all__ = ["TenantDatabase"]
@@ -27,15 +28,17 @@ class TenantDatabase:
     """The tables of one tenant. The methods raise ConfigurationError if its schema or database is invalid."""
 
     tenant: Tenant
-    database: Database
+    database: DatabasePools
     settings: Settings
     extra_tables: Sequence[Table] = ()
     _session_engine: AsyncEngine | None = field(default=None, init=False, repr=False)
     _sync_engine: Engine | None = field(default=None, init=False, repr=False)
 
     async def engine(self) -> AsyncEngine:
-        """Return an engine that maps tables without a schema to the tenant's schema."""
-        engine = await self.database.engine()
+        """Return the engine for background work, which maps tables without a schema to the tenant's schema."""
+        return self._with_schema(await self.database.engine())
+
+    def _with_schema(self, engine: AsyncEngine) -> AsyncEngine:
         if self.tenant.schema is None:
             return engine
 
@@ -45,7 +48,7 @@ class TenantDatabase:
     async def session_engine(self) -> AsyncEngine:
         """Return the engine for the user's sessions, in which textual SQL also finds the tenant's tables."""
         if self._session_engine is None:
-            engine = await self.engine()
+            engine = self._with_schema(await self.database.session_engine())
             if self.tenant.schema is not None:
                 search_schema_first(engine.sync_engine, self.tenant.schema)
             self._session_engine = engine
@@ -65,7 +68,7 @@ class TenantDatabase:
 
     async def native_source(self, connection_class: str) -> NativeSource:
         """Return the equivalent of `session_engine` for native connections."""
-        await self.engine()  # validates the schema
+        await self.session_engine()  # validates the schema
         source = await self.database.native_source(connection_class)
         return source._replace(schema=self.tenant.schema)
 

@@ -14,9 +14,9 @@ from sqlalchemy import Table
 from reliamq.runtime.polling import poll
 from reliamq.settings import Settings, Tenant
 from reliamq.spi import ConfigurationError, ReliamqError
-from reliamq.stores.database import Database
 from reliamq.tenancy.database import TenantDatabase
 from reliamq.tenancy.listing import Tenants, list_tenants
+from reliamq.tenancy.pools import DatabasePools
 
 __all__ = ["TenantDirectory", "for_each_tenant"]
 
@@ -26,6 +26,8 @@ T = TypeVar("T")
 REFRESH_INTERVAL_SECONDS = 5.0
 """How often a relay or a worker lists the tenants."""
 TENANT_TIMEOUT_SECONDS = 10.0
+IDLE_SECONDS = 10.0
+"""The next periodic refresh closes a connection that has been unused for this long."""
 
 
 class TenantDirectory:
@@ -41,7 +43,7 @@ class TenantDirectory:
         self._tenants = tenants
         self._settings = settings
         self._extra_tables = extra_tables
-        self._databases: dict[str | None, Database] = {}
+        self._databases: dict[str | None, DatabasePools] = {}
         self._refresh_lock = asyncio.Lock()
         self._looked_up: set[str] = set()  # names that have triggered a refresh since the last periodic one
 
@@ -59,7 +61,7 @@ class TenantDirectory:
             database.tenant_count = counts[database]
 
     async def refresh_periodically(self, on_refresh: Callable[[], None] = lambda: None) -> None:
-        """Refresh until cancelled. Errors are logged, and `on_refresh` is called after every attempt."""
+        """Refresh and close idle connections until cancelled. Errors are logged. `on_refresh` follows each attempt."""
 
         async def step() -> float:
             await self._close([database for database in self._databases.values() if not database.tenant_count])
@@ -70,6 +72,8 @@ class TenantDirectory:
 
             self.first_refresh_done.set()
             on_refresh()
+
+            await asyncio.gather(*(database.close_idle(IDLE_SECONDS) for database in self._databases.values()))
             return REFRESH_INTERVAL_SECONDS
 
         await poll(step, REFRESH_INTERVAL_SECONDS)
@@ -108,10 +112,10 @@ class TenantDirectory:
             return known
 
         url = tenant.database or self._settings.database
-        database = self._databases.setdefault(url, Database(url, pool_size=self._settings.database_pool_size))
+        database = self._databases.setdefault(url, DatabasePools(url, pool_size=self._settings.database_pool_size))
         return TenantDatabase(tenant, database, self._settings, self._extra_tables)
 
-    async def _close(self, databases: list[Database]) -> None:
+    async def _close(self, databases: list[DatabasePools]) -> None:
         for database in databases:
             del self._databases[database.url]
 

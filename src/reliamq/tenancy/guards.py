@@ -163,6 +163,8 @@ class _TenantInbox:
         probe: The latest probe. Its result is the reason why the database is unavailable, or None.
     """
 
+    _maintenance: TransactionGuard  # is set together with `guard`
+
     def __init__(
         self,
         tenant_db: TenantDatabase,
@@ -209,8 +211,8 @@ class _TenantInbox:
         if self.guard is None:
             await self._tenant_db.prepare()
 
-        guard = await self._open_guard()
-        return await guard.clean(limit=limit)
+        await self._open_guard()
+        return await self._maintenance.clean(limit=limit)
 
     def _current_probe(self) -> asyncio.Task[str | None]:
         """Return the latest probe. Start a new one if there is none, or if it failed a while ago."""
@@ -227,6 +229,8 @@ class _TenantInbox:
             async with asyncio.timeout(PROBE_TIMEOUT_SECONDS):
                 await self._tenant_db.prepare()
                 await self._open_guard()
+                async with (await self._tenant_db.session_engine()).connect():
+                    pass  # the handlers' pool may be exhausted although the database answers
         except Exception as error:  # no message is at fault, so this must not use up attempts
             self._probe_failed_at = time.monotonic()
             return summarize_error(error)
@@ -237,6 +241,10 @@ class _TenantInbox:
             engine = await self._tenant_db.session_engine()
             sources = {name: await self._tenant_db.native_source(name) for name in self._connection_classes}
             guard = self._create_guard(engine, self._tenant_db.sync_engine() if self._in_threads else None)
+
+            # Cleanup and the verification of commits would otherwise keep a connection of the handlers' pool open
+            self._maintenance = self._create_guard(await self._tenant_db.engine(), None)
+            guard.commits = self._maintenance.commits
             self.guard = add_native_drivers(guard, sources)
         return self.guard
 

@@ -22,10 +22,10 @@ from reliamq.runtime.tasks import background_tasks, end_tasks
 from reliamq.settings import Settings
 from reliamq.spi import Publisher
 from reliamq.stores import relay_options
-from reliamq.stores.database import Database
 from reliamq.telemetry.health import ComponentHealth
 from reliamq.tenancy.database import TenantDatabase
 from reliamq.tenancy.directory import TenantDirectory
+from reliamq.tenancy.pools import DatabasePools
 
 __all__ = ["TenantRelays"]
 
@@ -64,7 +64,7 @@ class TenantRelays:
         self._create_store = create_store
         self._send_lock = asyncio.Lock()
         self._states: dict[TenantDatabase, _RelayState] = {}
-        self._schema_watchers: dict[Database, asyncio.Task[None]] = {}
+        self._schema_watchers: dict[DatabasePools, asyncio.Task[None]] = {}
         self.health: ComponentHealth = _CombinedHealth(self._states)
 
     async def run(self, publishing: AbstractAsyncContextManager[Publisher], stop: anyio.Event) -> None:
@@ -133,7 +133,7 @@ class TenantRelays:
 
         await state.relay.run(state.stop)
 
-    def _wake(self, database: Database, schema: str) -> None:
+    def _wake(self, database: DatabasePools, schema: str) -> None:
         for tenant_db, state in self._states.items():
             if tenant_db.tenant.schema == schema and tenant_db.database is database and state.relay is not None:
                 state.relay.wake()

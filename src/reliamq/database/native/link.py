@@ -21,6 +21,7 @@ class Link(ABC):
     Attributes:
         connection: The driver's connection, which the user's code never receives.
         connected_at: When it was opened, on the monotonic clock.
+        released_at: When it last returned to the pool.
         is_reused: Whether it has been idle in the pool, where the server may have closed it.
         search_path: The quoted schemas of its own `search_path`, once a tenant has needed them.
         cancelled_wait: Receives the connection's notices, from `set_up` on.
@@ -29,6 +30,7 @@ class Link(ABC):
     def __init__(self, connection: Any) -> None:
         self.connection = connection
         self.connected_at = time.monotonic()
+        self.released_at = self.connected_at
         self.is_reused = False
         self.search_path: list[str] | None = None
         self.cancelled_wait = CancelledWait()

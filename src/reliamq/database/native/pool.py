@@ -10,6 +10,7 @@ import asyncio
 import logging
 import re
 import threading
+import time
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any
@@ -132,6 +133,7 @@ class NativePool:
         """Take a connection back, or close it if it is not idle or not needed."""
         if link.is_idle() and len(self._idle) < self._max_idle:
             link.is_reused = True
+            link.released_at = time.monotonic()
             self._idle.append(link)
         else:
             link.close()
@@ -140,9 +142,15 @@ class NativePool:
         if self._is_closed:
             self.close_idle()
 
-    def close_idle(self) -> None:
-        """Close the idle connections, for example because their server has failed."""
-        while (link := self._take_idle()) is not None:
+    def close_idle(self, seconds: float = 0.0) -> None:
+        """Close the connections that have been idle for at least this long."""
+        for link in self._idle.copy():
+            if time.monotonic() - link.released_at < seconds:
+                continue
+            try:
+                self._idle.remove(link)
+            except ValueError:  # another thread has taken it
+                continue
             link.close()
 
     def _close(self) -> None:

@@ -1,0 +1,117 @@
+"""Keeps the pool of a SQLAlchemy engine small, for processes that use many databases.
+
+SQLAlchemy never closes an idle connection, and opens another one whenever two uses overlap, however briefly.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import threading
+import time
+from typing import Any, cast
+
+import anyio
+from sqlalchemy import Engine, QueuePool, event
+from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection
+
+from reliamq.database.sqlalchemy_internals import await_in_listener, run_in_greenlet
+from reliamq.parts.closing import close_in_time
+
+__all__ = ["ElasticPool"]
+
+logger = logging.getLogger("reliamq.database")
+
+GROWTH_DELAY_SECONDS = 1.0
+
+
+class ElasticPool:
+    """Controls the size of an engine's `QueuePool`.
+
+    Args:
+        engine: An engine that has not connected yet. For an async engine, pass its `sync_engine`.
+
+    Attributes:
+        soft_limit: Beyond this many connections, a checkout waits up to a second for a free one before it opens
+            another. None means no wait. Only an async engine can have a limit.
+    """
+
+    def __init__(self, engine: Engine) -> None:
+        self.soft_limit: int | None = None
+
+        self._dialect = engine.dialect
+        self._pool = cast("QueuePool", engine.pool)
+        self._connect = self._pool.connect
+        self._lock = threading.Lock()
+        self._returned_at: dict[ConnectionPoolEntry, float] = {}  # for each open connection; infinite while in use
+        self._pending_checkouts = 0
+        self._next_return: asyncio.Event | None = None
+
+        setattr(self._pool, "connect", self._check_out)  # noqa: B010  # SQLAlchemy has no event before a checkout
+        event.listen(engine, "checkout", self._note_checkout)
+        event.listen(engine, "checkin", self._note_return)
+        event.listen(engine, "close", self._forget)
+        event.listen(engine, "detach", self._forget)
+
+    async def close_idle(self, seconds: float) -> None:
+        """Close the connections that have been unused for this long. Errors are only logged."""
+        if connections := self._take_idle(seconds):
+            run = run_in_greenlet if self._dialect.is_async else asyncio.to_thread
+            await close_in_time(run(self._close, connections), "an idle database connection")
+
+    def _take_idle(self, seconds: float) -> list[Any]:
+        """Remove idle connections from their pool entries, which reconnect at their next checkout."""
+        connections = []
+        with self._lock:
+            if self._pending_checkouts:  # an entry that such a checkout has chosen still looks idle
+                return []
+
+            for entry, returned_at in self._returned_at.copy().items():
+                if time.monotonic() - returned_at >= seconds:
+                    connections.append(entry.dbapi_connection)
+                    entry.dbapi_connection = None
+                    del self._returned_at[entry]
+        return connections
+
+    def _close(self, connections: list[Any]) -> None:
+        for connection in connections:
+            try:
+                self._dialect.do_close(connection)
+            except Exception as error:  # driver errors have no common base class
+                logger.debug("an idle database connection was already broken: %r", error)
+
+    def _check_out(self) -> PoolProxiedConnection:
+        if self._is_at_limit():
+            await_in_listener(self._wait_for_return())
+
+        with self._lock:
+            self._pending_checkouts += 1
+        try:
+            return self._connect()
+        finally:
+            with self._lock:
+                self._pending_checkouts -= 1
+
+    def _is_at_limit(self) -> bool:
+        return self.soft_limit is not None and self._pool.checkedout() >= max(self.soft_limit, len(self._returned_at))
+
+    async def _wait_for_return(self) -> None:
+        with anyio.move_on_after(GROWTH_DELAY_SECONDS):
+            while self._is_at_limit():
+                self._next_return = self._next_return or asyncio.Event()
+                await self._next_return.wait()
+
+    def _note_checkout(self, _connection: object, entry: ConnectionPoolEntry, _proxy: object) -> None:
+        self._returned_at[entry] = math.inf
+
+    def _note_return(self, _connection: object, entry: ConnectionPoolEntry) -> None:
+        if entry.dbapi_connection is not None:
+            self._returned_at[entry] = time.monotonic()
+
+        if self._next_return is not None:
+            self._next_return.set()
+            self._next_return = None
+
+    def _forget(self, _connection: object, entry: ConnectionPoolEntry) -> None:
+        self._returned_at.pop(entry, None)
