@@ -10,12 +10,12 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args, get_origin
 
 from pydantic import BaseModel, ValidationError
 
 from reliamq.settings.durations import FORMS
-from reliamq.settings.sources import decoding_error, suggest_name, variable_name
+from reliamq.settings.sources import decoding_error, is_model, suggest_name, variable_name
 from reliamq.spi import ConfigurationError
 
 __all__ = ["ENVIRONMENT", "ENV_FILE", "PYPROJECT", "SETTINGS_FILE", "Origins", "translate_errors"]
@@ -88,12 +88,13 @@ def _format_error(model: type[BaseModel], detail: Any, origins: Origins) -> str:
 
 def _fields(model: type[BaseModel], path: tuple[str, ...]) -> Sequence[str]:
     """Return the names of the settings in the section at `path`, such as `("worker",)`."""
+    section: object = model
     for name in path:
-        annotation = model.model_fields[name].annotation
-        if not (isinstance(annotation, type) and issubclass(annotation, BaseModel)):
-            return ()
-        model = annotation
-    return list(model.model_fields)
+        if get_origin(section) is dict:
+            section = get_args(section)[1]
+        elif is_model(section):
+            section = section.model_fields[name].annotation
+    return list(section.model_fields) if is_model(section) else ()
 
 
 def _locate(path: tuple[str, ...], origins: Origins) -> str:

@@ -13,7 +13,7 @@ from codecs import BOM_UTF16_BE, BOM_UTF16_LE
 from collections.abc import Collection, Iterator, Mapping
 from difflib import get_close_matches
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeGuard, get_args, get_origin
 
 from pydantic import BaseModel
 from pydantic_settings import (
@@ -36,6 +36,7 @@ __all__ = [
     "SettingsFile",
     "VariableSource",
     "decoding_error",
+    "is_model",
     "suggest_name",
     "variable_name",
 ]
@@ -79,9 +80,9 @@ class VariableSource(PydanticBaseSettingsSource):
         return _without_overridden(values, self.current_state)
 
     def _check(self, variables: Mapping[str, str | None]) -> None:
-        sections = _sections(self.settings_cls)
+        sections = _sections(self.settings_cls, variables)
         known = {variable_name(name) for name in self.settings_cls.model_fields}
-        known.update(OTHER_VARIABLES, *sections.values())
+        known.update(OTHER_VARIABLES, sections, *sections.values())
         free_form = (
             variable_name("backends", ""),
             variable_name("brokers", ""),
@@ -198,17 +199,35 @@ def suggest_name(name: str, known: Collection[str]) -> str:
     return f"; valid names are {', '.join(sorted(known))}"
 
 
-def _sections(settings: type[BaseSettings]) -> dict[str, list[str]]:
-    """Map the variable of each section, such as `RELIAMQ_WORKER`, to the variables of its settings."""
+def is_model(annotation: object) -> TypeGuard[type[BaseModel]]:
+    """Return whether a field with this annotation is a section with fixed fields."""
+    return isinstance(annotation, type) and issubclass(annotation, BaseModel)
+
+
+def _sections(settings: type[BaseSettings], variables: Collection[str]) -> dict[str, list[str]]:
+    """Map the variable of each section, such as `RELIAMQ_WORKER`, to the variables of its settings.
+
+    The sections that the user names, such as `RELIAMQ_SERVICES__LEDGER`, are taken from `variables`.
+    """
     # These two sections have no fixed fields, so each lists an example
     found = {
         variable_name("backends"): [variable_name("backends", "embedded", "max_bytes")],
         variable_name("brokers"): [variable_name("brokers", "legacy")],
     }
     for name, field in settings.model_fields.items():
-        if isinstance(field.annotation, type) and issubclass(field.annotation, BaseModel):
+        if is_model(field.annotation):
             found[variable_name(name)] = [variable_name(name, inner) for inner in field.annotation.model_fields]
+        elif get_origin(field.annotation) is dict and is_model(model := get_args(field.annotation)[1]):
+            found[variable_name(name)] = [variable_name(name, "name", inner) for inner in model.model_fields]
+            for key in _keys_below(name, variables):
+                found[variable_name(name, key)] = [variable_name(name, key, inner) for inner in model.model_fields]
     return found
+
+
+def _keys_below(section: str, variables: Collection[str]) -> set[str]:
+    prefix = variable_name(section, "")
+    suffixes = [name.removeprefix(prefix) for name in map(str.upper, variables) if name.startswith(prefix)]
+    return {suffix.partition(DELIMITER)[0] for suffix in suffixes} - {""}
 
 
 def _is_json_object(text: str) -> bool:
