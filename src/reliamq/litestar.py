@@ -87,8 +87,7 @@ class ReliamqPlugin(InitPlugin):
 
         app_config.dependencies.update(dependencies)
         app_config.middleware = [_rollback_middleware, *app_config.middleware]
-        app_config.lifespan = [lambda _: self._runner.open_app(), *app_config.lifespan, self._stop_services_on_exit]
-        app_config.on_startup.append(self._start_services)  # Litestar calls these hooks after entering the lifespans
+        app_config.lifespan = [lambda _: self._runner.open_app(), *app_config.lifespan, self._services_lifespan]
         return app_config
 
     def share_state(self, api: Litestar) -> None:
@@ -107,7 +106,11 @@ class ReliamqPlugin(InitPlugin):
         self._runner.provide_state(State, state)
 
     @asynccontextmanager
-    async def _stop_services_on_exit(self, _: Litestar) -> AsyncIterator[None]:
+    async def _services_lifespan(self, api: Litestar) -> AsyncIterator[None]:
+        # Litestar calls these hooks after entering the lifespans. By now, later plugins have added theirs
+        other_hooks = [hook for hook in api.on_startup if hook != self._start_services]
+        api.on_startup = [*other_hooks, self._start_services]
+
         try:
             async with AsyncExitStack() as self._services:
                 yield

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Awaitable, Callable
 from functools import partial, wraps
 from typing import Any, overload
 
@@ -22,16 +21,15 @@ from reliamq.web.requests import RequestResources, TenantOf
 with requires_extra("starlette"):
     from starlette.applications import Starlette
     from starlette.concurrency import run_in_threadpool
-    from starlette.datastructures import State
     from starlette.requests import HTTPConnection, Request
     from starlette.responses import Response
+
+    from reliamq.web.starlette_lifespan import StarletteLifespan
 
 __all__ = ["attach", "transactional"]
 
 Endpoint = Callable[[Request, AsyncSession], Awaitable[Response]] | Callable[[Request, Session], Response]
 _Wrapped = Callable[[Request], Awaitable[Response]]
-LIFESPANS_ATTRIBUTE = "_starlette_lifespans"
-"""The attribute of a `Reliamq` that lists the lifespans of all web applications to which it is attached."""
 
 
 def attach(
@@ -40,7 +38,8 @@ def attach(
     """Wrap the current lifespan of `api`, so that `app` opens before it starts and closes after it ends.
 
     Handlers registered after this call can take a `starlette.datastructures.State` parameter, which holds the lifespan
-    state. A worker in a separate process runs the lifespan itself to get that state.
+    state. A worker in a separate process runs the lifespan itself to get that state. The state includes that of
+    routers which are included later, and handlers run only while all these lifespans are active.
 
     Args:
         api: The web application.
@@ -58,9 +57,9 @@ def attach(
     if hasattr(api.state, "reliamq"):
         raise ConfigurationError("attach: a reliamq application is already attached to this web application")
 
-    lifespan = _Lifespan(api, app, LifespanRunner(app, worker, relay))
+    lifespan = StarletteLifespan(api, app, LifespanRunner(app, worker, relay))
     api.state.reliamq = RequestResources(app, tenant)
-    api.router.lifespan_context = lifespan.run_in_server
+    lifespan.install()
 
 
 @overload
@@ -116,53 +115,3 @@ def resources_for(request: HTTPConnection) -> RequestResources:
     if resources is None:
         raise ConfigurationError("reliamq is not attached; call attach(api, app), also for each mounted application")
     return resources
-
-
-class _Lifespan:
-    """Wraps the user's lifespan, and shares its state with the handlers."""
-
-    def __init__(self, api: Starlette, app: Reliamq, runner: LifespanRunner) -> None:
-        self._api = api
-        self._runner = runner
-        self._user_lifespan = api.router.lifespan_context
-        self._state: State | None = None  # set while a server runs the lifespan
-
-        self._attached: list[_Lifespan] = vars(app).setdefault(LIFESPANS_ATTRIBUTE, [])
-        self._attached.append(self)
-        runner.provide_state(State, self._state_for_worker)
-
-    @asynccontextmanager
-    async def run_in_server(self, api: Any) -> AsyncIterator[Any]:
-        async with self._runner.open_app(), self._user_lifespan(api) as values:
-            self._state = _to_state(values)
-            try:
-                async with self._runner.run_services():
-                    yield values
-            finally:
-                self._state = None
-
-    @asynccontextmanager
-    async def _state_for_worker(self) -> AsyncIterator[State]:
-        """Yield the state of a lifespan that a server is running. If there is none, run the lifespan here."""
-        for lifespan in reversed(self._attached):
-            if lifespan._state is not None:
-                yield lifespan._state
-                return
-
-        # A server never runs the lifespan of a mounted application, so a worker does not either
-        root = next((lifespan for lifespan in reversed(self._attached) if not lifespan._is_mounted()), self)
-        async with root._user_lifespan(root._api) as values:
-            yield _to_state(values)
-
-    def _is_mounted(self) -> bool:
-        return any(_contains_mount(other._api.routes, self._api) for other in self._attached)
-
-
-def _contains_mount(routes: Sequence[object], api: Starlette) -> bool:
-    """Return whether `api` is mounted in these routes, at any depth."""
-    nested = [getattr(route, "routes", ()) for route in routes]
-    return any(children is api.routes or _contains_mount(children, api) for children in nested)
-
-
-def _to_state(values: Mapping[str, Any] | None) -> State:
-    return State(dict(values or {}))

@@ -42,6 +42,10 @@ ALREADY_OPEN = (
     "the application is already open, so the web application's lifespan will not start a worker or a relay; except in "
     "tests, let only the lifespan open it, and call reliamq.sync.close() after any earlier reliamq.sync.publish()"
 )
+LIFESPAN_REPLACED = (
+    "the web application's lifespan was replaced after attach(), so it neither opens the application nor starts a "
+    "worker or a relay; set the lifespan before calling attach()"
+)
 
 
 class LifespanRunner:
@@ -56,13 +60,13 @@ class LifespanRunner:
         self._worker = worker
         self._relay = relay
         self._owns_app = False  # true while `open_app` keeps the application open
-        self._used_by_worker = False
+        self.used_by_worker = False
 
     @asynccontextmanager
     async def open_app(self) -> AsyncIterator[None]:
         """Keep the application open during the block. If it is already open, as in a test, only log a warning."""
         if self._app.is_open:
-            if not self._used_by_worker:  # a separate worker runs Litestar's whole lifespan to get its state
+            if not self.used_by_worker:  # a separate worker runs the whole lifespan to get its state
                 logger.warning(ALREADY_OPEN)
             yield
             return
@@ -86,6 +90,9 @@ class LifespanRunner:
         """
         enable_loggers()  # the web application's lifespan may have configured logging
         app = self._app
+        if not app.is_open:
+            logger.warning(LIFESPAN_REPLACED)
+
         async with AsyncExitStack() as stack:
             if self._owns_app and self._relay == "here" and databases_of(app).has_outbox:
                 await stack.enter_async_context(_run_in_background("relay", app.run_relay))
@@ -103,7 +110,7 @@ class LifespanRunner:
         """
 
         def open_if_requested() -> Any:
-            self._used_by_worker = True
+            self.used_by_worker = True
             is_requested = any(
                 requested is state_type for handler in self._app.handlers for _, requested in handler.provided
             )
