@@ -22,6 +22,7 @@ __all__ = [
     "IN_TRANSACTION",
     "InvalidCredentials",
     "codes_of",
+    "has_code",
     "has_failed",
     "is_about_values",
     "is_busy",
@@ -34,6 +35,7 @@ __all__ = [
 
 RETRIABLE_STATES = {"40001", "40P01"}  # serialization failure, deadlock (PostgreSQL, appendix A)
 RETRIABLE_MYSQL = {1020, 1205, 1213}  # changed since it was read (MariaDB 11.6), lock wait timeout, deadlock
+LOCK_TIMEOUT_CODES = ("55P03", 1205)  # PostgreSQL, and MySQL and MariaDB
 DATA_STATES = "22"  # data exceptions (PostgreSQL, appendix A)
 UNDEFINED_TABLE = "42P01"  # PostgreSQL, appendix A
 IN_FAILED_TRANSACTION = "25P02"  # PostgreSQL, appendix A
@@ -162,6 +164,11 @@ def permanent_errors(url: URL) -> Iterator[None]:
         if is_misconfigured or INVALID_URL_MESSAGES.search(summary):
             raise ConfigurationError(f"{shown(url)}: {summary}; correct the URL or the database setup") from error
         raise
+
+
+def has_code(error: BaseException, *codes: object) -> bool:
+    """Return whether a driver's error has one of these codes, also if other exceptions wrap it."""
+    return any(not codes_of(cause).isdisjoint(codes) for cause in causes_of(error))
 
 
 def codes_of(original: Any) -> set[object]:

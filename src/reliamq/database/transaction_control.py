@@ -60,7 +60,7 @@ def _commits_on_mysql(tokens: list[str]) -> bool:
     match tokens:
         case ["CREATE" | "DROP", "TEMPORARY" | "PREPARE", *_] | ["CREATE", "OR", "REPLACE", "TEMPORARY", *_]:
             return False
-        case ["CREATE" | "DROP", *_] | ["LOAD", "INDEX", *_] | ["SET", "PASSWORD", *_]:
+        case ["END"] | ["CREATE" | "DROP", *_] | ["LOAD", "INDEX", *_] | ["SET", "PASSWORD", *_]:
             return True
         case ["ANALYZE", *_]:  # MariaDB also has ANALYZE SELECT
             return not {"TABLE", "TABLES"}.isdisjoint(tokens[:3])

@@ -12,8 +12,9 @@ from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import Any
 
-from reliamq.database.transaction_control import ends_transaction
-from reliamq.spi import TransactionRequired
+from reliamq.django.statements import execute_text
+from reliamq.idempotency.fence import CommitFence, allow_driver_commit, refuse_driver_commit
+from reliamq.spi import ProcessedId, TransactionRequired
 
 __all__ = ["ADVICE", "ENDED", "fenced"]
 
@@ -22,24 +23,34 @@ ENDED = "the transaction was rolled back by the end of an atomic() that a handle
 
 
 @contextmanager
-def fenced(connection: Any) -> Iterator[None]:
+def fenced(connection: Any, identity: ProcessedId, has_id: Callable[[], bool]) -> Iterator[CommitFence]:
     """Prevent commits on a connection during the block, which must run inside the outermost `atomic()`."""
-    check = partial(_check_statement, connection.atomic_blocks[0])
+    driver = connection.connection
+    fence = CommitFence(identity, connection.vendor, driver, partial(execute_text, connection), has_id)
+    check = partial(_check_statement, fence, connection.atomic_blocks[0])
     scripts = _deny_sqlite_commits(connection) if connection.vendor == "sqlite" else nullcontext()
-    with connection.execute_wrapper(check), scripts, _replace_commit_with_rollback(connection):
-        yield
+
+    refuse_driver_commit(driver)
+    try:
+        with connection.execute_wrapper(check), scripts, _replace_commit_with_rollback(connection):
+            yield fence
+    finally:
+        allow_driver_commit(driver)
 
 
-def _check_statement(block: object, run: Callable[..., object], sql: object, *more: Any) -> object:
+def _check_statement(fence: CommitFence, block: object, run: Callable[..., object], sql: object, *more: Any) -> object:
     """Run a statement. Raise TransactionRequired if it would end the transaction of `block`, or run outside it."""
     connection = more[-1]["connection"]
     if block not in connection.atomic_blocks:
         raise TransactionRequired(ENDED)
-    if ends_transaction(str(sql), connection.vendor):
-        raise TransactionRequired(
-            f"a handler must not end its transaction: reliamq commits it together with the processed id. {ADVICE}"
-        )
+    fence.check_statement(_text_of(sql, connection.connection))
     return run(sql, *more)
+
+
+def _text_of(sql: object, driver: object) -> str:
+    if isinstance(sql, bytes):
+        return sql.decode("latin-1")
+    return str(sql.as_string(driver) if hasattr(sql, "as_string") else sql)  # psycopg's composed SQL
 
 
 @contextmanager

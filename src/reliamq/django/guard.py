@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
-from contextlib import ExitStack, asynccontextmanager, contextmanager
+from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import cache, partial
@@ -29,10 +29,13 @@ from reliamq.django.connections import (
     limit_orphaned_transactions,
 )
 from reliamq.django.fence import ADVICE, ENDED, fenced
-from reliamq.django.statements import count_changed_rows, execute
+from reliamq.django.statements import count_changed_rows, execute, execute_text
 from reliamq.idempotency import TransactionGuard, is_conflict, run_cleaning
 from reliamq.idempotency.drivers import ID_DISAPPEARED, Transaction, TransactionDriver
+from reliamq.idempotency.fence import CommitFence
 from reliamq.idempotency.late_threads import OUTAGE_PAUSE
+from reliamq.idempotency.lock_timeouts import mysql_lock_timeouts
+from reliamq.idempotency.lock_waits import LockTimeouts, LockWaits
 from reliamq.idempotency.statements import BuildInsert, touch_id
 from reliamq.settings import Settings
 from reliamq.spi import ConfigurationError, EffectBusy, ProcessedId, TransactionRequired
@@ -79,13 +82,14 @@ class AtomicGuard(TransactionGuard):
             idle=min(longest, MAX_IDLE_TIMEOUT) + THREAD_IDLE_MARGIN,
             tables=settings.tables,
         )
-        self._driver = DjangoDriver(alias, self.marking)
+        self._driver = DjangoDriver(alias, self.marking, self._waits)
 
 
 class DjangoDriver(TransactionDriver):
     """Runs each transaction in `atomic()`, on the current thread's connection."""
 
-    def __init__(self, alias: str, build_insert: BuildInsert) -> None:
+    def __init__(self, alias: str, build_insert: BuildInsert, waits: LockWaits) -> None:
+        self._waits = waits
         self._alias = alias
         self._build_insert = build_insert
 
@@ -93,7 +97,8 @@ class DjangoDriver(TransactionDriver):
     def open(self, identity: ProcessedId) -> Iterator[Transaction]:
         connection = connections[self._alias]
         with fresh_connections(), ExitStack() as atomic:
-            yield _AtomicTransaction(connection, identity, *self._build_insert(identity, connection.vendor), atomic)
+            insert, values = self._build_insert(identity, connection.vendor)
+            yield _AtomicTransaction(connection, identity, insert, values, self._waits.timeouts(), atomic)
 
     def is_conflict(self, error: Exception) -> bool:
         return isinstance(error, Error) and _is_conflict(error)
@@ -119,7 +124,9 @@ class _AtomicTransaction(Transaction):
     identity: ProcessedId
     insert: Insert
     values: Mapping[str, object]
+    timeouts: LockTimeouts
     atomic: ExitStack
+    fence: CommitFence = field(init=False)
     is_handled: bool = False
     is_committed: bool = False
     was_wait_cancelled: Callable[[], bool] = field(default=lambda: False)
@@ -138,9 +145,9 @@ class _AtomicTransaction(Transaction):
         return True
 
     def commit(self) -> None:
+        self._check_intact()
         try:
             with self.atomic:
-                self._check_intact()
                 self.is_handled = True
         except Exception:
             if not self.is_committed:
@@ -151,7 +158,15 @@ class _AtomicTransaction(Transaction):
         if not self.is_committed:
             raise TransactionRequired(ENDED)
 
+    def check_failure(self, error: Exception) -> None:
+        can_inspect = self.connection.in_atomic_block and not self.connection.closed_in_transaction
+        if can_inspect:
+            self.connection.set_rollback(False)  # allows queries; the error still rolls the block back
+        self.fence.check_failure(error, can_inspect=can_inspect)
+
     def is_commit_unknown(self, error: Exception) -> bool:
+        if self.fence.has_committed:  # the processed id then proves nothing
+            return False
         return self.is_handled and isinstance(error, OperationalError | InterfaceError) and not _is_conflict(error)
 
     def find_commit(self) -> bool:
@@ -192,15 +207,25 @@ class _AtomicTransaction(Transaction):
             limit_orphaned_transactions(self.connection)
             self.was_wait_cancelled = beginning.enter_context(watch_for_cancelled_wait(self.connection.connection))
             beginning.enter_context(transaction.atomic(using=self.connection.alias, durable=True))
-            beginning.enter_context(fenced(self.connection))
 
             # The insert comes first to take SQLite's write lock, for which a transaction that has read cannot wait.
             # It waits for another worker that handles the same message, and fails if that worker commits.
-            execute(self.connection, self.insert, **self.values)
+            if not self._insert_id():
+                raise _Duplicate
+
+            self.fence = beginning.enter_context(fenced(self.connection, self.identity, self._has_processed_id))
             begun = beginning.pop_all()
 
         with begun:
             yield
+
+    def _insert_id(self) -> bool:
+        with _lock_timeouts(self.connection, self.timeouts):
+            try:
+                execute(self.connection, self.insert, **self.values)
+            except IntegrityError:  # only this statement has run, so no constraint of the user's raised it
+                return False
+        return True
 
     def _check_intact(self) -> None:
         # In these cases, `atomic()` would exit without an error and without a commit
@@ -209,6 +234,7 @@ class _AtomicTransaction(Transaction):
                 "the transaction cannot commit: the handler marked it for rollback, caught a database error, "
                 f"or left an atomic() open. {ADVICE}"
             )
+        self.fence.check_success()
 
     def _has_processed_id(self) -> bool:
         # Django does not know about errors that were caught around a raw cursor. MySQL and SQLite roll back after some
@@ -231,13 +257,21 @@ class _AtomicTransaction(Transaction):
         self.is_committed = self.is_handled  # if the transaction has ended early, Django calls this immediately
 
 
+def _lock_timeouts(connection: Any, timeouts: LockTimeouts) -> AbstractContextManager[None]:
+    if connection.vendor != "mysql":
+        return nullcontext()
+
+    def close_later() -> None:
+        connection.close_at = 0
+
+    return mysql_lock_timeouts(timeouts, partial(execute_text, connection), close_later)
+
+
 @contextmanager
 def _translate_errors(connection: Any) -> Iterator[None]:
-    """Translate errors from writing the processed id into _Duplicate, or into EffectBusy, which uses up no attempt."""
+    """Translate errors from writing the processed id into EffectBusy, which uses up no attempt."""
     try:
         yield
-    except IntegrityError:  # only this statement has run, so no constraint of the user's raised it
-        raise _Duplicate from None
     except DataError:  # the database would reject this id again
         raise
     except Error as error:

@@ -8,7 +8,7 @@ from typing import Any
 
 from sqlalchemy import ClauseElement, Dialect, make_url
 
-__all__ = ["count_changed_rows", "dialect_of", "execute", "fetch_row"]
+__all__ = ["count_changed_rows", "dialect_of", "execute", "execute_text", "fetch_row"]
 
 
 @cache
@@ -23,6 +23,12 @@ def execute(connection: Any, statement: ClauseElement, **values: object) -> bool
     `values` are the statement's bind parameters; unused values are ignored. Failures raise Django's database errors.
     """
     return fetch_row(connection, statement, values) is not None
+
+
+def execute_text(connection: Any, text: str) -> None:
+    """Execute SQL text that has no parameters."""
+    with connection.cursor() as cursor:
+        cursor.execute(text)
 
 
 def fetch_row(connection: Any, statement: ClauseElement, values: Mapping[str, object]) -> Sequence[Any] | None:

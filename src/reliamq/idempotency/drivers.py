@@ -35,7 +35,7 @@ class Transaction(ABC):
     def begin(self) -> bool:
         """Begin the transaction and insert the processed id. From now on, only `commit` may end the transaction.
 
-        The insert waits for any open transaction that has inserted the same id.
+        The insert waits for any open transaction that has inserted the same id, within the guard's `LockTimeouts`.
 
         Returns:
             False if the id already exists. The handler is not called then.
@@ -74,6 +74,9 @@ class Transaction(ABC):
         Raises:
             EffectBusy: That could not be confirmed, or the processed id is gone, for example after a failover.
         """
+
+    def check_failure(self, error: Exception) -> None:  # noqa: B027  # optional
+        """Raise DeadLetter if a part of the effect is committed, although the handler or `commit` raised `error`."""
 
     def report_recovered_commit(self, error: Exception) -> None:  # noqa: B027  # optional
         """React to a commit that is now known to be durable, although `commit` raised `error`."""

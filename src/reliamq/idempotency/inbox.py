@@ -27,15 +27,17 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
 from reliamq.database.native import NativeSource, run_blocking
+from reliamq.idempotency.blockers import report_blockers
 from reliamq.idempotency.cleaning import TableCleaner
 from reliamq.idempotency.commits import RecentCommits
 from reliamq.idempotency.drivers import AsyncTransaction, AsyncTransactionDriver, Transaction, TransactionDriver
 from reliamq.idempotency.late_threads import LateThreads, run_and_report
+from reliamq.idempotency.lock_waits import LockWait, LockWaits
 from reliamq.idempotency.native_driver import NativeDriver, is_native_batch
 from reliamq.idempotency.sqlalchemy_driver import IS_BATCH, SessionTransaction, SqlAlchemyDriver
 from reliamq.idempotency.statements import Row, insert_id, insert_id_on_postgresql, row_of
 from reliamq.idempotency.tables import placed, processed
-from reliamq.idempotency.versions import MAX_ATTEMPTS, backoff_seconds, retry_if, retry_on_conflict
+from reliamq.idempotency.versions import MAX_ATTEMPTS, backoff_seconds, retry_if
 from reliamq.settings import DEFAULT_TABLES, TableSettings
 from reliamq.spi import ConfigurationError, ProcessedId
 
@@ -76,8 +78,11 @@ class TransactionGuard:
         self._keep = keep.total_seconds()
         self._idle = None if idle is None else f"{int(idle.total_seconds())}s"
         self._table = placed(processed, tables)
+        self._waits = LockWaits(partial(report_blockers, engine, self._table))
 
-        self._sqlalchemy = SqlAlchemyDriver(sync_engine, self._table, keep=self._keep, build_insert=self.marking)
+        self._sqlalchemy = SqlAlchemyDriver(
+            sync_engine, self._table, self._waits, keep=self._keep, build_insert=self.marking
+        )
         self._driver: TransactionDriver = self._sqlalchemy  # for plain `def` handlers; a subclass may replace it
         self._native: dict[str, AsyncTransactionDriver] = {}  # by the name of the connection class
 
@@ -88,8 +93,20 @@ class TransactionGuard:
 
     async def apply(self, identity: ProcessedId, effect: Callable[[Any], Awaitable[None]]) -> bool:
         """See `reliamq.spi.EffectGuard.apply`."""
-        # After a conflict with another transaction, the whole handler runs again immediately (I4)
-        return self._note(identity, await retry_on_conflict(lambda: self._transact_async(identity, effect)))
+        return await self._apply(self._transact_async, self._sqlalchemy.is_conflict, identity, effect)
+
+    async def _apply(
+        self,
+        transact: Callable[[ProcessedId, Callable[[Any], Awaitable[None]]], Awaitable[bool]],
+        is_conflict: Callable[[Exception], bool],
+        identity: ProcessedId,
+        effect: Callable[[Any], Awaitable[None]],
+    ) -> bool:
+        def attempt(wait: LockWait) -> Awaitable[bool]:
+            # After a conflict with another transaction, the whole handler runs again immediately (I4)
+            return retry_if(partial(wait.may_rerun, is_conflict), partial(wait.transact, transact, identity, effect))
+
+        return self._note(identity, await self._waits.run(identity, attempt))
 
     def _note(self, identity: ProcessedId, applied: bool) -> bool:
         if applied and self.commits is not None:
@@ -107,8 +124,12 @@ class TransactionGuard:
             if not await session.run_sync(lambda _: run_blocking(_begin(transaction))):
                 return False
 
-            await effect(session)
-            await session.run_sync(lambda _: run_blocking(_commit(transaction)))
+            try:
+                await effect(session)
+                await session.run_sync(lambda _: run_blocking(_commit(transaction)))
+            except Exception as error:
+                await session.run_sync(lambda _, failure: transaction.check_failure(failure), error)
+                raise
             return True
 
     async def apply_in_thread(self, identity: ProcessedId, effect: Callable[[Any], None]) -> bool:
@@ -123,7 +144,17 @@ class TransactionGuard:
         effect: Callable[[Any], None],
     ) -> bool:
         await self._late.wait_for(identity)
+        attempt = partial(self._run_thread, transact, is_conflict, identity, effect)
+        return self._note(identity, await self._waits.run(identity, attempt))
 
+    async def _run_thread(
+        self,
+        transact: Callable[[ProcessedId, Callable[[Any], None]], bool],
+        is_conflict: Callable[[Exception], bool],
+        identity: ProcessedId,
+        effect: Callable[[Any], None],
+        wait: LockWait,
+    ) -> bool:
         ended: Future[bool] = Future()
         applied = False
         in_handler = False
@@ -140,7 +171,9 @@ class TransactionGuard:
 
         def run(_: None) -> None:
             nonlocal applied
-            applied = _retry_in_thread(is_conflict, partial(transact, identity, handle))
+            applied = _retry_in_thread(
+                partial(wait.may_rerun, is_conflict), partial(wait.transact, transact, identity, handle)
+            )
 
         try:
             await anyio.to_thread.run_sync(
@@ -155,7 +188,7 @@ class TransactionGuard:
                 _call_when_done(ended, forget)
             raise
 
-        return self._note(identity, applied)
+        return applied
 
     def is_conflict(self, error: Exception) -> bool:
         """Return whether `transact` failed only because of a concurrent transaction, and is retried (I4)."""
@@ -167,8 +200,12 @@ class TransactionGuard:
             if not run_blocking(_begin(transaction)):
                 return False
 
-            effect(transaction.resource)
-            run_blocking(_commit(transaction))
+            try:
+                effect(transaction.resource)
+                run_blocking(_commit(transaction))
+            except Exception as error:
+                transaction.check_failure(error)
+                raise
             return True
 
     def marking(self, identity: ProcessedId, dialect: str) -> tuple[Insert, Row]:
@@ -181,9 +218,11 @@ class TransactionGuard:
         row = row_of(identity, self._keep)
         if dialect != "postgresql":
             return insert_id(self._table), row
+
+        timeouts = self._waits.timeouts()
         if self._idle is None:
-            return insert_id_on_postgresql(self._table, limits_idle_time=False), row
-        return insert_id_on_postgresql(self._table, limits_idle_time=True), {**row, "idle": self._idle}
+            return insert_id_on_postgresql(self._table, timeouts, limits_idle_time=False), row
+        return insert_id_on_postgresql(self._table, timeouts, limits_idle_time=True), {**row, "idle": self._idle}
 
     def mark_too(self, session: Session, identities: Sequence[ProcessedId]) -> None:
         """Insert the processed ids of the other messages of a batch.
@@ -206,7 +245,7 @@ class TransactionGuard:
 def add_native_drivers(guard: TransactionGuard, sources: Mapping[str, NativeSource]) -> TransactionGuard:
     """Let a guard run handlers that take native connections, and return it. The keys name the connection classes."""
     for name, source in sources.items():
-        guard._native[name] = NativeDriver(source, guard._table, keep=guard._keep, idle=guard._idle)
+        guard._native[name] = NativeDriver(source, guard._table, guard._waits, keep=guard._keep, idle=guard._idle)
     return guard
 
 
@@ -215,7 +254,7 @@ async def apply_natively(
 ) -> bool:
     """Do what `TransactionGuard.apply` does, but pass a native connection to the effect."""
     driver = guard._native[connection_class]
-    return guard._note(identity, await retry_if(driver.is_conflict, partial(_transact, driver, identity, effect)))
+    return await guard._apply(partial(_transact, driver), driver.is_conflict, identity, effect)
 
 
 async def apply_natively_in_thread(

@@ -25,6 +25,8 @@ from reliamq.database.native.sql import literal, quoted
 from reliamq.database.replication import SHOW_WARNINGS, UnreplicatedCommit
 from reliamq.idempotency.drivers import ID_DISAPPEARED, AsyncTransaction, AsyncTransactionDriver
 from reliamq.idempotency.late_threads import OUTAGE_PAUSE
+from reliamq.idempotency.lock_timeouts import postgresql_lock_timeouts
+from reliamq.idempotency.lock_waits import LockWaits
 from reliamq.idempotency.tables import key_of
 from reliamq.spi import EffectBusy, ProcessedId
 
@@ -47,12 +49,14 @@ class NativeDriver(AsyncTransactionDriver):
     Args:
         source: The pool, and the tenant's schema.
         table: The table of processed ids.
+        waits: Provides the lock timeouts.
         keep: For how many seconds processed ids are kept.
         idle: The `idle_in_transaction_session_timeout` of each transaction, or None.
     """
 
-    def __init__(self, source: NativeSource, table: Table, *, keep: float, idle: str | None) -> None:
+    def __init__(self, source: NativeSource, table: Table, waits: LockWaits, *, keep: float, idle: str | None) -> None:
         self._source = source
+        self._waits = waits
         self._table = ".".join(quoted(name) for name in (table.schema or source.schema, table.name) if name)
         self._expires_at = f"{NOW} + {keep!r}"
         self.settings = [] if idle is None else [f"SET LOCAL idle_in_transaction_session_timeout = {literal(idle)}"]
@@ -69,9 +73,11 @@ class NativeDriver(AsyncTransactionDriver):
         """Return the statement that inserts processed ids."""
         keys = [key_of(identity) for identity in identities]
         rows = [f"{', '.join(map(literal, key.values()))}, {self._expires_at}" for key in keys]
-        rows[0] += f" + {SHOW_WARNINGS.name}"
+        limit_wait, after_wait = postgresql_lock_timeouts(self._waits.timeouts())
+        rows[0] += f" + {SHOW_WARNINGS.name} + {limit_wait}"
         values = "), (".join(rows)
-        return f"INSERT INTO {self._table} ({', '.join(keys[0])}, expires_at) VALUES ({values})"  # noqa: S608  # quoted
+        columns = ", ".join([*keys[0], "expires_at"])
+        return f"INSERT INTO {self._table} ({columns}) VALUES ({values}) RETURNING {after_wait}"  # noqa: S608  # quoted
 
     def touch(self, identity: ProcessedId) -> str:
         """Return a statement that rewrites a processed id, so that its commit waits for a standby."""

@@ -4,20 +4,31 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Sequence
-from typing import Any, Self
-from weakref import WeakSet
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
+from typing import Self
+from weakref import WeakKeyDictionary, WeakSet, ref
 
-from sqlalchemy import Connection, Engine, Table, event, select, text
+from sqlalchemy import Connection, Engine, Table, event, select
 from sqlalchemy.exc import DBAPIError, IntegrityError, TimeoutError as PoolTimeout
 from sqlalchemy.orm import Session
+from sqlalchemy.pool import ConnectionPoolEntry
 
-from reliamq.database import MYSQL, is_about_values
-from reliamq.database.asyncpg_commits import defer_abort_check
-from reliamq.database.faults import IN_TRANSACTION, InvalidCredentials, known_status
+from reliamq.database import MYSQL, has_failed, is_about_values
+from reliamq.database.faults import InvalidCredentials
 from reliamq.database.replication import UnreplicatedCommit, checks_every_commit, replicated_commit
-from reliamq.database.transaction_control import ends_transaction
 from reliamq.idempotency.drivers import ID_DISAPPEARED, Transaction, TransactionDriver
+from reliamq.idempotency.fence import (
+    GONE,
+    MUST_NOT_END,
+    CommitFence,
+    allow_driver_commit,
+    partly_applied,
+    refuse_driver_commit,
+)
 from reliamq.idempotency.late_threads import OUTAGE_PAUSE
+from reliamq.idempotency.lock_timeouts import mysql_lock_timeouts
+from reliamq.idempotency.lock_waits import LockWaits
 from reliamq.idempotency.statements import BuildInsert, insert_id, row_of, touch_id
 from reliamq.idempotency.tables import key_of
 from reliamq.idempotency.versions import is_conflict
@@ -26,13 +37,9 @@ from reliamq.spi import ConfigurationError, EffectBusy, ProcessedId, Transaction
 
 __all__ = ["IS_BATCH", "SessionTransaction", "SqlAlchemyDriver"]
 
-IS_BATCH = "reliamq_is_batch"  # a key in `Session.info`
-MUST_NOT_END = (
-    "a handler must not end its session's transaction: reliamq commits it together with the processed id. "
-    "Raise an exception to roll back; use session.begin_nested() for a part that may fail by itself"
-)
+IS_BATCH = "reliamq_is_batch"  # the key in `Session.info` of the processed ids after a batch's first
 
-_fenced: WeakSet[Session | Connection] = WeakSet()
+_fenced: WeakKeyDictionary[Session | Connection, ref[CommitFence]] = WeakKeyDictionary()
 """The sessions and connections that must not commit. Those of a failed handler stay here for as long as they exist."""
 _watched_engines: WeakSet[Engine] = WeakSet()
 _WATCHING_LOCK = threading.Lock()
@@ -44,14 +51,19 @@ class SqlAlchemyDriver(TransactionDriver):
     Args:
         engine: The engine for plain `def` handlers, or None if there are none.
         table: The table of processed ids.
+        waits: Provides the lock timeouts.
         keep: For how many seconds processed ids are kept.
         build_insert: Returns the first statement of a transaction.
     """
 
-    def __init__(self, engine: Engine | None, table: Table, *, keep: float, build_insert: BuildInsert) -> None:
+    def __init__(
+        self, engine: Engine | None, table: Table, waits: LockWaits, *, keep: float, build_insert: BuildInsert
+    ) -> None:
         self._engine = engine
         self.table = table
+        self.waits = waits
         self.keep = keep
+        self.partly_applied: set[ProcessedId] = set()  # from failed batches, until each has had its own attempt
         self.build_insert = build_insert
         if engine is not None:  # now, because adding a listener is not safe while threads run the engine's listeners
             _watch_engine(engine)
@@ -67,7 +79,7 @@ class SqlAlchemyDriver(TransactionDriver):
     def add_to_batch(self, session: Session, identities: Sequence[ProcessedId]) -> None:
         """Insert more processed ids in a transaction that has begun. Raises IntegrityError if one already exists."""
         if identities:
-            session.info[IS_BATCH] = True
+            session.info[IS_BATCH] = identities
             session.execute(insert_id(self.table), [row_of(identity, self.keep) for identity in identities])
 
 
@@ -93,29 +105,78 @@ class SessionTransaction(Transaction):
     def begin(self) -> bool:
         session = self._session
         _watch_engine(session.get_bind().engine)
-        dialect = _connect(session).dialect.name
+        connection = _connect(session)
 
         try:
-            session.execute(*self._driver.build_insert(self._identity, dialect))
-        except IntegrityError:  # only this statement has run, so no constraint of the user's raised it
-            return False
+            if not self._insert_id(connection):
+                self._check_duplicate()
+                return False
+            self._set_fence(connection)
         except DBAPIError as error:
             if not _is_outage(error):
                 raise
             reason = str(error.orig).partition("\n")[0]
             raise EffectBusy(OUTAGE_PAUSE, f"the database takes no processed ids: {reason}") from error
 
-        self._fence = _CommitFence(session, self._driver.table, self._identity)
         return True
 
+    def _insert_id(self, connection: Connection) -> bool:
+        with _lock_timeouts(connection, self._driver.waits):
+            try:
+                connection.execute(*self._driver.build_insert(self._identity, connection.dialect.name)).close()
+            except IntegrityError:  # only this statement has run, so no constraint of the user's raised it
+                return False
+        return True
+
+    def _check_duplicate(self) -> None:
+        if self._identity in self._driver.partly_applied:
+            self._driver.partly_applied.discard(self._identity)
+            raise partly_applied()
+
+    def _set_fence(self, connection: Connection) -> None:
+        session = self._session
+        driver = connection.connection.driver_connection
+        has_id = partial(_has_id, session, self._driver.table, self._identity)
+        self._fence = CommitFence(self._identity, connection.dialect.name, driver, partial(_execute, session), has_id)
+        self._transaction = session.get_transaction()
+        self._connection = connection
+
+        _fenced[session] = ref(self._fence)
+        _fenced[connection] = ref(self._fence)
+        refuse_driver_commit(driver)
+
+    def check_failure(self, error: Exception) -> None:
+        session = self._session
+        can_inspect = not self._is_commit_sent and session.get_transaction() is self._transaction
+        if can_inspect and not session.is_active:  # a flush has failed and rolled back
+            can_inspect = self._connection.dialect.name in MYSQL and not self._connection.invalidated
+            session.rollback()
+
+        try:
+            self._fence.check_failure(error, can_inspect=can_inspect)
+        finally:
+            if self._fence.has_committed and IS_BATCH in session.info:
+                self._driver.partly_applied.update([self._identity, *session.info[IS_BATCH]])
+
     def commit(self) -> None:
-        self._fence.lift(self._session)
+        session = self._session
+        if session.get_transaction() is not self._transaction:
+            raise TransactionRequired(GONE)
+
+        connection = session.connection()
+        driver = connection.connection.driver_connection
+        self._fence.check_success()
+        if connection.dialect.name == "postgresql" and has_failed(connection):  # COMMIT would silently roll back
+            raise TransactionRequired(GONE)
+
+        del _fenced[session], _fenced[connection]
+        allow_driver_commit(driver)
         self._is_commit_sent = True
         _commit_replicated(self._session)
 
     def is_commit_unknown(self, error: Exception) -> bool:
         # One id proves nothing about a batch, because another worker may have applied just that message
-        if not self._is_commit_sent or IS_BATCH in self._session.info:
+        if not self._is_commit_sent or IS_BATCH in self._session.info or self._fence.has_committed:
             return False
         return isinstance(error, DBAPIError) and error.connection_invalidated
 
@@ -151,28 +212,23 @@ class SessionTransaction(Transaction):
             raise EffectBusy(OUTAGE_PAUSE, ID_DISAPPEARED)
 
 
-class _CommitFence:
-    """Prevents a handler from ending its transaction, which reliamq commits together with the processed id."""
+def _lock_timeouts(connection: Connection, waits: LockWaits) -> AbstractContextManager[None]:
+    if connection.dialect.name not in MYSQL:
+        return nullcontext()
 
-    def __init__(self, session: Session, table: Table, identity: ProcessedId) -> None:
-        self._transaction = session.get_transaction()
-        self._connection = session.connection()
-        self._table = table
-        self._identity = identity
-        _fenced.add(session)
-        _fenced.add(self._connection)
+    def close_later() -> None:
+        if not connection.invalidated:
+            connection.connection.invalidate(soft=True)
 
-    def lift(self, session: Session) -> None:
-        """Allow the commit, after the handler has returned. Raises TransactionRequired if the transaction is gone."""
-        _fenced.discard(session)
-        _fenced.discard(self._connection)
-        is_same = session.get_transaction() is self._transaction
-        if not is_same or not _is_open(session.connection(), self._table, self._identity):
-            raise TransactionRequired(
-                "the transaction is gone, and the processed id with it: the handler rolled it back, or caught an error "
-                "after which the database aborted it. Raise an exception to roll back; use session.begin_nested() "
-                "around a statement that may fail"
-            )
+    return mysql_lock_timeouts(waits.timeouts(), connection.exec_driver_sql, close_later)
+
+
+def _execute(session: Session, statement: str) -> None:
+    session.connection().exec_driver_sql(statement)
+
+
+def _has_id(session: Session, table: Table, identity: ProcessedId) -> bool:
+    return session.connection().scalar(select(table.c.message_id).filter_by(**key_of(identity))) is not None
 
 
 def _watch_engine(engine: Engine) -> None:
@@ -184,6 +240,7 @@ def _watch_engine(engine: Engine) -> None:
         if engine not in _watched_engines:
             event.listen(engine, "commit", _check_connection)
             event.listen(engine, "before_cursor_execute", _check_statement)
+            event.listen(engine, "checkin", _lift_on_return)
             _watched_engines.add(engine)
 
 
@@ -201,8 +258,12 @@ def _check_connection(connection: Connection) -> None:
 
 
 def _check_statement(connection: Connection, _cursor: object, statement: str, *_: object) -> None:
-    if connection in _fenced and ends_transaction(statement, connection.dialect.name):
-        raise TransactionRequired(MUST_NOT_END)
+    if (reference := _fenced.get(connection)) is not None and (fence := reference()) is not None:
+        fence.check_statement(statement)
+
+
+def _lift_on_return(_connection: object, record: ConnectionPoolEntry) -> None:
+    allow_driver_commit(record.driver_connection)
 
 
 def _connect(session: Session) -> Connection:
@@ -238,23 +299,3 @@ def _commit_replicated(session: Session) -> None:
                 session.commit()
     except UnreplicatedCommit as error:
         raise EffectBusy(OUTAGE_PAUSE, str(error)) from error
-
-
-def _is_open(connection: Connection, table: Table, identity: ProcessedId) -> bool:
-    """Return whether the connection is still in the transaction that inserted the processed id."""
-    # After a deadlock, MySQL rolls back, and the next statement begins a new transaction without the processed id
-    if connection.dialect.name in MYSQL:
-        return connection.scalar(select(table.c.message_id).filter_by(**key_of(identity))) is not None
-
-    driver: Any = connection.connection.driver_connection
-    if connection.dialect.name == "sqlite":  # SQLite rolls back by itself after some errors
-        return bool(driver.in_transaction)
-
-    if connection.dialect.name == "postgresql":  # after a failed statement, COMMIT silently rolls back
-        if (status := known_status(connection)) is not None:
-            return status == IN_TRANSACTION
-        if not defer_abort_check(driver):
-            connection.execute(text("SELECT 1"))  # raises in an aborted transaction
-        if connection.dialect.driver == "asyncpg":
-            return bool(driver.is_in_transaction())
-    return True

@@ -6,10 +6,12 @@ from collections.abc import Callable
 from functools import cache
 from typing import TypeAlias
 
-from sqlalchemy import Double, Insert, Integer, String, Table, Update, bindparam, func, insert, update
+from sqlalchemy import Double, Insert, Integer, String, Table, Update, bindparam, func, insert, literal_column, update
 
 from reliamq.database import now_seconds
 from reliamq.database.replication import SHOW_WARNINGS, touched
+from reliamq.idempotency.lock_timeouts import postgresql_lock_timeouts
+from reliamq.idempotency.lock_waits import LockTimeouts
 from reliamq.idempotency.tables import key_of
 from reliamq.spi import ProcessedId
 
@@ -32,13 +34,14 @@ def insert_id(table: Table) -> Insert:
 
 
 @cache
-def insert_id_on_postgresql(table: Table, *, limits_idle_time: bool) -> Insert:
+def insert_id_on_postgresql(table: Table, timeouts: LockTimeouts, *, limits_idle_time: bool) -> Insert:
     """Return a statement that inserts a processed id, and configures its transaction in the same round trip."""
-    expires_at = now_seconds() + bindparam("keep", type_=Double()) + SHOW_WARNINGS
+    limit_wait, after_wait = postgresql_lock_timeouts(timeouts)
+    expires_at = now_seconds() + bindparam("keep", type_=Double()) + SHOW_WARNINGS + literal_column(limit_wait, Integer)
     if limits_idle_time:  # ends the transaction of a machine that has vanished
         limit = func.set_config("idle_in_transaction_session_timeout", bindparam("idle", type_=String()), True)
         expires_at += 0 * func.length(limit, type_=Integer())
-    return insert(table).values(expires_at=expires_at)
+    return insert(table).values(expires_at=expires_at).returning(literal_column(after_wait))
 
 
 def touch_id(table: Table, identity: ProcessedId, dialect: str) -> tuple[Update, dict[str, str]]:
