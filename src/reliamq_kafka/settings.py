@@ -32,7 +32,7 @@ FORBIDDEN = {  # client settings that would weaken a guarantee, with the reason
     "max_in_flight_requests_per_connection": "more than one would reorder messages",
 }
 DEFAULT_PORT = 9092
-ISSUER_SETTINGS = ("oauth_scope", "oauth_ca_file")
+ISSUER_SETTINGS = ("oauth_scope", "oauth_audience", "oauth_ca_file")
 OAUTH_SETTINGS = ("oauth_token_url", "oauth_extensions", *ISSUER_SETTINGS)
 EXTENSION = re.compile(r"(?!auth=)[A-Za-z]+=[\x20-\x7e]+")
 """A SASL extension as RFC 7628 allows it."""
@@ -66,6 +66,7 @@ class KafkaSettings(CredentialSettings, NetworkSettings):
         mechanism: The SASL mechanism.
         oauth_token_url: The token endpoint of an OpenID Connect issuer, for the client credentials grant.
         oauth_scope: The scopes to request from the issuer, separated by spaces.
+        oauth_audience: The `audience` to request from the issuer, which Auth0 requires.
         oauth_ca_file: The CA certificates to verify the issuer with, instead of the system's.
         oauth_extensions: The SASL extensions to send with each token, as a mapping or as `name=value,name=value`.
         tls: Whether to encrypt connections and verify the brokers' certificates.
@@ -88,6 +89,7 @@ class KafkaSettings(CredentialSettings, NetworkSettings):
     mechanism: Literal["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512", "OAUTHBEARER"] = "SCRAM-SHA-512"
     oauth_token_url: str | None = Field(default=None, repr=False)
     oauth_scope: str | None = Field(default=None, min_length=1)
+    oauth_audience: str | None = Field(default=None, min_length=1)
     oauth_ca_file: str | None = Field(default=None, min_length=1)
     oauth_extensions: Mapping[str, str] | None = Field(default=None, repr=False)
 
@@ -161,7 +163,9 @@ class KafkaSettings(CredentialSettings, NetworkSettings):
             context = reloading_ssl_context(self.url, ca_file=self.oauth_ca_file)
         except ConfigurationError as error:
             raise ConfigurationError(str(error).replace("'ca_file'", "'oauth_ca_file'")) from error
-        return issuer_source(token_url, client=read_client, scope=self.oauth_scope, ssl_context=context)
+        return issuer_source(
+            token_url, client=read_client, scope=self.oauth_scope, audience=self.oauth_audience, ssl_context=context
+        )
 
     def unavailable(self, detail: str) -> BrokerUnavailable:
         """Return the error for a failed request. If connections cannot authenticate, it names that cause too."""
@@ -209,8 +213,9 @@ class KafkaSettings(CredentialSettings, NetworkSettings):
                 yield "'oauth_token_url' requires the client ID as 'username', and the client secret as its password"
         elif self.username or self.password or any(name in given for name in ISSUER_SETTINGS):
             yield (
-                f"with {OAUTHBEARER}, 'username', 'password', 'oauth_scope' and 'oauth_ca_file' are for a token "
-                "issuer; set 'oauth_token_url', or supply only a token, with 'password_file' or 'credentials'"
+                f"with {OAUTHBEARER}, 'username', 'password', 'oauth_scope', 'oauth_audience' and 'oauth_ca_file' are "
+                "for a token issuer; set 'oauth_token_url', or supply only a token, with 'password_file' or "
+                "'credentials'"
             )
         elif not self.uses_sasl:
             yield f"{OAUTHBEARER} requires a token; set 'oauth_token_url', 'password_file' or 'credentials'"

@@ -24,6 +24,7 @@ MAX_RESPONSE_BYTES = 256 * 1024
 DEFAULT_LIFETIME_SECONDS = 300.0
 """Assumed if neither the response nor the token gives an expiry. A token that a broker rejects is replaced earlier."""
 MAX_LIFETIME_SECONDS = 86_400.0
+DENIALS = ("access_denied", "unauthorized_client", "invalid_client", "invalid_grant", "invalid_scope")
 
 
 class IssuerUnavailable(Exception):
@@ -31,7 +32,7 @@ class IssuerUnavailable(Exception):
 
 
 def issuer_source(
-    url: str, *, client: Callable[[], Secret], scope: str | None, ssl_context: ssl.SSLContext
+    url: str, *, client: Callable[[], Secret], scope: str | None, audience: str | None, ssl_context: ssl.SSLContext
 ) -> CredentialSource:
     """Return a source that requests tokens in a thread, and caches them.
 
@@ -39,11 +40,14 @@ def issuer_source(
         url: The issuer's token endpoint.
         client: Returns the current client ID and secret. It may block.
         scope: The scopes to request, separated by spaces.
+        audience: The API for which to request tokens.
         ssl_context: Verifies the issuer's certificate.
     """
     form = {"grant_type": "client_credentials"}
     if scope is not None:
         form["scope"] = scope
+    if audience is not None:
+        form["audience"] = audience
 
     def request_token() -> Credentials:
         secret = client()
@@ -102,10 +106,11 @@ def _error_of(status: int, body: Mapping[str, object], secret: Secret) -> Except
     reply = f"HTTP {status} {quoted(': '.join(details), secret)}" if details else f"HTTP {status}"
 
     is_refusal = status in (HTTPStatus.BAD_REQUEST, HTTPStatus.UNAUTHORIZED) and "error" in body
-    if is_refusal and body["error"] not in ("temporarily_unavailable", "server_error"):
+    is_denial = status == HTTPStatus.FORBIDDEN and body.get("error") in DENIALS  # a gateway may send 403 too
+    if is_denial or (is_refusal and body["error"] not in ("temporarily_unavailable", "server_error")):
         return ConfigurationError(
-            f"authentication failed for client '{secret.user}': {reply}; check the client ID, its secret and "
-            "'oauth_scope'"
+            f"authentication failed for client '{secret.user}': {reply}; check the client ID, its secret, "
+            "'oauth_scope' and 'oauth_audience'"
         )
     if status < HTTPStatus.INTERNAL_SERVER_ERROR and status != HTTPStatus.TOO_MANY_REQUESTS:
         return IssuerUnavailable(f"{reply}; check that 'oauth_token_url' is the token endpoint")

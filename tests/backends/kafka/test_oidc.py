@@ -67,6 +67,20 @@ async def test_concurrent_and_later_connections_share_one_token(issuer: Issuer) 
     assert issuer.forms == [{"grant_type": "client_credentials", "scope": "kafka read"}]
 
 
+async def test_the_audience_is_sent_to_the_issuer(issuer: Issuer) -> None:
+    await login_of(issuer, oauth_audience="urn:shop:kafka").secret()
+
+    assert issuer.forms == [{"grant_type": "client_credentials", "audience": "urn:shop:kafka"}]
+
+
+@pytest.mark.parametrize("code", ["access_denied", "unauthorized_client"])
+async def test_denied_access_is_an_authentication_error(issuer: Issuer, code: str) -> None:
+    issuer.reply = 403, json.dumps({"error": code}).encode()
+
+    with pytest.raises(ConfigurationError, match=f"authentication failed .*HTTP 403 '{code}'.*'oauth_audience'"):
+        await connect(issuer.settings)
+
+
 @pytest.mark.parametrize("expires_in", [400, "400", None, "soon", -1])
 async def test_a_token_is_replaced_before_it_expires_and_used_until_then_if_the_issuer_is_down(
     issuer: Issuer, expires_in: object, monkeypatch: pytest.MonkeyPatch
@@ -143,6 +157,7 @@ async def test_a_wrong_client_secret_prevents_startup_and_is_not_shown(
         (429, b'{"error": "slow_down"}', "HTTP 429 'slow_down'"),
         (400, b'{"error": "temporarily_unavailable"}', "temporarily_unavailable"),
         (404, b"", "check that 'oauth_token_url' is the token endpoint"),
+        (403, b'{"error": "Forbidden"}', "HTTP 403"),
         (307, b"", "HTTP 307"),
         (200, b"[]", "no access_token"),
         pytest.param(200, b" " * 300_000, "exceeds 256 KiB", id="too large"),
@@ -204,6 +219,7 @@ async def test_a_source_that_cannot_work_prevents_startup(settings: dict[str, ob
         (OAUTH, "requires a token"),
         (CLIENT, "are for a token issuer"),
         ({**FROM_FILE, "oauth_scope": "kafka"}, "are for a token issuer"),
+        ({**FROM_FILE, "oauth_audience": "kafka"}, "are for a token issuer"),
         ({**FROM_FILE, "oauth_token_url": "https://issuer"}, "requires the client ID"),
         ({**OAUTH, "username": "shop", "oauth_token_url": "https://issuer"}, "no password"),
         ({"password_file": "token"}, "no user"),
