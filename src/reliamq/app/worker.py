@@ -132,7 +132,7 @@ class Worker:
         for name in dict.fromkeys(name for name, _ in self._registry.handlers):
             topic = self._registry.topics[name]
             if topic._decrypting is not None:
-                topic._decrypting.load_keys()
+                await topic._decrypting.load_keys(self._settings.start_deadline.total_seconds(), self._stop)
             await stack.enter_async_context(topic._opened())
 
     def _sources_of(self, key: GroupKey) -> Sequence[GroupKey]:

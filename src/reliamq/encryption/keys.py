@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-import logging
 import os
 import re
 import threading
@@ -14,13 +13,21 @@ from math import inf
 from pathlib import Path
 from typing import TypeAlias
 
-from reliamq.runtime.outage_log import OutageLog
 from reliamq.runtime.text import decode_file
 from reliamq.spi import ConfigurationError
 
-__all__ = ["KEY_BYTES", "KEY_ID", "Entries", "Key", "KeyCache", "entries_of", "read_file", "read_variable"]
+__all__ = [
+    "KEY_BYTES",
+    "KEY_ID",
+    "Entries",
+    "Key",
+    "KeyCache",
+    "KeysUnavailable",
+    "entries_of",
+    "read_file",
+    "read_variable",
+]
 
-logger = logging.getLogger("reliamq")
 KEY_BYTES = 32
 KEY_ID = re.compile(r"[A-Za-z0-9._-]{1,32}")  # shorter than a key in Base64, so that a key is never taken for an id
 MAX_FILE_BYTES = 65_536
@@ -33,6 +40,14 @@ Entries: TypeAlias = Iterable[tuple[object, object]]
 
 class _InvalidKeys(Exception):
     """The keys cannot be used. The text is safe to show."""
+
+
+class _FunctionFailed(_InvalidKeys):
+    """The user's function raised an exception."""
+
+
+class KeysUnavailable(ConfigurationError):
+    """The function that supplies the keys has failed, as it does during an outage of a key service."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,15 +64,18 @@ class KeyCache:
     Args:
         source: Describes the source, for errors.
         read: Returns its entries.
+
+    Attributes:
+        outage: Why the source may have keys that are not cached: the last reload has failed or not finished.
     """
 
     def __init__(self, source: str, read: Callable[[], Entries]) -> None:
         self.source = source
+        self.outage: str | None = None
         self._read = read
         self._keys: dict[str, Key] = {}
         self._lock = threading.Lock()
         self._reloaded_at = -inf
-        self._outage_log = OutageLog(logger)
 
     def load(self) -> Mapping[str, Key]:
         """Return the keys by id, starting with the one that encrypts. Raises ConfigurationError."""
@@ -73,6 +91,7 @@ class KeyCache:
             return False
 
         self._reloaded_at = now
+        self.outage = self.outage or f"the encryption keys are still being loaded from {self.source}"
         return True
 
     def reload(self) -> None:
@@ -80,18 +99,20 @@ class KeyCache:
         try:
             keys = self._read_keys()
         except ConfigurationError as error:
-            self._outage_log.warning("%s; keeping the keys that were read before", str(error))
+            self.outage = str(error)
         else:
             self._keys = {**self._keys, **keys, **self._keys}
+            self.outage = None
 
     def _read_keys(self) -> dict[str, Key]:
         try:
             return _validate(self._read())
         except _InvalidKeys as error:
             reason = str(error)
+            kind = KeysUnavailable if isinstance(error, _FunctionFailed) else ConfigurationError
 
         # Outside the except block, because error trackers would send the local variables of the original error
-        raise ConfigurationError(f"cannot load the encryption keys from {self.source}: {reason}")
+        raise kind(f"cannot load the encryption keys from {self.source}: {reason}")
 
 
 def entries_of(keys: Mapping[str, bytes | str] | Callable[[], Mapping[str, bytes | str]]) -> Entries:
@@ -99,7 +120,7 @@ def entries_of(keys: Mapping[str, bytes | str] | Callable[[], Mapping[str, bytes
     try:
         mapping = keys() if callable(keys) else keys
     except Exception as error:  # raised by the user's function; its text may quote a key
-        raise _InvalidKeys(f"it raised {type(error).__qualname__}") from error
+        raise _FunctionFailed(f"it raised {type(error).__qualname__}") from error
 
     if not isinstance(mapping, Mapping):
         raise _InvalidKeys(f"it must return a dict of keys by id, not {type(mapping).__name__}")

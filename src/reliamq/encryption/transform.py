@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
+import logging
 from dataclasses import replace
+from datetime import timedelta
 from typing import Literal
 
 import anyio.to_thread
 
 from reliamq.encryption.envelope import Content, open_envelope, seal_envelope
-from reliamq.encryption.keys import KEY_ID, KeyCache
-from reliamq.spi import InvalidMessage, Message, Undecodable
+from reliamq.encryption.keys import KEY_ID, KeyCache, KeysUnavailable
+from reliamq.runtime.backoff import RetryDelay
+from reliamq.runtime.outage_log import OutageLog
+from reliamq.spi import EffectBusy, InvalidMessage, Message, Undecodable
 from reliamq.topics.codecs import ENCRYPTED_TYPE, WRAPPED_TYPES, UnknownKey
 from reliamq.topics.tenant import TENANT_HEADER, id_of_tenant
 
 __all__ = ["Encryption", "Plaintext"]
 
+logger = logging.getLogger("reliamq")
+OUTAGE_PAUSE = timedelta(seconds=2)
 Plaintext = Literal["reject", "accept", "publish"]
 BEFORE_KEY_ID = f"{ENCRYPTED_TYPE}; key="
 """The key id is in the content type and not in a header, because handlers may copy headers to new messages."""
@@ -34,9 +40,24 @@ class Encryption:
         self._keys = keys
         self._plaintext = plaintext
 
-    def load_keys(self) -> None:
+    async def load_keys(self, max_wait: float, stop: anyio.Event) -> None:
         """See `Decrypting.load_keys`."""
-        self._keys.load()
+        deadline = anyio.current_time() + max_wait
+        delay = RetryDelay(first=0.2, ceiling=5.0)
+        log = OutageLog(logger)
+
+        while True:
+            try:
+                self._keys.load()
+            except KeysUnavailable as error:
+                if anyio.current_time() >= deadline or stop.is_set():
+                    raise
+                log.warning("%s; trying again", str(error))
+            else:
+                return
+
+            with anyio.move_on_after(delay.longer()):
+                await stop.wait()
 
     def wrap(self, message: Message) -> Message:
         """Encrypt a message with the first key. Raises ConfigurationError if the keys cannot be loaded."""
@@ -62,11 +83,16 @@ class Encryption:
         try:
             return self.decrypt(message)
         except UnknownKey:
-            if not self._keys.claim_reload():
-                raise
+            if self._keys.claim_reload():
+                await anyio.to_thread.run_sync(self._keys.reload, abandon_on_cancel=True)
 
-        await anyio.to_thread.run_sync(self._keys.reload, abandon_on_cancel=True)
-        return self.decrypt(message)
+        outage = self._keys.outage  # read first, because a reload in another thread may finish at any time
+        try:
+            return self.decrypt(message)
+        except UnknownKey as error:
+            if outage is None:
+                raise
+            raise EffectBusy(OUTAGE_PAUSE, f"key '{error.key_id}' cannot be looked up: {outage}") from error
 
     def decrypt(self, message: Message) -> Message:
         """See `Decrypting.decrypt`."""

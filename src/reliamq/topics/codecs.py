@@ -16,6 +16,8 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Protocol, TypeAlias, runtime_checkable
 
+import anyio
+
 from reliamq.spi import Message, Undecodable
 
 __all__ = [
@@ -183,8 +185,12 @@ class Offloading(Protocol):
 class Decrypting(Protocol):
     """A `Transform` that needs a key, but no network."""
 
-    def load_keys(self) -> None:
+    async def load_keys(self, max_wait: float, stop: anyio.Event) -> None:
         """Read the keys, when a worker starts. Relays never call this.
+
+        Args:
+            max_wait: The seconds after which a function that fails to supply the keys is no longer retried.
+            stop: Ends the retries early.
 
         Raises:
             ConfigurationError: The keys are missing or invalid.

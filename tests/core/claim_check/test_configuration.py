@@ -113,8 +113,9 @@ async def test_denied_access_is_an_error_that_does_not_quote_the_response(tmp_pa
 
 
 @pytest.mark.full
-async def test_an_application_starts_during_an_outage_and_checks_once_for_all_topics(tmp_path, stub, caplog):
-    stub.error = (503, "")
+@pytest.mark.parametrize("status", [429, 503])
+async def test_an_application_starts_during_an_outage_and_checks_once_for_all_topics(tmp_path, stub, caplog, status):
+    stub.error = (status, "")
     billing = Billing(tmp_path, stub.settings)
     billing.app.topic("scans", Invoice, groups=["scans"], claim_check=ClaimCheck())
 

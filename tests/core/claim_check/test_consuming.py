@@ -102,8 +102,12 @@ async def test_a_body_over_the_maximum_is_not_downloaded(tmp_path, stub):
 
 @pytest.mark.parametrize(
     "error",
-    [(404, "<Code>NoSuchBucket</Code>"), *soak((403, "<Code>ExpiredToken</Code>"), (503, "<Code>SlowDown</Code>"))],
-    ids=["no bucket", "denied", "overloaded"],
+    [
+        (404, "<Code>NoSuchBucket</Code>"),
+        pytest.param((429, ""), marks=pytest.mark.full),
+        *soak((403, "<Code>ExpiredToken</Code>"), (503, "<Code>SlowDown</Code>")),
+    ],
+    ids=["no bucket", "throttled", "denied", "overloaded"],
 )
 async def test_a_failing_store_makes_the_key_wait_without_an_attempt(tmp_path, stub, caplog, error):
     billing = Billing(tmp_path, stub.settings)

@@ -197,7 +197,7 @@ async def test_a_message_with_an_unknown_key_waits_in_order_until_the_file_has_t
         file.write_text("half written")
         await stage.advance(seconds=10)
         assert service.handled == []
-        assert caplog.text.count("does not know encryption key 'b'") == 1
+        assert caplog.text.count("key 'b' cannot be looked up") == 1
 
         file.write_text(f"b:{new}\na:{old}")
         await stage.advance()
