@@ -188,6 +188,68 @@ def test_reloads_neither_lose_nor_duplicate_a_message_and_cost_no_attempt(folder
     assert dev.lines("retried") == []
 
 
+@pytest.mark.full
+@pytest.mark.parametrize("polling", ["false", "true"])
+def test_a_linked_package_is_watched_even_if_its_import_fails(
+    folder: Path, tmp_path_factory: pytest.TempPathFactory, polling: str
+) -> None:
+    rates = tmp_path_factory.mktemp("pricing") / "rates.py"
+    rates.write_text("print('rate', 1")
+    (folder / "pricing").symlink_to(rates.parent)
+    replace_in(folder / "shop.py", "import anyio\n", "import anyio, pricing.rates\n")
+
+    with dev_in(folder, "--no-ui", WATCHFILES_FORCE_POLLING=polling) as dev:
+        dev.wait_for(WAITING)
+        replace_in(rates, "1", "1)")
+        dev.wait_for(READY)
+        replace_in(rates, "1", "2")
+        dev.wait_for("rate 2")
+
+    assert re.findall(r"reliamq: (.*) changed", dev.output) == ["pricing/rates.py"] * 2
+
+
+@pytest.mark.full
+def test_imported_and_linked_files_elsewhere_are_watched_unless_they_are_generated(
+    folder: Path, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    rates, generated, env_file = (
+        tmp_path_factory.mktemp("elsewhere") / name for name in ("rates.py", "stubs.py", "env")
+    )
+    rates.write_text("print('rate', 1)")
+    env_file.write_text("RELIAMQ_SOURCE=old")
+    (folder / ".env").symlink_to(env_file)
+    (folder / "shop.py").write_text(
+        f"{SHOP}import sys\n"
+        f"sys.path += {[str(rates.parent), str(generated.parent)]}\n"
+        f"Path({str(generated)!r}).write_text('pass')\n"
+        "import rates, stubs\n"
+    )
+
+    with dev_in(folder, "--no-ui") as dev:
+        dev.wait_for(READY)
+        replace_in(rates, "1", "2")
+        dev.wait_for(READY, 2)
+        replace_in(env_file, "old", "new")
+        dev.wait_for(READY, 3)
+
+    assert "rate 2" in dev.output
+    assert [Path(name).name for name in re.findall(r"reliamq: (.*) changed", dev.output)] == ["rates.py", ".env"]
+
+
+@pytest.mark.full
+def test_a_linked_package_that_a_handler_imports_is_watched(
+    folder: Path, tmp_path_factory: pytest.TempPathFactory, run: Run
+) -> None:
+    rates = tmp_path_factory.mktemp("pricing") / "rates.py"
+    rates.touch()
+    (folder / "pricing").symlink_to(rates.parent)
+    replace_in(folder / "shop.py", "    row = ", "    import pricing.rates\n    row = ")
+    publish(run, {"number": 1})
+
+    with dev_in(folder, "--no-ui") as dev:
+        wait_until(lambda: rates.touch() or "pricing/rates.py changed" in dev.output)
+
+
 @pytest.mark.soak
 @pytest.mark.parametrize("polling", ["false", "true"])
 def test_only_source_and_settings_files_cause_a_reload(folder: Path, polling: str) -> None:

@@ -1,16 +1,17 @@
 """The socket between the reloader and the application process.
 
 The reloader sends the dashboard's password, which other users could read on a command line. The application process
-answers with `Loaded`. After that, it reads only to notice that the reloader has died.
+sends reports, one per line. After the password, it reads only to notice that the reloader has died.
 """
 
 from __future__ import annotations
 
 import json
 import socket
+from contextlib import suppress
 from dataclasses import asdict, dataclass
 
-__all__ = ["EXIT_REFUSED", "Loaded", "receive_loaded", "receive_password", "send_loaded", "send_password"]
+__all__ = ["EXIT_REFUSED", "Imported", "Loaded", "ReportReader", "receive_password", "send_password", "send_report"]
 
 EXIT_REFUSED = 78  # EX_CONFIG in sysexits.h
 """The exit code of an application process whose target or broker cannot be used with this command."""
@@ -30,6 +31,17 @@ class Loaded:
     uses_password: bool
 
 
+@dataclass(frozen=True, slots=True)
+class Imported:
+    """Reports the user's source files that were imported since the previous report.
+
+    Attributes:
+        files: The modification time of each file in nanoseconds, by absolute path.
+    """
+
+    files: dict[str, int]
+
+
 def send_password(channel: socket.socket, password: str) -> None:
     channel.sendall(password.encode())
 
@@ -39,14 +51,23 @@ def receive_password(channel: socket.socket) -> str:
     return channel.recv(MAX_BYTES).decode()
 
 
-def send_loaded(channel: socket.socket, loaded: Loaded) -> None:
-    channel.sendall(json.dumps(asdict(loaded)).encode())
+def send_report(channel: socket.socket, report: Loaded | Imported) -> None:
+    with suppress(ConnectionError):  # the reloader has died, which stops this process
+        channel.sendall(json.dumps(asdict(report)).encode() + b"\n")
 
 
-def receive_loaded(channel: socket.socket) -> Loaded | None:
-    """Return the report without waiting, or None if there is none."""
-    try:
-        data = channel.recv(MAX_BYTES, socket.MSG_DONTWAIT)
-    except (BlockingIOError, ConnectionResetError):  # reset: the process ended before it read the password
-        return None
-    return Loaded(**json.loads(data)) if data else None
+class ReportReader:
+    """Receives the reports of one application process."""
+
+    def __init__(self, channel: socket.socket) -> None:
+        self._channel = channel
+        self._buffer = b""
+
+    def read(self) -> list[Loaded | Imported]:
+        """Return the new reports, without waiting."""
+        with suppress(BlockingIOError, ConnectionResetError):  # reset: the process ended before it read the password
+            while data := self._channel.recv(MAX_BYTES, socket.MSG_DONTWAIT):
+                self._buffer += data
+
+        *lines, self._buffer = self._buffer.split(b"\n")
+        return [Imported(**fields) if "files" in fields else Loaded(**fields) for fields in map(json.loads, lines)]

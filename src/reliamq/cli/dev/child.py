@@ -6,8 +6,9 @@ import socket
 import subprocess
 import time
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 
-from reliamq.cli.dev.channel import Loaded, receive_loaded, send_password
+from reliamq.cli.dev.channel import Loaded, ReportReader, send_password
 from reliamq.cli.supervisor import ESCALATION
 from reliamq.cli.terminal import print_notice
 
@@ -37,11 +38,14 @@ class Child:
     ) -> None:
         self.loaded: Loaded | None = None
         self.started_at = time.monotonic()
+        self._started_at_ns = time.time_ns()
+        self._imported: dict[Path, int] = {}
         self._signals_sent = 0
         self._stopping_since = 0.0
         self._has_reported_slow_stop = False
 
         self._channel, other_end = socket.socketpair()
+        self._reports = ReportReader(self._channel)
         with other_end:
             send_password(self._channel, password)
             descriptors = {"--channel": other_end.fileno()}
@@ -64,13 +68,23 @@ class Child:
     def poll(self) -> int | None:
         """Return the exit code, or None while the process runs. Kill the process if it takes too long to stop."""
         code = self._process.poll()
-        self.loaded = self.loaded or receive_loaded(self._channel)
+        for report in self._reports.read():
+            if isinstance(report, Loaded):
+                self.loaded = report
+            else:
+                self._add_imported(report.files)
 
         if code is not None:
             self._channel.close()
         elif 0 < self._signals_sent < len(ESCALATION):
             self._check_stop_duration()
         return code
+
+    def take_imported(self) -> dict[Path, int]:
+        """Return the imported files that `poll` has received since the last call, with their modification times."""
+        imported = self._imported
+        self._imported = {}
+        return imported
 
     def stop(self, level: int = 1) -> None:
         """Send the next signal unless `level` is reached: 1 lets handlers finish, 2 cancels them, and 3 kills."""
@@ -81,6 +95,12 @@ class Child:
             self._stopping_since = time.monotonic()
         self._process.send_signal(ESCALATION[self._signals_sent])
         self._signals_sent += 1
+
+    def _add_imported(self, files: Mapping[str, int]) -> None:
+        for name, modified_at in files.items():
+            # Watching a module that the application generates while it loads would cause endless reloads
+            if self.loaded is not None or not self._started_at_ns <= modified_at <= time.time_ns():
+                self._imported[Path(name)] = modified_at
 
     def _check_stop_duration(self) -> None:
         seconds = time.monotonic() - self._stopping_since

@@ -22,7 +22,8 @@ from reliamq.app.application import databases_of
 from reliamq.brokers import brokers_of
 from reliamq.cli.application import load_app, log_to_stderr
 from reliamq.cli.arguments import LogLevelOption
-from reliamq.cli.dev.channel import EXIT_REFUSED, Loaded, receive_password, send_loaded
+from reliamq.cli.dev.channel import EXIT_REFUSED, Loaded, receive_password, send_report
+from reliamq.cli.dev.imports import ImportReporter
 from reliamq.cli.dev.message_log import MessageLog
 from reliamq.cli.errors import describe_transient_error
 from reliamq.cli.runner import run_async, serve
@@ -57,7 +58,10 @@ def main(
     orphan_guard = _OrphanGuard(reloader)
     orphan_guard.start()
 
-    app = _load(target)
+    imports = ImportReporter(reloader)
+    with imports.reporting():
+        app = _load(target)
+
     log_to_stderr(target, log_level, None)
     for handler in logging.getLogger().handlers:
         if type(handler) is logging.StreamHandler:  # the terminal; log files stay complete
@@ -74,8 +78,8 @@ def main(
         uses_password = dashboard.uses_password
 
     orphan_guard.stop_seconds += app.settings.worker.stop_deadline.total_seconds()
-    with suppress(BrokenPipeError):  # the guard stops this process
-        send_loaded(reloader, Loaded(orphan_guard.stop_seconds, uses_password))
+    send_report(reloader, Loaded(orphan_guard.stop_seconds, uses_password))
+    imports.start()
 
     code = _run(app, serving)
     exit_despite_threads(code)

@@ -22,7 +22,8 @@ from dotenv import dotenv_values
 from reliamq.cli.dev.channel import EXIT_REFUSED
 from reliamq.cli.dev.child import Child
 from reliamq.cli.dev.port import answer_unavailable
-from reliamq.cli.dev.watcher import Watcher, source_roots
+from reliamq.cli.dev.sources import source_roots
+from reliamq.cli.dev.watcher import Watcher
 from reliamq.cli.runner import RESTART_BACKOFF, STABLE_SECONDS
 from reliamq.cli.terminal import EXIT_ERROR, print_notice
 from reliamq.runtime.backoff import RetryDelay
@@ -67,7 +68,7 @@ class Reloader:
 
             while self._child is not None or not (self._signals_received or self._is_refused):
                 if self._child is not None:
-                    self._check(self._child)
+                    self._check(self._child, watcher)
                 elif time.monotonic() >= self._start_at:
                     self._start()
                 elif self._listener is not None:
@@ -110,14 +111,15 @@ class Reloader:
         if self._child is not None:
             self._child.stop()
 
-    def _check(self, child: Child) -> None:
-        """Forward signals to the process, and handle its report and its exit."""
+    def _check(self, child: Child, watcher: Watcher) -> None:
+        """Forward signals to the process, and handle its reports and its exit."""
         if self._signals_received and not self._has_reported_stop:
             print_notice("stopping; press Ctrl-C again to cancel running handlers")
             self._has_reported_stop = True
 
         child.stop(self._signals_received)
         code = child.poll()
+        watcher.add_imported(child.take_imported())
 
         if child.loaded is not None:
             self._has_loaded = True

@@ -7,24 +7,18 @@ directories can exhaust the operating system's watches, and are slow to poll in 
 from __future__ import annotations
 
 import os
-import sys
-import sysconfig
 import time
-from collections.abc import Generator, Sequence
+from collections.abc import Collection, Generator, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
 import watchfiles
 
-import reliamq
+from reliamq.cli.dev.sources import is_ignored, is_source
 from reliamq.cli.terminal import print_notice
-from reliamq.settings.errors import ENV_FILE, SETTINGS_FILE
 
-__all__ = ["Watcher", "source_roots"]
+__all__ = ["Watcher"]
 
-SETTINGS_FILES = (SETTINGS_FILE.name, ENV_FILE, "pyproject.toml")
-IGNORED_DIRECTORIES = ("__pycache__", "node_modules", "site-packages", "dist-packages")
-ENVIRONMENT_MARKERS = ("pyvenv.cfg", "conda-meta")
 POLL_MILLISECONDS = 100
 DEBOUNCE_MILLISECONDS = 300
 COMPARE_SECONDS = 1.5
@@ -34,22 +28,8 @@ Events = Generator[set[tuple[watchfiles.Change, str]], None, None]
 Version = tuple[int, int, int]  # modification time, status change time, size
 
 
-def source_roots() -> list[Path]:
-    """Return the working directory, and the other directories on `sys.path` that hold the user's own code."""
-    paths = sysconfig.get_paths()
-    installed = [Path(paths[name]).resolve() for name in ("stdlib", "platstdlib", "purelib", "platlib", "scripts")]
-    own_root = Path(reliamq.__file__).resolve().parent.parent
-
-    roots = [Path.cwd()]
-    for path in (Path(entry).resolve() for entry in sys.path):
-        is_installed = path == own_root or any(map(path.is_relative_to, installed))
-        if path.is_dir() and not is_installed and not _is_ignored(path) and path not in roots:
-            roots.append(path)
-    return roots
-
-
 class Watcher:
-    """Watches the files below `roots`, from its creation until `close`."""
+    """Watches the files below `roots` and next to imported files, from its creation until `close`."""
 
     def __init__(self, roots: Sequence[Path]) -> None:
         self._roots = roots
@@ -57,17 +37,37 @@ class Watcher:
         self._force_polling: bool | None = None
         self._directories: set[Path] = set()
         self._files: dict[Path, Version] = {}
+        self._import_directories: set[Path] = set()
+        self._link_targets: set[Path] = set()
+        self._changed: set[Path] = set()  # found by `add_imported`, for the next `poll`
         self._compare_until = 0.0
         self._refresh()
 
+    def add_imported(self, files: Mapping[Path, int]) -> None:
+        """Also watch the directories of these files. A file with another modification time has changed already."""
+        unwatched = files.keys() - self._files.keys()
+        if not unwatched:
+            return
+
+        before = self._files
+        self._import_directories.update(file.parent for file in unwatched)
+        self._refresh()
+
+        self._changed.update(file for file in before if before[file] != self._files.get(file))
+        self._changed.update(file for file in unwatched & self._files.keys() if files[file] != self._files[file][0])
+
     def poll(self) -> set[Path]:
         """Wait for about a tenth of a second, and return the files that were changed, created or deleted."""
+        if changed := self._changed:
+            self._changed = set()
+            return changed
+
         if self._events is None:  # every directory was deleted
             time.sleep(POLL_MILLISECONDS / 1000)
             return set()
 
         paths = {Path(path) for _, path in next(self._events)}
-        if any(_is_source(path.name) or path in self._directories or os.path.isdir(path) for path in paths):
+        if any(map(self._is_relevant, paths)):
             self._compare_until = time.monotonic() + COMPARE_SECONDS
         elif time.monotonic() > self._compare_until:
             return set()
@@ -84,6 +84,9 @@ class Watcher:
             self._events.close()
             self._events = None
 
+    def _is_relevant(self, path: Path) -> bool:
+        return is_source(path.name) or path in self._link_targets or path in self._directories or os.path.isdir(path)
+
     def _refresh(self, *, restart: bool = False) -> None:
         """Record the version of each file, after every directory is being watched.
 
@@ -91,7 +94,10 @@ class Watcher:
             restart: Renew the watches in any case. A directory that was replaced has the same name, but no watch.
         """
         while True:
-            directories, self._files = _scan(self._roots)
+            directories, self._files = _scan(self._roots, self._import_directories)
+            # An edit of a linked file causes an event only in the directory of the target
+            self._link_targets = {Path(os.path.realpath(file)) for file in self._files if os.path.islink(file)}
+            directories.update(target.parent for target in self._link_targets)
             if directories == self._directories and not restart:
                 return
 
@@ -129,30 +135,24 @@ class Watcher:
         return True
 
 
-def _scan(roots: Sequence[Path]) -> tuple[set[Path], dict[Path, Version]]:
+def _scan(roots: Sequence[Path], others: Collection[Path]) -> tuple[set[Path], dict[Path, Version]]:
     """Return the directories to watch, and the version of each source file in them."""
     directories: set[Path] = set()
     files: dict[Path, Version] = {}
 
-    for root in roots:
-        for parent, children, names in os.walk(root):
-            directory = Path(parent)
-            directories.add(directory)
-            children[:] = [name for name in children if not _is_ignored(directory / name)]
-
-            for name in filter(_is_source, names):
-                with suppress(OSError):  # just deleted, or a broken link
-                    status = (directory / name).stat()
-                    files[directory / name] = (status.st_mtime_ns, status.st_ctime_ns, status.st_size)
+    for directory, names in _list_directories(roots, others):
+        directories.add(directory)
+        for name in filter(is_source, names):
+            with suppress(OSError):  # just deleted, or a broken link
+                status = (directory / name).stat()
+                files[directory / name] = (status.st_mtime_ns, status.st_ctime_ns, status.st_size)
 
     return directories, files
 
 
-def _is_source(name: str) -> bool:
-    return name in SETTINGS_FILES or (name.endswith(".py") and not name.startswith("."))
-
-
-def _is_ignored(directory: Path) -> bool:
-    if directory.name.startswith(".") or directory.name in IGNORED_DIRECTORIES:
-        return True
-    return any(os.path.exists(directory / marker) for marker in ENVIRONMENT_MARKERS)
+def _list_directories(roots: Sequence[Path], others: Collection[Path]) -> Iterator[tuple[Path, list[str]]]:
+    """Yield each existing directory with its file names. Only `roots` are listed recursively."""
+    for top in (*roots, *others):
+        for parent, children, names in os.walk(top):
+            children[:] = [name for name in children if top in roots and not is_ignored(Path(parent, name))]
+            yield Path(parent), names
