@@ -19,7 +19,14 @@ from reliamq_rabbitmq.consuming.ledger import Ledger, LedgerWriteError
 from reliamq_rabbitmq.consuming.window import ShareWindow
 from reliamq_rabbitmq.wire.attempts import decode_attempt_headers
 from reliamq_rabbitmq.wire.channel import Channel, ConnectionLost, Received
-from reliamq_rabbitmq.wire.connection import CLIENT_ERRORS, await_reply, close_channel, new_channel, temporary_channel
+from reliamq_rabbitmq.wire.connection import (
+    CLIENT_ERRORS,
+    await_reply,
+    close_channel,
+    describe_error,
+    new_channel,
+    temporary_channel,
+)
 from reliamq_rabbitmq.wire.external import decode_external
 from reliamq_rabbitmq.wire.journal import Journal, open_journal
 from reliamq_rabbitmq.wire.records import decode_message, display_headers, fingerprint
@@ -31,6 +38,8 @@ RELEASE_GRACE_SECONDS = 2.0
 """How long a rebalance waits for deliveries whose handlers have not started."""
 BLOCKED_CHECK_SECONDS = 2.0
 """How often a consumer that cannot finish reading or writing the ledger checks whether its connection is blocked."""
+FLUSH_SECONDS = 5.0
+"""How long closing a channel waits for the queue to apply its acknowledgements."""
 QUEUE_CHECK_SECONDS = 10.0
 """How often the consumer checks that the share's queues exist."""
 
@@ -235,6 +244,7 @@ class Share:
                 await channel.ack(tags, up_to=up_to)
 
             window.renew()
+            await self._flush_acknowledgements(channel)
             await close_channel(channel)
             # The queue has no other consumer, so the broker redelivers everything to this one, in order
             await self._consume()
@@ -248,6 +258,9 @@ class Share:
         with suppress(LedgerWriteError):  # the next owner then treats more messages as possible poison messages
             await self.write()
             await self._ledger.close(window.unsettled_attempts(), clean=not window.expects_redeliveries)
+
+        if self._channel is not None:
+            await self._flush_acknowledgements(self._channel)
 
     async def _wait_for_handlers(self, journal: Journal, window: ShareWindow) -> None:
         """Wait until each running handler finishes or its lease expires, and up to 2 seconds for other deliveries."""
@@ -358,6 +371,22 @@ class Share:
             await channel.ack(tags, up_to=up_to)
             settings = self._context.settings
             await await_reply(channel.flush(settings.prefetch), settings.request_timeout_seconds)
+
+    async def _flush_acknowledgements(self, channel: Channel) -> None:
+        """Keep the broker from discarding acknowledgements when the channel closes."""
+        context = self._context
+        queue = context.queue(self.number)
+        if context.foreign is not None and context.foreign.queue == queue:
+            return  # it may lack a single active consumer, and then a second consumer would reorder its messages
+
+        channel.ignore_deliveries()
+        try:
+            await await_reply(
+                channel.flush_to_queue(queue), min(context.settings.request_timeout_seconds, FLUSH_SECONDS)
+            )
+        except CLIENT_ERRORS as error:
+            text = "%s has not confirmed the last acknowledgements, so handled messages may be redelivered: %s"
+            logger.warning(text, self, describe_error(error))
 
 
 def _clock_offset() -> float:

@@ -420,6 +420,20 @@ class Channel(ClientChannel):
         """Wait until the broker has read everything sent on this channel. Pass the same `prefetch` as to `consume`."""
         await self.basic_qos(prefetch_count=prefetch)  # a no-op, and the broker handles a channel's frames in order
 
+    async def flush_to_queue(self, queue: str) -> None:
+        """Wait until closing the channel can no longer discard the acknowledgements sent so far.
+
+        Args:
+            queue: The queue that was passed to `consume`. It must have a single active consumer.
+        """
+        # The broker's channel buffers acknowledgements while 32 of its commands to a quorum queue are pending, and
+        # drops the buffer when it closes. Adding a standby consumer waits for the pending commands, and by the time it
+        # is removed, the channel has been told so. Unlike a published marker, this works during a resource alarm.
+        # Cancelling the active consumer instead would let its successor overtake the unacknowledged messages.
+        tag = f"{self._consumer_tag(0)}-standby"
+        await self.rpc(commands.Basic.Consume(queue=queue, consumer_tag=tag))
+        await self.rpc(commands.Basic.Cancel(consumer_tag=tag))
+
     # --- closing ---------------------------------------------------------------------------------------------------
 
     async def finish(self) -> None:
