@@ -12,14 +12,15 @@ import math
 import time
 from typing import Any
 
-from aiokafka.conn import AIOKafkaConnection, CloseReason, create_conn
+from aiokafka.conn import AIOKafkaConnection, CloseReason
 from aiokafka.errors import KafkaError
 
 from reliamq.runtime.tasks import keep_until_it_ends
 from reliamq_kafka.authentication.login import PAUSE_SECONDS, AuthenticationError, Login, Secret
+from reliamq_kafka.wire.private import transport_of
 from reliamq_kafka.wire.sasl import LoginRejected, authenticate
 
-__all__ = ["SaslConnection", "open_connection"]
+__all__ = ["Connection", "SaslConnection", "open_connection"]
 
 logger = logging.getLogger("reliamq.kafka")
 
@@ -41,7 +42,9 @@ async def open_connection(login: Login | None, host: str, port: int, **options: 
         OSError: The broker is unreachable.
     """
     if login is None:
-        return await create_conn(host, port, **options)
+        connection = Connection(host, port, **options)
+        await connection.connect()
+        return connection
 
     login.check_pause(f"{host}:{port}")
     secret = await login.secret()
@@ -50,7 +53,22 @@ async def open_connection(login: Login | None, host: str, port: int, **options: 
     return connection
 
 
-class SaslConnection(AIOKafkaConnection):  # type: ignore[misc]  # the client has no types
+class Connection(AIOKafkaConnection):  # type: ignore[misc]  # the client has no types
+    """A connection that closes its socket without waiting for the broker."""
+
+    def close(self, reason: CloseReason | None = None, exc: BaseException | None = None) -> Any:
+        """Close the connection, and return a future that is done when the socket is closed."""
+        transport = transport_of(self)
+        closed = super().close(reason, exc)
+
+        # asyncio would wait up to 30 s for the broker to confirm the TLS shutdown, and leak the socket if the event
+        # loop ends first. Outstanding requests have failed by now, so unsent data is of no use.
+        if transport is not None:
+            transport.abort()
+        return closed
+
+
+class SaslConnection(Connection):
     """A connection that renews its session when it is used. Requests are always written in the order of their calls.
 
     `options` are those of aiokafka's connection, with a security protocol that does not include SASL.

@@ -13,14 +13,13 @@ import socket
 import ssl
 
 from aiokafka import errors
-from aiokafka.conn import AIOKafkaConnection
 from aiokafka.errors import KafkaError
 from aiokafka.protocol.admin import SaslAuthenticateRequest_v0, SaslAuthenticateRequest_v1
 
 from reliamq.spi import BrokerUnavailable, ConfigurationError, NotPermitted
 from reliamq_kafka.authentication.login import AuthenticationError, Secret
 from reliamq_kafka.settings import KafkaSettings
-from reliamq_kafka.wire.connections import SaslConnection
+from reliamq_kafka.wire.connections import Connection, SaslConnection
 
 __all__ = ["UNREACHABLE", "unreachable"]
 
@@ -100,7 +99,7 @@ async def _failure(settings: KafkaSettings, server: str, secret: Secret | None) 
     host, _, port = server.rpartition(":")
     address = host.strip("[]"), int(port)
     if settings.login is None or secret is None:
-        connection = AIOKafkaConnection(*address, **options)
+        connection = Connection(*address, **options)
         connecting = connection.connect()
     else:
         connection = SaslConnection(settings.login, *address, **options)
@@ -115,7 +114,7 @@ async def _failure(settings: KafkaSettings, server: str, secret: Secret | None) 
 
     if failure is None or isinstance(failure, KafkaError):  # a socket was opened
         closing = connection.close()
-        if closing is not None:  # a broker that refused the login closes late, which would leak the socket
+        if closing is not None:
             await asyncio.wait({closing}, timeout=CLOSE_SECONDS)
     return failure
 

@@ -21,7 +21,7 @@ from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, TopicPartition
 from aiokafka.admin import AIOKafkaAdminClient
 from aiokafka.client import AIOKafkaClient, ConnectionGroup
 from aiokafka.cluster import ClusterMetadata
-from aiokafka.conn import ScramAuthenticator
+from aiokafka.conn import AIOKafkaConnection, ScramAuthenticator
 from aiokafka.consumer import fetcher, group_coordinator
 from aiokafka.consumer.group_coordinator import GroupCoordinator
 from aiokafka.errors import CommitFailedError, CorruptRecordException, UnknownTopicOrPartitionError
@@ -68,6 +68,7 @@ __all__ = [
     "send_request",
     "set_fetch_max_wait",
     "subscribe",
+    "transport_of",
     "use_random_epoch",
     "wrap_sequence_numbers",
 ]
@@ -80,6 +81,11 @@ logger = logging.getLogger("reliamq.kafka")
 def client_of(owner: AIOKafkaConsumer | AIOKafkaAdminClient) -> AIOKafkaClient:
     """Return the client that holds the connections of a consumer or an admin client."""
     return owner._client
+
+
+def transport_of(connection: AIOKafkaConnection) -> asyncio.WriteTransport | None:
+    """Return the transport of a connection, or None if it is not open."""
+    return None if connection._writer is None else connection._writer.transport
 
 
 async def send_request(admin: AIOKafkaAdminClient, request: Any, broker: int | None = None) -> Any:

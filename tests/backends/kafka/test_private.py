@@ -11,7 +11,7 @@ import pytest
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer
 from aiokafka.admin import AIOKafkaAdminClient
 from aiokafka.client import AIOKafkaClient
-from aiokafka.conn import ScramAuthenticator
+from aiokafka.conn import AIOKafkaConnection, ScramAuthenticator
 from aiokafka.consumer.fetcher import Fetcher, PartitionRecords
 from aiokafka.consumer.group_coordinator import GroupCoordinator
 from aiokafka.consumer.subscription_state import Assignment, SubscriptionState, TopicPartitionState
@@ -32,6 +32,7 @@ USED: dict[type, tuple[str, ...]] = {
         "_wait_on_metadata",
         "bootstrap",
     ),
+    AIOKafkaConnection: ("_writer",),
     ScramAuthenticator: ("step",),
     AIOKafkaAdminClient: ("_client", "_send_request"),
     AIOKafkaProducer: ("_closed", "_sender", "_txn_manager"),
