@@ -39,11 +39,6 @@ NO_GENERATION = -2
 """The generation of a consumer outside its group. Not -1, with which Kafka accepts any commit for an empty group."""
 MAX_COMMIT_PARTITIONS = 100
 """The maximum number of partitions in a commit, because Kafka refuses one over a megabyte (`message.max.bytes`)."""
-RECHECK_SECONDS = 1.0
-"""The delay before unexpected offsets are read again.
-
-A coordinator of Kafka 4 answers as of its high watermark, which can be behind the last commit just after a failover.
-"""
 
 
 class MembershipLost(Exception):
@@ -121,9 +116,6 @@ class OffsetCommitter:
                 windows = dict(self._windows)
                 expected = {number: set(self._expected[number]) for number in windows}
                 changed = await self._find_changed(expected)
-                if changed:
-                    await asyncio.sleep(RECHECK_SECONDS)
-                    changed = await self._find_changed(expected)
                 if windows != self._windows:
                     continue
 
@@ -137,7 +129,9 @@ class OffsetCommitter:
         """Return the partitions whose stored commit is none of the expected ones."""
         operation = f"reading the offsets of group {self._group}"
         async with bounded(self._settings, operation, self._settings.request_timeout_seconds):
-            stored = await self._admin.commits(self._group, self._topic, list(expected)) if expected else {}
+            stored = (
+                await self._admin.commits(self._group, self._topic, list(expected), stable=True) if expected else {}
+            )
         return sorted(number for number, commits in expected.items() if stored.get(number) not in commits)
 
     def _unverified_connection(self) -> object | None:

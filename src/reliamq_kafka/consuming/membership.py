@@ -348,7 +348,7 @@ class Membership(Presence):
         """Give each partition a window: its old one if it has had no other owner meanwhile, otherwise a new one."""
         self._restore_at = time.monotonic() + METADATA_RETRY_SECONDS
         generation = generation_of(consumer)
-        commits = await self._admin.commits(self._group, self._topic, list(unopened)) if unopened else {}
+        commits = await self._admin.commits(self._group, self._topic, list(unopened), stable=True) if unopened else {}
         # The stored commit is still this consumer's own, so these windows are up to date.
         retained = {number for number in unopened if self.commits.wrote(number, commits.get(number))}
         opened = await self._open_windows(set(unopened) - retained, commits)

@@ -169,7 +169,7 @@ class DelayConsumer(aiokafka.ConsumerRebalanceListener):  # type: ignore[misc]  
         assigned = self._assigned
         async with bounded(self._settings, f"restoring {self._name}"):
             online = await self._admin.online_partitions(self._name) & {part.partition for part in assigned}
-            commits = await self._admin.commits(self._name, self._name, list(online))
+            commits = await self._admin.commits(self._name, self._name, list(online), stable=True)
             logs = await self._admin.logs(self._name, online)
             starts = {log.partition: await self._start_in(log, *commits.get(log.partition, (0, ""))) for log in logs}
         if self._assigned is not assigned:  # another rebalance has begun

@@ -268,7 +268,9 @@ class KafkaStorage:
     async def _commit_initial_offsets(self, group: DeclaredGroup, partitions: Sequence[Partition]) -> None:
         """Commit the group's starting offset in each partition where it has no committed offset."""
         numbers = [part.number for part in partitions]
-        committed = await self._admin.committed(group.id, group.topic, numbers)
+        committed = await self._admin.commits(group.id, group.topic, numbers)
+        if len(committed) < len(numbers):  # only then is it worth waiting for the coordinator's replicas
+            committed = await self._admin.commits(group.id, group.topic, numbers, stable=True)
         missing = [number for number in numbers if number not in committed]
         if not missing:
             return

@@ -53,6 +53,7 @@ from reliamq_kafka.wire.inspection import (
     parse_members,
     parse_page,
 )
+from reliamq_kafka.wire.offsets import StableOffsetsRequest, parse_commits
 from reliamq_kafka.wire.private import client_of, close_with_connections, send_request
 
 __all__ = ["METADATA_DELAY_SECONDS", "Admin", "Broker", "Log", "Partition", "group_id", "open_admin"]
@@ -337,21 +338,20 @@ class Admin:
         return sorted(parse_members(members, topic), key=lambda member: member.name)
 
     @_with_retries
-    async def commits(self, group: str, topic: str, partitions: Sequence[int]) -> dict[int, tuple[int, str]]:
-        """Return a consumer group's committed offset and metadata for each partition that has a commit."""
-        coordinator = await self._client.find_coordinator(group)
-        # aiokafka's own method ignores the top-level error code, so an error would look like "no offsets".
-        response = await send_request(self._client, OffsetFetchRequest(group, [(topic, list(partitions))]), coordinator)
-        _check(response.error_code)
+    async def commits(
+        self, group: str, topic: str, partitions: Sequence[int], *, stable: bool = False
+    ) -> dict[int, tuple[int, str]]:
+        """Return a consumer group's committed offset and metadata for each partition that has a commit.
 
-        found = [offsets for name, offsets in response.topics if name == topic]
-        for _, _, _, code in chain.from_iterable(found):
-            _check(code)
-        return {
-            number: (offset, metadata or "")
-            for number, offset, metadata, _ in chain.from_iterable(found)
-            if offset >= 0
-        }
+        Just after a failover, the answer can lack the latest commits. With `stable` it cannot, but may have to wait for
+        the coordinator's replicas. A caller that resumes from the offsets or overwrites them needs that.
+        """
+        coordinator = await self._client.find_coordinator(group)
+        if stable:
+            request = StableOffsetsRequest(group, topic, partitions)
+        else:
+            request = OffsetFetchRequest(group, [(topic, list(partitions))])
+        return parse_commits(await send_request(self._client, request, coordinator))
 
     async def committed(self, group: str, topic: str, partitions: Sequence[int]) -> dict[int, int]:
         """Return a consumer group's committed offset for each partition that has a commit."""

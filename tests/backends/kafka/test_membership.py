@@ -14,6 +14,8 @@ from typing import Any
 import pytest
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, TopicPartition
 from aiokafka.admin import NewPartitions, NewTopic
+from aiokafka.conn import AIOKafkaConnection
+from aiokafka.protocol.commit import OffsetFetchRequest
 from aiokafka.structs import OffsetAndMetadata
 
 from reliamq.spi import (
@@ -118,31 +120,54 @@ async def test_a_leaderless_partition_blocks_no_other_and_resumes_with_its_leade
         assert await subscription.settle([Ack(delivery) for delivery in late]) == []
 
 
-@pytest.mark.full
-async def test_a_stale_first_response_of_a_new_coordinator_is_not_mistaken_for_a_restore(
-    kafka, settings, topic, monkeypatch, caplog
-):
-    read_commits = Admin.commits
+@pytest.fixture
+async def lagging_coordinator(settings: KafkaSettings, topic: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Act like a new coordinator whose high watermark does not advance: only stable reads see later commits."""
+    send = AIOKafkaConnection.send
     group = group_id(topic, "g")
+    responses = []
+
+    async def first_response(sending):
+        responses.append(await sending)
+        return responses[0]
+
+    def send_with_lag(connection, request, expect_response=True):
+        sending = send(connection, request, expect_response)
+        if request.API_KEY == OffsetFetchRequest.API_KEY:
+            fields = request.prepare(connection._versions).to_object()
+            if fields["consumer_group"] == group and not fields.get("require_stable"):
+                return first_response(sending)
+        return sending
+
+    monkeypatch.setattr(AIOKafkaConnection, "send", send_with_lag)
     async with open_admin(settings) as admin:
-        stale_responses = [await admin.commits(group, topic, range(PARTITIONS))]
+        await admin.commits(group, topic, range(PARTITIONS))
 
-    async def stale_at_first(admin, name, *arguments):
-        if name == group and stale_responses:
-            return stale_responses.pop()
-        return await read_commits(admin, name, *arguments)
 
+@pytest.mark.usefixtures("lagging_coordinator")
+async def test_a_lagging_coordinator_is_not_mistaken_for_a_restore(backend, settings, topic, caplog):
     await publish(settings, topic, 10)
-    async with KafkaBackend(kafka.url, kafka.options).subscription(topic, "g", lease=LEASE) as subscription:
+    async with backend.subscription(topic, "g", lease=LEASE) as subscription:
         *others, last = await receive(subscription, 10)
         await subscription.settle([Ack(delivery) for delivery in others])
 
-        monkeypatch.setattr(Admin, "commits", stale_at_first)
         private.coordinator_connection(subscription._membership.commits.consumer).close()
         await subscription.settle([Ack(last)])
 
-    assert not stale_responses
     assert "changed while disconnected" not in caplog.text
+
+
+@pytest.mark.usefixtures("lagging_coordinator")
+async def test_the_next_consumer_repeats_no_message_behind_a_lagging_coordinator(backend, settings, topic):
+    received = []
+    for _ in range(2):
+        await publish(settings, topic, 1)
+        async with backend.subscription(topic, "g", lease=LEASE) as subscription:
+            deliveries = await receive(subscription, 1)
+            await subscription.settle([Ack(delivery) for delivery in deliveries])
+        received += [delivery.message.id for delivery in deliveries]
+
+    assert len(received) == len(set(received)) == 2
 
 
 @pytest.mark.soak
