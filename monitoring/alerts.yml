@@ -35,6 +35,18 @@ groups:
             {{ $labels.messaging_destination_name }}
           description: The messages stay in the dead-letter queue, unprocessed, until they are replayed. See reliamq dead-letters list.
 
+      - alert: ReliamqDeadLettersUnknown
+        expr: >-
+          max by (messaging_destination_name, messaging_consumer_group_name) (reliamq_group_members)
+          unless max by (messaging_destination_name, messaging_consumer_group_name) (reliamq_dead_letters)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            The dead letters of group {{ $labels.messaging_consumer_group_name }} from
+            {{ $labels.messaging_destination_name }} cannot be counted
+          description: The broker has too many dead letters to count by group, or a permission is missing. See reliamq dead-letters list.
+
       - alert: ReliamqParkedRows
         expr: max(reliamq_outbox_parked) > 0
         labels: {severity: warning}

@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 
 from aiormq.exceptions import ChannelNotFoundEntity
 
+from reliamq.runtime.backoff import RetryDelay
 from reliamq.spi import GroupStatus, MemberStatus, TopicSpec
 from reliamq_rabbitmq.catalog import names
 from reliamq_rabbitmq.catalog.dead_letters import count_by_group
@@ -39,8 +40,8 @@ REPORT_TIMEOUT_SECONDS = 1.0
 MAX_DEAD_LETTERS_TO_SCAN = 1_000
 """All groups share one dead-letter queue, so counting by group means reading it. A longer queue is not read."""
 SCAN_TIMEOUT_SECONDS = 3.0
-SCAN_BACKOFF_SECONDS = 300.0
-"""How long to wait before reading the dead-letter queue again after a timeout."""
+RECOUNT_SECONDS = 60.0
+"""The queue is read this often even if its length is unchanged, because one dead letter may have replaced another."""
 LEADER_TIMEOUT_SECONDS = 0.25
 """RabbitMQ waits this long for a quorum queue's leader, and then reports no messages and no consumers."""
 
@@ -217,7 +218,7 @@ class RabbitmqStatus:
             "unfinished": has_delayed_retries or not group.is_exact,
             "oldest_seconds": group.unreported or not group.all_reported,
             "retrying": has_delayed_retries or group.unreported or not group.all_reported,
-            "dead_letters": dead.by_group is None,
+            "dead_letters": not dead.is_current,
             "members": not group.all_reported,
         }
         return GroupStatus(
@@ -226,7 +227,7 @@ class RabbitmqStatus:
             unfinished=sum(queue.ready for queue in group.queues) + sum(share.messages for share in shares),
             oldest_seconds=self._oldest_age(group),
             retrying=sum(share.retrying for share in shares),
-            dead_letters=dead.total if dead.by_group is None else dead.by_group[group.topic, group.name],
+            dead_letters=None if dead.by_group is None else dead.by_group[group.topic, group.name],
             members=tuple(MemberStatus(report.name, _shares_of(report)) for report in sorted(group.reports)),
             estimates=frozenset(name for name, is_estimate in inexact.items() if is_estimate),
         )
@@ -254,34 +255,53 @@ class _DeadLetterCount:
     """Counts the dead letters.
 
     Attributes:
-        total: The total for all groups.
-        by_group: The count for each (topic, group), or None if the queue was not read.
+        by_group: The count for each (topic, group), or None if it is unknown.
+        is_current: Whether the last update confirmed these counts.
     """
 
     def __init__(self, connection: Connection, settings: RabbitmqSettings) -> None:
         self._connection = connection
         self._settings = settings
-        self._next_scan_at = 0.0
-        self.total = 0
+        self._backoff = RetryDelay(first=5.0, ceiling=300.0)
+        self._retry_at = 0.0
+        self._confirmed_at = 0.0
+        self._counted_at = 0.0
+        self._total = 0
         self.by_group: Counter[tuple[str, str]] | None = None
+        self.is_current = False
 
     async def update(self, queue: QueueStats) -> None:
-        """Update the total, and recount by group if the queue is short and the counts are outdated or missing."""
-        if queue.consumers:  # another process is reading the queue, so the ready count is too low
+        """Recount by group if the counts are outdated or missing."""
+        now = time.monotonic()
+        if queue.consumers or queue.may_have_timed_out:  # the ready count is too low while another process reads
+            self.is_current = False
+            if now - self._confirmed_at >= RECOUNT_SECONDS:
+                self.by_group = None
             return
 
-        if queue.ready != self.total or self.by_group is None:
-            self.total = queue.ready
-            self.by_group = None if queue.ready else Counter()
-            if 0 < queue.ready <= MAX_DEAD_LETTERS_TO_SCAN and time.monotonic() >= self._next_scan_at:
-                await self._read()
+        if not self.is_current or queue.ready != self._total or now - self._counted_at >= RECOUNT_SECONDS:
+            self.by_group = await self._count(queue.ready)
+            self.is_current = self.by_group is not None
+            self._total = queue.ready
+            self._counted_at = now
+        self._confirmed_at = now
 
-    async def _read(self) -> None:
+    async def _count(self, total: int) -> Counter[tuple[str, str]] | None:
+        """Read the queue, or return None if it is too long or too slow."""
+        if not total:
+            return Counter()
+        if total > MAX_DEAD_LETTERS_TO_SCAN or time.monotonic() < self._retry_at:
+            return None
+
         try:
             async with asyncio.timeout(SCAN_TIMEOUT_SECONDS):
-                self.by_group = await count_by_group(self._connection, self._settings, self.total)
+                counts = await count_by_group(self._connection, self._settings, total)
         except TimeoutError:
-            self._next_scan_at = time.monotonic() + SCAN_BACKOFF_SECONDS
+            self._retry_at = time.monotonic() + self._backoff.longer()
+            return None
+
+        self._backoff.reset()
+        return counts
 
 
 def _shares_of(report: ConsumerReport) -> tuple[int, ...]:

@@ -110,7 +110,7 @@ class RedisStatus:
             unfinished=sum(share.unfinished for share in shares.values()),
             oldest_seconds=max((share.age for share in shares.values() if share.age is not None), default=None),
             retrying=sum(share.retrying for share in shares.values()),
-            dead_letters=dead_letters,
+            dead_letters=dead_letters if dead_letters or all_counted else None,  # a sample cannot show there are none
             members=tuple(
                 MemberStatus(name, tuple(number for number, share in shares.items() if share.member == name))
                 for name in await self._members(topic, group)

@@ -41,7 +41,7 @@ class GroupStatus:
             None if there is no message to measure, or if the age is unknown, in which case `estimates` names this
             field.
         retrying: How many of these messages are waiting for a retry that is not due yet.
-        dead_letters: The number of the group's dead letters, or None if the user may not count them.
+        dead_letters: The number of the group's dead letters, or None if it is unknown.
         members: The current consumers of the group.
         estimates: The names of the fields whose values are approximate.
     """

@@ -12,14 +12,16 @@ from functools import partial
 import anyio
 import pytest
 
-from reliamq.spi import Confirmation, DeadLetterRecord, Rejection
+from reliamq.spi import Confirmation, DeadLetterRecord, GroupSpec, Rejection, TopicSpec
 from reliamq_rabbitmq.catalog.dead_letters import open_dead_letters
 from reliamq_rabbitmq.catalog.names import DEAD_LETTERS
 from reliamq_rabbitmq.publisher import open_publisher
 from reliamq_rabbitmq.settings import RabbitmqSettings
+from reliamq_rabbitmq.status import open_status
 from reliamq_rabbitmq.wire.journal import Journal
 from tests.backends.rabbitmq.conftest import deadline, delete_queue, drain, message
 from tests.support.servers.rabbitmq import RabbitmqCluster
+from tests.support.tiers import full
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq")]
@@ -162,3 +164,36 @@ async def test_a_deleted_dead_letter_queue_is_declared_again(
             assert isinstance(outcome, kind)
         (found,) = await dead_letters.find(topic=topic)
         assert found.message.body == b"after"
+
+
+@pytest.mark.parametrize("limit", ["MAX_DEAD_LETTERS_TO_SCAN", *full("SCAN_TIMEOUT_SECONDS")])
+async def test_a_count_that_cannot_be_read_is_unknown_and_not_that_of_all_groups(
+    settings: RabbitmqSettings, topic: str, monkeypatch: pytest.MonkeyPatch, limit: str
+) -> None:
+    monkeypatch.setattr(f"reliamq_rabbitmq.status.{limit}", 0)
+    records = [record_of(topic, "own"), replace(record_of(topic, "other"), group="other")]
+    async with open_dead_letters(settings) as dead_letters, open_status(settings) as reader:
+        await dead_letters.add(records, deadline=deadline())
+
+        (status,) = await reader.read([TopicSpec(topic, (GroupSpec("g"),))])
+
+    assert status.dead_letters is None
+
+
+@pytest.mark.full
+async def test_a_count_follows_a_change_that_keeps_the_total(
+    settings: RabbitmqSettings, topic: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("reliamq_rabbitmq.status.RECOUNT_SECONDS", 0)
+    other = replace(record_of(topic, "other"), group="other")
+
+    async def has_count(count: int) -> bool:
+        (status,) = await reader.read([TopicSpec(topic, (GroupSpec("g"),))])
+        return status.dead_letters == count
+
+    async with open_dead_letters(settings) as dead_letters, open_status(settings) as reader:
+        await dead_letters.add([other], deadline=deadline())
+        await eventually(partial(has_count, 0))
+        await dead_letters.remove([other])
+        await dead_letters.add([record_of(topic, "own")], deadline=deadline())
+        await eventually(partial(has_count, 1))

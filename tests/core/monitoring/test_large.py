@@ -76,4 +76,7 @@ async def test_many_dead_letters_are_counted_or_estimated(broker: Broker) -> Non
         finally:
             await dead_letters.remove(dead)
 
-    assert status.dead_letters == pytest.approx(count, rel=0.1 if "dead_letters" in status.estimates else 0)
+    if broker.name == "rabbitmq":
+        assert status.dead_letters is None
+    else:
+        assert status.dead_letters == pytest.approx(count, rel=0.1 if "dead_letters" in status.estimates else 0)
