@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import json
 import logging
 import sqlite3
 from collections.abc import Sequence
-from functools import cached_property
 from typing import Any
 
 from reliamq.parts.chains import behind_rejected
@@ -14,8 +12,9 @@ from reliamq.parts.replays import ReplayedMessage
 from reliamq.spi import NOBODY_RECEIVES, Confirmation, Message, Outcome, Rejection, RejectionReason
 from reliamq_embedded.connection import publishing_limit
 from reliamq_embedded.database import Database
+from reliamq_embedded.duplicates import READ_GROUPS, DuplicateResolver, delete_finished_copies
 from reliamq_embedded.errors import StoreFailure
-from reliamq_embedded.rows import LEASED, MAX_MESSAGE_BYTES, REQUEUED, columns_of, insert_messages, number_in_topic
+from reliamq_embedded.rows import MAX_MESSAGE_BYTES, columns_of, insert_messages, number_in_topic
 from reliamq_embedded.storage import redeclare
 
 __all__ = ["EmbeddedPublisher"]
@@ -31,44 +30,6 @@ ALLOCATE = """
     WHERE name = :name AND EXISTS (SELECT 1 FROM group_ WHERE topic_id = topic.id)
     RETURNING id, last, max_message_bytes
 """
-
-READ_GROUPS = "SELECT g.name, g.id, g.cursor FROM group_ g JOIN topic t ON t.id = g.topic_id WHERE t.name = ?"
-
-READ_STORED = """
-    SELECT json_group_array(json_array(id, seq, only_group))
-    FROM message
-    WHERE topic_id = :topic AND id IN (SELECT value FROM json_each(:ids))
-"""
-
-# A leased delivery that already has a dead letter counts as finished, because its acknowledgement is about to follow
-IS_UNFINISHED = f"""
-    SELECT EXISTS (
-        SELECT 1
-        FROM (
-            SELECT state FROM delivery WHERE group_id = :group AND position = :seq
-            UNION ALL
-            SELECT state FROM delivery WHERE group_id = :group AND seq = :seq AND position <> seq
-        )
-        WHERE state <> {LEASED}
-            OR NOT EXISTS (SELECT 1 FROM dead_letter WHERE topic = :topic AND group_name = :name AND id = :id)
-    )
-"""
-
-DELETE_FINISHED = """
-    DELETE FROM message
-    WHERE topic_id = :topic
-        AND id IN (SELECT value FROM json_each(:ids))
-        AND NOT EXISTS (SELECT 1 FROM group_ g WHERE g.topic_id = :topic AND g.cursor < message.seq)
-        AND NOT EXISTS (
-            SELECT 1
-            FROM group_ g
-            JOIN delivery d ON d.group_id = g.id AND d.position = message.seq
-            WHERE g.topic_id = :topic
-        )
-        AND NOT EXISTS (SELECT 1 FROM delivery d WHERE d.seq = message.seq AND d.position <> d.seq)
-"""
-
-REDELIVER = "INSERT INTO delivery (group_id, position, seq, state, due_at) VALUES (?, ?, ?, ?, 0)"
 
 
 class EmbeddedPublisher:
@@ -175,7 +136,7 @@ def _append_to_topic(
 
     numbered = {seq: row for seq, row in enumerate(rows, first) if seq - first not in rejected}
     if ReplayedMessage in map(type, messages):
-        _delete_finished_copies(connection, topic_id, [messages[seq - first] for seq in numbered])
+        delete_finished_copies(connection, topic_id, [messages[seq - first] for seq in numbered])
 
     stored = insert_messages(connection, topic_id, numbered)
     if stored == len(messages):
@@ -184,16 +145,10 @@ def _append_to_topic(
         ]
 
     # Some messages were rejected, or are duplicates of stored ones (P4)
-    duplicates = _DuplicateResolver(connection, topic, topic_id, messages)
+    duplicates = DuplicateResolver(connection, topic, topic_id, messages)
     return [
         rejected.get(seq - first) or duplicates.confirm(message, seq) for seq, message in enumerate(messages, first)
     ]
-
-
-def _delete_finished_copies(connection: sqlite3.Connection, topic_id: int, messages: Sequence[Message]) -> None:
-    """Delete the acknowledged earlier copies of replayed messages, so that the replay is not deduplicated."""
-    ids = [message.id for message in messages if isinstance(message, ReplayedMessage)]
-    connection.execute(DELETE_FINISHED, {"topic": topic_id, "ids": json.dumps(ids)})
 
 
 def _validate(
@@ -217,45 +172,3 @@ def _validate(
 def _unroutable(message: Message, why: str) -> Rejection:
     detail = f"topic '{message.topic}' {why}, {NOBODY_RECEIVES}"
     return Rejection(message.id, RejectionReason.UNROUTABLE, detail)
-
-
-class _DuplicateResolver:
-    """Confirms the messages of a batch in which some ids were already stored."""
-
-    def __init__(self, connection: sqlite3.Connection, topic: str, topic_id: int, messages: Sequence[Message]) -> None:
-        self._connection = connection
-        self._topic = topic
-        self._topic_id = topic_id
-
-        ids = json.dumps([message.id for message in messages])
-        (found,) = connection.execute(READ_STORED, {"topic": topic_id, "ids": ids}).fetchone()
-        self._by_id = {message_id: (seq, only_group) for message_id, seq, only_group in json.loads(found)}
-
-    def confirm(self, message: Message, seq: int) -> Confirmation:
-        """Return the confirmation of a message for which this batch allocated `seq`.
-
-        A duplicate keeps its original sequence number. If it is a replayed dead letter, its group receives it again.
-        If it is an outbox replay, every group receives it again.
-        """
-        stored, stored_for = self._by_id[message.id]
-        if stored != seq and message.only_group is not None:
-            self._redeliver(message.id, stored, stored_for, message.only_group, seq)
-        elif stored != seq and isinstance(message, ReplayedMessage):
-            for group in self._groups:
-                self._redeliver(message.id, stored, stored_for, group, seq)
-        return Confirmation(message.id, str(number_in_topic(stored)), duplicate=stored != seq)
-
-    @cached_property
-    def _groups(self) -> dict[str, tuple[int, int]]:
-        return {name: (id_, cursor) for name, id_, cursor in self._connection.execute(READ_GROUPS, (self._topic,))}
-
-    def _redeliver(self, message_id: str, seq: int, stored_for: str | None, group: str, position: int) -> None:
-        """Redeliver a stored message at the position allocated to its duplicate, which keeps the batch's order."""
-        group_id, cursor = self._groups[group]
-        delivery = {"group": group_id, "seq": seq, "topic": self._topic, "name": group, "id": message_id}
-        (unfinished,) = self._connection.execute(IS_UNFINISHED, delivery).fetchone()
-
-        unread = seq > cursor and stored_for in (None, group)
-        if unfinished or unread:  # the group will receive it anyway
-            return
-        self._connection.execute(REDELIVER, (group_id, position, seq, REQUEUED))

@@ -10,6 +10,8 @@
 -- before the cursor that it has not acknowledged. So publishing costs the same for any number of groups, a new group
 -- costs nothing, and the backlog is the log itself: `delivery` holds only messages that are in flight or set aside.
 --
+-- `message.topic_id` only serves deduplication, and can be negative; see duplicates.py.
+--
 -- A chain is a group's delivery rows with the same key. `delivery.state` decides which rows can be delivered:
 --   0 WAITING   blocked by an earlier message of its chain
 --   1 READY     first in its chain, or without a key; can be delivered from `due_at` on

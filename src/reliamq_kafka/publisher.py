@@ -19,6 +19,7 @@ from operator import attrgetter
 from aiokafka.errors import KafkaError, TopicAuthorizationFailedError
 
 from reliamq.parts.chains import Chains, held_back, is_behind, too_large
+from reliamq.parts.identity import MessageIdentity, identity_of
 from reliamq.spi import NO_FOREIGN, NOBODY_RECEIVES, Foreign, Message, Outcome, Rejection, RejectionReason, redirected
 from reliamq_kafka.catalog.declarations import Declarations
 from reliamq_kafka.catalog.permissions import MissingAcl, not_permitted
@@ -32,7 +33,6 @@ from reliamq_kafka.wire.records import partition_of
 
 __all__ = ["KafkaPublisher", "open_publisher"]
 
-MessageIdentity = tuple[str, str]
 DESTINATION = attrgetter("topic", "only_group")
 MAX_IN_DOUBT = 10_000
 RESEND_WINDOW_SECONDS = 30.0
@@ -188,7 +188,7 @@ class KafkaPublisher:
 
     def _earlier_record(self, message: Message) -> PendingRecord | None:
         """Return a message's earlier record if it is still in flight, or recently got a final outcome."""
-        earlier = self._in_doubt.get(_identity(message))
+        earlier = self._in_doubt.get(identity_of(message))
         if earlier is None or _is_replay(message):  # a replay is always produced: an earlier one may have failed again
             return None
 
@@ -202,9 +202,9 @@ class KafkaPublisher:
             if _is_replay(message):
                 continue
             if record.outcome is None and record.sent_at:
-                self._in_doubt[_identity(message)] = record
+                self._in_doubt[identity_of(message)] = record
             else:
-                self._in_doubt.pop(_identity(message), None)
+                self._in_doubt.pop(identity_of(message), None)
 
         if len(self._in_doubt) > MAX_IN_DOUBT:  # most are resolved by now, and were never resent
             self._in_doubt = {identity: record for identity, record in self._in_doubt.items() if record.outcome is None}
@@ -217,10 +217,6 @@ class KafkaPublisher:
 def _awaiting_declaration(topic: str) -> Rejection:
     detail = f"topic '{topic}' has lost its declaration on the cluster; waiting until it is declared again"
     return Rejection("", RejectionReason.UNAVAILABLE, detail)
-
-
-def _identity(message: Message) -> MessageIdentity:
-    return message.topic, message.id
 
 
 def _is_replay(message: Message) -> bool:

@@ -21,7 +21,7 @@ from aiokafka.errors import (
 )
 
 from reliamq.spi import GroupStatus, TopicSpec
-from reliamq_kafka.catalog.dead_letters import KEY_FIELDS
+from reliamq_kafka.catalog.dead_letters import Identity, identity_of_row
 from reliamq_kafka.catalog.groups import GroupTable
 from reliamq_kafka.catalog.internal_topics import DEAD_LETTERS_TOPIC, DELAYS_TOPIC
 from reliamq_kafka.catalog.permissions import MissingAcl, not_permitted
@@ -114,7 +114,7 @@ class KafkaStatus:
             unfinished=delayed_count + lag,
             oldest_seconds=max((max(0.0, now - stamp) for stamp in times if stamp is not None), default=None),
             retrying=delayed_count + retrying,
-            dead_letters=None if dead is None else dead.numbers[topic, group],
+            dead_letters=None if dead is None else dead.numbers.get((topic, group), 0 if dead.is_exact else None),
             members=tuple(await self._admin.members(group_id(topic, group), topic)),
             estimates=frozenset(name for name, is_estimate in inexact.items() if is_estimate),
         )
@@ -176,7 +176,7 @@ class _DeadLetterCount:
         self._admin = admin
         self._position = 0
         self._counts = _Counts()
-        self._rows: dict[bytes, tuple[str, str, str]] = {}  # maps a row's key to its topic, group and message id
+        self._rows: dict[bytes, Identity] = {}  # by row key
 
     async def count(self) -> _Counts | None:
         """Return the number of dead letters of each group, or None if this user may not read them."""
@@ -201,15 +201,15 @@ class _DeadLetterCount:
             for record in records:
                 self._apply(record)
 
-        numbers = Counter((topic, group) for topic, group, _ in set(self._rows.values()))  # count each message once
+        numbers = Counter((topic, group) for topic, group, *_ in set(self._rows.values()))  # count each message once
         self._counts = _Counts(numbers, self._position >= log.end)
 
     def _apply(self, record: RecordSummary) -> None:
         key = record.key or b""
         self._rows.pop(key, None)
-        if record.has_value:
-            with suppress(ValueError):  # skip a record that reliamq did not write
-                self._rows[key] = KEY_FIELDS.validate_json(key)[:3]
+        if record.value is not None:
+            with suppress(KeyError, ValueError):  # skip a record that reliamq did not write
+                self._rows[key] = identity_of_row(key, record.value, record.headers)
 
 
 async def wait_for_topics(admin: Admin, topics: Sequence[str]) -> None:

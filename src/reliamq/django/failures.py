@@ -16,6 +16,7 @@ from reliamq.cli.errors import describe_error
 from reliamq.consuming.dead_letters import BeforeRemoval
 from reliamq.django.project import app
 from reliamq.operations.failures import DeadLetterQueue, ParkedMessages
+from reliamq.parts.identity import qualified_id
 from reliamq.settings import HistorySettings, ReconcileSettings
 from reliamq.spi import DeadLetterRecord, Message, ParkedRow, TopicSpec
 from reliamq.topics import Topic
@@ -60,7 +61,7 @@ class Entry(Generic[T]):
     @property
     def key(self) -> str:
         """The value that identifies the entry in a form."""
-        return json.dumps([self.message.topic, self.group, self.message.id])
+        return json.dumps([self.message.topic, self.group, qualified_id(self.message)])
 
 
 def run_operation(operation: Callable[[], Awaitable[T]]) -> T:

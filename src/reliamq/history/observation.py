@@ -64,7 +64,9 @@ class Observer:
         """Return whether the broker could not list a group's backlog when it was observed."""
         return (topic, group) in self._too_large
 
-    async def observe(self, topic: str, group: str, ids: Sequence[str], round_number: int) -> Observation:
+    async def observe(
+        self, topic: str, group: str, message_type: str, ids: Sequence[str], round_number: int
+    ) -> Observation:
         """Return an observation that includes the dead letters of `ids`. It follows those of earlier rounds."""
         key = (topic, group, round_number)
         outage = self._outages.get(self._context.brokers.backend_for(topic).url)
@@ -72,7 +74,7 @@ class Observer:
             now = time.monotonic()
             return Observation(now, now, outage, {})
         if self._spool is None:
-            return await self._observe_messages(topic, group, ids)
+            return await self._observe_messages(topic, group, message_type, ids)
 
         if key not in self._spooled:
             self._spooled[key] = await self._observe_group(topic, group, self._spool)
@@ -81,7 +83,7 @@ class Observer:
         if number is None:
             return observation
 
-        found = self._spool.find_dead(number, ids)
+        found = self._spool.find_dead(number, message_type, ids)
         return replace(observation, dead={id_: Verdict(GroupState.DEAD, died_at) for id_, died_at in found.items()})
 
     async def _observe_group(self, topic: str, group: str, spool: Spool) -> tuple[Observation, int | None]:
@@ -94,13 +96,13 @@ class Observer:
             async with aclosing(self._dead_letters(topic, group, None)) as pages:
                 async for page in pages:
                     number = number or spool.new_list()
-                    spool.add_dead(number, [(record.message.id, record.died_at.timestamp()) for record in page])
+                    spool.add_dead(number, page)
         except (ReliamqError, OSError) as error:
             backlog = self._without_dead_letters(backlog, topic, error)
 
         return Observation(started_at, time.monotonic(), backlog, {}), number
 
-    async def _observe_messages(self, topic: str, group: str, ids: Sequence[str]) -> Observation:
+    async def _observe_messages(self, topic: str, group: str, message_type: str, ids: Sequence[str]) -> Observation:
         started_at = time.monotonic()
         backlog = await self._read_backlog(topic, group)
 
@@ -116,6 +118,7 @@ class Observer:
         dead = {
             record.message.id: Verdict(GroupState.DEAD, record.died_at.timestamp(), record.reason)
             for record in sorted(records, key=lambda record: record.died_at)
+            if record.message.type in (message_type, "")  # an unreadable message has no type
         }
         return Observation(started_at, time.monotonic(), backlog, dead)
 

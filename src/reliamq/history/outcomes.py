@@ -216,7 +216,7 @@ class Tracker:
 
             remaining = [sendings[index] for index in doubtful]
             ids = [sending.id for sending in remaining]
-            observation = await self.observer.observe(group.topic, group.name, ids, round_number)
+            observation = await self.observer.observe(group.topic, group.name, kind.type, ids, round_number)
             if records.read_at <= observation.finished_at:
                 records = await self._read_records(group, kind, remaining)
 
@@ -292,6 +292,9 @@ class Tracker:
         events: dict[str, list[EventRow]] = defaultdict(list)
         for reader in await self.readers(kind.tenant):
             for row in await reader.events(group.topic, group.name, ids):
+                if row.message_type not in (kind.type, ""):  # another message with the same id
+                    continue
+
                 rows = events[row.message_id]
                 if all(row[:-1] != other[:-1] for other in rows):  # two services may name the same tables
                     rows.append(row)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
+from reliamq.spi import DeadLetterRecord
+
 __all__ = ["Spool"]
 
 PAGE = 500
@@ -23,7 +25,7 @@ class Spool:
             """
             PRAGMA temp_store = FILE;
             PRAGMA journal_mode = OFF;
-            CREATE TABLE dead (list, id, died_at, PRIMARY KEY (list, id)) WITHOUT ROWID;
+            CREATE TABLE dead (list, id, type, died_at, PRIMARY KEY (list, id, type)) WITHOUT ROWID;
             CREATE TABLE missing (list, position, id, PRIMARY KEY (list, position)) WITHOUT ROWID;
             """
         )
@@ -38,16 +40,20 @@ class Spool:
         self._lists += 1
         return self._lists
 
-    def add_dead(self, number: int, letters: Iterable[tuple[str, float]]) -> None:
-        """Add the message ids of dead letters, with the Unix times at which they died."""
-        rows = [(number, _encode(message_id), died_at) for message_id, died_at in letters]
+    def add_dead(self, number: int, letters: Iterable[DeadLetterRecord]) -> None:
+        """Add the ids and types of dead letters, with the Unix times at which they died."""
+        rows = [
+            (number, _encode(letter.message.id), _encode(letter.message.type), letter.died_at.timestamp())
+            for letter in letters
+        ]
         with self._connection:
-            self._connection.executemany("INSERT OR REPLACE INTO dead VALUES (?, ?, ?)", rows)
+            self._connection.executemany("INSERT OR REPLACE INTO dead VALUES (?, ?, ?, ?)", rows)
 
-    def find_dead(self, number: int, ids: Sequence[str]) -> Mapping[str, float]:
-        """Return those of `ids` that are in a list of dead letters, with the Unix times at which they died."""
-        query = f"SELECT id, died_at FROM dead WHERE list = ? AND id IN ({', '.join('?' * len(ids))})"  # noqa: S608
-        found = self._connection.execute(query, (number, *map(_encode, ids)))
+    def find_dead(self, number: int, message_type: str, ids: Sequence[str]) -> Mapping[str, float]:
+        """Return those of `ids` that have a dead letter of this type or of none, with the Unix times of failure."""
+        placeholders = ", ".join("?" * len(ids))
+        query = f"SELECT id, died_at FROM dead WHERE list = ? AND type IN (?, x'') AND id IN ({placeholders})"  # noqa: S608
+        found = self._connection.execute(query, (number, _encode(message_type), *map(_encode, ids)))
         return {message_id.decode(): died_at for message_id, died_at in found}
 
     def add_missing(self, number: int, messages: Iterable[tuple[int, str]]) -> None:
@@ -65,5 +71,5 @@ class Spool:
             after = page[-1][0]
 
 
-def _encode(message_id: str) -> bytes:
-    return message_id.encode(errors="surrogatepass")  # the id of an external message may be any text
+def _encode(text: str) -> bytes:
+    return text.encode(errors="surrogatepass")  # the id of an external message may be any text

@@ -31,7 +31,8 @@ def place_of(*parts: str | int | None) -> str:
     """Return the key ("place") of a note, or a pattern if some of the parts are None.
 
     The keys are `topic.TOPIC`, `group.TOPIC.GROUP`, `progress.TOPIC.GROUP.PARTITION`,
-    `retry.TOPIC.GROUP.PARTITION.PERIOD_SECONDS.POSITION-HASH`, `checkpoint.TOPIC.GROUP` and `dead.TOPIC.GROUP.ID`.
+    `retry.TOPIC.GROUP.PARTITION.PERIOD_SECONDS.POSITION-HASH`, `checkpoint.TOPIC.GROUP`, `dead.TOPIC.GROUP.ID` and
+    `dead-index.TOPIC.GROUP.ID.FINGERPRINT`.
     """
     return ".".join("*" if part is None else encode_name(str(part)) for part in parts)
 

@@ -70,7 +70,7 @@ class ForeignLog:
 
 
 def _stored_at(place: str) -> str:
-    return place if place.startswith("dead.") else PREFIX + place  # all dead letters are searched together
+    return place if place.startswith("dead") else PREFIX + place  # all dead letters are searched together
 
 
 OpenForeign = Callable[[str, Foreign], ForeignLog]

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from reliamq.app import Reliamq, databases_of
 from reliamq.app.claim_checks import with_claim_check
+from reliamq.parts.identity import qualified_id
 from reliamq.parts.paging import pages_of
 from reliamq.spi import DeadLetterRecord, Message, ParkedRow
 
@@ -238,7 +239,7 @@ def _latest_per_message(records: Iterable[DeadLetterRecord]) -> Sequence[DeadLet
     for record in sorted(records, key=lambda record: record.died_at):
         message = record.message
         # Source and time are part of the identity, because external producers may reuse an id
-        latest[message.topic, record.group, message.id, message.source, message.time] = record
+        latest[message.topic, record.group, qualified_id(message), message.source, message.time] = record
 
     return sorted(latest.values(), key=lambda record: record.died_at)
 

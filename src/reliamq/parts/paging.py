@@ -7,6 +7,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Hashable, Itera
 from math import ceil
 from typing import TypeVar
 
+from reliamq.parts.identity import qualified_id
 from reliamq.spi.contracts import DeadLetterRecord, DeadLetters
 from reliamq.spi.paging import PagedDeadLetters
 
@@ -70,7 +71,7 @@ def scan_of(
         return store.scan(topic=topic, group=group)
     return pages_by_limit(
         lambda limit: store.find(topic=topic, group=group, limit=limit),
-        lambda record: (record.message.topic, record.group, record.message.id, record.died_at),
+        lambda record: (record.message.topic, record.group, qualified_id(record.message), record.died_at),
     )
 
 

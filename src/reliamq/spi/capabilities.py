@@ -22,8 +22,8 @@ class Capabilities:
         networked: The broker runs on other machines, so `Durability.REPLICATED` is the default.
         survives_restart: Stored messages survive when every process of the broker is killed.
         shared_between_processes: Several processes can publish and consume through the same URL.
-        deduplicates: A message that is published twice with the same id is stored once, within the topic's retention
-            (P4).
+        deduplicates: A message that is published twice with the same type and id is stored once, within the topic's
+            retention (P4).
         keeps_finished: Messages that all groups have acknowledged are retained for new groups, for the topic's
             retention (C9).
         waits_in_order: Blocking retries (`Retry(keep_order=True)`) preserve key order for delays of any length (C6).

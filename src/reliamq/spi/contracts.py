@@ -222,7 +222,11 @@ class DeadLetterRecord:
 
 
 class DeadLetters(Protocol):
-    """The dead-letter queue, keyed by topic, group and message id. Dead letters do not expire (C5)."""
+    """The dead-letter queue, with one dead letter for each message and group. Dead letters do not expire (C5).
+
+    Messages of one topic can share an id. If they differ in their type, their header `tenant` or their body, each has
+    its own dead letter.
+    """
 
     async def add(self, records: Sequence[DeadLetterRecord], *, deadline: float) -> Sequence[Outcome]:
         """Store dead letters.

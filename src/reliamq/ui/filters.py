@@ -10,6 +10,7 @@ from datetime import datetime
 from pydantic import Field
 
 from reliamq.app import Reliamq
+from reliamq.parts.identity import qualified_id
 from reliamq.spi import Message
 from reliamq.ui.failed_messages import FailedMessage, Place
 from reliamq.ui.params import Params
@@ -68,7 +69,8 @@ class Failure:
 
 def failure_ref(message: Message, group: str, tenant: str | None) -> str:
     """Return the `Failure.ref` of a message. The group is empty for an outbox row."""
-    return short_hash(message.topic, group, tenant, message.id)
+    # In the outbox an id is unique, and a large body may not be loaded
+    return short_hash(message.topic, group, tenant, qualified_id(message) if group else message.id)
 
 
 def _error_signature(reason: str) -> str:

@@ -15,6 +15,7 @@ from typing import NamedTuple
 from pydantic import TypeAdapter
 
 from reliamq.parts.dead_letters import encode_each, facts_of, record_of
+from reliamq.parts.identity import fingerprint_of
 from reliamq.parts.paging import pages_of, unheard
 from reliamq.spi import DeadLetterRecord, Outcome
 from reliamq_kafka.catalog.internal_topics import DEAD_LETTERS_TOPIC, MAX_RECORD_BYTES
@@ -23,12 +24,15 @@ from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import Admin, open_admin
 from reliamq_kafka.wire.records import INTERNAL_PREFIX, Headers, headers_of, message_of
 
-__all__ = ["KafkaDeadLetters", "dead_letters_table", "open_dead_letters"]
+__all__ = ["Identity", "KafkaDeadLetters", "dead_letters_table", "identity_of_row", "open_dead_letters"]
 
 logger = logging.getLogger("reliamq.kafka")
 MAX_TEXT_LENGTH = 256 * 1024
 KEY = INTERNAL_PREFIX + "key"
 KEY_FIELDS = TypeAdapter(tuple[str, str, str, str])
+
+Identity = tuple[str, str, str, str]
+"""The topic, the group, the id and the fingerprint, which all dead letters of one message in one group share."""
 
 
 class DeadLetterKey(NamedTuple):
@@ -47,11 +51,6 @@ class DeadLetterKey(NamedTuple):
     def key(self) -> bytes:
         """The key of the dead letter's row in the table."""
         return json.dumps(self).encode()
-
-    @property
-    def identity(self) -> tuple[str, str, str]:
-        """The topic, the group and the message id, without the time."""
-        return self[:3]
 
 
 class KafkaDeadLetters:
@@ -92,14 +91,14 @@ class KafkaDeadLetters:
         self, topic: str | None, group: str | None, message_id: str | None
     ) -> AsyncGenerator[Sequence[Row], None]:
         """Yield the row of the latest dead letter of each matching message, newest first."""
-        seen = set[tuple[str, str, str]]()
+        seen = set[Identity]()
         async with aclosing(self._table.newest_first()) as pages:
             async for rows in pages:
                 page = []
-                for name, row in _named(rows):
-                    is_of_group = topic in (None, name.topic) and group in (None, name.group)
-                    if is_of_group and message_id in (None, name.message_id) and name.identity not in seen:
-                        seen.add(name.identity)
+                for identity, row in _identified(rows):
+                    filters = zip((topic, group, message_id), identity[:3], strict=True)
+                    if identity not in seen and all(wanted in (None, actual) for wanted, actual in filters):
+                        seen.add(identity)
                         page.append(row)
                 yield page
 
@@ -108,30 +107,40 @@ class KafkaDeadLetters:
         history = await self._history() if records else {}
         removed = 0
         for page in pages_of(records, WRITE_PAGE_ROWS):
-            names = dict.fromkeys(map(DeadLetterKey.of, page))
-            latest = [name for name in names if history.get(name.identity, [])[:1] == [name]]
+            requested = dict.fromkeys((_identity_of(record), DeadLetterKey.of(record).key) for record in page)
+            latest = [identity for identity, key in requested if history.get(identity, [])[:1] == [key]]
             # Remove the latest row last, so that an interruption cannot bring back an earlier one.
-            await self._writer.remove([entry.key for name in latest for entry in reversed(history.pop(name.identity))])
+            await self._writer.remove([key for identity in latest for key in reversed(history.pop(identity))])
             removed += len(latest)
             progress(len(page))
         return removed
 
-    async def _history(self) -> dict[tuple[str, str, str], list[DeadLetterKey]]:
+    async def _history(self) -> dict[Identity, list[bytes]]:
         """Return the row keys of each message and group, newest first."""
-        history: dict[tuple[str, str, str], list[DeadLetterKey]] = {}
+        history: dict[Identity, list[bytes]] = {}
         async with aclosing(self._table.newest_first()) as pages:
             async for rows in pages:
-                for name, _ in _named(rows):
-                    history.setdefault(name.identity, []).append(name)
+                for identity, row in _identified(rows):
+                    history.setdefault(identity, []).append(row.key)
         return history
 
 
-def _named(rows: Iterable[Row]) -> Sequence[tuple[DeadLetterKey, Row]]:
-    named = []
+def _identity_of(record: DeadLetterRecord) -> Identity:
+    return record.message.topic, record.group, record.message.id, fingerprint_of(record.message)
+
+
+def identity_of_row(key: bytes, value: bytes | None, headers: Sequence[tuple[str, bytes]]) -> Identity:
+    """Return the identity of a stored dead letter. Raises `KeyError` or `ValueError` if reliamq did not write it."""
+    topic, group, message_id, _ = KEY_FIELDS.validate_json(key)
+    return topic, group, message_id, fingerprint_of(message_of(topic, None, value, headers))
+
+
+def _identified(rows: Iterable[Row]) -> Sequence[tuple[Identity, Row]]:
+    identified = []
     for row in rows:
         with _skip_invalid_row(row.offset):
-            named.append((DeadLetterKey(*KEY_FIELDS.validate_json(row.key)), row))
-    return named
+            identified.append((identity_of_row(row.key, row.value, row.headers), row))
+    return identified
 
 
 def _records(rows: Iterable[Row]) -> Sequence[DeadLetterRecord]:

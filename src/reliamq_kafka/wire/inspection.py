@@ -34,12 +34,12 @@ READ_UNCOMMITTED = 0
 
 @dataclass(frozen=True, slots=True)
 class RecordSummary:
-    """A record without its value. `timestamp` is in Unix milliseconds, or None if the record has none."""
+    """An undecoded record. `timestamp` is in Unix milliseconds, or None if the record has none."""
 
     offset: int
     timestamp: int | None
     key: bytes | None
-    has_value: bool
+    value: bytes | None
     headers: Headers
 
 
@@ -66,9 +66,7 @@ def parse_page(data: bytes, offset: int) -> Page:
         for record in () if batch.is_control_batch else batch:
             if record.offset >= offset:
                 timestamp = record.timestamp if (record.timestamp or 0) > 0 else None
-                records.append(
-                    RecordSummary(record.offset, timestamp, record.key, record.value is not None, list(record.headers))
-                )
+                records.append(RecordSummary(record.offset, timestamp, record.key, record.value, list(record.headers)))
     return records, next_offset
 
 

@@ -15,6 +15,7 @@ from datetime import datetime
 from typing import NamedTuple
 
 from reliamq.parts.dead_letters import encode_each, facts_of, record_of
+from reliamq.parts.identity import fingerprint_of
 from reliamq.parts.paging import pages_of, unheard
 from reliamq.spi import Confirmation, DeadLetterRecord, InDoubt, Outcome, Rejection, RejectionReason, rfc3339
 from reliamq_rabbitmq.catalog.names import DEAD_LETTERS
@@ -45,6 +46,7 @@ class _Key(NamedTuple):
     # External publishers may reuse an id, so the message's source and creation time are part of the key
     source: str
     time: str
+    fingerprint: str
     died_at: str
 
     @property
@@ -250,15 +252,28 @@ def _encode(record: DeadLetterRecord, max_header_bytes: int) -> Outgoing:
 def _key_of_record(record: DeadLetterRecord) -> _Key:
     message = record.message
     return _Key(
-        message.topic, record.group, message.id, message.source, rfc3339(message.time), record.died_at.isoformat()
+        message.topic,
+        record.group,
+        message.id,
+        message.source,
+        rfc3339(message.time),
+        fingerprint_of(message),
+        record.died_at.isoformat(),
     )
 
 
 def _key_of_delivery(received: Received) -> _Key | None:
     fields = internal_headers(received.headers)
     message = [received.headers.get(f"cloudEvents:{attribute}") for attribute in ("id", "source", "time")]
-    parts = [fields.get("topic"), fields.get("group"), *message, fields.get("died-at")]
+    parts = [fields.get("topic"), fields.get("group"), *message, _fingerprint_of(received), fields.get("died-at")]
     return _Key(*[str(part) for part in parts]) if all(isinstance(part, str) for part in parts) else None
+
+
+def _fingerprint_of(received: Received) -> str | None:
+    try:
+        return fingerprint_of(decode_message("", received.content_type, received.body, received.headers))
+    except (KeyError, ValueError):  # reliamq did not write it, which `_keyed_pages` reports
+        return None
 
 
 def _decode(received: Received) -> DeadLetterRecord:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from reliamq.parts.attempts import NONE, Attempts
+from reliamq.parts.identity import identity_of
 from reliamq.parts.watermark import Watermark
 from reliamq.parts.window import Entry, Window
 from reliamq.spi import Message
@@ -104,10 +105,11 @@ class ShareWindow(Window[QueueEntry]):
             return renewing.pop(0)
 
         # The broker may also requeue a message without notifying the consumer
-        existing = self._by_tracking_id.get(content.tracking_id) if self.caught_up else None
-        # With another message id, it may be an identical message that an external consumer requeued. It must be
-        # handled too.
-        return existing[0] if existing and existing[0].content.message.id == content.message.id else None
+        existing = self._by_tracking_id.get(content.tracking_id, ()) if self.caught_up else ()
+        # Different messages can share a tracking id: those of several types with one id, and identical ones that an
+        # external consumer requeued. Each must be handled.
+        identity = identity_of(content.message)
+        return next((entry for entry in existing if identity_of(entry.content.message) == identity), None)
 
     def _update_delivery(self, entry: Entry[QueueEntry], tag: int, now: float) -> bool:
         old_tag = entry.content.tag

@@ -16,6 +16,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from reliamq.parts.dead_letters import encode_each, facts_of, record_of
+from reliamq.parts.identity import qualified_id
 from reliamq.parts.paging import pages_of, remove_pages, unheard
 from reliamq.spi import BrokerUnavailable, Confirmation, DeadLetterRecord, Durability, InDoubt, Message, Outcome
 from reliamq_redis.catalog.names import DEAD_LETTER_PREFIX, external_config_name
@@ -51,15 +52,18 @@ EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 class _Name:
     topic: str
     group: str
-    message_id: str
+    stored_id: str  # the plain or the qualified id of the message
 
     def __str__(self) -> str:
-        return json.dumps([self.topic, self.group, self.message_id])
+        return json.dumps([self.topic, self.group, self.stored_id])
 
     @property
-    def keys(self) -> Sequence[str]:
-        """The keys that the scripts change: the index, and the dead letter's own hash."""
-        return DEAD_LETTER_INDEX, f"{DEAD_LETTER_PREFIX}:{self}"
+    def key(self) -> str:
+        """The key of the dead letter's hash."""
+        return f"{DEAD_LETTER_PREFIX}:{self}"
+
+    def may_have_id(self, message_id: str) -> bool:
+        return self.stored_id == message_id or self.stored_id.startswith(f"{message_id}#")
 
 
 class RedisDeadLetters:
@@ -140,7 +144,8 @@ class RedisDeadLetters:
         async with aclosing(self._names(topic, group, message_id)) as pages:
             async for names in pages:
                 while names and (missing := limit - len(found)) > 0:  # some may have been removed concurrently
-                    found += await self._read(names[:missing])
+                    records = await self._read(names[:missing])
+                    found += [record for record in records if message_id in (None, record.message.id)]
                     names = names[missing:]
                 if len(found) >= limit:
                     break
@@ -165,7 +170,7 @@ class RedisDeadLetters:
             for page in pages_of(texts, PAGE_SIZE):
                 names = [_Name(*json.loads(text)) for text in page]
                 names = [name for name in names if topic in (None, name.topic) and group in (None, name.group)]
-                yield [name for name in names if message_id in (None, name.message_id)]
+                yield [name for name in names if message_id is None or name.may_have_id(message_id)]
 
     async def _next_names(self, after: str) -> tuple[Sequence[bytes], str]:
         """Return the next page of names after a score bound, and the bound for the page that follows."""
@@ -184,7 +189,7 @@ class RedisDeadLetters:
     async def _read(self, names: Sequence[_Name]) -> Sequence[DeadLetterRecord]:
         """Return the dead letters with these names, skipping any that no longer exist."""
         async with self._connection("reading dead letters") as connection:
-            replies = await connection.execute_many([("HGETALL", name.keys[1]) for name in names])
+            replies = await connection.execute_many([("HGETALL", name.key) for name in names])
             hashes = map(_flatten, _raise_errors(replies))
 
         return [
@@ -198,9 +203,8 @@ class RedisDeadLetters:
         return await remove_pages(records, self._remove, progress, PAGE_SIZE)
 
     async def _remove(self, records: Sequence[DeadLetterRecord]) -> int:
-        versions = [(_name_of(record), _microseconds(record.died_at)) for record in records]
+        calls = [_locate(record) for record in records]
         async with self._connection("removing dead letters") as connection:
-            calls = [(name.keys, (str(name), died_at)) for name, died_at in versions]
             return sum(_raise_errors(await connection.run(REMOVE, calls)))
 
     @asynccontextmanager
@@ -229,8 +233,12 @@ def _flatten(pairs: Any) -> Any:
     return [part for pair in pairs for part in pair] if pairs and isinstance(pairs[0], list) else pairs
 
 
-def _name_of(record: DeadLetterRecord) -> _Name:
-    return _Name(record.message.topic, record.group, record.message.id)
+def _locate(record: DeadLetterRecord) -> tuple[Sequence[str], Sequence[Any]]:
+    """Return the keys and the arguments by which both scripts find a dead letter."""
+    message = record.message
+    plain = _Name(message.topic, record.group, message.id)
+    qualified = _Name(message.topic, record.group, qualified_id(message))
+    return (DEAD_LETTER_INDEX, plain.key, qualified.key), (str(plain), str(qualified), _microseconds(record.died_at))
 
 
 def _microseconds(moment: datetime) -> int:
@@ -243,8 +251,8 @@ def _encode(record: DeadLetterRecord) -> tuple[Sequence[str], Sequence[Any]]:
     if len(fields) > MAX_FIELDS:
         raise ValueError(f"it has {len(fields) // 2} fields, but the limit is {MAX_FIELDS // 2}")
 
-    name = _name_of(record)
-    return name.keys, (str(name), _microseconds(record.died_at), *fields)
+    keys, arguments = _locate(record)
+    return keys, (*arguments, *fields)
 
 
 @asynccontextmanager

@@ -368,3 +368,19 @@ async def test_a_producer_stays_in_use_while_it_cannot_be_replaced(
         outcomes = await publisher.send([message(known, "y"), message(other, "z")], deadline=deadline_after())
 
     assert [type(outcome) for outcome in outcomes] == [Confirmation] * 2
+
+
+@pytest.mark.full
+async def test_a_message_in_doubt_does_not_confirm_another_type_with_its_id(
+    settings: KafkaSettings, topic: str
+) -> None:
+    placed = message(topic, "placed")
+    cancelled = replace(placed, type="Cancelled", body=b"cancelled")
+    async with open_publisher(settings) as publisher:
+        await publisher.send([message(topic, "first")], deadline=deadline_after())
+        (in_doubt,) = await publisher.send([placed], deadline=time.monotonic())
+
+        (outcome,) = await publisher.send([cancelled], deadline=deadline_after())
+
+    assert (type(in_doubt), type(outcome)) == (InDoubt, Confirmation)
+    assert b"cancelled" in [record.value for part in await log_of(settings, topic) for record in part]

@@ -174,3 +174,12 @@ def test_under_random_faults_every_message_finishes_once_in_key_order_with_its_a
     assert not queue.requeued_tags, "the broker closes a channel that does not acknowledge for long"
     assert not queue.ready
     assert not queue.returned
+
+
+def test_a_redelivery_is_not_mistaken_for_another_message_with_its_id() -> None:
+    window = ShareWindow({}, after_crash=False, clock_offset=lambda: 0.0)
+    for tag, message_type, is_redelivered in [(1, "Placed", False), (2, "Cancelled", False), (3, "Cancelled", True)]:
+        message = Message("orders", b"{}", "order-2", message_type, "shop", datetime.now(UTC))
+        window.add_delivery(Received(tag, is_redelivered, None, {}, b""), message, NONE, now=0.0)
+
+    assert window.acks() == (None, [2])  # the outdated tag of `Cancelled`, and not the unhandled `Placed`

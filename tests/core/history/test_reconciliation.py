@@ -645,3 +645,17 @@ async def test_the_broker_is_not_asked_about_handled_and_skipped_messages(shop: 
 
     assert counts_of(result) == {GroupState.HANDLED: 1, GroupState.SKIPPED: 1}
     assert result.is_complete
+
+
+async def test_a_dead_letter_does_not_hide_the_loss_of_another_type_with_its_id(tmp_path: Path) -> None:
+    shop = Service(tmp_path).handle("billing").handle("billing", Refund)
+    shop.rejected = {"dead", "dropped"}
+
+    async with shop.app, shop.app.dead_letters() as dead_letters:
+        await shop.send(["dead", "dropped"], Refund())
+        shop.lose("dead", "dropped")
+        await shop.send(["dead", "dropped"])
+        await shop.work()
+        await dead_letters.drop(await dead_letters.show("dropped"))
+
+        assert await shop.counts() == {"dead": 1, "dropped": 1, "missing": 2}

@@ -12,6 +12,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 
+from reliamq.parts.identity import qualified_id
 from reliamq.spi import (
     Backend,
     Confirmation,
@@ -137,16 +138,19 @@ class _DeadLetters:
         self, *, topic: str | None = None, group: str | None = None, message_id: str | None = None, limit: int = 100
     ) -> Sequence[DeadLetterRecord]:
         def matches(record: DeadLetterRecord) -> bool:
-            pairs = zip((topic, group, message_id), _identity(record), strict=True)
+            pairs = zip(
+                (topic, group, message_id), (record.message.topic, record.group, record.message.id), strict=True
+            )
             return all(wanted in (None, actual) for wanted, actual in pairs)
 
         return [record for record in self.records if matches(record)][:limit]
 
     async def remove(self, records: Sequence[DeadLetterRecord]) -> int:
         before = len(self.records)
-        self.records = [record for record in self.records if record not in records]
+        removed = {(_identity(record), record.died_at) for record in records}
+        self.records = [record for record in self.records if (_identity(record), record.died_at) not in removed]
         return before - len(self.records)
 
 
 def _identity(record: DeadLetterRecord) -> tuple[str, str, str]:
-    return record.message.topic, record.group, record.message.id
+    return record.message.topic, record.group, qualified_id(record.message)

@@ -6,11 +6,15 @@ import asyncio
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from reliamq.parts.identity import MessageIdentity, identity_of
 from reliamq.runtime.clock import Clock
 from reliamq.spi import Ack, Confirmation, Delivery, Message, Outcome, Rejection, Retry, Settlement
 from reliamq.tenancy.guards import PROBE_RUNNING
 
 __all__ = ["Ledger", "Unfinished"]
+
+_Key = tuple[MessageIdentity, str]
+"""A message and a group."""
 
 
 @dataclass(slots=True)
@@ -54,7 +58,7 @@ class Ledger:
     def __init__(self, groups: Mapping[str, Sequence[str]], clock: Clock) -> None:
         self.groups = dict(groups)
         self._clock = clock
-        self._unfinished: dict[tuple[str, str, str], Unfinished] = {}  # by topic, group and id
+        self._unfinished: dict[_Key, Unfinished] = {}
         self.published: list[Message] = []
         self.retried: list[Retry] = []
         self.changed = asyncio.Event()
@@ -115,11 +119,11 @@ class Ledger:
         """Return the messages whose retry is not due yet, in the order of their publication."""
         return [entry for entry in self._unfinished.values() if entry.due > self._clock.now()]
 
-    def _keys_of(self, message: Message) -> list[tuple[str, str, str]]:
+    def _keys_of(self, message: Message) -> list[_Key]:
         groups = self.groups.get(message.topic, ())
-        return [(message.topic, group, message.id) for group in groups if message.only_group in (None, group)]
+        return [(identity_of(message), group) for group in groups if message.only_group in (None, group)]
 
-    def _finish(self, key: tuple[str, str, str]) -> None:
+    def _finish(self, key: _Key) -> None:
         if (entry := self._unfinished.get(key)) is not None:
             entry.copies -= 1
             if not entry.copies:
@@ -131,5 +135,5 @@ def _waits_for_real_time(retry: Retry) -> bool:
     return not retry.counts and PROBE_RUNNING in retry.reason
 
 
-def _key_of(delivery: Delivery) -> tuple[str, str, str]:
-    return delivery.message.topic, delivery.group, delivery.message.id
+def _key_of(delivery: Delivery) -> _Key:
+    return identity_of(delivery.message), delivery.group

@@ -11,6 +11,7 @@ from collections.abc import Hashable, Sequence
 from dataclasses import replace
 from datetime import timedelta
 
+from reliamq.parts.identity import MessageIdentity, identity_of
 from reliamq.spi import Delivery, Release, Retry, Settlement, Subscription
 from reliamq.testing.staging.ledger import Ledger
 
@@ -31,7 +32,7 @@ class StagedSubscription:
         self.lease_seconds = real.lease_seconds
         self._settling = asyncio.Lock()
         self._originals: dict[Hashable, Delivery] = {}  # as received from the broker, by receipt
-        self._crashed: set[str] = set()
+        self._crashed: set[MessageIdentity] = set()
 
     @property
     def withholds(self) -> bool:
@@ -64,8 +65,9 @@ class StagedSubscription:
 
     def _as_seen(self, original: Delivery) -> Delivery:
         self._originals[original.receipt] = original
-        redelivered = original.redelivered or original.message.id in self._crashed
-        return replace(original, message=replace(original.message, topic=self._topic), redelivered=redelivered)
+        message = replace(original.message, topic=self._topic)
+        redelivered = original.redelivered or identity_of(message) in self._crashed
+        return replace(original, message=message, redelivered=redelivered)
 
     def may_start(self, delivery: Delivery) -> bool:
         return self._real.may_start(self._original(delivery))
@@ -81,7 +83,7 @@ class StagedSubscription:
         for settlement in settlements:
             self._ledger.settled(settlement)
             if isinstance(settlement, Retry) and settlement.reason.startswith(CRASHED):
-                self._crashed.add(settlement.delivery.message.id)
+                self._crashed.add(identity_of(settlement.delivery.message))
 
         late = {settlement.delivery.receipt for settlement in await self._settle(settlements)}
         return [settlement for settlement in settlements if settlement.delivery.receipt in late]

@@ -1,0 +1,39 @@
+"""Tells apart the messages that share an id, such as `Placed` and `Cancelled` with the id of their order."""
+
+from __future__ import annotations
+
+import json
+from hashlib import blake2b
+
+from reliamq.spi.messages import Message
+
+__all__ = ["TENANT_HEADER", "MessageIdentity", "fingerprint_of", "identity_of", "qualified_id"]
+
+TENANT_HEADER = "tenant"
+
+MessageIdentity = tuple[str, str | None, str, str]
+"""The topic, the tenant, the type and the id."""
+
+
+def identity_of(message: Message) -> MessageIdentity:
+    """Return what a message shares with its duplicates. The inbox compares the same fields."""
+    return message.topic, message.headers.get(TENANT_HEADER), message.type, message.id
+
+
+def fingerprint_of(message: Message) -> str:
+    """Return a hash that distinguishes the dead letters of one topic, group and id.
+
+    It covers the body too, because a dead letter may be the only copy of a message whose id was reused by mistake.
+    Brokers store the result, so the derivation must never change.
+    """
+    digest = blake2b(json.dumps([message.headers.get(TENANT_HEADER), message.type]).encode(), digest_size=12)
+    digest.update(message.body)
+    return digest.hexdigest()
+
+
+def qualified_id(message: Message) -> str:
+    """Return the id under which to store a dead letter if the dead letter of another message has its plain id.
+
+    The plain id is preferred, because versions up to 0.2 look for a dead letter only there.
+    """
+    return f"{message.id}#{fingerprint_of(message)}"
