@@ -27,10 +27,13 @@ __all__ = [
     "Sending",
     "Verdict",
     "decide",
+    "may_be_same_type",
     "skipped",
     "unknown",
 ]
 
+UNSPECIFIC_TYPES = ("", "plain")
+"""The recorded types of an unreadable message, and of any message in the inbox of a plain external topic."""
 MARGIN_SECONDS = 60.0
 """The tolerance for moments that are known only roughly, such as when a group was created or a row expires."""
 
@@ -49,6 +52,11 @@ class Verdict(NamedTuple):
     at: float | None = None
     detail: str = ""
     is_open: bool = False
+
+
+def may_be_same_type(first: str, second: str) -> bool:
+    """Return whether two records with the same topic and id can be about the same message."""
+    return first == second or first in UNSPECIFIC_TYPES or second in UNSPECIFIC_TYPES
 
 
 def skipped(reason: str) -> Verdict:

@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 
 from reliamq.history.backlog import Backlog, BacklogReader
 from reliamq.history.context import HistoryContext
-from reliamq.history.decision import Verdict
+from reliamq.history.decision import Verdict, may_be_same_type
 from reliamq.history.results import GroupState
 from reliamq.history.spool import Spool
 from reliamq.parts.paging import scan_of
@@ -118,7 +118,7 @@ class Observer:
         dead = {
             record.message.id: Verdict(GroupState.DEAD, record.died_at.timestamp(), record.reason)
             for record in sorted(records, key=lambda record: record.died_at)
-            if record.message.type in (message_type, "")  # an unreadable message has no type
+            if may_be_same_type(record.message.type, message_type)
         }
         return Observation(started_at, time.monotonic(), backlog, dead)
 

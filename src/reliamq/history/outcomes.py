@@ -27,6 +27,7 @@ from reliamq.history.decision import (
     Sending,
     Verdict,
     decide,
+    may_be_same_type,
     skipped,
     unknown,
 )
@@ -292,7 +293,7 @@ class Tracker:
         events: dict[str, list[EventRow]] = defaultdict(list)
         for reader in await self.readers(kind.tenant):
             for row in await reader.events(group.topic, group.name, ids):
-                if row.message_type not in (kind.type, ""):  # another message with the same id
+                if not may_be_same_type(row.message_type, kind.type):
                     continue
 
                 rows = events[row.message_id]

@@ -659,3 +659,20 @@ async def test_a_dead_letter_does_not_hide_the_loss_of_another_type_with_its_id(
         await dead_letters.drop(await dead_letters.show("dropped"))
 
         assert await shop.counts() == {"dead": 1, "dropped": 1, "missing": 2}
+
+
+@pytest.mark.full
+async def test_the_history_shows_each_type_that_has_an_id(tmp_path: Path) -> None:
+    shop = Service(tmp_path).handle("billing").handle("billing", Refund)
+
+    async with shop.app:
+        await shop.orders.publish(Order(), id="order-2")
+        await shop.work()
+        shop.rejected = {"order-2"}
+        await shop.orders.publish(Refund(), id="order-2")
+        await shop.work()
+
+        history = await shop.app.history("order-2")
+
+    states = {message.type: message.groups[0].state for message in history.messages}
+    assert states == {"Order": "handled", "Refund": "dead"}

@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime
 
+from reliamq.history.decision import may_be_same_type
 from reliamq.history.lookup.records import Criteria, Record
 from reliamq.history.results import GroupOutcome, MessageHistory
 
@@ -21,7 +22,7 @@ class Chains:
 
     def __init__(self) -> None:
         self._from_outbox: dict[tuple[object, ...], Record] = {}
-        self._from_consumers: dict[tuple[str, str], Record] = {}
+        self._from_consumers: dict[tuple[str, str, str], Record] = {}
         self._searched_ids: set[str] = set()
         self._searched_chains: set[str] = set()
 
@@ -32,7 +33,7 @@ class Chains:
 
         for record in records:
             message = record.message
-            identity = (message.topic, record.broker_id)
+            identity = (message.topic, record.broker_id, message.type)
             if record.is_from_outbox:  # an id may be used again once its message is sent
                 self._from_outbox[*identity, message.service, message.created_at] = record
             elif (known := self._from_consumers.get(identity)) is None or _detail(record) > _detail(known):
@@ -72,9 +73,16 @@ class Chains:
         return Criteria(ids, chain_ids) if ids or chain_ids else None
 
     def _records(self) -> list[Record]:
-        records = list(self._from_outbox.values())
-        in_outbox = {(record.message.topic, record.broker_id) for record in records}
-        return records + [record for identity, record in self._from_consumers.items() if identity not in in_outbox]
+        """Return the outbox rows, and the most detailed record of each other message."""
+        records = []
+        types_by_id = defaultdict[tuple[str, str], set[str]](set)
+        for record in [*self._from_outbox.values(), *sorted(self._from_consumers.values(), key=_detail, reverse=True)]:
+            message = record.message
+            known_types = types_by_id[message.topic, record.broker_id]
+            if record.is_from_outbox or not any(may_be_same_type(message.type, known) for known in known_types):
+                known_types.add(message.type)
+                records.append(record)
+        return records
 
 
 class _Relatives:
