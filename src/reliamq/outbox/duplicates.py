@@ -7,13 +7,14 @@ from dataclasses import dataclass
 from functools import cache
 from typing import Any
 
-from sqlalchemy import Connection, Double, Engine, Insert, Table, bindparam, event
+from sqlalchemy import Connection, Double, Engine, Insert, Select, Table, bindparam, event, select
 from sqlalchemy.dialects import mysql, postgresql, sqlite
 from sqlalchemy.engine import ExceptionContext
 from sqlalchemy.exc import IntegrityError
 
 from reliamq.database import MYSQL
 from reliamq.outbox.due import Due
+from reliamq.spi import InvalidMessage
 
 __all__ = [
     "SESSION_TABLE",
@@ -22,10 +23,15 @@ __all__ = [
     "ignore_duplicates_on",
     "insert_or_skip",
     "is_duplicate",
+    "may_have_skipped",
+    "other_type_error",
+    "select_other_type",
 ]
 
 SESSION_TABLE = "reliamq_session_table"
 """The key in `Table.info` that marks the tables into which sessions insert messages."""
+SKIPS_DUPLICATE = "reliamq_skips_duplicate"
+"""The execution option that marks a session's `insert_or_skip`."""
 Row = Mapping[str, Any]
 
 
@@ -36,6 +42,33 @@ def insert_or_skip(table: Table, dialect: str) -> Insert:
 
     statement = postgresql.insert(table) if dialect == "postgresql" else sqlite.insert(table)
     return statement.on_conflict_do_nothing(index_elements=["message_id", "topic"]).inline()
+
+
+def may_have_skipped(cursor: Any, dialect: str) -> bool:
+    """Return False if the cursor shows that `insert_or_skip` has added its row."""
+    return not cursor.lastrowid if dialect in MYSQL else cursor.rowcount != 1  # MySQL may count an unchanged row
+
+
+@cache
+def select_other_type(table: Table, dialect: str) -> Select[Any]:
+    """Return a query for a row with the parameters `topic` and `message_id`, but another `type`.
+
+    Such a message is not a duplicate, so skipping the new one would lose it. The table cannot hold both.
+    """
+    row = table.c
+    query = select(row.type).where(
+        row.message_id == bindparam("message_id"), row.topic == bindparam("topic"), row.type != bindparam("type")
+    )
+    # MySQL's snapshot may be older than the row, which the INSERT has already locked
+    return query.with_for_update() if dialect in MYSQL else query
+
+
+def other_type_error(topic: str, message_id: str) -> InvalidMessage:
+    detail = (
+        "a message of another type is pending in the outbox with this id, so this one is not a duplicate and was not "
+        "added; give each type its own id, such as 'order-2-cancelled'"
+    )
+    return InvalidMessage(topic, message_id, detail)
 
 
 def is_duplicate(error: BaseException) -> bool:
@@ -86,6 +119,21 @@ class IgnorableId:
 def ignore_duplicates_on(connection: Connection) -> None:
     """Let a connection insert rows that have an `IgnorableId`. Calling this again has no effect."""
     event.listen(connection, "before_execute", _replace_insert, retval=True)
+    event.listen(connection, "after_cursor_execute", _check_skipped)
+
+
+def _check_skipped(
+    connection: Connection, cursor: Any, _text: str, _parameters: object, execution: Any, _is_many: bool
+) -> None:
+    statement: Any = getattr(execution, "invoked_statement", None)
+    if not isinstance(statement, Insert) or SKIPS_DUPLICATE not in statement.get_execution_options():
+        return
+
+    dialect = connection.dialect.name
+    if may_have_skipped(cursor, dialect):
+        (row,) = execution.compiled_parameters
+        if connection.execute(select_other_type(statement.table, dialect), row).first():
+            raise other_type_error(row["topic"], row["message_id"])
 
 
 def _replace_insert(
@@ -114,7 +162,7 @@ def _insert_for(table: Table, row: Row, dialect: str) -> tuple[Insert, Row]:
 
 @cache
 def _skipping_insert(table: Table, dialect: str, is_delay: bool) -> Insert:
-    statement = insert_or_skip(table, dialect)
+    statement = insert_or_skip(table, dialect).execution_options(**{SKIPS_DUPLICATE: True})
     return statement.values(due_at=Due.after(bindparam("seconds", type_=Double))) if is_delay else statement
 
 

@@ -20,7 +20,14 @@ from sqlalchemy.sql.compiler import SQLCompiler
 from reliamq.database.native import loan_of
 from reliamq.outbox.connections import dialect_of, drivers_of, require_transaction
 from reliamq.outbox.due import Due, cancellation, checked_id, due_of, explain_missing_table, replacement
-from reliamq.outbox.duplicates import describe_duplicate, insert_or_skip, is_duplicate
+from reliamq.outbox.duplicates import (
+    describe_duplicate,
+    insert_or_skip,
+    is_duplicate,
+    may_have_skipped,
+    other_type_error,
+    select_other_type,
+)
 from reliamq.outbox.key_locks import check_locked, key_locks, lock_number, locked_position
 from reliamq.outbox.messages import create_message
 from reliamq.outbox.table import columns_of
@@ -89,6 +96,8 @@ def insert(
             closing(driver_connection.cursor()) as cursor,
         ):
             cursor.execute(*_delayed_statement(target.tables.later, message, due, dialect, ignore_duplicate))
+            if ignore_duplicate:
+                _check_skipped(cursor, target.tables.later, message, dialect)
         return message.id
 
     cursor = driver_connection.cursor()
@@ -97,6 +106,8 @@ def insert(
             cursor.execute(text, parameters)
             if locks:
                 check_locked(target, len(cursor.fetchall()))
+        if ignore_duplicate:
+            _check_skipped(cursor, target.tables.message, message, dialect)
     except Exception as error:  # driver errors have no common base class
         _explain_duplicate(error, message)
         raise
@@ -133,13 +144,17 @@ async def insert_async(
     if due is not None:
         text, parameters = _delayed_statement(target.tables.later, message, due, dialect, ignore_duplicate)
         with explain_missing_table(target.tables.later), _explain_duplicates(message):
-            await _execute(connection, dialect, text, parameters)
+            is_added = await _execute(connection, dialect, text, parameters)
+        if ignore_duplicate and not is_added:
+            await _check_skipped_async(connection, target.tables.later, message, dialect)
         return message.id
 
     # On PostgreSQL the INSERT itself locks the key
     ((text, parameters, _),) = _statements(target, message, dialect, ignore_duplicate)
     with _explain_duplicates(message):
-        await _execute(connection, dialect, text, parameters)
+        is_added = await _execute(connection, dialect, text, parameters)
+    if ignore_duplicate and not is_added:
+        await _check_skipped_async(connection, target.tables.message, message, dialect)
     _wake_on_commit(connection, target)
     return message.id
 
@@ -198,6 +213,20 @@ def _explain_duplicates(message: Message) -> Iterator[None]:
 def _explain_duplicate(error: Exception, message: Message) -> None:
     if is_duplicate(error):
         error.add_note(describe_duplicate([{"topic": message.topic, "message_id": message.id}]))
+
+
+def _check_skipped(cursor: Any, table: Table, message: Message, dialect: Dialect) -> None:
+    """Raise `InvalidMessage` if the cursor's INSERT was skipped because of a message of another type."""
+    if may_have_skipped(cursor, dialect.name):
+        cursor.execute(*_compile(select_other_type(table, dialect.name), columns_of(message), dialect))
+        if cursor.fetchall():
+            raise other_type_error(message.topic, message.id)
+
+
+async def _check_skipped_async(connection: Any, table: Table, message: Message, dialect: Dialect) -> None:
+    query = _compile(select_other_type(table, dialect.name), columns_of(message), dialect)
+    if await _fetch_one(connection, dialect, *query) is not None:
+        raise other_type_error(message.topic, message.id)
 
 
 def _check_sync_connection(connection: Any, function: str) -> tuple[Any, Dialect]:

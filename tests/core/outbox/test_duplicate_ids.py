@@ -6,11 +6,12 @@ import asyncio
 from typing import Any
 
 import pytest
+from pydantic import BaseModel
 from sqlalchemy import text
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 
-from reliamq import outbox
+from reliamq import InvalidMessage, Topic, outbox
 from reliamq.outbox import SqlOutboxStore
 from tests.core.schedules.conftest import DAY, PAST, add, order, sent
 from tests.support.connections import all_connections, server_connections, transaction, wait_for_blocked
@@ -120,3 +121,18 @@ async def test_a_concurrent_duplicate_is_ignored(engine: AsyncEngine, database: 
     await adding
 
     assert await pending_numbers(engine) == [1]
+
+
+class Cancelled(BaseModel):
+    number: int
+
+
+@all_connections
+async def test_another_type_with_a_pending_id_is_not_ignored(engine: AsyncEngine, database: str, kind: str) -> None:
+    cancellations = Topic(orders.name, Cancelled)
+    for when in ({}, {"delay": DAY}):
+        await add(engine, "order-2", **when)
+
+        with pytest.raises(InvalidMessage, match=r"order-2.*another type"):
+            async with transaction(kind, engine, database) as second:
+                await second.add(cancellations, Cancelled(number=2), id="order-2", ignore_duplicate=True, **when)
