@@ -31,6 +31,7 @@ from reliamq.app.extensions import Extension, listeners_of
 from reliamq.app.guards import Guards
 from reliamq.app.history_extension import HistoryExtension
 from reliamq.app.lifespan import call_lifespan, check_lifespan
+from reliamq.app.recipients import Recipients
 from reliamq.app.relay import run_relays
 from reliamq.app.transactions import Sessions
 from reliamq.app.worker import Worker
@@ -613,7 +614,10 @@ class Reliamq(Declarations):
     async def dead_letters(self) -> AsyncIterator[DeadLetterDesk]:
         """Open the dead-letter queue, to list, replay or drop messages. Replaying needs an open application."""
         async with self.backend.dead_letters() as dead_letters, self._recording_removals() as before_removal:
-            yield DeadLetterDesk(dead_letters, self._publish_stored, before_removal)
+            yield DeadLetterDesk(dead_letters, self._publish_stored, before_removal, self._recipients)
+
+    def _recipients(self) -> Recipients:
+        return Recipients(self.backend, self.topics, self.specs(), self.handlers)
 
     def _recording_removals(self) -> AbstractAsyncContextManager[BeforeRemoval]:
         return self._history.recording_removals()

@@ -36,6 +36,10 @@ commands = command_group("Inspect, replay and drop the messages in the dead-lett
 
 TopicName = Annotated[str | None, typer.Option("--topic", help="Only this topic.")]
 GroupName = Annotated[str | None, typer.Option("--group", help="Only this consumer group.")]
+TargetGroup = Annotated[
+    str | None,
+    typer.Option("--to-group", help="Deliver to this consumer group, for example because the handler has moved."),
+]
 SelectAll = Annotated[
     bool, typer.Option("--all", help="All dead letters of the application that match --topic and --group.")
 ]
@@ -72,10 +76,11 @@ def replay(
     group: GroupName = None,
     select_all: SelectAll = False,
     yes: Yes = False,
+    to_group: TargetGroup = None,
 ) -> None:
     """Redeliver dead letters to the groups in which they failed, with their original ids.
 
-    A dead letter is deleted once the broker has confirmed its replay.
+    A dead letter is deleted once the broker has confirmed its replay. It stays if no handler would receive it.
     """
     require_ids_or_all(ids, select_all)
     application = load_shared_app(app)
@@ -86,7 +91,8 @@ def replay(
             confirm(f"Replay {len(records)} messages?", yes, interactive_only=True)
 
         progress = _progress_printer(len(records))
-        return await DeadLetterQueue(application).replay(records, together=select_all, progress=progress)
+        queue = DeadLetterQueue(application)
+        return await queue.replay(records, together=select_all, progress=progress, to_group=to_group)
 
     typer.echo(f"{run_async(replay_selected)} replayed")
 

@@ -17,12 +17,12 @@ from typing import Any
 
 from reliamq.consuming.admission import Run, create_admission
 from reliamq.consuming.call_invoker import CallInvoker
-from reliamq.consuming.dead_letters import EXTERNAL_HEADER
 from reliamq.consuming.failure_log import FailureLog
 from reliamq.consuming.invoker import BatchItem, HandlerInvoker
 from reliamq.consuming.overflow import Overflow
 from reliamq.consuming.postponed import Postponed
 from reliamq.consuming.rate_limiter import RateLimitStore
+from reliamq.consuming.replay import EXTERNAL_HEADER, describe_missing_handler
 from reliamq.consuming.retry import Disposition, after_crashes, after_failure, describe
 from reliamq.consuming.scope import Scope
 from reliamq.consuming.time_limit import MIDDLEWARE, TimeLimit
@@ -31,6 +31,7 @@ from reliamq.consuming.unwrapping import Unwrapper
 from reliamq.handlers import Backoff, Batch, Handler
 from reliamq.handlers.handler import CALL_GUARD, call_of, guard_name
 from reliamq.handlers.options import effective_batch
+from reliamq.parts.replays import is_dead_letter_replay, without_replay_header
 from reliamq.runtime.clock import Clock
 from reliamq.spi import Ack, Delivery, EffectBusy, EffectGuard, Message, ReliamqError, Retry, Undecodable
 from reliamq.spi.messages import JSON
@@ -346,6 +347,8 @@ class Pipeline:
         message = self._reader.identify(delivery.message)
         if message.topic != self._topic.name:  # it came through the return topic
             message = replace(message, topic=self._topic.name)
+        if message.only_group is not None:
+            message = without_replay_header(message)
         return delivery if message is delivery.message else replace(delivery, message=message)
 
     def _as_dead_letter(self, delivery: Delivery) -> Delivery:
@@ -414,9 +417,16 @@ class Pipeline:
         """Skip a message that the group does not handle, or postpone one of an unknown type (C14).
 
         Raises:
-            Undecodable: The type has been unknown for too long.
+            Undecodable: The type has been unknown for too long, or the message is a replay, which skipping would lose.
         """
         if self._topic.knows(message_type) or self._topic.unknown == "pass":
+            if is_dead_letter_replay(delivery.message):
+                error = Undecodable(
+                    self._group, delivery.message.id, describe_missing_handler(self._group, message_type)
+                )
+                mark_safe(error)
+                raise error
+
             limit.has_no_handler = True
             return Ack(delivery)
         if (retry := self._unknown.wait(delivery, message_type)) is not None:

@@ -40,12 +40,17 @@ class _Action:
 
     name: str
     past_tense: str
-    run: Callable[[Sequence[Any]], Awaitable[int]]
+    run: Callable[..., Awaitable[int]]
 
     @property
     def is_destructive(self) -> bool:
         """Whether the action deletes messages, so that the user must confirm it."""
         return self.name == "drop"
+
+    @property
+    def takes_group(self) -> bool:
+        """Whether the user can choose the group that receives the messages."""
+        return self.name == "replay"
 
 
 class _FailuresAdmin(admin.ModelAdmin):
@@ -113,14 +118,18 @@ class _FailuresAdmin(admin.ModelAdmin):
         return HttpResponseRedirect(request.path)
 
     def _run(self, request: HttpRequest, action: _Action, selected: Sequence[Entry[Any]]) -> None:
+        to_group = request.POST.get("to_group", "").strip() if action.takes_group else ""
+        options = {"to_group": to_group} if to_group else {}
+        change = f"{action.past_tense.capitalize()} to group {to_group}" if to_group else action.past_tense.capitalize()
+
         try:
-            count = run_operation(partial(action.run, [entry.record for entry in selected]))
+            count = run_operation(partial(action.run, [entry.record for entry in selected], **options))
         except OperationFailed as error:
             self._log(request, selected, CHANGE, f"Possibly {action.past_tense}: {error}")
             messages.error(request, f"Not all messages were {action.past_tense}; retry the remaining ones: {error}")
         else:
             flag = DELETION if action.is_destructive else CHANGE
-            self._log(request, selected, flag, f"{action.past_tense.capitalize()}.")
+            self._log(request, selected, flag, f"{change}.")
             messages.success(request, f"{count} {action.past_tense}.")
 
     def _log(self, request: HttpRequest, selected: Sequence[Entry[Any]], flag: int, change: str) -> None:
@@ -188,5 +197,5 @@ class DeadLetterAdmin(_FailuresAdmin):
     buttons = (_Action("replay", "replayed", failures.replay), _Action("drop", "dropped", failures.drop_dead_letters))
     introduction = (
         "A consumer group moved these messages to the dead-letter queue. Fix the cause, then replay them. "
-        "Only that group receives them again."
+        "Only that group receives them again, unless you name another."
     )

@@ -12,6 +12,7 @@ from typing import Any, Generic, TypeVar
 import anyio
 
 from reliamq.app import Reliamq
+from reliamq.app.recipients import Recipients
 from reliamq.cli.errors import describe_error
 from reliamq.consuming.dead_letters import BeforeRemoval
 from reliamq.django.project import app
@@ -110,9 +111,9 @@ async def list_dead_letters() -> Sequence[Entry[DeadLetterRecord]]:
     ]
 
 
-async def replay(records: Sequence[DeadLetterRecord]) -> int:
-    """Redeliver messages to the groups in which they failed, and return how many."""
-    return await DeadLetterQueue(_RequestApp()).replay(records)
+async def replay(records: Sequence[DeadLetterRecord], to_group: str | None = None) -> int:
+    """Redeliver messages to the groups in which they failed, or to `to_group`, and return how many."""
+    return await DeadLetterQueue(_RequestApp()).replay(records, to_group=to_group)
 
 
 async def drop_dead_letters(records: Sequence[DeadLetterRecord]) -> int:
@@ -139,6 +140,9 @@ class _RequestApp(Reliamq):
     @property
     def topics(self) -> Mapping[str, Topic[Any]]:
         return app.topics
+
+    def _recipients(self) -> Recipients:
+        return Recipients(self.backend, app.topics, app.specs(), app.handlers)
 
     def specs(self) -> Sequence[TopicSpec]:
         return app.specs()

@@ -97,7 +97,12 @@ class DeadLetterQueue:
         return self._split(records, UNLIMITED)
 
     async def replay(
-        self, records: Sequence[DeadLetterRecord], *, together: bool = False, progress: ProgressCallback | None = None
+        self,
+        records: Sequence[DeadLetterRecord],
+        *,
+        together: bool = False,
+        progress: ProgressCallback | None = None,
+        to_group: str | None = None,
     ) -> int:
         """Redeliver messages to the groups in which they failed, and return how many (C5).
 
@@ -107,10 +112,11 @@ class DeadLetterQueue:
             records: The dead letters, in the order of their replay.
             together: Replay different keys concurrently. Each key stays in order.
             progress: Called as the broker confirms messages.
+            to_group: The group that receives the messages instead.
         """
         app = self._app
         async with nullcontext() if app.is_open else app, app.dead_letters() as queue:
-            return await queue.replay(records, together=together, progress=progress)
+            return await queue.replay(records, together=together, progress=progress, to_group=to_group)
 
     async def drop(self, records: Sequence[DeadLetterRecord], *, progress: ProgressCallback | None = None) -> int:
         """Delete dead letters permanently, and return how many still existed."""

@@ -56,15 +56,16 @@ class FailedMessages(Protocol):
         ...
 
 
-def failed_messages_in(place: Place, app: Reliamq) -> FailedMessages:
-    return _DeadLetters(app) if place == "dead-letters" else _ParkedRows(app)
+def failed_messages_in(place: Place, app: Reliamq, to_group: str | None = None) -> FailedMessages:
+    return _DeadLetters(app, to_group) if place == "dead-letters" else _ParkedRows(app)
 
 
 class _DeadLetters:
     is_truncated = False
 
-    def __init__(self, app: Reliamq) -> None:
+    def __init__(self, app: Reliamq, to_group: str | None) -> None:
         self._queue = DeadLetterQueue(app)
+        self._to_group = to_group
 
     async def scan(self) -> AsyncGenerator[Sequence[FailedMessage], None]:
         async with aclosing(self._queue.scan()) as pages:
@@ -72,7 +73,8 @@ class _DeadLetters:
                 yield [FailedMessage(record) for record in page]
 
     async def resend(self, messages: Sequence[FailedMessage], progress: ProgressCallback) -> None:
-        await self._queue.replay([failed.record for failed in messages], together=True, progress=progress)
+        records = [failed.record for failed in messages]
+        await self._queue.replay(records, together=True, progress=progress, to_group=self._to_group)
 
     async def drop(self, messages: Sequence[FailedMessage], progress: ProgressCallback) -> None:
         await self._queue.drop([failed.record for failed in messages], progress=progress)

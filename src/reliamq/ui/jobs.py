@@ -49,12 +49,15 @@ class Order(Filter):
     only: list[str] = Field(default=[], max_length=1000, description="The refs of individual failures.")
     until: AwareDatetime | None = Field(default=None, description="From the count. Later failures are not affected.")
     count: int | None = Field(default=None, ge=0, description="From the count. If more match, the job does nothing.")
+    to_group: str = Field(default="", description="Replay to this group instead of the one in which a message failed.")
 
     @model_validator(mode="after")
     def _check_consistency(self) -> Self:
         resend = "replay" if self.place == "dead-letters" else "requeue"
         if self.action not in ("drop", resend):
             raise ValueError(f"action must be '{resend}' or 'drop' for place '{self.place}'")
+        if self.to_group and self.action != "replay":
+            raise ValueError("action must be 'replay' with 'to_group'")
         if (self.scope == "only") != bool(self.only):
             raise ValueError("no message is selected" if self.scope == "only" else "scope must be 'only' with 'only'")
         return self
@@ -187,7 +190,7 @@ class JobRunner:
         Returns:
             The refs of all messages that the scan found, or nothing if this batch has processed them all.
         """
-        source = failed_messages_in(order.place, self._app)
+        source = failed_messages_in(order.place, self._app, order.to_group or None)
         batch = _Batch(order, non_sensitive_topics(self._app), allowed_refs)
         done_before = job.done
 

@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 from pydantic import BaseModel
 
-from reliamq import DeadLetter, Delivery, Message, Reliamq, Settings
+from reliamq import DeadLetter, Delivery, Message, Reliamq, Settings, Unroutable
 from reliamq.spi import DeadLetterRecord
 from tests.core.dead_letters.many import scanned, store_dead_letters
 from tests.support.broker_app import Broker, make_app, running_worker
-from tests.support.brokers import ON, broker_params
+from tests.support.brokers import ON, broker_params, only_on
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
@@ -130,3 +130,68 @@ async def test_two_types_with_one_id_both_fail_and_are_both_replayed(
 
         assert [effect[1:] for effect in shop.handled] == expected
         assert await queue.list(topic=topic) == []
+
+
+@networked_in_full
+@pytest.mark.parametrize("remaining", [[Cancelled], []], ids=["group remains", "group is retired"])
+async def test_a_dead_letter_stays_until_it_is_replayed_to_the_new_group_of_its_handler(
+    broker: Broker, tmp_path: Path, topic: str, remaining: list[type[BaseModel]]
+) -> None:
+    old = Shop(broker, tmp_path, topic, billing=[Placed])
+    await old.app.declare()
+    await store_dead_letters(old.app, [dead_letter(old.orders.message(Placed(), id="order-2"))])
+    new = Shop(broker, tmp_path, topic, billing=remaining, invoicing=[Placed])
+
+    async with new.app, new.app.dead_letters() as queue:
+        records = await queue.show("order-2")
+        with pytest.raises(Unroutable, match=r"'billing' has no handler.*--to-group.*0 replayed, 1 kept"):
+            await queue.replay(records)
+        with pytest.raises(Unroutable, match="'misspelled' has no handler"):
+            await queue.replay(records, to_group="misspelled")
+        assert await queue.show("order-2") == records
+
+        assert await queue.replay(records, to_group="invoicing") == 1
+        async with running_worker(new.app):
+            assert await eventually(lambda: new.handled) == [("invoicing", "Placed", "order-2")]
+        assert await queue.show("order-2") == []
+
+
+@networked_in_full
+async def test_a_worker_without_the_handler_returns_a_replay_to_the_dead_letter_queue(
+    broker: Broker, tmp_path: Path, topic: str
+) -> None:
+    old = Shop(broker, tmp_path, topic, billing=[Placed])
+    old.is_failing = True
+    async with old.app, old.app.dead_letters() as queue:
+        await old.orders.publish(Placed(), id="order-2")
+        async with running_worker(old.app):
+            records = await old.wait_for_dead_letters("order-2")
+        await queue.replay(records)
+
+    new = Shop(broker, tmp_path, topic, billing=[Cancelled])
+    new.is_failing = True
+    async with new.app:
+        # Repairs, and non-blocking retries on Kafka, are addressed to one group too
+        await new.app.publish(replace(new.orders.message(Placed(), id="skipped"), only_group="billing"))
+        await new.orders.publish(Cancelled(), id="last")
+        async with running_worker(new.app):
+            records = await new.wait_for_dead_letters("last")
+
+    assert [record.message.id for record in records] == ["order-2", "last"]
+    assert "no handler for type 'Placed'" in records[0].reason
+
+
+@only_on()
+async def test_a_dead_letter_is_replayed_to_the_running_group_of_another_application(
+    broker: Broker, tmp_path: Path, topic: str
+) -> None:
+    other = Shop(broker, tmp_path, topic, billing=[Placed])
+    own = Shop(broker, tmp_path, topic, mail=[Placed])
+
+    async with other.app, own.app, own.app.dead_letters() as queue, running_worker(other.app):
+        await own.orders.publish(Placed())
+        await eventually(lambda: other.handled)
+        await store_dead_letters(own.app, [dead_letter(own.orders.message(Placed(), id="order-2"))])
+
+        assert await queue.replay(await queue.show("order-2")) == 1
+        await eventually(lambda: len(other.handled) == 2)

@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import anyio
 import pytest
 
 from reliamq import Reliamq
 from reliamq.consuming import DeadLetterDesk
-from reliamq.spi import Confirmation, Message, Unconfirmed
+from reliamq.spi import BrokerUnavailable, Confirmation, Message, Unconfirmed, Unroutable
 from reliamq.testing.faults import PassingDeadLetters
-from tests.core.dead_letters.many import letter, make_app, scanned, store_dead_letters
+from tests.core.dead_letters.many import Order, letter, make_app, scanned, store_dead_letters
 
 pytestmark = pytest.mark.anyio
 
@@ -135,3 +138,55 @@ async def test_an_error_of_the_progress_function_ends_the_replay(app: Reliamq) -
             await queue.replay(await scanned(app), together=True, progress=fail)
 
     assert await remaining(app) == {1, 2, 3, 4}
+
+
+async def test_a_dead_letter_without_a_handler_does_not_hold_back_the_others(app: Reliamq) -> None:
+    unhandled = replace(letter(0), message=replace(letter(0).message, type="Refund"))
+    await store_dead_letters(app, [unhandled, letter(1), letter(2)])
+
+    async with app.dead_letters() as queue:
+        with pytest.raises(Unroutable, match="2 replayed, 1 kept"):
+            await queue.replay(await scanned(app))
+
+    assert await remaining(app) == {0}
+
+
+async def test_a_script_without_handlers_replays_with_a_warning(app: Reliamq, caplog: pytest.LogCaptureFixture) -> None:
+    await store_dead_letters(app, [letter(1)])
+
+    async with Reliamq(app.settings) as script, script.dead_letters() as queue:
+        assert await queue.replay(await queue.list()) == 1
+
+    assert "found no worker of group 'billing'" in caplog.text
+
+
+async def test_naming_the_stopped_group_of_another_application_confirms_a_replay(app: Reliamq) -> None:
+    other = Reliamq(app.settings)
+    other.topic("orders", Order, groups=["mail"])
+    await other.declare()
+    await store_dead_letters(app, [replace(letter(1), group="mail")])
+
+    async with app.dead_letters() as queue:
+        assert await queue.replay(await queue.list(), to_group="mail") == 1
+
+
+async def test_a_message_at_the_size_limit_is_replayed(app: Reliamq) -> None:
+    largest = replace(letter(1).message, body=b" " * app.specs()[0].max_message_bytes)
+    await store_dead_letters(app, [replace(letter(1), message=largest)])
+
+    async with app.dead_letters() as queue:
+        assert await queue.replay(await queue.list()) == 1
+
+
+async def test_a_scan_continues_after_a_failed_request_and_repeats_nothing(app: Reliamq) -> None:
+    await store_dead_letters(app, [letter(number) for number in range(501)])
+    calls = itertools.count(1)
+
+    class FailingOnce(PassingDeadLetters):
+        async def find(self, **filters: Any) -> Any:
+            if next(calls) == 2:
+                raise BrokerUnavailable("the broker", "no answer in time")
+            return await super().find(**filters)
+
+    async with app.backend.dead_letters() as store:
+        assert [len(page) async for page in DeadLetterDesk(FailingOnce(store), app.publish).scan()] == [500, 1]

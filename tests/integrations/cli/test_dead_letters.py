@@ -110,3 +110,19 @@ def test_the_body_of_a_sensitive_topic_is_shown_only_on_request(run: Run, dead_i
     assert json.loads(hidden.stdout)["body"] is None
     assert "--reveal" in hidden.stderr
     assert json.loads(revealed.stdout)["body"] == "{}"
+
+
+@pytest.mark.full
+@pytest.mark.usefixtures("initialized", "dead_ids")
+def test_a_dead_letter_of_a_renamed_group_is_replayed_only_to_the_new_group(run: Run, folder: Path) -> None:
+    source = folder / "orders.py"
+    source.write_text(source.read_text().replace('group="g"', 'group="renamed"'))
+    replay = ("dead-letters", "replay", "orders:app", "0", "--group", "g")
+
+    refused = run(*replay)
+    assert remaining(run, "--group", "g") == ["0", "3"]
+    assert refused.returncode != 0
+    assert "--to-group" in refused.stderr
+
+    assert run(*replay, "--to-group", "renamed").stdout == "1 replayed\n"
+    assert remaining(run, "--group", "g") == ["3"]

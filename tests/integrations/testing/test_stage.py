@@ -13,7 +13,19 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
-from reliamq import Batch, CloudEvents, ConfigurationError, Delivery, Reliamq, ReliamqError, Settings, Topic, outbox
+from reliamq import (
+    Batch,
+    CloudEvents,
+    ConfigurationError,
+    DeadLetter,
+    Delivery,
+    Reliamq,
+    ReliamqError,
+    Settings,
+    Topic,
+    Unroutable,
+    outbox,
+)
 from reliamq.database import open_sync_engine
 from reliamq.spi import NotSupported
 from reliamq.testing import Stage, run
@@ -422,3 +434,33 @@ def test_the_fixture_works_under_pytest_asyncio(tmp_path: Path) -> None:
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=PROGRAM_TIMEOUT_SECONDS)
 
     assert "2 passed" in done.stdout, done.stdout + done.stderr
+
+
+async def test_types_that_share_an_id_are_separate_dead_letters_and_replays() -> None:
+    app = Reliamq()
+    events = app.topic("events", Order, Booked)
+    booked = []
+
+    @app.handler(events, group="billing", effects="repeatable")
+    async def bill(order: Order) -> None:
+        raise DeadLetter("declined")
+
+    @app.handler(events, group="billing", effects="repeatable")
+    async def confirm(booking: Booked) -> None:
+        raise DeadLetter("declined")
+
+    @app.handler(events, group="archive", effects="repeatable")
+    async def archive(booking: Booked) -> None:
+        booked.append(booking.number)
+
+    async with run(app) as stage, app.dead_letters() as queue:
+        await events.publish(Order(number=2), id="order-2")
+        await events.publish(Booked(number=2), id="order-2")
+        await stage.settled()
+        assert sorted(record.message.type for record in await queue.list()) == ["Booked", "Order"]
+
+        with pytest.raises(Unroutable, match="1 replayed, 1 kept"):
+            await queue.replay(await queue.list(), to_group="archive")
+        await stage.settled()
+
+        assert ([record.message.type for record in stage.dead_letters], booked) == (["Order"], [2, 2])

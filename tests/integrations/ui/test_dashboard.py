@@ -378,3 +378,20 @@ async def test_the_group_of_another_service_has_no_pause_button(tmp_path):
     assert "<code>shipping</code>" in page
     assert "Pause group billing" in page
     assert "Pause group shipping" not in page
+
+
+async def test_a_dead_letter_without_a_handler_stays_until_it_is_replayed_to_another_group(tmp_path: Path) -> None:
+    shop = Shop(tmp_path, groups=["former"])
+    first = shop.dead_letter(1, group="former", handler=shop.app.handlers[0].name)
+    same_id = replace(first, message=replace(first.message, body=b'{"number":2}'))
+    await shop.add_dead_letters([first, same_id])
+
+    async with operator_client(shop.app) as dashboard:
+        job = await wait_for_job(dashboard, await start_job(dashboard, action="replay", scope="all"))
+        assert (job["state"], await shop.dead_letter_ids()) == ("failed", ["order-1", "order-1"])
+        assert "no handler" in job["trouble"]
+
+        job = await wait_for_job(
+            dashboard, await start_job(dashboard, action="replay", scope="all", to_group="billing")
+        )
+        assert (job["state"], job["done"], await shop.dead_letter_ids()) == ("done", 2, [])

@@ -150,6 +150,19 @@ class AdminTests(Case):
         groups = sql(select(TABLES["history_group"]).filter_by(topic="orders", group_name="accounting"))
         assert {row.evidence for row in groups if row.message_type} == {"inbox"}
 
+    def test_a_dead_letter_without_a_handler_stays_until_it_is_replayed_to_another_group(self) -> None:
+        add_dead_letters("m1")
+        self.log_in("view_deadletter", "replay_deadletter")
+        other = next(
+            handler.group for handler in app.handlers if handler.topic is orders and handler.group != "accounting"
+        )
+
+        assert "has no handler" in self.text(DEAD, action="replay", chosen=self.keys(DEAD), to_group="retired")
+        assert "1 replayed." in self.text(DEAD, action="replay", chosen=self.keys(DEAD), to_group=other)
+
+        recorded = {(row.event, row.group_name) for row in sql(select(TABLES["history_event"]))}
+        assert recorded == {("dropped", "accounting"), ("replayed", other)}
+
     def test_a_replay_needs_neither_schema_ids_nor_the_clients_of_topics(self) -> None:
         documents = Topic("documents", OrderPlaced, groups=["archive"], serializer=JsonSchema())
         self.enterContext(mock.patch.dict(app.topics, documents=documents))
