@@ -107,4 +107,6 @@ def _compile_for_mysql(removal: Removal, compiler: Any, **options: Any) -> str:
         return plain.replace("DELETE", f"DELETE /*+ INDEX({compiler.preparer.quote(removal.table.name)} PRIMARY) */", 1)
 
     name = compiler.preparer.format_table(removal.table)  # only the multiple-table syntax accepts FORCE INDEX
-    return plain.replace("DELETE", f"DELETE {name}", 1).replace(" WHERE", f" {BY_PRIMARY_KEY} WHERE", 1)
+    # If the statement reads no column outside the primary key, a full scan of that key satisfies the hint
+    where = f" {BY_PRIMARY_KEY} WHERE length({name}.message_id) >= 0 AND"
+    return plain.replace("DELETE", f"DELETE {name}", 1).replace(" WHERE", where, 1)
