@@ -22,6 +22,9 @@ from reliamq.stores.rate_limits import check_rate_limits
 from reliamq.telemetry import otel
 
 if TYPE_CHECKING:  # reliamq.idempotency loads SQLAlchemy, which an application without a store does not need
+    from sqlalchemy import Engine
+    from sqlalchemy.ext.asyncio import AsyncEngine
+
     from reliamq.idempotency.cleaning import Cleanable
 
 __all__ = ["Guards"]
@@ -175,18 +178,25 @@ class Guards:
 
     def _open_inbox(self) -> AbstractAsyncContextManager[Inbox]:
         from reliamq.idempotency import TransactionGuard
+        from reliamq.idempotency.inbox import limit_late_threads
 
         handlers = [handler for handler in self.handlers if handler.effects == "transaction"]
         in_threads = any(not handler.is_async for handler in handlers)
-        timeout = max(handler.timeout for handler in handlers)
+        timeout = min(max(handler.timeout for handler in handlers), MAX_IDLE_TIMEOUT)
 
-        create_guard = partial(
-            TransactionGuard,
-            keep=self.settings.worker.processed_window,
-            wait=self.settings.worker.lease,
-            idle=min(timeout, MAX_IDLE_TIMEOUT) + (THREAD_IDLE_MARGIN if in_threads else IDLE_MARGIN),
-            tables=self.settings.tables,
-        )
+        def create_guard(engine: AsyncEngine | None, sync_engine: Engine | None) -> TransactionGuard:
+            guard = TransactionGuard(
+                engine,
+                sync_engine,
+                keep=self.settings.worker.processed_window,
+                wait=self.settings.worker.lease,
+                idle=timeout + (THREAD_IDLE_MARGIN if in_threads else IDLE_MARGIN),
+                tables=self.settings.tables,
+            )
+            if in_threads:
+                limit_late_threads(guard, timeout)
+            return guard
+
         return self.databases.open_inbox(
             create_guard, in_threads=in_threads, connection_classes=self._connection_classes
         )

@@ -33,6 +33,7 @@ from reliamq.django.statements import count_changed_rows, execute, execute_text
 from reliamq.idempotency import TransactionGuard, is_conflict, run_cleaning
 from reliamq.idempotency.drivers import ID_DISAPPEARED, Transaction, TransactionDriver
 from reliamq.idempotency.fence import CommitFence
+from reliamq.idempotency.inbox import limit_late_threads
 from reliamq.idempotency.late_threads import OUTAGE_PAUSE
 from reliamq.idempotency.lock_timeouts import mysql_lock_timeouts
 from reliamq.idempotency.lock_waits import LockTimeouts, LockWaits
@@ -83,6 +84,7 @@ class AtomicGuard(TransactionGuard):
             tables=settings.tables,
         )
         self._driver = DjangoDriver(alias, self.marking, self._waits)
+        limit_late_threads(self, min(longest, MAX_IDLE_TIMEOUT))
 
 
 class DjangoDriver(TransactionDriver):

@@ -14,11 +14,11 @@ from typing import Protocol
 
 import anyio
 import anyio.lowlevel
-from sqlalchemy import Table, delete, false, func, insert, select, tuple_
+from sqlalchemy import Table, bindparam, delete, false, func, insert, select, tuple_
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncEngine
 
-from reliamq.database import now_seconds, permanent_errors
+from reliamq.database import MYSQL, now_seconds, permanent_errors
 from reliamq.runtime.polling import poll
 from reliamq.spi import ConfigurationError, StoreUnavailable
 
@@ -90,9 +90,13 @@ class TableCleaner:
 
         async with self._engine.begin() as connection:
             # Skipping locked rows lets several workers clean at once. The lock keeps a lease from being renewed.
-            rows = [tuple(row) for row in await connection.execute(expired.with_for_update(skip_locked=True))]
-            if rows:
-                await connection.execute(delete(table).where(tuple_(*key).in_(rows)))
+            rows = (await connection.execute(expired.with_for_update(skip_locked=True))).all()
+            if 0 < len(rows) < limit and connection.dialect.name in MYSQL:
+                # For a list of keys, the server scans a small table, and waits for the rows of running handlers
+                one_row = delete(table).where(*(column == bindparam(column.name) for column in key))
+                await connection.execute(one_row, [row._asdict() for row in rows])
+            elif rows:
+                await connection.execute(delete(table).where(tuple_(*key).in_([tuple(row) for row in rows])))
         return len(rows)
 
 

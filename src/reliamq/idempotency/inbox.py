@@ -41,7 +41,7 @@ from reliamq.idempotency.versions import MAX_ATTEMPTS, backoff_seconds, retry_if
 from reliamq.settings import DEFAULT_TABLES, TableSettings
 from reliamq.spi import ConfigurationError, ProcessedId
 
-__all__ = ["TransactionGuard", "add_native_drivers", "apply_natively", "apply_natively_in_thread"]
+__all__ = ["TransactionGuard", "add_native_drivers", "apply_natively", "apply_natively_in_thread", "limit_late_threads"]
 
 T = TypeVar("T")
 
@@ -240,6 +240,12 @@ class TransactionGuard:
     async def clean(self, *, limit: int) -> int:
         """Delete up to `limit` expired processed ids, oldest first, and return how many (I5)."""
         return 0 if self._cleaner is None else await self._cleaner.clean(limit)
+
+
+def limit_late_threads(guard: TransactionGuard, timeout: timedelta) -> None:
+    """Keep a thread from waiting for a lock longer than the handlers' `timeout`. Only PostgreSQL would wait forever."""
+    if guard._engine is not None and guard._engine.dialect.name == "postgresql":
+        guard._waits.limit_late_threads(timeout)
 
 
 def add_native_drivers(guard: TransactionGuard, sources: Mapping[str, NativeSource]) -> TransactionGuard:

@@ -23,8 +23,8 @@ def postgresql_lock_timeouts(timeouts: LockTimeouts) -> tuple[str, str]:
 
     afterwards = "current_setting('reliamq.lock_timeout')"
     if timeouts.handler is not None:
-        is_stricter = f"CAST({afterwards} AS interval) BETWEEN '1ms' AND '{timeouts.handler:g}s'"
-        afterwards = f"CASE WHEN {is_stricter} THEN {afterwards} ELSE '{timeouts.handler:g}s' END"
+        is_stricter = f"CAST({afterwards} AS interval) BETWEEN '1ms' AND '{timeouts.handler:.0f}s'"
+        afterwards = f"CASE WHEN {is_stricter} THEN {afterwards} ELSE '{timeouts.handler:.0f}s' END"
 
     before = f"CASE WHEN {save} IS NOT NULL THEN 0 * length({limit}) END"  # CASE guarantees the order
     return before, f"set_config('lock_timeout', {afterwards}, true)"
@@ -41,7 +41,7 @@ def mysql_lock_timeouts(
         execute: Executes SQL text on the connection.
         close_later: Keeps the connection from being reused after this transaction.
     """
-    seconds = math.ceil(timeouts.handler or timeouts.insert)
+    seconds = math.ceil(timeouts.insert)
     execute(f"SET @reliamq_lock_wait = @@innodb_lock_wait_timeout, innodb_lock_wait_timeout = {seconds}")
 
     is_restored = False

@@ -3,8 +3,8 @@
 A frozen worker's messages are redelivered, but its transactions stay open. So the insert of a processed id waits only
 briefly, and then its message is postponed, which uses up no attempt. Such messages are retried one at a time.
 
-Those transactions also lock the application's rows, which other messages may need. So once a processed id has stayed
-locked, and only for as long as it does, the handlers' own statements get a lock timeout too, with the same treatment.
+Those transactions also lock the application's rows, which other messages may need. So while a processed id is
+locked, the handlers' own statements get a short lock timeout too, with the same treatment.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from __future__ import annotations
 import random
 import time
 from collections.abc import Awaitable, Callable
+from datetime import timedelta
 from math import inf
 from typing import Any, NamedTuple, TypeVar
 
@@ -28,9 +29,7 @@ E = TypeVar("E")
 WAIT_SECONDS = 2.0
 SHORT_WAIT_SECONDS = 0.1
 """The wait for a processed id while others are known to be locked. A frozen batch can lock hundreds."""
-STUCK_SECONDS = 5.0
-"""A processed id that is still locked this long after its first timeout belongs to a stuck transaction."""
-REMEMBER_SECONDS = 60.0
+REMEMBER_SECONDS = 120.0
 """A postponed message is forgotten after this time without an attempt, because another worker may have it by now."""
 REPORT_SECONDS = 30.0
 LOCKED = "another transaction holds a lock that the message needs"
@@ -48,12 +47,7 @@ class LockTimeouts(NamedTuple):
     handler: float | None = None
 
 
-NORMAL = LockTimeouts()
-
-
-class _Blocked(NamedTuple):
-    first_at: float
-    last_at: float
+WHILE_BLOCKED = LockTimeouts(SHORT_WAIT_SECONDS, WAIT_SECONDS)
 
 
 class LockWait:
@@ -99,16 +93,23 @@ class LockWaits:
     def __init__(self, report: Callable[[ProcessedId], Awaitable[None]]) -> None:
         self._report = report
         self._reported_at = -inf
-        self._locked_ids: dict[ProcessedId, _Blocked] = {}
-        self._locked_rows: dict[ProcessedId, _Blocked] = {}  # the messages whose handlers were blocked
+        self._locked_ids: dict[ProcessedId, float] = {}  # with the time of the last timeout
+        self._locked_rows: dict[ProcessedId, float] = {}  # the messages whose handlers were blocked
         self._is_retrying = False
-        self.limits_handlers = False
+        self._normal = LockTimeouts()
+
+    @property
+    def limits_handlers(self) -> bool:
+        """Whether handlers currently get the short lock timeout."""
+        return bool(self._locked_ids)
+
+    def limit_late_threads(self, timeout: timedelta) -> None:
+        """End any wait for a lock after the handlers' longest `timeout`, which cannot stop a thread."""
+        self._normal = LockTimeouts(handler=timeout.total_seconds() + WAIT_SECONDS)
 
     def timeouts(self) -> LockTimeouts:
         """Return the limits for a transaction that begins now. Any thread may call this."""
-        if not self._locked_ids:
-            return NORMAL
-        return LockTimeouts(SHORT_WAIT_SECONDS, WAIT_SECONDS if self.limits_handlers else None)
+        return WHILE_BLOCKED if self._locked_ids else self._normal
 
     async def run(self, identity: ProcessedId, apply: Callable[[LockWait], Awaitable[bool]]) -> bool:
         """Make an attempt at a message, and return its result. Raises EffectBusy if the message is blocked."""
@@ -139,19 +140,17 @@ class LockWaits:
     def _is_blocked(self, identity: ProcessedId) -> bool:
         expired = time.monotonic() - REMEMBER_SECONDS
         for blocked in (self._locked_ids, self._locked_rows):
-            while blocked and blocked[oldest := next(iter(blocked))].last_at < expired:
+            while blocked and blocked[oldest := next(iter(blocked))] < expired:
                 del blocked[oldest]
 
         if not self._locked_ids:
             self._reset()
         return identity in self._locked_ids or identity in self._locked_rows
 
-    async def _note_timeout(self, identity: ProcessedId, blocked: dict[ProcessedId, _Blocked]) -> None:
+    async def _note_timeout(self, identity: ProcessedId, blocked: dict[ProcessedId, float]) -> None:
         now = time.monotonic()
-        first_at = blocked.pop(identity, _Blocked(now, now)).first_at
-        blocked[identity] = _Blocked(first_at, now)  # at the end, so that the oldest entry comes first
-        if blocked is self._locked_ids and now - first_at >= STUCK_SECONDS:
-            self.limits_handlers = True
+        blocked.pop(identity, None)
+        blocked[identity] = now  # at the end, so that the oldest entry comes first
 
         if now - self._reported_at >= REPORT_SECONDS:
             self._reported_at = now
@@ -165,7 +164,6 @@ class LockWaits:
     def _reset(self) -> None:
         self._locked_ids.clear()
         self._locked_rows.clear()
-        self.limits_handlers = False
 
 
 def _busy() -> EffectBusy:

@@ -50,9 +50,11 @@ async def open_lease_store(settings: Settings) -> AsyncIterator[IdempotencyStore
             yield store
     else:
         from reliamq.database import open_engine
+        from reliamq.database.idle_transactions import end_idle_transactions
         from reliamq.idempotency import SqlLeaseStore
 
         async with open_engine(require_database(settings, 'effects="lease"')) as engine:
+            end_idle_transactions(engine)
             yield SqlLeaseStore(engine, remember=remember, tables=settings.tables)
 
 
@@ -64,9 +66,11 @@ async def open_locks(settings: Settings) -> AsyncIterator[DistributedLock | None
             yield lock
     elif settings.database is not None:
         from reliamq.database import open_engine
+        from reliamq.database.idle_transactions import end_idle_transactions
         from reliamq.idempotency import SqlLock
 
         async with open_engine(settings.database) as engine:
+            end_idle_transactions(engine)
             yield SqlLock(engine, tables=settings.tables)
     else:
         yield None

@@ -17,6 +17,7 @@ from psycopg import sql
 from reliamq.database.native import loan
 from reliamq.database.native.asyncpg_link import SQL_PARAMETERS
 from reliamq.spi import TransactionRequired
+from tests.support.early_commits import EARLY_COMMITS
 from tests.support.tiers import full
 
 from .conftest import (
@@ -175,7 +176,9 @@ async def check_all_or_nothing(inbox: Inbox, url: str, attempts: list[Body]) -> 
     assert effects(url) == ["m"]
 
 
-@pytest.mark.parametrize("statements", [["COMMIT"], *full(COMMITS + OTHER_ENDS)], ids=["commit", "all"])
+@pytest.mark.parametrize(
+    "statements", [["COMMIT"], *full(COMMITS + OTHER_ENDS + EARLY_COMMITS["postgresql"])], ids=["commit", "all"]
+)
 async def test_sql_cannot_end_the_transaction(kind: str, url: str, statements: list[str]) -> None:
     """I2"""
     attempts: list[Body] = [partial(way, text=text) for way in ways_of(kind) for text in statements]

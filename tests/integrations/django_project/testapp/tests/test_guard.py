@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Callable, Generator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 from unittest import mock
 
 import anyio
@@ -18,6 +19,7 @@ from testapp.handlers import Query, queries
 from testapp.models import Note
 from testapp.tests.case import TABLES, Case, database_with, notes, sql
 
+from reliamq import DeadLetter
 from reliamq.database import open_engine, open_sync_engine
 from reliamq.django import app, outbox
 from reliamq.django.connections import with_fresh_connections
@@ -25,6 +27,7 @@ from reliamq.django.guard import AtomicGuard, open_guard
 from reliamq.idempotency import TransactionGuard
 from reliamq.idempotency.tables import key_of
 from reliamq.spi import ConfigurationError, EffectBusy, HandlerSignatureError, ProcessedId, TransactionRequired
+from tests.support.early_commits import EARLY_COMMITS
 from tests.support.timeouts import TIMEOUT_SECONDS
 from tests.support.waiting import eventually
 
@@ -209,10 +212,32 @@ class GuardTests(Case):
             lambda: execute("commit;"),
             lambda: execute("ROLLBACK"),
             lambda: execute("/* a tag */ COMMIT"),
+            lambda: execute(b"COMMIT"),
+            *[partial(execute, statement) for statement in EARLY_COMMITS[connections[app.alias].vendor]],
         ):
             with pytest.raises(TransactionRequired):
                 apply(end)
             self.assert_nothing_happened()
+
+    def test_the_driver_connection_cannot_commit(self) -> None:
+        with pytest.raises((TransactionRequired, sqlite3.DatabaseError)):
+            apply(lambda: connections[app.alias].connection.commit())
+        self.assert_nothing_happened()
+
+    def test_a_failure_after_a_commit_on_the_driver_cursor_is_a_dead_letter(self) -> None:
+        is_prevented = connections[app.alias].vendor == "sqlite"
+        with pytest.raises(sqlite3.DatabaseError if is_prevented else DeadLetter):
+            apply(lambda: (connections[app.alias].connection.cursor().execute("COMMIT"), write_twice()))
+
+    def test_an_id_that_a_frozen_worker_has_locked_costs_no_attempt(self) -> None:
+        if connections[app.alias].vendor != "sqlite":  # it has one lock for the whole file
+            with open_sync_engine(app.settings.database) as engine, engine.connect() as frozen:
+                frozen.execute(insert(TABLES["processed"]).values(**key_of(ID), expires_at=0))
+                with self.assertLogs("reliamq.idempotency") as log, pytest.raises(EffectBusy, match="holds a lock"):
+                    apply()
+            assert "no progress for" in log.output[0]
+
+        assert apply()
 
     def test_a_script_of_sqlite_cannot_commit(self) -> None:
         if connections[app.alias].vendor == "sqlite":
