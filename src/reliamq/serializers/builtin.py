@@ -80,7 +80,7 @@ class Protobuf:
         self._base_class = Message
 
     def _attach_serializer(self, topic: Topic[Any], /) -> None:
-        from reliamq.serializers.protobuf import ProtobufFormat
+        from reliamq.serializers.protobuf.format import ProtobufFormat
 
         _check_models(topic, self._base_class, "Protobuf needs the classes that protoc generates")
         ProtobufFormat(topic, self._subject if self._has_registry else None).attach()

@@ -1,0 +1,1 @@
+"""Protobuf. Only `reliamq.serializers.Protobuf` imports this package, when it is used."""
