@@ -61,6 +61,7 @@ nav:
           - guides/idempotency.md
           - guides/batches.md
           - guides/native-connections.md
+          - guides/connections.md
           - guides/delayed-messages.md
           - guides/cron.md
           - guides/sagas.md

@@ -25,6 +25,7 @@ import anyio
 
 from reliamq.app.builtin_extensions import PauseExtension, PublishMetricsExtension, ScheduleExtension, TenantExtension
 from reliamq.app.claim_checks import PacketLimitExtension, publisher_with_uploads
+from reliamq.app.connect_hooks import connection_class_of_hook
 from reliamq.app.declarations import Declarations
 from reliamq.app.environment import Environment, create_databases
 from reliamq.app.extensions import Extension, listeners_of
@@ -101,6 +102,7 @@ if TYPE_CHECKING:  # an application without a database starts faster without SQL
 __all__ = ["Reliamq", "broker_optional", "databases_of", "history_context", "sessions_of", "status_reader"]
 
 C = TypeVar("C")
+HookT = TypeVar("HookT", bound=Callable[[Any], object])
 
 
 class Reliamq(Declarations):
@@ -143,6 +145,7 @@ class Reliamq(Declarations):
         self._lease_store = lease_store
         self._transactions = transactions
         self._lifespan = lifespan
+        self._connect_hooks: dict[str, list[Callable[[Any], object]]] = {}
         self._health = HealthMonitor(self._poll_gauges)
         self._is_broker_optional = False
         self._is_relay_only = False
@@ -180,6 +183,27 @@ class Reliamq(Declarations):
         self._require_closed()
         self._extensions.append(extension)
         self._handler_factory.parameters.update(extension.parameters())
+
+    def on_connect(self, function: HookT) -> HookT:
+        """Call the decorated function with each new database connection for handlers and for `transaction`.
+
+        The type of its parameter selects the connections. An `async def` takes `asyncpg.Connection` or
+        `psycopg.AsyncConnection`. A plain `def` takes `psycopg.Connection`, or, for sessions,
+        `sqlalchemy.engine.interfaces.DBAPIConnection`. Several functions are called in the order of registration, and
+        their statements are then committed.
+
+        Raises:
+            ConfigurationError: The function has another signature, or the application is open or has `transactions=`.
+        """
+        self._require_closed()
+        if self._transactions is not None:
+            raise ConfigurationError(
+                "on_connect needs reliamq's own transactions; set up connections in the library that opens them, "
+                "such as with Django's connection_created signal"
+            )
+
+        self._connect_hooks.setdefault(connection_class_of_hook(function), []).append(function)
+        return function
 
     # --- sagas -----------------------------------------------------------------------------------------------------
 
@@ -771,7 +795,7 @@ def databases_of(app: Reliamq) -> Databases:
     has_database = tenants is not None or settings.database is not None  # otherwise SQLAlchemy is not loaded
     extensions = app._extensions if has_database else ()
     extra_tables = [table for extension in extensions for table in extension.tables(settings.tables)]
-    return create_databases(settings, tenants, extra_tables)
+    return create_databases(settings, tenants, extra_tables, app._connect_hooks)
 
 
 def history_context(app: Reliamq) -> HistoryContext:

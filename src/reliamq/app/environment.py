@@ -12,6 +12,7 @@ from reliamq.runtime.clock import Clock
 from reliamq.settings import Settings, masked
 from reliamq.spi import Backend, TopicSpec
 from reliamq.stores import Databases, SingleDatabase
+from reliamq.stores.contract import ConnectHooks
 from reliamq.tenancy import Tenants
 from reliamq.topics import Topic
 
@@ -77,11 +78,13 @@ class Environment:
         return registry
 
 
-def create_databases(settings: Settings, tenants: Tenants | None, extra_tables: Sequence[Table]) -> Databases:
+def create_databases(
+    settings: Settings, tenants: Tenants | None, extra_tables: Sequence[Table], hooks: ConnectHooks
+) -> Databases:
     """Return the databases of an application with or without tenants. This does not connect."""
     if tenants is None:
-        return SingleDatabase(settings, extra_tables)
+        return SingleDatabase(settings, extra_tables, hooks)
 
     from reliamq.tenancy.databases import TenantDatabases  # it loads SQLAlchemy
 
-    return TenantDatabases(tenants, settings, extra_tables)
+    return TenantDatabases(tenants, settings, extra_tables, hooks)

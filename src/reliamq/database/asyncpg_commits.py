@@ -15,7 +15,7 @@ from sqlalchemy.engine import ExceptionContext
 
 from reliamq.spi import TransactionRequired
 
-__all__ = ["connection_class", "defer_abort_check", "note_asyncpg_errors"]
+__all__ = ["connection_class", "defer_abort_check", "note_asyncpg_errors", "stop_deferring"]
 
 COMMIT = "COMMIT;"
 ROLLBACK = "ROLLBACK;"
@@ -72,6 +72,12 @@ def defer_abort_check(driver: Any) -> bool:
     return True
 
 
+def stop_deferring(driver: Any) -> None:
+    """Make `defer_abort_check` return False for the current transaction of a driver connection."""
+    if isinstance(driver, _CheckedCommits):
+        driver.can_defer = False
+
+
 def note_asyncpg_errors(engine: Engine) -> None:
     """Make `defer_abort_check` return False for a transaction in which a statement of this engine has failed."""
     if engine.dialect.driver != "asyncpg":
@@ -82,6 +88,4 @@ def note_asyncpg_errors(engine: Engine) -> None:
         connection = context.connection
         if connection is None or connection.closed or connection.invalidated:
             return
-        driver = connection.connection.driver_connection
-        if isinstance(driver, _CheckedCommits):
-            driver.can_defer = False
+        stop_deferring(connection.connection.driver_connection)

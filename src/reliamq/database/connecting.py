@@ -49,6 +49,8 @@ REFUSES_WRITES = {"25006", 1290, 1792, 1836}
 """Error codes of a read-only server: PostgreSQL's read_only_sql_transaction, and three of MySQL's."""
 CONNECTED_AT = "reliamq_since"
 """The key in `ConnectionPoolEntry.info` for the time at which the connection was opened."""
+IS_BEHIND_POOLER = "reliamq_is_behind_pooler"
+"""The key in `ConnectionPoolEntry.info` for whether the connection leads to a pooler."""
 NEW_SECONDS = 10.0
 """A connection counts as new for this long."""
 KEEPALIVE_OPTIONS = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 2, "TCP_USER_TIMEOUT": 20_000}
@@ -82,7 +84,7 @@ def configure_connect(engine: Engine, url: str) -> None:
     pooler_options: dict[str, Any] | None = None  # None until the first connection shows whether there is a pooler
 
     @event.listens_for(engine, "do_connect")
-    def connect(dialect: Any, _: Any, arguments: Any, options: Any) -> Any:
+    def connect(dialect: Any, entry: ConnectionPoolEntry, arguments: Any, options: Any) -> Any:
         nonlocal pooler_options
         client = dialect.loaded_dbapi
         try:
@@ -106,6 +108,8 @@ def configure_connect(engine: Engine, url: str) -> None:
                 if pooler_options:
                     with _reporting_login(source):
                         connection = _connect(dialect, arguments, {**options, **pooler_options})
+
+            entry.info[IS_BEHIND_POOLER] = bool(pooler_options)
             return connection
         except ssl.SSLError as error:
             # The drivers load the TLS files for each connection, and so may read them in the middle of a renewal

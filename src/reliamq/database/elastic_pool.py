@@ -16,7 +16,7 @@ import anyio
 from sqlalchemy import Engine, QueuePool, event
 from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection
 
-from reliamq.database.sqlalchemy_internals import await_in_listener, run_in_greenlet
+from reliamq.database.sqlalchemy_internals import await_in_listener, empty_entry, run_in_greenlet
 from reliamq.parts.closing import close_in_time
 
 __all__ = ["ElasticPool"]
@@ -70,7 +70,7 @@ class ElasticPool:
             for entry, returned_at in self._returned_at.copy().items():
                 if time.monotonic() - returned_at >= seconds:
                     connections.append(entry.dbapi_connection)
-                    entry.dbapi_connection = None
+                    empty_entry(entry)
                     del self._returned_at[entry]
         return connections
 
@@ -106,7 +106,9 @@ class ElasticPool:
         self._returned_at[entry] = math.inf
 
     def _note_return(self, _connection: object, entry: ConnectionPoolEntry) -> None:
-        if entry.dbapi_connection is not None:
+        if entry.dbapi_connection is None:
+            self._returned_at.pop(entry, None)
+        else:
             self._returned_at[entry] = time.monotonic()
 
         if self._next_return is not None:

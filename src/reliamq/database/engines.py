@@ -17,6 +17,7 @@ from reliamq.database.pinging import shorten_asyncpg_ping, skip_needless_pings
 from reliamq.database.replication import check_every_commit
 from reliamq.database.sqlalchemy_internals import wrap_isolation_errors
 from reliamq.database.sqlite import BUSY_SECONDS, wait_for_writers
+from reliamq.database.stale_plans import expire_after_migrations
 from reliamq.database.threaded import ConnectionThreads
 from reliamq.database.urls import read_url
 from reliamq.parts.closing import close_in_time
@@ -37,6 +38,7 @@ _SERVER_SETUP = (
     check_every_commit,
     note_asyncpg_errors,
     wrap_isolation_errors,
+    expire_after_migrations,
 )
 
 

@@ -22,6 +22,7 @@ if TYPE_CHECKING:  # an engine does not need the ORM
 __all__ = [
     "await_in_listener",
     "cache_flush_tables",
+    "empty_entry",
     "engine_isolation_level",
     "flush_last",
     "run_in_greenlet",
@@ -41,6 +42,12 @@ async def run_in_greenlet(function: Callable[..., T], /, *arguments: Any) -> T:
     """Call a synchronous function that uses the DB-API connections of an async engine."""
     # The public `AsyncConnection.run_sync` needs a checkout, which would keep a connection open
     return await greenlet_spawn(function, *arguments)
+
+
+def empty_entry(entry: Any) -> None:
+    """Make a `ConnectionPoolEntry` reconnect at its next checkout. The caller closes its previous connection."""
+    # The public `close` and `invalidate` suspend, during which the entry could be checked out or the task cancelled
+    entry.dbapi_connection = None
 
 
 def engine_isolation_level(dialect: Dialect) -> str | None:

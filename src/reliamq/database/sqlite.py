@@ -11,7 +11,7 @@ from sqlalchemy import URL, Connection, Engine, event
 from reliamq.database.faults import is_busy
 from reliamq.database.turns import BEGIN_WRITING, QueueingConnection
 
-__all__ = ["BUSY_SECONDS", "READING", "REPEATED", "is_in_memory", "wait_for_writers"]
+__all__ = ["BUSY_SECONDS", "OWN_STATEMENT", "READING", "REPEATED", "is_in_memory", "wait_for_writers"]
 
 BUSY_SECONDS = 60.0
 """A statement fails after waiting this long for another writer."""
@@ -20,6 +20,8 @@ RETRY_SECONDS = 0.02
 
 SQLite's busy handler backs off to ten polls per second, so a newly arrived writer would otherwise always win.
 """
+OWN_STATEMENT = "/* reliamq */"
+"""Ends a statement of reliamq that changes the session on purpose."""
 READING = "reliamq_reading"
 """The execution option for read-only connections. On SQLite, they take no write lock."""
 REPEATED = "reliamq_repeated"
@@ -105,7 +107,7 @@ def _set_pragma(connection: Connection, pragma: str, value: str) -> None:
     name = f"reliamq_{pragma}"
     # With aiosqlite, each statement costs a thread switch
     if connection.info.get(name) != value:
-        connection.exec_driver_sql(f"PRAGMA {pragma} = {value}")
+        connection.exec_driver_sql(f"PRAGMA {pragma} = {value} {OWN_STATEMENT}")
         connection.info[name] = value
 
 

@@ -1,6 +1,7 @@
 """Closes Django's stale connections around each handler, as Django does around each request.
 
-Connections are thread-local, so each is closed in the thread that runs the handler's queries.
+A connection on which a handler has left session state is stale too. Connections are thread-local, so each is closed in
+the thread that runs the handler's queries.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from django.db import Error, close_old_connections, connections, reset_queries, 
 from reliamq.database.connecting import REFUSES_WRITES
 from reliamq.database.faults import codes_of
 from reliamq.database.postgresql import failover_options, session_settings
+from reliamq.django.session_state import changed_connections, watch_connections
 from reliamq.spi import TransactionRequired
 
 __all__ = [
@@ -144,7 +146,10 @@ def _close_stale() -> None:
     try:
         for connection in connections_in_atomic():
             _abandon_transaction(connection)
+        for connection in changed_connections():
+            discard_connection(connection)
         close_old_connections()
+        watch_connections()
     except Exception:  # this must not fail an attempt whose effect may already have happened
         logger.exception("cannot close a stale database connection")
 

@@ -23,6 +23,7 @@ from reliamq.database.faults import DATA_STATES, RETRIABLE_STATES
 from reliamq.database.native import Loan, NativeSource, NativeTransaction, loan_of
 from reliamq.database.native.sql import literal, quoted
 from reliamq.database.replication import SHOW_WARNINGS, UnreplicatedCommit
+from reliamq.database.stale_plans import is_stale_plan
 from reliamq.idempotency.drivers import ID_DISAPPEARED, AsyncTransaction, AsyncTransactionDriver
 from reliamq.idempotency.late_threads import OUTAGE_PAUSE
 from reliamq.idempotency.lock_timeouts import postgresql_lock_timeouts
@@ -67,7 +68,7 @@ class NativeDriver(AsyncTransactionDriver):
             yield _InboxTransaction(self, transaction, identity)
 
     def is_conflict(self, error: Exception) -> bool:
-        return _state_of(error) in RETRIABLE_STATES
+        return _state_of(error) in RETRIABLE_STATES or is_stale_plan(error)
 
     def insert(self, identities: Sequence[ProcessedId]) -> str:
         """Return the statement that inserts processed ids."""

@@ -17,6 +17,7 @@ from sqlalchemy.pool import ConnectionPoolEntry
 from reliamq.database import MYSQL, has_failed, is_about_values
 from reliamq.database.faults import InvalidCredentials
 from reliamq.database.replication import UnreplicatedCommit, checks_every_commit, replicated_commit
+from reliamq.database.session_state.hooks import SetupFailed
 from reliamq.idempotency.drivers import ID_DISAPPEARED, Transaction, TransactionDriver
 from reliamq.idempotency.fence import (
     GONE,
@@ -278,7 +279,7 @@ def _connect(session: Session) -> Connection:
         reason = f"the database cannot be reached ({type(error).__name__})"
         if isinstance(error, PoolTimeout):
             reason = "all connections to the database are in use, or still being opened; are handlers slow, or hung?"
-        elif isinstance(error, CredentialsUnavailable | InvalidCredentials):  # their text contains no secrets
+        elif isinstance(error, CredentialsUnavailable | InvalidCredentials | SetupFailed):  # their text has no secrets
             reason = f"the database cannot be used: {error}"
         raise EffectBusy(OUTAGE_PAUSE, reason) from error
 

@@ -1,7 +1,7 @@
 """Retries a transaction that failed because of a conflict with a concurrent transaction (I4).
 
-A conflict is SQLAlchemy's `StaleDataError`, a serialization failure, a deadlock, or a busy SQLite file. Any other
-error is a failure of the handler.
+A conflict is SQLAlchemy's `StaleDataError`, a serialization failure, a deadlock, a busy SQLite file, or a statement
+that a migration has outdated. Any other error is a failure of the handler.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import anyio
 from sqlalchemy.orm.exc import StaleDataError
 
 from reliamq.database import is_retriable
+from reliamq.database.stale_plans import is_stale_plan
 
 __all__ = ["MAX_ATTEMPTS", "backoff_seconds", "is_conflict", "retry_if", "retry_on_conflict"]
 
@@ -23,7 +24,7 @@ MAX_ATTEMPTS = 10
 
 def is_conflict(error: BaseException) -> bool:
     """Return whether a transaction failed only because of a concurrent transaction."""
-    return isinstance(error, StaleDataError) or is_retriable(error)
+    return isinstance(error, StaleDataError) or is_retriable(error) or is_stale_plan(error)
 
 
 def backoff_seconds(attempt: int) -> float:

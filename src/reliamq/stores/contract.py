@@ -23,6 +23,8 @@ if TYPE_CHECKING:  # these load SQLAlchemy
     from reliamq.outbox import SqlOutboxStore
 
 __all__ = [
+    "SESSION_CONNECTION",
+    "ConnectHooks",
     "Databases",
     "Inbox",
     "InboxFactory",
@@ -34,6 +36,10 @@ __all__ = [
 ]
 
 T = TypeVar("T")
+
+ConnectHooks: TypeAlias = Mapping[str, Sequence[Callable[[Any], Any]]]
+"""The functions of `@app.on_connect`, by the name of a native connection class, or `SESSION_CONNECTION`."""
+SESSION_CONNECTION = "sqlalchemy.engine.interfaces.DBAPIConnection"
 
 InboxFactory: TypeAlias = "Callable[[AsyncEngine | None, Engine | None], TransactionGuard]"
 """Creates the guard of one database from its async engine and, for handlers in threads, its sync engine."""
@@ -85,6 +91,7 @@ class Databases(ABC):
     Args:
         settings: The application's settings.
         extra_tables: Tables to create next to each outbox.
+        hooks: Set up the connections of the user's transactions.
 
     Attributes:
         settings: The application's settings.
@@ -93,9 +100,12 @@ class Databases(ABC):
 
     has_tenants: ClassVar[bool]
 
-    def __init__(self, settings: Settings, extra_tables: Sequence[Table] = ()) -> None:
+    def __init__(
+        self, settings: Settings, extra_tables: Sequence[Table] = (), hooks: ConnectHooks | None = None
+    ) -> None:
         self.settings = settings
         self._extra_tables = extra_tables
+        self._hooks = hooks or {}
         self._stack = AsyncExitStack()
 
     async def __aenter__(self) -> Self:

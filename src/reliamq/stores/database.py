@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
 from weakref import WeakKeyDictionary
@@ -14,11 +15,19 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 from reliamq import idempotency, outbox
 from reliamq.database import create_alone, create_missing_tables, lasting_faults, open_engine, open_sync_engine
 from reliamq.database.native import NativePool, NativeSource
+from reliamq.database.session_engines import isolate_sessions
+from reliamq.database.session_state.hooks import SetupFailed
+from reliamq.runtime.errors import summarize_error
 from reliamq.settings import Settings
 from reliamq.spi import ConfigurationError, NotPermitted
+from reliamq.stores.contract import SESSION_CONNECTION, ConnectHooks
 from reliamq.stores.optional_tables import create_optional_tables, is_optional
 
 __all__ = ["Database", "create_tables_in"]
+
+logger = logging.getLogger("reliamq.database")
+
+CHECK_SECONDS = 10.0
 
 
 class Database:
@@ -27,13 +36,15 @@ class Database:
     Args:
         url: The database URL, or None if neither the tenant nor the settings name a database.
         pool_size: See `reliamq.database.open_engine`.
+        hooks: Set up each new connection.
         stays_busy: See `reliamq.database.open_engine`.
     """
 
-    def __init__(self, url: str | None, *, pool_size: int, stays_busy: bool = False) -> None:
+    def __init__(self, url: str | None, *, pool_size: int, hooks: ConnectHooks, stays_busy: bool = False) -> None:
         self.url = url
 
         self._pool_size = pool_size
+        self._hooks = hooks
         self._stays_busy = stays_busy
         self._stack = AsyncExitStack()
         self._engine: AsyncEngine | None = None
@@ -57,8 +68,9 @@ class Database:
     async def native_source(self, connection_class: str) -> NativeSource:
         """Return the pool for native connections of the named class. Raises ConfigurationError without PostgreSQL."""
         if connection_class not in self._native_pools:
+            hooks = self._hooks.get(connection_class, ())
             opening = NativePool.open(
-                self._require_url(), connection_class, self._pool_size, stays_busy=self._stays_busy
+                self._require_url(), connection_class, self._pool_size, stays_busy=self._stays_busy, hooks=hooks
             )
             self._native_pools[connection_class] = await self._stack.enter_async_context(opening)
             if self._is_closed:
@@ -106,6 +118,20 @@ class Database:
         finally:
             free.release()
 
+    async def check_hooks(self) -> None:
+        """Raise ConfigurationError if an `on_connect` hook fails for sessions, or for an open native pool."""
+        try:
+            async with asyncio.timeout(CHECK_SECONDS):
+                for name in self._hooks.keys() & self._native_pools.keys():
+                    await self._native_pools[name].check_connection()
+                if SESSION_CONNECTION in self._hooks:
+                    async with (await self.session_engine()).connect():
+                        pass
+        except SetupFailed as error:
+            raise ConfigurationError(str(error)) from error
+        except Exception as error:  # an outage must not prevent the start, and each transaction reports it
+            logger.warning("cannot check the on_connect hooks: %s", summarize_error(error))
+
     async def close(self) -> None:
         """Close the idle connections now, and the others when they are returned."""
         self._is_closed = True
@@ -113,6 +139,7 @@ class Database:
 
     def _configure(self, engine: Engine) -> None:
         """Prepare a new engine for sessions."""
+        isolate_sessions(engine, self._hooks.get(SESSION_CONNECTION, ()))
 
     def _require_url(self) -> str:
         if self.url is None:

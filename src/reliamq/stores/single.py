@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import TYPE_CHECKING, TypeVar, cast
 
 import anyio
@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
 
     from reliamq.idempotency import TransactionGuard
+    from reliamq.stores.database import Database
 
 __all__ = ["SingleDatabase"]
 
@@ -73,10 +74,7 @@ class SingleDatabase(Databases):
         need(tenant is None, "transaction: tenant", "None, because the application has no tenants", tenant)
 
         if self._session_source is None:
-            from reliamq.stores.database import Database
-
-            url = require_database(self.settings, "a transaction")
-            database = Database(url, pool_size=self.settings.database_pool_size, stays_busy=True)
+            database = self._new_database("a transaction")
             self._stack.push_async_callback(database.close)
             self._session_source = database
 
@@ -89,26 +87,21 @@ class SingleDatabase(Databases):
     async def open_inbox(
         self, create_guard: InboxFactory, *, in_threads: bool, connection_classes: Collection[str] = ()
     ) -> AsyncIterator[Inbox]:
-        from reliamq.database import open_engine, open_sync_engine
-        from reliamq.database.native import NativePool, NativeSource
         from reliamq.idempotency.inbox import add_native_drivers
 
-        url = require_database(self.settings, 'effects="transaction"')
-        pool_size = self.settings.database_pool_size
+        database = self._new_database('effects="transaction"')
+        try:
+            engine = await database.session_engine()
+            sync_engine = database.sync_engine() if in_threads else None
+            sources = {name: await database.native_source(name) for name in connection_classes}
 
-        async with AsyncExitStack() as stack:
-            engine = await stack.enter_async_context(open_engine(url, stays_busy=True, pool_size=pool_size))
-            sync_engine = None
-            if in_threads:
-                sync_engine = stack.enter_context(open_sync_engine(url, stays_busy=True, pool_size=pool_size))
-
-            sources = {}
-            for name in connection_classes:
-                pool = await stack.enter_async_context(NativePool.open(url, name, pool_size))
-                await pool.check_options()
-                sources[name] = NativeSource(pool)
+            for source in sources.values():
+                await source.pool.check_options()
+            await database.check_hooks()
 
             yield add_native_drivers(create_guard(engine, sync_engine), sources)
+        finally:
+            await database.close()
 
     def native_guard(self, inbox: Inbox, connection_class: str) -> EffectGuard:
         from reliamq.idempotency.native_guard import NativeGuard
@@ -130,6 +123,12 @@ class SingleDatabase(Databases):
     @property
     def is_in_main_database(self) -> bool:
         return True
+
+    def _new_database(self, feature: str) -> Database:
+        from reliamq.stores.database import Database
+
+        url = require_database(self.settings, feature)
+        return Database(url, pool_size=self.settings.database_pool_size, hooks=self._hooks, stays_busy=True)
 
     async def _engine_for(self, feature: str) -> AsyncEngine:
         if self._engine is None:

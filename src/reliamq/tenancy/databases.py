@@ -23,6 +23,7 @@ from reliamq.settings import Settings
 from reliamq.spi import ConfigurationError, EffectGuard, StoreUnavailable
 from reliamq.spi.arguments import need
 from reliamq.stores import Databases, Inbox, InboxFactory, OutboxOpener, Relays, SessionSource
+from reliamq.stores.contract import ConnectHooks
 from reliamq.telemetry import otel
 from reliamq.tenancy.context import TenantScope
 from reliamq.tenancy.database import TenantDatabase
@@ -45,9 +46,15 @@ class TenantDatabases(Databases):
 
     has_tenants = True
 
-    def __init__(self, tenants: Tenants, settings: Settings, extra_tables: Sequence[Table] = ()) -> None:
-        super().__init__(settings, extra_tables)
-        self._directory = TenantDirectory(tenants, settings, extra_tables)
+    def __init__(
+        self,
+        tenants: Tenants,
+        settings: Settings,
+        extra_tables: Sequence[Table] = (),
+        hooks: ConnectHooks | None = None,
+    ) -> None:
+        super().__init__(settings, extra_tables, hooks)
+        self._directory = TenantDirectory(tenants, settings, extra_tables, hooks)
         self._stack.push_async_callback(self._directory.close)
         self._prepared: dict[str, TenantDatabase] = {}
         self._is_refreshing = False

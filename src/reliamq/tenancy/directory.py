@@ -14,6 +14,7 @@ from sqlalchemy import Table
 from reliamq.runtime.polling import poll
 from reliamq.settings import Settings, Tenant
 from reliamq.spi import ConfigurationError, ReliamqError
+from reliamq.stores.contract import ConnectHooks
 from reliamq.tenancy.database import TenantDatabase
 from reliamq.tenancy.listing import Tenants, list_tenants
 from reliamq.tenancy.pools import DatabasePools
@@ -39,10 +40,17 @@ class TenantDirectory:
         first_refresh_done: Set when `refresh_periodically` has finished its first refresh, successfully or not.
     """
 
-    def __init__(self, tenants: Tenants, settings: Settings, extra_tables: Sequence[Table] = ()) -> None:
+    def __init__(
+        self,
+        tenants: Tenants,
+        settings: Settings,
+        extra_tables: Sequence[Table] = (),
+        hooks: ConnectHooks | None = None,
+    ) -> None:
         self._tenants = tenants
         self._settings = settings
         self._extra_tables = extra_tables
+        self._hooks = hooks or {}
         self._databases: dict[str | None, DatabasePools] = {}
         self._refresh_lock = asyncio.Lock()
         self._looked_up: set[str] = set()  # names that have triggered a refresh since the last periodic one
@@ -112,8 +120,9 @@ class TenantDirectory:
             return known
 
         url = tenant.database or self._settings.database
-        database = self._databases.setdefault(url, DatabasePools(url, pool_size=self._settings.database_pool_size))
-        return TenantDatabase(tenant, database, self._settings, self._extra_tables)
+        if url not in self._databases:
+            self._databases[url] = DatabasePools(url, pool_size=self._settings.database_pool_size, hooks=self._hooks)
+        return TenantDatabase(tenant, self._databases[url], self._settings, self._extra_tables)
 
     async def _close(self, databases: list[DatabasePools]) -> None:
         for database in databases:

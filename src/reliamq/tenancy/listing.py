@@ -15,7 +15,7 @@ from reliamq.settings import Settings, Tenant
 from reliamq.spi import ConfigurationError, ReliamqError, StoreUnavailable
 from reliamq.spi.arguments import need
 
-__all__ = ["Tenants", "check_tenants", "list_tenants"]
+__all__ = ["Tenants", "check_tenants", "list_tenants", "location_of"]
 
 Tenants: TypeAlias = Callable[[], Iterable[Tenant] | Awaitable[Iterable[Tenant]]]
 LIST_TIMEOUT_SECONDS = 10.0
@@ -69,7 +69,7 @@ def _index_by_name(listed: Iterable[Any], settings: Settings) -> Mapping[str, Te
         if by_name.setdefault(tenant.name, tenant) != tenant:
             raise ConfigurationError(f"there are two tenants named '{tenant.name}'; give each a unique name")
 
-        other = by_location.setdefault(_location_of(tenant, settings), tenant)
+        other = by_location.setdefault(location_of(tenant, settings), tenant)
         if other != tenant:
             raise ConfigurationError(
                 f"tenants '{other.name}' and '{tenant.name}' have the same tables; give each its own schema or database"
@@ -78,7 +78,7 @@ def _index_by_name(listed: Iterable[Any], settings: Settings) -> Mapping[str, Te
     return by_name
 
 
-def _location_of(tenant: Tenant, settings: Settings) -> Hashable:
+def location_of(tenant: Tenant, settings: Settings) -> Hashable:
     """Return where a tenant's tables are, regardless of the driver, user and options in its URL."""
     from sqlalchemy.exc import ArgumentError
 

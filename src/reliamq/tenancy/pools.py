@@ -18,6 +18,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 from reliamq.database import open_engine
 from reliamq.database.elastic_pool import ElasticPool
 from reliamq.database.sqlite import is_in_memory
+from reliamq.stores.contract import ConnectHooks
 from reliamq.stores.database import Database
 
 __all__ = ["DatabasePools"]
@@ -34,8 +35,8 @@ class DatabasePools(Database):
         background_slots: Limits the concurrent background work on this database.
     """
 
-    def __init__(self, url: str | None, *, pool_size: int) -> None:
-        super().__init__(url, pool_size=pool_size)
+    def __init__(self, url: str | None, *, pool_size: int, hooks: ConnectHooks) -> None:
+        super().__init__(url, pool_size=pool_size, hooks=hooks)
         self.tenant_count = 0
         self.background_slots = asyncio.Semaphore(max(1, min(MAX_BACKGROUND_TASKS, pool_size - 1)))
 

@@ -47,6 +47,19 @@ def test_each_library_has_an_upper_bound_that_the_tested_version_satisfies(name:
     assert specifier.contains(version(name), prereleases=True)
 
 
+async def test_sqlalchemy_reconnects_a_pool_entry_whose_connection_was_taken(tmp_path: Path) -> None:
+    entries = []
+    async with open_engine(f"sqlite:///{tmp_path}/app.db") as engine:
+        event.listen(engine.sync_engine, "connect", lambda _, entry: entries.append(entry))
+        for _ in range(2):
+            async with engine.connect():
+                taken = entries[-1].dbapi_connection
+            entries[-1].dbapi_connection = None
+            await sqlalchemy.util.greenlet_spawn(taken.close)
+
+    assert entries == [entries[0]] * 2
+
+
 def test_sqlalchemy_stores_the_isolation_level_of_an_engine() -> None:
     assert create_engine("sqlite://", isolation_level="AUTOCOMMIT").dialect._on_connect_isolation_level == "AUTOCOMMIT"
     assert create_engine("sqlite://").dialect._on_connect_isolation_level is None

@@ -139,7 +139,7 @@ def _forwarding(name: str, function: Callable[..., Any]) -> Callable[..., Any]:
         if name in REFUSED:
             raise TransactionRequired(MUST_NOT_END)
         if sql_parameter is not None and args:
-            return (loan.checked(args[0]), *args[1:])
+            return (loan.checked(args[0], args), *args[1:])
         if sql_parameter is not None and sql_parameter in kwargs:
             kwargs[sql_parameter] = loan.checked(kwargs[sql_parameter])
         return args

@@ -8,6 +8,7 @@ from typing import Any
 
 from reliamq.database.native.loan import Loan
 from reliamq.database.replication import CancelledWait
+from reliamq.database.session_state import SessionState
 
 __all__ = ["ROLLBACK_SECONDS", "Link"]
 
@@ -19,13 +20,16 @@ class Link(ABC):
     """One connection to the server, in autocommit mode. Its methods raise the driver's errors.
 
     Attributes:
-        connection: The driver's connection, which the user's code never receives.
+        connection: The driver's connection, which only the `on_connect` hooks receive.
         connected_at: When it was opened, on the monotonic clock.
         released_at: When it last returned to the pool.
         is_reused: Whether it has been idle in the pool, where the server may have closed it.
         search_path: The quoted schemas of its own `search_path`, once a tenant has needed them.
         cancelled_wait: Receives the connection's notices, from `set_up` on.
+        state: Tracks what the user's code changes. The pool assigns it after the hooks have run.
     """
+
+    state: SessionState
 
     def __init__(self, connection: Any) -> None:
         self.connection = connection

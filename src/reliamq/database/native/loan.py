@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable
 from typing import Any
 
+from reliamq.database.session_state import SessionState
 from reliamq.database.transaction_control import ends_transaction
 from reliamq.spi import TransactionRequired
 
@@ -30,6 +31,7 @@ class Loan:
     Args:
         has_ended: Returns whether the server is outside a transaction, and would commit each statement by itself.
         suffix: Is appended to each statement.
+        state: Is told of each statement.
 
     Attributes:
         is_over: Whether the user's code has lost its access.
@@ -39,9 +41,10 @@ class Loan:
         owner: The object that began the transaction, if it needs to be found from the connection.
     """
 
-    __slots__ = ("_has_ended", "is_over", "on_commit", "on_idle", "owner", "running", "suffix")
+    __slots__ = ("_has_ended", "_state", "is_over", "on_commit", "on_idle", "owner", "running", "suffix")
 
-    def __init__(self, has_ended: Callable[[], bool], suffix: str) -> None:
+    def __init__(self, has_ended: Callable[[], bool], suffix: str, state: SessionState) -> None:
+        self._state = state
         self._has_ended = has_ended
         self.suffix = suffix
         self.is_over = False
@@ -75,10 +78,12 @@ class Loan:
         if self._has_ended():
             raise TransactionRequired(GONE)
 
-    def checked(self, text: str) -> str:
+    def checked(self, text: str, parameters: object = None) -> str:
         """Return the SQL text to execute, or raise TransactionRequired if it would end the transaction."""
         if ends_transaction(text, "postgresql", has_fence_cursor=True):
             raise TransactionRequired(MUST_NOT_END)
+        if not self.is_over:
+            self._state.note_statement(text, parameters)
         return text + self.suffix
 
 

@@ -15,13 +15,19 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any
 
+import anyio.to_thread
 from sqlalchemy import Engine
 from sqlalchemy.exc import TimeoutError as PoolTimeout
 from sqlalchemy.ext.asyncio import AsyncEngine
 
+from reliamq.database.connecting import IS_BEHIND_POOLER
 from reliamq.database.credentials import has_provider
 from reliamq.database.engines import MAX_IDLE_CONNECTIONS, open_engine, open_sync_engine
+from reliamq.database.native.blocking import run_blocking
 from reliamq.database.native.link import Link
+from reliamq.database.session_state.hooks import Hooks, run_hooks
+from reliamq.database.session_state.tracking import ChangeLog, SessionState
+from reliamq.database.stale_plans import PoolExpiry
 from reliamq.database.urls import parse_url, read_url, shown
 from reliamq.spi import ConfigurationError
 
@@ -62,10 +68,13 @@ async def _wait_for(semaphore: asyncio.Semaphore | threading.Semaphore, seconds:
 class NativePool:
     """The connections of one driver. With a synchronous engine, the coroutines block and are thread-safe."""
 
-    def __init__(self, engine: AsyncEngine | Engine, size: int, max_idle: int) -> None:
+    def __init__(self, engine: AsyncEngine | Engine, size: int, max_idle: int, hooks: Hooks = ()) -> None:
         self._max_idle = max_idle
         self._engine = engine
         self._size = size
+        self._hooks = hooks
+        self._expiry = PoolExpiry()
+        self._change_log = ChangeLog()
         self._idle: list[Link] = []
         self._is_closed = False
         self._slots = threading.Semaphore(size) if isinstance(engine, Engine) else asyncio.Semaphore(size)
@@ -73,7 +82,7 @@ class NativePool:
     @classmethod
     @asynccontextmanager
     async def open(
-        cls, url: str, connection_class: str, size: int, *, stays_busy: bool = True
+        cls, url: str, connection_class: str, size: int, *, stays_busy: bool = True, hooks: Hooks = ()
     ) -> AsyncIterator[NativePool]:
         """Open a pool without connecting. Connections that are in use on exit are closed when they are released.
 
@@ -82,6 +91,7 @@ class NativePool:
             connection_class: `asyncpg.Connection`, `psycopg.AsyncConnection` or `psycopg.Connection`.
             size: The maximum number of connections.
             stays_busy: See `reliamq.database.open_engine`.
+            hooks: Are called with each new connection.
         """
         require_postgresql(url, connection_class)
         if has_provider(url):
@@ -91,9 +101,9 @@ class NativePool:
 
         async with AsyncExitStack() as stack:
             if connection_class == "psycopg.Connection":
-                pool = cls(stack.enter_context(open_sync_engine(url, pool_size=size)), size, max_idle)
+                pool = cls(stack.enter_context(open_sync_engine(url, pool_size=size)), size, max_idle, hooks)
             else:
-                pool = cls(await stack.enter_async_context(open_engine(url, pool_size=size)), size, max_idle)
+                pool = cls(await stack.enter_async_context(open_engine(url, pool_size=size)), size, max_idle, hooks)
 
             stack.callback(pool._close)
             yield pool
@@ -105,11 +115,22 @@ class NativePool:
 
         try:
             async with asyncio.timeout(CHECK_SECONDS):
-                self.release(await self.acquire())
+                await self.check_connection()
         except ConfigurationError:
             raise
         except Exception as error:  # an outage must not prevent the start, and each transaction reports it
             logger.debug("cannot check the options in the database URL: %r", error)
+
+    async def check_connection(self) -> None:
+        """Connect from the event loop, with any driver. Raises the errors of `acquire`."""
+
+        async def connect() -> None:
+            self.release(await self.acquire())
+
+        if isinstance(self._engine, Engine):
+            await anyio.to_thread.run_sync(lambda: run_blocking(connect()), abandon_on_cancel=True)
+        else:
+            await connect()
 
     async def acquire(self) -> Link:
         """Return a connection, which the server may have closed if it `is_reused`.
@@ -129,9 +150,12 @@ class NativePool:
             self._slots.release()
             raise
 
-    def release(self, link: Link) -> None:
-        """Take a connection back, or close it if it is not idle or not needed."""
-        if link.is_idle() and len(self._idle) < self._max_idle:
+    def release(self, link: Link, error: BaseException | None = None) -> None:
+        """Take a connection back, or close it if it is not reusable or not needed. `error` has ended its use."""
+        if error is not None and self._expiry.note_error(error, link.connected_at):
+            self.close_idle()
+
+        if self._is_reusable(link) and len(self._idle) < self._max_idle:
             link.is_reused = True
             link.released_at = time.monotonic()
             self._idle.append(link)
@@ -141,6 +165,14 @@ class NativePool:
         self._slots.release()
         if self._is_closed:
             self.close_idle()
+
+    def _is_reusable(self, link: Link) -> bool:
+        if not link.is_idle() and not link.state.taints_pooler:
+            return False
+        if (change := link.state.find_change()) is not None:
+            self._change_log.report(change)
+            return False
+        return not self._expiry.is_expired(link.connected_at)
 
     def close_idle(self, seconds: float = 0.0) -> None:
         """Close the connections that have been idle for at least this long."""
@@ -164,15 +196,21 @@ class NativePool:
             return None
 
     async def _connect(self) -> Link:
-        link = await self._open_link()
+        link, is_behind_pooler = await self._open_link()
         try:
             await link.set_up()
+            if self._hooks:
+                await link.execute("BEGIN")
+                await run_hooks(self._hooks, link.connection, link.execute, is_behind_pooler=is_behind_pooler)
+                await link.execute("COMMIT")
+            link.state = SessionState(link.connection, "postgresql", is_behind_pooler=is_behind_pooler)
         except BaseException:
             link.close()
             raise
         return link
 
-    async def _open_link(self) -> Link:
+    async def _open_link(self) -> tuple[Link, bool]:
+        """Return a new connection, and whether it leads to a pooler."""
         engine = self._engine
         try:
             pooled = engine.raw_connection() if isinstance(engine, Engine) else await engine.raw_connection()
@@ -184,7 +222,7 @@ class NativePool:
 
         link = self._link_to(pooled.driver_connection)
         pooled.detach()
-        return link
+        return link, pooled.info[IS_BEHIND_POOLER]
 
     def _link_to(self, connection: Any) -> Link:
         if self._engine.dialect.driver == "asyncpg":

@@ -15,6 +15,7 @@ import anyio
 import psycopg
 from psycopg import sql
 from psycopg.pq import TransactionStatus
+from psycopg.rows import tuple_row
 
 from reliamq.database.native.link import ROLLBACK_SECONDS, Link
 from reliamq.database.native.loan import MUST_NOT_END, Loan
@@ -81,7 +82,7 @@ class AsyncPsycopgLink(_PsycopgLink):
         return str(cursor.statusmessage)
 
     async def show(self, setting: str) -> str:
-        cursor = await self.connection.execute(f"SHOW {setting}", prepare=False)
+        cursor = await self.connection.cursor(row_factory=tuple_row).execute(f"SHOW {setting}", prepare=False)
         return str((await cursor.fetchone())[0])
 
     async def roll_back(self) -> None:
@@ -103,7 +104,8 @@ class PsycopgLink(_PsycopgLink):
         return str(self.connection.execute(text, prepare=False).statusmessage)
 
     async def show(self, setting: str) -> str:
-        return str(self.connection.execute(f"SHOW {setting}", prepare=False).fetchone()[0])
+        cursor = self.connection.cursor(row_factory=tuple_row)  # a hook may have changed the default
+        return str(cursor.execute(f"SHOW {setting}", prepare=False).fetchone()[0])
 
     async def roll_back(self) -> None:
         self.connection.rollback()
@@ -192,15 +194,15 @@ def _check_other_cursors(operation: Generator[Any, Any, Any], connection: Any) -
         _checked(query, connection)
 
 
-def _checked(query: Any, connection: Any) -> Any:
+def _checked(query: Any, connection: Any, parameters: object = None) -> Any:
     """Apply `Loan.checked` to any of psycopg's query types."""
     loan: Loan = connection._reliamq_loan
     if isinstance(query, str):
-        return loan.checked(query)
+        return loan.checked(query, parameters)
     if isinstance(query, bytes):
-        return loan.checked(query.decode("latin-1")).encode("latin-1")  # keeps every byte
+        return loan.checked(query.decode("latin-1"), parameters).encode("latin-1")  # keeps every byte
     if isinstance(query, sql.Composable):
-        return loan.checked(query.as_string(connection))
+        return loan.checked(query.as_string(connection), parameters)
 
     # A template string, whose values are parameters or quoted
     loan.checked(" ".join(query.strings))
@@ -211,10 +213,11 @@ def _checking(base: type, name: str, parameter: str = "query") -> Callable[..., 
     """Return a cursor method that checks its SQL text, and then calls the method of `base`."""
 
     def method(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        values = args[1] if len(args) > 1 else kwargs.get("params")
         if args:
-            args = (_checked(args[0], self.connection), *args[1:])
+            args = (_checked(args[0], self.connection, values), *args[1:])
         elif parameter in kwargs:
-            kwargs[parameter] = _checked(kwargs[parameter], self.connection)
+            kwargs[parameter] = _checked(kwargs[parameter], self.connection, values)
         return getattr(base, name)(self, *args, **kwargs)
 
     return method

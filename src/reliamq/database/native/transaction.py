@@ -14,6 +14,7 @@ from reliamq.database.native.loan import GONE, Loan
 from reliamq.database.native.pool import NativePool
 from reliamq.database.native.sql import quoted, schemas_in
 from reliamq.database.replication import UnreplicatedCommit
+from reliamq.database.session_state.tracking import COMMIT_AND_HOLD
 from reliamq.spi import TransactionRequired
 
 __all__ = ["NativeSource", "NativeTransaction"]
@@ -71,7 +72,7 @@ class NativeTransaction:
         link = self._current()
         # Drivers cache prepared statements by their text, with the first schema's types
         suffix = "" if self._schema is None else f"\n/* {crc32(self._schema.encode())} */"
-        self._loan = Loan(link.is_idle, suffix)
+        self._loan = Loan(link.is_idle, suffix, link.state)
         return link.lend(self._loan)
 
     async def execute(self, text: str) -> str:
@@ -94,10 +95,11 @@ class NativeTransaction:
         if link.is_idle():
             raise TransactionRequired(GONE)
 
+        commit = COMMIT_AND_HOLD if link.state.taints_pooler else "COMMIT"
         self._is_commit_sent = True
         link.cancelled_wait.is_reported = False
         try:
-            status = await link.execute("; ".join([*statements, "COMMIT"]))
+            status = await link.execute("; ".join([*statements, commit]))
         except Exception as error:
             if codes_of(error).isdisjoint({IN_FAILED_TRANSACTION, NO_SUCH_CURSOR}):
                 raise
@@ -131,7 +133,7 @@ class NativeTransaction:
         is_cancelled = error is not None and not isinstance(error, Exception)
         is_reusable = False
         try:
-            if not self._end_loan(link) and not link.is_closed():
+            if not self._end_loan(link) and not link.is_closed() and not link.state.taints_pooler:
                 if is_cancelled or not link.is_idle():
                     await link.roll_back()
                 # The driver's cancel request could arrive late, and hit the next transaction
@@ -141,7 +143,7 @@ class NativeTransaction:
         finally:
             if not is_reusable:
                 link.close()
-            self._pool.release(link)
+            self._pool.release(link, error)
 
     def _end_loan(self, link: Link) -> bool:
         """Take the connection away from the user's code, and return whether an operation is still running on it."""

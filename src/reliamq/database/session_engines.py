@@ -1,0 +1,141 @@
+"""Sets up and replaces the connections of a SQLAlchemy engine on which the user's sessions run."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from typing import Any
+
+from sqlalchemy import Connection, Dialect, Engine, event
+from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection
+
+from reliamq.database.asyncpg_commits import stop_deferring
+from reliamq.database.connecting import IS_BEHIND_POOLER, driver_of
+from reliamq.database.faults import IDLE
+from reliamq.database.native.blocking import run_blocking
+from reliamq.database.replication import replicated_commit
+from reliamq.database.session_state.hooks import Hooks, run_hooks
+from reliamq.database.session_state.tracking import COMMIT_AND_HOLD, ChangeLog, SessionState
+from reliamq.database.sqlalchemy_internals import empty_entry
+from reliamq.database.sqlite import is_in_memory
+
+__all__ = ["isolate_sessions"]
+
+STATE = "reliamq_session_state"
+"""The key in `ConnectionPoolEntry.info` for the connection's `SessionState`."""
+
+
+def isolate_sessions(engine: Engine, hooks: Hooks) -> None:
+    """Run hooks on each new connection of an engine, and replace a connection that a session has changed since.
+
+    Args:
+        engine: An engine of `open_engine` or `open_sync_engine` that has not connected yet.
+        hooks: Synchronous functions that take the DB-API connection.
+    """
+    dialect = engine.dialect
+    log = ChangeLog()
+
+    @event.listens_for(engine, "connect")
+    def set_up(connection: Any, entry: ConnectionPoolEntry) -> None:
+        is_behind_pooler = entry.info.get(IS_BEHIND_POOLER, False)
+        if hooks:
+            _run_hooks(hooks, dialect, connection, is_behind_pooler)
+        if not is_in_memory(engine.url):
+            entry.info[STATE] = SessionState(driver_of(connection), dialect.name, is_behind_pooler=is_behind_pooler)
+
+    @event.listens_for(engine, "checkin")
+    def replace_if_changed(_connection: object, entry: ConnectionPoolEntry) -> None:
+        state = entry.info.get(STATE)
+        if state is None or entry.dbapi_connection is None or (change := state.find_change()) is None:
+            return
+
+        log.report(change)
+        # This must not await, because after a cancellation the entry would never return to the pool
+        if _close_without_waiting(dialect, state.driver):
+            empty_entry(entry)
+        else:
+            entry.invalidate(soft=dialect.is_async)
+
+    # These events cost less than `before_cursor_execute`
+    event.listen(engine, "do_execute", _note_statement)
+    event.listen(engine, "do_executemany", _note_statement)
+    event.listen(engine, "do_execute_no_params", lambda cursor, sql, context: _note_statement(cursor, sql, (), context))
+    if dialect.name == "postgresql":
+        _protect_pooler(dialect)
+
+
+def _run_hooks(hooks: Hooks, dialect: Dialect, connection: Any, is_behind_pooler: bool) -> None:
+    async def execute(text: str) -> None:
+        _execute(connection, text)
+
+    try:
+        run_blocking(run_hooks(hooks, connection, execute, is_behind_pooler=is_behind_pooler))
+        connection.commit()
+    except BaseException:
+        _close_without_waiting(dialect, driver_of(connection))  # SQLAlchemy 2.0 would leave it open
+        raise
+
+
+def _state_of(connection: Connection | PoolProxiedConnection) -> SessionState | None:
+    try:
+        return connection.info.get(STATE)
+    except NotImplementedError:  # the dialect is inspecting the engine's first connection
+        return None
+
+
+def _note_statement(_cursor: object, statement: str, parameters: object, context: Any) -> None:
+    state = None if context is None else _state_of(context.root_connection)
+    if state is not None:
+        state.note_statement(statement, parameters)
+        if state.taints_pooler:
+            stop_deferring(state.driver)  # only the answer to a plain COMMIT is checked
+
+
+def _protect_pooler(dialect: Dialect) -> None:
+    """End the transactions of a dialect as `SessionState.taints_pooler` describes."""
+    default_commit = dialect.do_commit
+    default_rollback = dialect.do_rollback
+
+    def commit(connection: PoolProxiedConnection) -> None:
+        state = _state_of(connection)
+        if state is None or not state.taints_pooler or not _is_in_transaction(dialect, state.driver):
+            default_commit(connection)
+            return
+
+        with replicated_commit(state.driver):
+            _execute(connection, COMMIT_AND_HOLD)
+        _close_without_waiting(dialect, state.driver)
+
+    def rollback(connection: PoolProxiedConnection) -> None:
+        state = _state_of(connection)
+        if state is not None and state.taints_pooler:
+            _close_without_waiting(dialect, state.driver)
+        else:
+            default_rollback(connection)
+
+    setattr(dialect, "do_commit", commit)  # noqa: B010  # SQLAlchemy's events cannot replace these steps
+    setattr(dialect, "do_rollback", rollback)  # noqa: B010
+
+
+def _is_in_transaction(dialect: Dialect, driver: Any) -> bool:
+    if dialect.driver == "asyncpg":
+        return not driver.is_closed() and bool(driver.is_in_transaction())
+    return bool(driver.info.transaction_status != IDLE)
+
+
+def _execute(connection: Any, text: str) -> None:
+    with closing(connection.cursor()) as cursor:
+        cursor.execute(text)
+
+
+def _close_without_waiting(dialect: Dialect, driver: Any) -> bool:
+    """Close a driver's connection, or return False if the driver has no such method."""
+    match dialect.driver:
+        case "asyncpg":
+            driver.terminate()
+        case "psycopg":
+            driver.pgconn.finish()
+        case "aiomysql":
+            driver.close()
+        case _:
+            return False
+    return True

@@ -1,0 +1,95 @@
+"""Detects what a handler leaves on Django's connections. See `reliamq.database.session_state`."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from django.db import Error, connections
+from django.db.backends.signals import connection_created
+
+from reliamq.database.connecting import OTHER_PROCESS
+from reliamq.database.session_state import SessionState
+from reliamq.database.session_state.tracking import ChangeLog
+
+__all__ = ["changed_connections", "watch_connections"]
+
+logger = logging.getLogger("reliamq.django")
+_change_log = ChangeLog("a receiver of Django's connection_created signal")
+
+LEFT_ON_POOLER = (
+    "a handler left state (%s) on a session of DATABASES['%s'], which is behind a pooler such as PgBouncer. In "
+    "transaction mode, other clients can get that state; limit the change to the transaction, as SET LOCAL does"
+)
+
+
+class _Watcher:
+    """An execute wrapper that stays on a Django connection, and follows it through reconnects."""
+
+    def __init__(self) -> None:
+        self.state: SessionState | None = None
+        self.checked_changes: set[str] = set()
+
+    def __call__(self, execute: Callable[..., object], sql: object, parameters: object, *more: Any) -> object:
+        if self.state is not None:
+            text = sql.as_string(more[-1]["connection"].connection) if hasattr(sql, "as_string") else str(sql)
+            self.state.note_statement(text, parameters)
+        return execute(sql, parameters, *more)
+
+
+def watch_connections() -> None:
+    """Begin to track the changes to this thread's connections. Calling this again has no effect."""
+    for connection in connections.all():
+        if _watcher_of(connection) is None:
+            # Only now, so that it runs after the project's receivers, whose changes are part of the setup
+            connection_created.connect(_start_tracking)
+            connection.execute_wrappers.insert(0, _Watcher())  # `execute_wrapper()` removes the last one
+            _start_tracking(connection)
+
+
+def changed_connections() -> Iterator[Any]:
+    """Yield this thread's connections that must not be reused. They must be outside a transaction."""
+    for connection in connections.all(initialized_only=True):
+        watcher = _watcher_of(connection)
+        if watcher is None or watcher.state is None or watcher.state.driver is not connection.connection:
+            continue
+        if (change := watcher.state.find_change()) is None:
+            continue
+
+        if change not in watcher.checked_changes:
+            watcher.checked_changes.add(change)
+            _report(connection, change)
+        yield connection
+
+
+def _watcher_of(connection: Any) -> _Watcher | None:
+    return next((wrapper for wrapper in connection.execute_wrappers if isinstance(wrapper, _Watcher)), None)
+
+
+def _start_tracking(connection: Any, **_: object) -> None:
+    watcher = _watcher_of(connection)
+    if watcher is not None and connection.connection is not None:
+        watcher.state = SessionState(connection.connection, connection.vendor)
+
+
+def _report(connection: Any, change: str) -> None:
+    settings = connection.settings_dict
+    if _is_behind_pooler(connection):
+        logger.error(LEFT_ON_POOLER, change, connection.alias)
+    elif settings["CONN_MAX_AGE"] != 0 or settings["OPTIONS"].get("pool"):  # otherwise it would be closed anyway
+        _change_log.report(change)
+
+
+def _is_behind_pooler(connection: Any) -> bool:
+    if connection.vendor != "postgresql":
+        return False
+
+    driver = connection.connection
+    try:
+        with connection.wrap_database_errors, driver.cursor() as cursor:
+            cursor.execute(f"{OTHER_PROCESS}{driver.info.backend_pid}")
+            return cursor.fetchone() is not None
+    except Error as error:
+        logger.info("cannot check whether a database connection leads to a pooler: %s", error)
+        return False

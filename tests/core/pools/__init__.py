@@ -1,0 +1,1 @@
+"""The connection pools of handlers and transactions."""
