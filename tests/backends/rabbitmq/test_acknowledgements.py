@@ -13,18 +13,13 @@ from reliamq_rabbitmq.catalog.names import share_queue
 from reliamq_rabbitmq.consuming.subscription import open_subscription
 from reliamq_rabbitmq.publisher import open_publisher
 from reliamq_rabbitmq.settings import RabbitmqSettings
-from tests.backends.rabbitmq.conftest import LEASE, deadline, drain, message, settings_for, take
+from tests.backends.rabbitmq.conftest import LEASE, deadline, declare, drain, message, settings_for, take
 from tests.backends.rabbitmq.test_network import alarm
 from tests.support.servers.rabbitmq import RabbitmqCluster
 from tests.support.timeouts import TIMEOUT_SECONDS
 
 pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq")]
 FLUSH_SECONDS = "reliamq_rabbitmq.consuming.share.FLUSH_SECONDS"
-
-
-@pytest.fixture
-def settings(rabbitmq: RabbitmqCluster) -> RabbitmqSettings:
-    return settings_for(rabbitmq, partitions=1)
 
 
 @contextmanager
@@ -39,18 +34,21 @@ def suspended_queue(cluster: RabbitmqCluster, topic: str) -> Iterator[None]:
         cluster.evaluate("sys:resume(persistent_term:get(suspended))")
 
 
-async def publish(settings: RabbitmqSettings, topic: str, count: int) -> None:
+async def queue_with_backlog(cluster: RabbitmqCluster, count: int) -> tuple[RabbitmqSettings, str]:
+    settings = settings_for(cluster, partitions=1)
+    topic = await declare(settings, "g")
     async with open_publisher(settings) as publisher:
         messages = [message(topic, str(number), f"key {number}") for number in range(count)]
         await publisher.send(messages, deadline=deadline())
+    return settings, topic
 
 
 @pytest.mark.parametrize("event", ["stop", "renewal", pytest.param("stop during an alarm", marks=pytest.mark.full)])
 async def test_a_slow_queue_redelivers_no_acknowledged_message(
-    rabbitmq: RabbitmqCluster, settings: RabbitmqSettings, topic: str, event: str, monkeypatch: pytest.MonkeyPatch
+    rabbitmq: RabbitmqCluster, event: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(FLUSH_SECONDS, TIMEOUT_SECONDS, raising=False)
-    await publish(settings, topic, 50)
+    settings, topic = await queue_with_backlog(rabbitmq, 50)
 
     async with AsyncExitStack() as stack:
         if "alarm" in event:
@@ -75,13 +73,11 @@ async def test_a_slow_queue_redelivers_no_acknowledged_message(
 @pytest.mark.full
 async def test_a_stop_warns_if_the_queue_does_not_respond(
     rabbitmq: RabbitmqCluster,
-    settings: RabbitmqSettings,
-    topic: str,
     caplog: pytest.LogCaptureFixture,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(FLUSH_SECONDS, 0.1, raising=False)
-    await publish(settings, topic, 1)
+    settings, topic = await queue_with_backlog(rabbitmq, 1)
 
     async with AsyncExitStack() as stack, open_subscription(settings, topic, "g", LEASE) as consumer:
         (delivery,) = await take(consumer, 1)

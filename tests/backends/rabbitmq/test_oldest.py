@@ -9,6 +9,9 @@ import pytest
 from reliamq.backends import open_backend
 from reliamq.testing.conformance import *  # noqa: F403  # the suite's tests
 from reliamq.testing.harness import MakeBackend
+from tests.backends.rabbitmq.test_acknowledgements import (
+    test_a_slow_queue_redelivers_no_acknowledged_message,  # noqa: F401  # it depends on the broker's internals
+)
 from tests.backends.rabbitmq.test_audit import *  # noqa: F403  # the audit's tests
 from tests.integrations.proving.test_prove import prove
 from tests.integrations.proving.test_prove_cluster import NO_VIOLATIONS
