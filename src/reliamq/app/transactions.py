@@ -33,6 +33,10 @@ TRANSACTION_ABORTED = (
     "nothing was committed, because a statement failed and the block continued; raise an exception or call "
     "session.rollback(), or use session.begin_nested() around a statement that may fail"
 )
+TRANSACTION_ROLLED_BACK = (
+    "the database rolled back the transaction after an error, such as a deadlock, and the block continued; let the "
+    "error propagate, or call session.rollback() and repeat all statements"
+)
 
 
 class Sessions:
@@ -161,17 +165,17 @@ def native_sync_transaction(source: NativeSource) -> Iterator[Any]:
 
 def _commit(session: Session) -> None:
     """Commit the open transaction, if any. Raises TransactionRequired if it was aborted."""
+    from reliamq.database import has_failed, was_rolled_back
     from reliamq.outbox.add import insert_last_message
 
-    if not session.is_active or _has_failed_on_postgresql(session):
+    if not session.is_active or (_is_open_on_postgresql(session) and has_failed(session.connection())):
         raise TransactionRequired(TRANSACTION_ABORTED)
+    if was_rolled_back(session):
+        raise TransactionRequired(TRANSACTION_ROLLED_BACK)
 
     insert_last_message(session)
     session.commit()
 
 
-def _has_failed_on_postgresql(session: Session) -> bool:
-    from reliamq.database import has_failed
-
-    is_open = session.in_transaction() and session.get_bind().dialect.name == "postgresql"
-    return is_open and has_failed(session.connection())
+def _is_open_on_postgresql(session: Session) -> bool:
+    return session.in_transaction() and session.get_bind().dialect.name == "postgresql"

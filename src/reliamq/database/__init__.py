@@ -12,6 +12,7 @@ from reliamq.database.faults import (
     permanent_errors as permanent_errors,
 )
 from reliamq.database.names import full_name as full_name, name_of as name_of, renamed as renamed
+from reliamq.database.rollbacks import was_rolled_back as was_rolled_back
 from reliamq.database.sqlite import (
     READING as READING,
     REPEATED as REPEATED,
