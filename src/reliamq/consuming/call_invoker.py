@@ -13,6 +13,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple, Protocol
 
 from reliamq.consuming.admission import Admission
+from reliamq.consuming.inputs import Copied, Input
 from reliamq.consuming.invoker import HandlerInvoker, check_finished
 from reliamq.consuming.time_limit import CALL, TimeLimit
 from reliamq.handlers import Handler, Providers
@@ -80,7 +81,7 @@ class CallInvoker(HandlerInvoker):
         self._external_arguments = call.handler.arguments(providers)
         self._leases = leases
 
-    async def run(self, model: Any, delivery: Delivery, limit: TimeLimit) -> None:
+    async def run(self, model: Input, delivery: Delivery, limit: TimeLimit) -> None:
         """Make the call and commit its result, unless the message is a duplicate. Errors of both propagate."""
         identity = self._identity(delivery)
         run_handler = super().run
@@ -90,10 +91,11 @@ class CallInvoker(HandlerInvoker):
                 return
 
             limit.enter()
-            result = await self._make_call(model, delivery, limit, lease)
+            message = model.take()
+            result = await self._make_call(message, delivery, limit, lease)
             await lease.confirm()
 
-            if not await run_handler(_Called(model, result), delivery, limit):
+            if not await run_handler(Copied(_Called(message, result)), delivery, limit):
                 logger.warning(
                     "message %s, group %s: another worker has committed its result first, so this one is discarded",
                     identity.message_id,

@@ -9,10 +9,9 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Protocol, cast
 
-from pydantic import BaseModel
-
 from reliamq.consuming.admission import Admission
 from reliamq.consuming.context import run_in_context
+from reliamq.consuming.inputs import Input
 from reliamq.consuming.time_limit import HANDLER, TimeLimit
 from reliamq.handlers import Batch, Handler
 from reliamq.handlers.handler import Arguments, connection_class_of
@@ -32,7 +31,7 @@ class BatchItem:
         invoker: Calls its handler.
         batch: The handler's batch options.
         delivery: The delivery that the handler sees.
-        model: The decoded message. It is None until the batch starts if the message must be unwrapped first.
+        model: The `Input` of the decoded message. It is None until the batch starts if it must be unwrapped first.
         download_size: How many bytes are downloaded to unwrap the message.
     """
 
@@ -85,18 +84,19 @@ class HandlerInvoker:
         self._needs_guard = handler.effects != "repeatable" or not self._is_async
         self._fixed_type = fixed_type_of(handler.topic)
 
-    def run(self, model: Any, delivery: Delivery, limit: TimeLimit) -> Awaitable[Any]:
+    def run(self, model: Input, delivery: Delivery, limit: TimeLimit) -> Awaitable[Any]:
         """Run the handler for one message, unless it is a duplicate. Errors of the handler and the guard propagate."""
+        taken: Any = model
         passed: Any = delivery
         if self.handler.takes_list:
-            model = [model]
+            taken = [model]
             passed = [delivery]
 
         if not self._needs_guard:
-            return self._call(model, passed, limit, None)
+            return self._call(taken, passed, limit, None)
         if self._is_async:
-            return self._guard.apply(self._identity(delivery), partial(self._call, model, passed, limit))
-        return self._guard.apply_in_thread(self._identity(delivery), partial(self._call_sync, model, passed, limit))
+            return self._guard.apply(self._identity(delivery), partial(self._call, taken, passed, limit))
+        return self._guard.apply_in_thread(self._identity(delivery), partial(self._call_sync, taken, passed, limit))
 
     def run_batch(self, batch: Sequence[BatchItem], limit: TimeLimit) -> Awaitable[bool]:
         """Run the handler for several messages. If one of them is a duplicate, this returns False or raises."""
@@ -110,6 +110,12 @@ class HandlerInvoker:
         message = delivery.message
         return ProcessedId(handler.topic.name, handler.group, self._fixed_type or message.type, message.id)
 
+    def _new_arguments(self, model: Any, delivery: Any, resource: Any) -> dict[str, Any]:
+        """Return the arguments for one run, from an `Input` and a delivery, or from lists of them."""
+        if self.handler.takes_list:
+            return self._arguments([item.take() for item in model], list(delivery), resource)
+        return self._arguments(model.take(), delivery, resource)
+
     # --- an async def ----------------------------------------------------------------------------------------------
 
     async def _call(self, model: Any, delivery: Any, limit: TimeLimit, resource: Any) -> None:
@@ -117,7 +123,7 @@ class HandlerInvoker:
         limit.enter(HANDLER, self._seconds)
         limit.handler_ran = True
         try:
-            await self.handler.function(**self._arguments(model, delivery, resource))
+            await self.handler.function(**self._new_arguments(model, delivery, resource))
         finally:
             limit.enter()
 
@@ -149,7 +155,7 @@ class HandlerInvoker:
         limit.handler_ran = True
         limit.thread_effects = self.handler.effects
         try:
-            check_finished(self.handler.function(**self._arguments(model, delivery, resource)))
+            check_finished(self.handler.function(**self._new_arguments(model, delivery, resource)))
         finally:
             limit.thread_effects = ""
             limit.enter()
@@ -172,7 +178,7 @@ class HandlerInvoker:
         self._batch_guard.end_call(session)
 
 
-def _as_lists(batch: Sequence[BatchItem]) -> tuple[list[BaseModel], list[Delivery]]:
+def _as_lists(batch: Sequence[BatchItem]) -> tuple[list[Input], list[Delivery]]:
     return [item.model for item in batch], [item.delivery for item in batch]
 
 

@@ -18,6 +18,7 @@ from typing import Any
 from reliamq.consuming.admission import Run, create_admission
 from reliamq.consuming.call_invoker import CallInvoker
 from reliamq.consuming.failure_log import FailureLog
+from reliamq.consuming.inputs import Decoded
 from reliamq.consuming.invoker import BatchItem, HandlerInvoker
 from reliamq.consuming.overflow import Overflow
 from reliamq.consuming.postponed import Postponed
@@ -208,7 +209,7 @@ class Pipeline:
                 limit.upcast_type = current.type
             if (invoker := self._invokers.get(current.type)) is None:
                 return self._on_no_handler(delivery, current.type, limit)
-            model = self._decoders[current.type](current)
+            model = Decoded(self._decoders[current.type], current)
             if seen.failures + seen.crashes >= invoker.retries:
                 seen = _as_last_attempt(seen)
 
@@ -243,7 +244,9 @@ class Pipeline:
 
             current = self._reader.update(seen.message)
             if (batch := self._batches.get(current.type)) is not None:
-                return BatchItem(self._invokers[current.type], batch, seen, self._decoders[current.type](current))
+                return BatchItem(
+                    self._invokers[current.type], batch, seen, Decoded(self._decoders[current.type], current)
+                )
         return None
 
     def _to_wrapped_item(self, seen: Delivery) -> BatchItem | None:
@@ -262,7 +265,7 @@ class Pipeline:
             current = self._upcast(seen.message) if seen.message.type in self._reader.upcasts else seen.message
             if self._invokers.get(current.type) is not item.invoker:
                 return None
-            decoded.append(BatchItem(item.invoker, item.batch, seen, self._decoders[current.type](current)))
+            decoded.append(BatchItem(item.invoker, item.batch, seen, Decoded(self._decoders[current.type], current)))
         return decoded
 
     def scope_of(self, delivery: Delivery) -> Hashable:
