@@ -7,10 +7,9 @@ quoted before validation. The model is still validated in JSON mode, and its oth
 from __future__ import annotations
 
 import json
-from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, fields, is_dataclass
+from dataclasses import dataclass
 from decimal import Context, Decimal
 from typing import Any
 
@@ -18,7 +17,7 @@ from pydantic import BaseModel, ValidationError
 from pydantic_core import from_json
 
 from reliamq.topics.exact_json import ExactFloat, dump_exact, may_contain_floats, parse_float
-from reliamq.topics.round_trip import schema_nodes
+from reliamq.topics.round_trip import schema_nodes, values_in
 from reliamq.topics.schema_lookup import Position
 
 __all__ = ["Validate", "with_exact_decimals"]
@@ -172,18 +171,4 @@ def _quote_embedded(container: Any, key: str | int, position: Position, path: Pa
 
 
 def _decimals_in(value: object) -> Iterator[Decimal]:
-    if isinstance(value, Decimal):
-        if not value.is_nan():
-            yield value
-        return
-
-    if isinstance(value, BaseModel):
-        value = dict(value)
-    elif is_dataclass(value):
-        value = [getattr(value, field.name, None) for field in fields(value)]
-
-    if isinstance(value, Mapping):
-        value = list(value.values())
-    if isinstance(value, list | tuple | set | frozenset | deque):
-        for item in value:
-            yield from _decimals_in(item)
+    return (part for part in values_in(value) if isinstance(part, Decimal) and not part.is_nan())

@@ -5,9 +5,10 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from decimal import Decimal
 from functools import cache, partial
 from hashlib import blake2b
-from typing import Any
+from typing import Any, Protocol
 from uuid import UUID
 
 from reliamq.spi import Message
@@ -17,6 +18,16 @@ from reliamq.topics.formats import JSON_FORMAT, Format
 from reliamq.topics.json import TYPE_CHARACTERS, type_name
 
 __all__ = ["CloudEvents", "InBody", "InHeader", "Plain", "encode_key"]
+
+MAX_DECIMAL_DIGITS = 1000
+
+
+class _Models(Protocol):
+    """What the models of a topic contribute to identifying a message."""
+
+    def find_aliased(self, document: Any, path: str, message_type: str) -> object: ...
+
+    def skips(self, message_type: str) -> bool: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +52,7 @@ class InBody:
     """Locates a value in the body of a message, which is JSON, Avro or Protobuf.
 
     Attributes:
-        path: The field's name. Use dots for nested fields, such as `"meta.id"`.
+        path: The field's name or alias. Use dots for nested fields, such as `"meta.id"`.
     """
 
     path: str
@@ -133,19 +144,28 @@ class Plain(_Place):
         if self.body_field is not None:
             _check_text("Plain: body_field", self.body_field)
 
-    def identify(self, message: Message, only_type: str, body_format: Format = JSON_FORMAT) -> Message:
+    def identify(
+        self, message: Message, only_type: str, body_format: Format = JSON_FORMAT, models: _Models | None = None
+    ) -> Message:
         """Return a plain message with its type, id and key.
 
         Args:
             message: The message as it was received.
             only_type: The type to use if `type` is not set, and the format does not find it.
             body_format: The topic's format.
+            models: The topic's models, for their aliases.
 
         Raises:
             ValueError: The type or the id is missing. The error names the expected location.
         """
         name = ""
-        find = partial(_find, message, cache(lambda: body_format.fields_of(message.body, name)))
+        parsed = cache(lambda: body_format.fields_of(message.body, name))
+
+        def read_field(source: InBody) -> object:
+            value = source.within(parsed())
+            return models.find_aliased(parsed(), source.path, name) if value is None and models else value
+
+        find = partial(_find, message, read_field)
 
         # An id in the body is often an entity's id, such as an order number, which several message types share.
         if self.type is not None:
@@ -168,15 +188,20 @@ class Plain(_Place):
             id_source = None if isinstance(id_source, InBody) else id_source
             key_source = None if isinstance(key_source, InBody) else key_source
 
-        return replace(
-            message,
-            type=name,
-            id=message.id if id_source is None else _to_id(qualifier + _to_text(find(id_source, "id"), "id")),
-            key=message.key if key_source is None else encode_key(find(key_source, "key", optional=True)),
-            content_type=body_format.content_type,
-        )
+        message_id = message.id
+        key = message.key
+        try:
+            if id_source is not None:
+                message_id = _to_id(qualifier + _to_text(find(id_source, "id"), "id"))
+            if key_source is not None:
+                key = encode_key(find(key_source, "key", optional=True))
+        except ValueError:
+            if models is None or not models.skips(name):  # a message that is skipped needs neither
+                raise
 
-    def prepare(self, message: Message, body_format: Format = JSON_FORMAT) -> Message:
+        return replace(message, type=name, id=message_id, key=key, content_type=body_format.content_type)
+
+    def prepare(self, message: Message, body_format: Format = JSON_FORMAT, models: _Models | None = None) -> Message:
         """Return a message for publishing, with the headers that consumers expect and the id that they will derive.
 
         Raises:
@@ -189,7 +214,8 @@ class Plain(_Place):
             if isinstance(source, InHeader) and value is not None
         }
 
-        identified = self.identify(replace(message, headers={**added, **message.headers}), message.type, body_format)
+        with_headers = replace(message, headers={**added, **message.headers})
+        identified = self.identify(with_headers, message.type, body_format, models)
         if identified.type != message.type:
             raise ValueError(f"consumers would read it as type '{identified.type}', but its model is '{message.type}'")
         return identified
@@ -199,13 +225,15 @@ def _check_text(what: str, text: object) -> None:
     need(isinstance(text, str) and text != "", what, "a name", text)
 
 
-def _find(message: Message, body: Callable[[], Any], source: Source, what: str, *, optional: bool = False) -> object:
-    """Extract a value from a message. `body` returns the parsed body, and `what` names the value in errors."""
+def _find(
+    message: Message, read_field: Callable[[InBody], object], source: Source, what: str, *, optional: bool = False
+) -> object:
+    """Extract a value from a message. `what` names the value in errors."""
     value: object
     if isinstance(source, InHeader):
         value = message.headers.get(source.name)
     elif isinstance(source, InBody):
-        value = source.within(body())
+        value = read_field(source)
     else:
         value = _call(source, message, what)
 
@@ -227,6 +255,9 @@ def _to_text(value: object, what: str) -> str:
         return value.decode(errors="backslashreplace")
     if isinstance(value, str | int | UUID) and not isinstance(value, bool):
         return str(value)
+    if isinstance(value, Decimal) and value.is_finite() and abs(value.adjusted()) <= MAX_DECIMAL_DIGITS:
+        text = f"{value:zf}"
+        return text.rstrip("0").removesuffix(".") if "." in text else text  # the same at every scale
     raise ValueError(f"its {what} must be text or an integer, not {shown(value)}")
 
 
@@ -244,7 +275,7 @@ def _to_id(text: str) -> str:
 
 
 def encode_key(value: object) -> bytes | None:
-    """Convert a string, bytes, an integer or a UUID to a key. None stays None.
+    """Convert a string, bytes, an integer, a decimal or a UUID to a key. None stays None.
 
     Raises:
         ValueError: The value has another type.

@@ -35,6 +35,7 @@ class Format:
         has_fields: Whether `fields_of` works, which `InBody` needs.
         fields_need_type: Whether `fields_of` depends on the message type.
         has_upcasts: Whether `with_fields` works too, which upcasts need.
+        resolves_fields: Whether schemas decide which fields a model gets, so that a change is not a guess.
         finds_types: Whether `find_type` works, so that a plain message needs no other type.
         fetches_schemas: Whether a body can only be read after `prepare`.
     """
@@ -42,6 +43,7 @@ class Format:
     has_fields = False
     fields_need_type = False
     has_upcasts = False
+    resolves_fields = False
     finds_types = False
     fetches_schemas = False
 

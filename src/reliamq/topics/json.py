@@ -17,6 +17,7 @@ from reliamq.spi.arguments import need
 from reliamq.spi.messages import JSON
 from reliamq.topics.decimals import Validate, with_exact_decimals
 from reliamq.topics.round_trip import Traits, first_loss
+from reliamq.topics.unions import UnionCheck
 
 __all__ = ["JsonSerializer", "check_type", "summarize_errors", "type_name"]
 
@@ -63,6 +64,7 @@ class JsonSerializer:
         "_null_counts",
         "_to_json",
         "_traits",
+        "_unions",
         "_validate",
         "model",
     )
@@ -76,6 +78,7 @@ class JsonSerializer:
         # For each verified combination of value types, how often "null" occurs in the JSON. A NaN would add one.
         self._null_counts: dict[tuple[type, ...], int] = {}
         self._traits: Traits | None = None
+        self._unions = UnionCheck(model)
         self._validate: Validate = self._validate_first
 
     @property
@@ -148,11 +151,13 @@ class JsonSerializer:
                 _check_parsable(body)
 
             try:
-                lost = first_loss(model, self.deserialize(body))
+                received = self.deserialize(body)
+                lost = first_loss(model, received)
             except ValueError as error:
                 errors.append(ValueError(f"{error} ({NO_NAN})") if b"null" in body else error)
                 continue
 
+            self._unions.check(model, received)
             if lost is None:
                 return body
             errors.append(ValueError(f"field '{lost}' would not arrive unchanged: {CAUSES_OF_LOSS}"))
@@ -198,11 +203,11 @@ def _check_parsable(body: bytes) -> None:
         raise ValueError(f"consumers could not parse its JSON: {cause}") from error
 
 
-def summarize_errors(error: ValidationError) -> str:
-    """Describe the first invalid field, without its value."""
+def summarize_errors(error: ValidationError, prefix: tuple[str | int, ...] = ()) -> str:
+    """Describe the first invalid field, without its value. `prefix` is the path of what was validated."""
     errors = error.errors(include_url=False, include_input=False)
     first = errors[0]
-    field = ".".join(str(part) for part in first["loc"]) or "(whole body)"
+    field = ".".join(str(part) for part in (*prefix, *first["loc"])) or "(whole body)"
     more = f" (and {len(errors) - 1} more)" if len(errors) > 1 else ""
     return f"field '{field}': {first['msg']}{more}"
 

@@ -16,17 +16,22 @@ from reliamq.runtime.outage_log import OutageLog
 from reliamq.spi import ConfigurationError, EffectBusy, Foreign, Message, Undecodable
 from reliamq.spi.arguments import need, shown
 from reliamq.spi.messages import JSON, is_structured, with_source
+from reliamq.topics.aliases import find_aliased
 from reliamq.topics.bodies import as_utf8, parse_structured_event
 from reliamq.topics.codecs import ModelSerializer
 from reliamq.topics.external import CloudEvents, InBody, Plain, encode_key
 from reliamq.topics.formats import JSON_FORMAT, Format
+from reliamq.topics.guesses import GuessCheck
 from reliamq.topics.json import JsonSerializer, check_type, type_name
+from reliamq.topics.schema_lookup import Position
 from reliamq.topics.versions import Upcasts
 
 __all__ = ["MessageType", "Reader"]
 
 logger = logging.getLogger("reliamq")
 LOG_INTERVAL_SECONDS = 60.0
+TOMBSTONE_TYPE = "reliamq.tombstone"
+TOMBSTONE_ADVICE = '; to skip tombstones, give the topic unknown="pass"'
 KEY_FUNCTION_FAILED = "topic '%s': its key function failed, so messages such as %s may be handled out of order: %r"
 UNAVAILABLE = "topic '%s': message %s and later ones in its partition wait, because their keys cannot be read: %s"
 
@@ -40,12 +45,14 @@ class MessageType:
         model: The model class.
         json: Converts the model to and from JSON, for command-line input and schemas. None unless it is pydantic's.
         serializer: Converts the model to and from message bodies. It is `json` unless the topic has its own serializer.
+        guesses: Checks a sample of the messages. None unless the model is pydantic's and the bodies have fields.
     """
 
     name: str
     model: type[Any]
     json: JsonSerializer | None
     serializer: ModelSerializer
+    guesses: GuessCheck | None = None
 
 
 class Reader:
@@ -57,6 +64,7 @@ class Reader:
         external: The message format if the topic is external.
         key: The topic's key function.
         has_serializer: Whether the topic has a serializer, which will replace the format and check the models.
+        skips_unknown: Whether messages of unknown types are skipped.
 
     Attributes:
         by_model: The message type of each model class.
@@ -76,10 +84,12 @@ class Reader:
         key: Callable[[Any], object] | None,
         *,
         has_serializer: bool = False,
+        skips_unknown: bool = False,
     ) -> None:
         self._topic = topic
         self._external = external
         self._key = key
+        self._skips_unknown = skips_unknown
         self._next_log_at = 0.0
         self._outage_log = OutageLog(logger)
         self.upcasts = Upcasts()
@@ -104,6 +114,11 @@ class Reader:
             ConfigurationError: The topic is external, and its messages cannot be identified in this format.
         """
         self.format = body_format
+        has_all_fields = self._external is None and not body_format.resolves_fields
+        for model, declared in self.by_model.items():
+            is_checked = body_format.has_fields and declared.json is not None
+            declared.guesses = GuessCheck(self._topic, model, has_all_fields=has_all_fields) if is_checked else None
+
         plain = self._external
         if not isinstance(plain, Plain):
             return
@@ -149,12 +164,42 @@ class Reader:
         ):
             return message
 
+        if self._skips_unknown and self._is_tombstone(message):
+            return replace(message, type=TOMBSTONE_TYPE, content_type=self.format.content_type)
+
         try:
             if isinstance(self._external, Plain):
-                return self._external.identify(message, next(iter(self.by_type)), self.format)
+                return self._external.identify(message, next(iter(self.by_type)), self.format, self)
             return parse_structured_event(message)
         except ValueError as error:
-            raise Undecodable("", message.id, str(error)) from error
+            raise Undecodable("", message.id, self._explain(message, error)) from error
+
+    def _is_tombstone(self, message: Message) -> bool:
+        """Return whether an external message has a key but no body, in a format where that is not a valid message."""
+        if message.body or message.key is None or not isinstance(self._external, Plain) or not self.format.has_fields:
+            return False
+
+        try:
+            self.format.fields_of(b"", next(iter(self.by_type)))
+        except ValueError:
+            return True
+        return False
+
+    def _explain(self, message: Message, error: ValueError) -> str:
+        return f"{error}{TOMBSTONE_ADVICE}" if self._is_tombstone(message) else str(error)
+
+    def skips(self, message_type: str) -> bool:
+        """Return whether the messages of a type are skipped, because the topic does not know it."""
+        return self._skips_unknown and message_type not in self.by_type and message_type not in self.upcasts
+
+    def find_aliased(self, document: Any, path: str, message_type: str) -> object:
+        """Return a field of a parsed body under any of its names, or None. An empty type stands for all models."""
+        for declared in self.by_model.values():
+            if declared.json is not None and message_type in ("", declared.name):
+                value = find_aliased(document, path.split("."), Position.of(declared.json.model))
+                if value is not None:
+                    return value
+        return None
 
     def update(self, message: Message) -> Message:
         """Apply the upcasts to an identified message.
@@ -185,14 +230,23 @@ class Reader:
             raise Undecodable("", message.id, f"type '{message.type}' is not one of {list(self.by_type)}")
 
         serializer = declared.serializer
+        if not message.body and serializer is declared.json:
+            message = self._with_data(message)
+
         try:
-            if message.body or serializer is not declared.json:
-                return serializer.deserialize(message.body)
-            return serializer.deserialize(self._with_data(message).body)
+            result = serializer.deserialize(message.body)
         except ValueError as error:
             if serializer is declared.json and (body := as_utf8(message.body)) != message.body:
                 return self.read(replace(message, body=body), model)
-            raise Undecodable("", message.id, f"body is not a valid {declared.name}: {error}") from error
+            reason = self._explain(message, error)
+            raise Undecodable("", message.id, f"body is not a valid {declared.name}: {reason}") from error
+
+        if (guesses := declared.guesses) is not None:
+            guesses.countdown -= 1
+            if guesses.countdown <= 0:
+                with suppress(ValueError):  # only a part that the model does not read can be invalid by now
+                    guesses.check(self.format.fields_of(message.body, message.type))
+        return result
 
     def _with_data(self, message: Message) -> Message:
         """Give a CloudEvent without data an empty object as its body. An empty plain message may be a tombstone."""

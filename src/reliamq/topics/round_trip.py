@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterator, Mapping
 from dataclasses import fields, is_dataclass
 from typing import Any
 
 from pydantic import BaseModel, Secret, SecretBytes, SecretStr
 
-__all__ = ["Traits", "first_loss", "schema_nodes"]
+__all__ = ["Traits", "first_loss", "schema_nodes", "values_in"]
 
 RISKY_TYPES = frozenset({"json", "generator", "callable", "union"})
 """`Json` does not read what it writes, and a union may read a value as a different member."""
@@ -110,3 +111,19 @@ def _parts(value: object) -> Mapping[Any, object]:
     if isinstance(value, Mapping):
         return dict(enumerate(value.values()))  # JSON converts the keys to strings
     return dict(enumerate(value)) if isinstance(value, list | tuple) else {}
+
+
+def values_in(value: object) -> Iterator[object]:
+    """Yield a value, and everything in its fields and items at any depth."""
+    yield value
+
+    if isinstance(value, BaseModel):
+        value = dict(value)
+    elif is_dataclass(value):
+        value = [getattr(value, field.name, None) for field in fields(value)]
+
+    if isinstance(value, Mapping):
+        value = list(value.values())
+    if isinstance(value, list | tuple | set | frozenset | deque):
+        for item in value:
+            yield from values_in(item)

@@ -1,14 +1,17 @@
-"""Finds the parts of a pydantic core schema that apply to a position in a JSON document."""
+"""Finds the parts of a pydantic core schema that apply to a position in a parsed body."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from functools import cached_property
+from functools import cached_property, lru_cache
 from typing import Any
+
+from pydantic import BaseModel
+from pydantic_core import SchemaValidator
 
 from reliamq.topics.round_trip import schema_nodes
 
-__all__ = ["Position"]
+__all__ = ["TIME_TYPES", "Member", "Position"]
 
 Schema = Mapping[str, Any]
 
@@ -17,6 +20,7 @@ WRAPPED_SCHEMA_KEYS = ("schema", "lax_schema", "json_schema", "arguments_schema"
 ALIAS_PATH = "alias-path"
 """The type of a synthetic schema for the remaining steps of an `AliasPath`."""
 MAX_CACHED_CHILDREN = 256
+TIME_TYPES = frozenset({"datetime", "date", "time", "timedelta"})
 
 
 class Position:
@@ -25,14 +29,21 @@ class Position:
     Attributes:
         types: The core schema types, without wrappers. Empty if the model declares nothing here.
         is_preprocessed: Whether user code receives the raw value, or a value that contains it, before pydantic does.
+        is_discriminated: Whether a discriminator chooses among the members.
+        members: The models and dataclasses that the value may become.
     """
 
     def __init__(self, schemas: Sequence[Schema], definitions: Mapping[str, Schema], *, is_preprocessed: bool) -> None:
+        self._given = schemas  # keeps the ids in `_shared` valid
         self._definitions = definitions
+        self._shared: dict[tuple[object, ...], Position] = {}
         self._children: dict[tuple[str | int, int], Position] = {}
         self.is_preprocessed = is_preprocessed
+        self.is_discriminated = False
+        self.members: list[Member] = []
 
-        self._schemas = [inner for schema in schemas for inner in self._unwrap(schema, frozenset())]
+        unique = {_identity(inner): inner for schema in schemas for inner in self._unwrap(schema, frozenset())}
+        self._schemas = list(unique.values())
         self.types = frozenset(schema["type"] for schema in self._schemas)
 
     @classmethod
@@ -40,6 +51,18 @@ class Position:
         """Return the position of the whole document."""
         definitions = {node["ref"]: node for node in schema_nodes(schema) if isinstance(node.get("ref"), str)}
         return cls([schema], definitions, is_preprocessed=False)
+
+    @staticmethod
+    @lru_cache(maxsize=1024)
+    def of(model: type[BaseModel]) -> Position:
+        """Return the position of a whole body. Call it on first use, when forward references can be resolved."""
+        return Position.root(model.__pydantic_core_schema__)
+
+    def unions(self, schema: Schema) -> Iterator[Position]:
+        """Yield the position of each union without a discriminator in this root's schema."""
+        for node in schema_nodes(schema):
+            if node.get("type") == "union":
+                yield Position([node], self._definitions, is_preprocessed=False)
 
     def child(self, key: str | int, length: int = 0) -> Position:
         """Return the position of an object's member, or of an item in an array of the given length."""
@@ -53,9 +76,19 @@ class Position:
         position = self._children.get((key, length))
         if position is None:
             schemas = [child for schema in self._schemas for child in _child_schemas(schema, key, length)]
-            position = Position(schemas, self._definitions, is_preprocessed=self.is_preprocessed)
+            position = self.derive(schemas)
             if len(self._children) < MAX_CACHED_CHILDREN:
                 self._children[key, length] = position
+        return position
+
+    def derive(self, schemas: Sequence[Schema]) -> Position:
+        """Return a position at or below this one. Equal ones are shared, so a recursive model has finitely many."""
+        key = (self.is_preprocessed, *map(_identity, schemas))
+        position = self._shared.get(key)
+        if position is None:
+            position = Position(schemas, self._definitions, is_preprocessed=self.is_preprocessed)
+            position._shared = self._shared
+            self._shared[key] = position
         return position
 
     @cached_property
@@ -65,6 +98,38 @@ class Position:
         return Position(schemas, self._definitions, is_preprocessed=self.is_preprocessed)
 
     @cached_property
+    def field_names(self) -> list[tuple[str, ...]]:
+        """The name of each field of an object here, followed by the other names under which it is read."""
+        return [
+            (name, *(str(path[0]) for path in _alias_paths(field.get("validation_alias"))))
+            for schema in self._schemas
+            for name, field in _by_name(schema.get("fields", {})).items()
+        ]
+
+    def has_required_fields(self, fields: Mapping[str, Any]) -> bool:
+        """Return whether an object has each field that has no default."""
+        declared = [field for schema in self._schemas for field in _by_name(schema.get("fields", {})).values()]
+        return all(
+            field["schema"]["type"] == "default" or not fields.keys().isdisjoint(names)
+            for field, names in zip(declared, self.field_names, strict=True)
+        )
+
+    @cached_property
+    def enum_members(self) -> list[Any]:
+        return [member for schema in self._schemas if schema["type"] == "enum" for member in schema["members"]]
+
+    @cached_property
+    def literals(self) -> list[Any]:
+        """The only values that are allowed here. Empty unless the type is a `Literal`."""
+        schemas = self._schemas if self.types == {"literal"} and not self.is_preprocessed else ()
+        return [getattr(value, "value", value) for schema in schemas for value in schema["expected"]]
+
+    @cached_property
+    def is_naive(self) -> bool:
+        """Whether a datetime must not have a time zone."""
+        return any(schema.get("tz_constraint") == "naive" for schema in self._schemas)
+
+    @cached_property
     def _depends_on_index(self) -> bool:
         return not self.types <= {"list", "set", "frozenset"}
 
@@ -72,6 +137,12 @@ class Position:
         kind = schema["type"]
         if kind in PREPROCESSORS or schema.get("custom_init"):
             self.is_preprocessed = True
+        if kind == "tagged-union":
+            self.is_discriminated = True
+
+        is_class = kind in ("model", "dataclass") and not schema.get("root_model")
+        if is_class and all(member.cls is not schema["cls"] for member in self.members):
+            self.members.append(Member(schema, self._definitions, self))
 
         if kind == "definition-ref":
             reference = schema["schema_ref"]
@@ -84,6 +155,58 @@ class Position:
                 yield from self._unwrap(inner, visited)
         elif kind != "function-plain":
             yield schema
+
+
+class Member:
+    """A model or a dataclass at a position.
+
+    Attributes:
+        cls: The class.
+        names: Its name and its title.
+        reads_attributes: Whether it also accepts instances of other classes.
+    """
+
+    def __init__(self, schema: Schema, definitions: Mapping[str, Schema], parent: Position) -> None:
+        self._schema = schema
+        self._definitions = definitions
+        self._parent = parent
+
+        config = schema.get("config", {})
+        self.cls: type = schema["cls"]
+        self.names = {self.cls.__name__, config.get("title") if schema["type"] == "model" else None} - {None}
+        self.reads_attributes = bool(config.get("from_attributes"))
+
+    @cached_property
+    def position(self) -> Position:
+        """The same position without the other members."""
+        return self._parent.derive([self._schema])
+
+    @cached_property
+    def validator(self) -> SchemaValidator:
+        """Creates an instance. Model validators in "after" or "wrap" mode run later, when the parent gets it."""
+        schema = {"type": "definitions", "schema": self._schema, "definitions": list(self._definitions.values())}
+        return SchemaValidator(schema)
+
+    @cached_property
+    def literals(self) -> dict[str, list[Any]]:
+        """The allowed values of each `Literal` field."""
+        alone = Position([self._schema], self._definitions, is_preprocessed=False)
+        return {name: values for names in alone.field_names for name in names if (values := alone.child(name).literals)}
+
+    def count_fields(self, fields: Mapping[str, Any]) -> int:
+        """Return how many of its fields an object has."""
+        return sum(not fields.keys().isdisjoint(names) for names in self.position.field_names)
+
+    def allows_literals(self, fields: Mapping[str, Any]) -> bool:
+        return all(fields.get(name) is None or fields[name] in values for name, values in self.literals.items())
+
+
+def _identity(schema: Schema) -> object:
+    return (*schema["path"], id(schema["schema"])) if schema["type"] == ALIAS_PATH else id(schema)
+
+
+def _by_name(fields: Any) -> Mapping[str, Any]:
+    return fields if isinstance(fields, Mapping) else {field["name"]: field for field in fields}
 
 
 def _wrapped_schemas(schema: Schema) -> Sequence[Schema]:
@@ -117,9 +240,7 @@ def _child_schemas(schema: Schema, key: str | int, length: int) -> Sequence[Sche
 
 
 def _field_schemas(schema: Schema, fields: Any, key: str | int) -> Sequence[Schema]:
-    if not isinstance(fields, Mapping):
-        fields = {field["name"]: field for field in fields}
-
+    fields = _by_name(fields)
     if isinstance(key, int):  # a named tuple
         return [field["schema"] for field in list(fields.values())[key : key + 1]]
 

@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from decimal import Decimal
 from functools import partial
 from typing import Any, Generic, NoReturn, Protocol, TypeVar, Unpack, get_args, overload
 from uuid import UUID
@@ -189,7 +190,9 @@ class Topic(Generic[M]):
             raise ConfigurationError(f"topic '{name}': foreign= is an alias of external=; pass only external=")
 
         self.foreign = foreign if external is None else external
-        self.reader = Reader(name, models, self.foreign, key, has_serializer=serializer is not None)
+        self.reader = Reader(
+            name, models, self.foreign, key, has_serializer=serializer is not None, skips_unknown=unknown == "pass"
+        )
         self._by_model = self.reader.by_model
         self._by_name = self.reader.by_type
         self._plain = self.foreign if isinstance(self.foreign, Plain) else None
@@ -504,7 +507,7 @@ class Topic(Generic[M]):
 
     def _as_plain(self, plain: Plain, message: Message) -> Message:
         try:
-            return plain.prepare(message, self.reader.format)
+            return plain.prepare(message, self.reader.format, self.reader)
         except ValueError as error:
             raise InvalidMessage(self.name, message.id, str(error)) from error
 
@@ -531,7 +534,7 @@ class Topic(Generic[M]):
                 return key.encode()
             if key is None or isinstance(key, bytes):
                 return key
-            if isinstance(key, int | UUID) and not isinstance(key, bool):
+            if isinstance(key, int | UUID | Decimal) and not isinstance(key, bool):
                 return encode_key(key)
         except UnicodeEncodeError as error:
             raise InvalidMessage(self.name, message_id, f"key cannot be encoded as UTF-8: {error}") from error

@@ -136,9 +136,8 @@ def test_the_class_chooses_between_records_with_the_same_fields() -> None:
 
     assert topic.message(model).body == b"\0\0\0\0\x01" + b"\x02" + b"\x02" + b"\x021" + b"\0"
 
-    # A reader would get a Card
-    with pytest.raises(InvalidMessage, match="discriminator"):
-        topic.message(type(model)(value=[Bank(number="1")]))
+    banks = type(model)(value=[Bank(number="1")])
+    assert topic.decode(topic.message(banks)) == banks
 
 
 @pytest.mark.parametrize("name", ["order_number", "orderNumber"])
@@ -255,6 +254,9 @@ def test_several_types_have_a_subject_each(strategy: Any, subjects: list[str]) -
         ([Order], "{", {}, "not JSON"),
         ([Order], "[" * 5000 + "]" * 5000, {}, "nested more than"),
         ([Order], "{" + " " * 5_000_000 + "}", {}, "larger than 4 MiB"),
+        ([Order], {**ORDER, "type": "Record"}, {}, "it uses type 'Record', which"),
+        ([Order], {**ORDER, "name": None}, {}, "the name of a record is null"),
+        ([Order], {**ORDER, "fields": ORDER["fields"] * 2}, {}, "a name of its own"),
         ([Order], {"type": "record"}, {}, "is invalid"),
         ([Order], record("Order", total="shop.Money"), {}, "shop.Money, which neither it nor its references define"),
         ([Order], record("Order", total={**MONEY, "precision": 10**9}), {}, "precision"),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from datetime import timedelta
@@ -9,13 +10,14 @@ from io import BytesIO
 from typing import Any
 
 import fastavro
-from fastavro.read import SchemaResolutionError
-from pydantic import BaseModel, ValidationError
+from pydantic import BaseModel
 
 from reliamq.runtime.clock import Clock
 from reliamq.schema_registry import Registry, RegistryUnavailable, Schema, UnknownSchema, open_registry
-from reliamq.serializers.avro.bounds import check_bounds
+from reliamq.serializers.avro.decoding import Decoder, Incompatible
+from reliamq.serializers.avro.matching import best_matches, full_names
 from reliamq.serializers.avro.schemas import AvroType, kind_of, parse, self_contained
+from reliamq.serializers.avro.validation import validate, validate_tagged
 from reliamq.serializers.avro.values import to_datum
 from reliamq.serializers.framing import HEADER_BYTES, is_framed, read_long, schema_id_of
 from reliamq.serializers.subjects import RegisteredFormat, Strategy
@@ -23,11 +25,13 @@ from reliamq.settings import Settings
 from reliamq.spi import ConfigurationError, EffectBusy, Message, Undecodable
 from reliamq.topics import Topic, type_name
 from reliamq.topics.formats import FoundType
-from reliamq.topics.json import summarize_errors
 from reliamq.topics.round_trip import first_loss
+from reliamq.topics.schema_lookup import Position
+from reliamq.topics.unions import UnionCheck
 
 __all__ = ["AvroFormat"]
 
+logger = logging.getLogger("reliamq")
 CONTENT_TYPE = "application/avro"
 ASYNCAPI_FORMAT = "application/vnd.apache.avro+json;version=1.9.0"
 ID_HEADER = "__value_schema_id"
@@ -38,6 +42,10 @@ FASTAVRO_ERRORS = (ValueError, TypeError, LookupError, ArithmeticError, EOFError
 CAUSES_OF_LOSS = (
     "a secret is written as asterisks unless its field has a serializer; fields with exclude=True are omitted, and so "
     "are fields that only a subclass of the declared class has; a union of models needs a discriminator"
+)
+OTHER_NAMESPACE = (
+    "topic '%s': record %s is read as %s, because their names differ only in the namespace; if that is right, add it "
+    "to the schema's aliases, and otherwise give it a model of its own"
 )
 
 
@@ -56,6 +64,7 @@ class AvroFormat(RegisteredFormat):
 
     has_fields = True
     has_upcasts = True
+    resolves_fields = True
     finds_types = True
     fetches_schemas = True
 
@@ -66,10 +75,9 @@ class AvroFormat(RegisteredFormat):
         self._registry: Registry | None = None
         self._writers: dict[int, AvroType | list[AvroType]] = {}
         self._failures: dict[int, str] = {}  # why an id was unusable when it was last requested
-
-        self._type_names = {avro.name: type_name(model) for model, avro in self.types.items()}
-        for model, avro in self.types.items():
-            self._type_names = dict.fromkeys(avro.aliases, type_name(model)) | self._type_names
+        self._decoders: dict[tuple[AvroType, type | None, bool], Decoder] = {}
+        self._matches: dict[AvroType, list[type]] = {}
+        self._reported: set[str] = set()
 
     def _parse_own(self, model: type, schema: Schema) -> AvroType:
         what = f"topic '{self.topic.name}': the Avro schema of {model.__name__}"
@@ -105,6 +113,8 @@ class AvroFormat(RegisteredFormat):
             # The registry may be another one than last time, as in the test harness
             self._writers = {}
             self._failures = {}
+            self._decoders = {}
+            self._matches = {}
             self._registry = registry
             try:
                 yield
@@ -164,12 +174,50 @@ class AvroFormat(RegisteredFormat):
     # --- reading without a model -----------------------------------------------------------------------------------
 
     def find_type(self, body: bytes) -> FoundType:
-        record = self.writer_of(body)[0].name
-        return FoundType(self._type_names.get(record, record), record)
+        writer = self.writer_of(body)[0]
+        models = self._models_of(writer, body)
+        if not models:
+            return FoundType(writer.name, writer.name)
+
+        reader = self.types[models[-1]]
+        if writer.name != reader.name and writer.name not in full_names(reader.schema):
+            if len(set(map(type_name, models))) > 1:
+                names = " or ".join(self.types[model].name for model in models)
+                advice = "add it to the aliases of one, or give it a model of its own"
+                raise ValueError(f"its record {writer.name} could be {names}; {advice}")
+            if writer.name not in self._reported:
+                self._reported.add(writer.name)
+                logger.warning(OTHER_NAMESPACE, self.topic.name, writer.name, reader.name)
+        return FoundType(type_name(models[-1]), writer.name)
+
+    def _models_of(self, writer: AvroType, body: bytes) -> list[type]:
+        """Return the models whose schemas match the name of a writer's record most closely."""
+        if writer not in self._matches:
+            # If a union has both a.Event and b.Event, they are different types
+            union = self._known_writer(schema_id_of(body))
+            others = {branch.name for branch in union} if isinstance(union, list) else set()
+            readers = [avro.schema for avro in self.types.values()]
+            readers = [own for own in readers if own["name"] not in others or writer.name in full_names(own)]
+
+            names = {schema["name"] for schema in best_matches(writer.schema, readers)}
+            self._matches[writer] = [model for model, avro in self.types.items() if avro.name in names]
+        return self._matches[writer]
 
     def fields_of(self, body: bytes, message_type: str) -> Any:
+        if isinstance(body, _Upcast):
+            return body.fields
+
         writer, start = self.writer_of(body)
-        return _decode(body, start, writer, writer)
+        models = self._models_of(writer, body)
+        return self.decoder(writer, models[0] if models else None, as_written=True).decode(body, start)
+
+    def decoder(self, writer: AvroType, model: Any, *, as_written: bool = False) -> Decoder:
+        """Return the decoder from a writer's schema to a model, which may be None with `as_written`."""
+        key = (writer, model, as_written)
+        if key not in self._decoders:
+            root = None if as_written else Position.of(model)
+            self._decoders[key] = Decoder(writer, self.types.get(model, writer), root, as_written=as_written)
+        return self._decoders[key]
 
     def with_fields(self, fields: dict[str, Any]) -> bytes:
         body = _Upcast()
@@ -185,6 +233,7 @@ class _AvroSerializer:
         self._format = body_format
         self._model = model
         self._avro = body_format.types[model]
+        self._unions = UnionCheck(model)
 
         # Aliases are written, unless the schema has the name of an aliased field instead
         names = {field["name"] for field in self._avro.schema["fields"]}
@@ -201,38 +250,29 @@ class _AvroSerializer:
             raise ValueError(f"it cannot be written as Avro: {_shortened(error)}") from error
 
         body = buffer.getvalue()
-        lost = first_loss(model, self._validate(_decode(body, HEADER_BYTES, self._avro, self._avro)))
+        received = self._read(body, self._avro, HEADER_BYTES)
+        self._unions.check(model, received)
+        lost = first_loss(model, received)
         if lost is not None:
             raise ValueError(f"field '{lost}' would not arrive unchanged: {CAUSES_OF_LOSS}")
         return body
 
     def deserialize(self, body: bytes) -> BaseModel:
         if isinstance(body, _Upcast):
-            return self._validate(body.fields)
+            return validate_tagged(self._model, Position.of(self._model), body.fields)
+        return self._read(body, *self._format.writer_of(body))
 
-        writer, start = self._format.writer_of(body)
-        return self._validate(_decode(body, start, writer, self._avro))
-
-    def _validate(self, fields: object) -> BaseModel:
+    def _read(self, body: bytes, writer: AvroType, start: int) -> BaseModel:
+        decoder = self._format.decoder(writer, self._model)
         try:
-            # Not strict, because Avro has no tuples, sets or Python enums
-            return self._model.model_validate(fields, strict=False, by_alias=True, by_name=True)
-        except ValidationError as error:
-            raise ValueError(summarize_errors(error)) from error
+            fields = decoder.decode(body, start)
+        except Incompatible as error:
+            problem = f"schema {schema_id_of(body)} is not compatible with this application's {self._avro.name}"
+            raise ValueError(f"{problem}: {_shortened(error)}") from error
 
-
-def _decode(body: bytes, start: int, writer: AvroType, reader: AvroType) -> Any:
-    check_bounds(body, start, writer)
-
-    buffer = BytesIO(body)
-    buffer.seek(start)
-    try:
-        return fastavro.schemaless_reader(buffer, writer.schema, None if reader is writer else reader.schema)
-    except SchemaResolutionError as error:
-        problem = f"schema {schema_id_of(body)} is not compatible with this application's {reader.name}"
-        raise ValueError(f"{problem}: {_shortened(error)}") from error
-    except FASTAVRO_ERRORS as error:
-        raise ValueError(f"it has an invalid value: {type(error).__name__}: {_shortened(error)}") from error
+        if decoder.has_tags:
+            return validate_tagged(self._model, Position.of(self._model), fields)
+        return validate(self._model, fields)
 
 
 def _shortened(error: Exception) -> str:

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from functools import cached_property
-from io import BytesIO
+from functools import cached_property, partial
 from typing import Any
 
 import fastavro
@@ -14,28 +14,19 @@ from fastavro.schema import SchemaParseException, UnknownType
 
 from reliamq.schema_registry import Reference, Schema
 from reliamq.schema_registry.limits import MAX_SCHEMA_BYTES
+from reliamq.serializers.avro.logical import mark_invalid_decimal
 
-__all__ = ["AvroType", "kind_of", "parse", "self_contained", "with_references"]
+__all__ = ["AvroType", "kind_of", "name_of", "parse", "self_contained", "with_references"]
 
 MAX_SCHEMA_DEPTH = 100
-MAX_DECIMAL_DIGITS = 1000
+MAX_BARE_REFERENCES = 100
 MAX_UNION_FIELDS = 100_000
 NAMED_KINDS = ("record", "error", "enum", "fixed")
 PRIMITIVE_KINDS = ("null", "boolean", "int", "long", "float", "double", "bytes", "string")
 RESERVED_NAMES = frozenset({*PRIMITIVE_KINDS, *NAMED_KINDS, "array", "map", "union", "error_union", "request"})
-"""fastavro would read a type with such a name as the built-in one, and so not as `bounds` has checked it."""
-LOGICAL_TYPES = {
-    ("int", "date"),
-    ("int", "time-millis"),
-    ("long", "time-micros"),
-    ("long", "timestamp-millis"),
-    ("long", "timestamp-micros"),
-    ("long", "local-timestamp-millis"),
-    ("long", "local-timestamp-micros"),
-    ("bytes", "decimal"),
-    ("fixed", "decimal"),
-}
-"""Others are read as their underlying type. A `uuid` can then fill a `str` field as well as a `UUID` field."""
+"""A reference to a type with such a name would be mistaken for the built-in one."""
+STRING_OR_COMMENT = re.compile(r'("(?:[^"\\]|\\.)*+"?)|//[^\n]*|/\*.*?\*/|(/\*.*)', re.DOTALL)
+"""Its groups match what must stay: a string, and a comment without an end."""
 INVALID_SCHEMA = (SchemaParseException, ValueError, TypeError, LookupError, AttributeError, ArithmeticError)
 """What fastavro raises for a malformed schema."""
 
@@ -55,14 +46,21 @@ class AvroType:
     @cached_property
     def name(self) -> str:
         """The full name of a named type, or else its kind, such as `string`."""
-        kind = kind_of(self.schema)
-        return str(self.schema["name"]) if kind in NAMED_KINDS else kind
+        return name_of(self.schema)
 
-    @property
-    def aliases(self) -> list[str]:
-        """The former full names of a record."""
-        namespace, dot, _ = self.name.rpartition(".")
-        return [alias if "." in alias else f"{namespace}{dot}{alias}" for alias in self.schema.get("aliases", ())]
+    def resolve(self, schema: Any) -> Any:
+        """Return the definition that a name refers to, and any other part of the schema unchanged."""
+        return self.named.get(schema, schema) if isinstance(schema, str) else schema
+
+    def with_only(self, field: Any) -> AvroType:
+        """Return a record that consists of one field from anywhere in this schema."""
+        return _standalone({"type": "record", "name": "reliamq.Field", "fields": [field]}, self.named)
+
+
+def name_of(schema: Any) -> str:
+    """Return the full name of a named type, or else its kind."""
+    kind = kind_of(schema)
+    return str(schema["name"]) if kind in NAMED_KINDS else kind
 
 
 def kind_of(schema: Any) -> str:
@@ -99,6 +97,8 @@ def self_contained(schema: Schema) -> Any:
 def with_references(text: str, available: Mapping[str, Schema]) -> Schema:
     """Return a schema with a reference for each type that it takes from another schema.
 
+    Comments are removed, because only Java's parser accepts them.
+
     Args:
         text: The schema.
         available: The schemas that it may refer to, by subject.
@@ -120,7 +120,7 @@ def with_references(text: str, available: Mapping[str, Schema]) -> Schema:
     for subject in subjects:
         name = next(name for name, owner in subject_by_name.items() if owner == subject)
         references.append(Reference(name, subject, available[subject]))
-    return Schema("AVRO", text, tuple(references))
+    return Schema("AVRO", _without_comments(text).strip(), tuple(references))
 
 
 def _parse_with_references(schema: Schema, named: dict[str, Any], visited: set[str], is_writer: bool = False) -> Any:
@@ -141,20 +141,56 @@ def _parse_text(text: str, named: dict[str, Any], is_writer: bool = False) -> An
         raise ValueError(f"it is larger than {MAX_SCHEMA_BYTES >> 20} MiB")
 
     try:
-        return fastavro.parse_schema(json.loads(text, object_hook=_without_default if is_writer else None), named)
+        document = json.loads(_without_comments(text), object_hook=partial(_normalize, is_writer=is_writer))
+        return _parse_document(document, named)
     except json.JSONDecodeError as error:
         raise ValueError(f"it is not JSON: {error}") from error
     except UnknownType as error:
-        raise ValueError(f"it uses type {error}, which neither it nor its references define") from error
+        name = repr(error.name["type"]) if isinstance(error.name, dict) else error.name
+        raise ValueError(f"it uses type {name}, which neither it nor its references define") from error
     except RecursionError as error:
         raise ValueError(f"it is nested more than {MAX_SCHEMA_DEPTH} levels deep") from error
     except INVALID_SCHEMA as error:
         raise ValueError(f"{type(error).__name__}: {error}") from error
 
 
-def _without_default(node: dict[str, Any]) -> dict[str, Any]:
-    node.pop("default", None)
+def _without_comments(text: str) -> str:
+    """Replace comments with spaces, so that the positions in errors stay right."""
+    return STRING_OR_COMMENT.sub(lambda match: match[1] or match[2] or re.sub(r"[^\n]", " ", match[0]), text)
+
+
+def _normalize(node: dict[str, Any], *, is_writer: bool) -> dict[str, Any]:
+    if node.get("type") in NAMED_KINDS and node.get("name", "") is None and node.keys() & {"fields", "symbols", "size"}:
+        raise ValueError(f"the name of a {node['type']} is null")
+
+    mark_invalid_decimal(node)
+    if is_writer:
+        node.pop("default", None)
+    elif type(node.get("default")) is int and _is_annotated_float(node.get("type")):
+        node["default"] = float(node["default"])  # fastavro would refuse 0 for 0.0
     return node
+
+
+def _is_annotated_float(schema: object) -> bool:
+    return isinstance(schema, dict) and schema.get("type") in ("float", "double")
+
+
+def _parse_document(document: Any, named: dict[str, Any]) -> Any:
+    """Parse with fastavro. As in Java, a name that its namespace lacks may refer to a type without a namespace."""
+    bare_names: dict[str, str] = {}
+    while True:
+        try:
+            parsed = fastavro.parse_schema(document, named)
+        except UnknownType as error:
+            name = str(error.name)
+            bare_name = name.rpartition(".")[2]
+            if bare_name not in named or name in bare_names or len(bare_names) >= MAX_BARE_REFERENCES:
+                raise
+            bare_names[name] = bare_name
+            named[name] = named[bare_name]
+        else:
+            named.update({name: named[bare_name] for name, bare_name in bare_names.items()})
+            return parsed
 
 
 def _nodes_of(schema: Any) -> Iterator[Any]:
@@ -191,13 +227,7 @@ def _standalone(schema: Any, named: Mapping[str, Any]) -> AvroType:
     _check_types(definition)
 
     own_named: dict[str, Any] = {}
-    parsed = fastavro.parse_schema(definition, own_named)
-
-    for named_type in own_named.values():
-        for field in named_type.get("fields", ()):
-            if "default" in field:
-                field["default"] = _default_value(field, own_named)
-    return AvroType(parsed, own_named)
+    return AvroType(_parse_document(definition, own_named), own_named)
 
 
 def _inline(schema: Any, named: Mapping[str, Any], defined: set[str], depth: int) -> Any:
@@ -218,6 +248,9 @@ def _inline(schema: Any, named: Mapping[str, Any], defined: set[str], depth: int
         defined.add(schema["name"])
 
     copy = {key: value for key, value in schema.items() if not key.startswith("__")}  # fastavro's own markers
+    if kind in NAMED_KINDS and "." not in schema["name"] and any("." in name for name in defined):
+        copy["namespace"] = ""  # it must not inherit that of an enclosing record
+
     if kind in ("record", "error"):
         copy["fields"] = [
             {**field, "type": _inline(field["type"], named, defined, depth + 1)} for field in schema["fields"]
@@ -229,32 +262,15 @@ def _inline(schema: Any, named: Mapping[str, Any], defined: set[str], depth: int
 
 
 def _check_types(definition: Any) -> None:
-    """Check what fastavro does not, and remove the logical types that are read as their underlying type."""
+    """Check what fastavro does not."""
     for node in _nodes_of(definition):
-        if isinstance(node, str):
-            continue
-
-        if (node["type"], node.get("logicalType")) not in LOGICAL_TYPES:
-            node.pop("logicalType", None)
-        elif node["logicalType"] == "decimal" and not 0 < node.get("precision", 0) <= MAX_DECIMAL_DIGITS:
-            raise ValueError(f"the precision of a decimal must be 1 to {MAX_DECIMAL_DIGITS}")
-
-        if node["type"] == "fixed" and not (isinstance(node["size"], int) and node["size"] >= 0):
+        kind = kind_of(node)
+        if kind == "fixed" and not (isinstance(node["size"], int) and node["size"] >= 0):
             raise ValueError(f"the size of {node['name']} is not a number of bytes")
+        if kind == "enum" and not isinstance(node["symbols"], list):
+            raise ValueError(f"the symbols of {node['name']} are not a list")
 
-
-def _default_value(field: Mapping[str, Any], named: Mapping[str, Any]) -> Any:
-    """Return a field's default as a reader would decode it. fastavro ignores the logical type of a default."""
-    default = field["default"]
-    schema = field["type"][0] if isinstance(field["type"], list) else field["type"]
-    if isinstance(schema, str):
-        schema = named.get(schema, schema)
-
-    if kind_of(schema) in ("bytes", "fixed") and isinstance(default, str):
-        default = default.encode("latin-1")
-    if not isinstance(schema, dict) or "logicalType" not in schema or not isinstance(default, int | bytes):
-        return default
-
-    encoded = BytesIO()
-    fastavro.schemaless_writer(encoded, schema, default)
-    return fastavro.schemaless_reader(BytesIO(encoded.getvalue()), schema, None)
+        if kind in ("record", "error"):
+            names = {field["name"] for field in node["fields"] if isinstance(field["name"], str)}
+            if len(names) < len(node["fields"]):
+                raise ValueError(f"each field of {node['name']} needs a name of its own")

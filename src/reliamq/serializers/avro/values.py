@@ -11,16 +11,18 @@ import struct
 from collections import deque
 from collections.abc import Mapping
 from contextlib import suppress
-from datetime import date, datetime, time
-from decimal import Context, Decimal, Inexact, InvalidOperation
+from decimal import Decimal
 from enum import Enum
 from typing import Any
 
 from pydantic import BaseModel, RootModel
 from pydantic_core import to_jsonable_python
 
-from reliamq.serializers.avro.bounds import MAX_DEPTH
-from reliamq.serializers.avro.schemas import NAMED_KINDS, AvroType, kind_of
+from reliamq.serializers.avro.binary import MAX_DEPTH
+from reliamq.serializers.avro.defaults import default_datum
+from reliamq.serializers.avro.logical import logical_type_of
+from reliamq.serializers.avro.matching import unqualified
+from reliamq.serializers.avro.schemas import AvroType, kind_of, name_of
 
 __all__ = ["to_datum"]
 
@@ -51,7 +53,8 @@ def to_datum(model: BaseModel, avro: AvroType, *, by_alias: bool) -> Any:
 class _Converter:
     def __init__(self, model: BaseModel, avro: AvroType) -> None:
         self._model = model
-        self._named = avro.named
+        self._avro = avro
+        self._resolve = avro.resolve
 
     def convert(self, value: Any, schema: Any, path: Path) -> Any:
         if len(path) > MAX_DEPTH:
@@ -71,34 +74,46 @@ class _Converter:
         if kind == "map" and isinstance(value, Mapping):
             return {_map_key(key, path): self.convert(value[key], schema["values"], (*path, key)) for key in value}
 
-        if isinstance(schema, dict) and "logicalType" in schema:
-            return _logical(value, schema, path)
+        logical = logical_type_of(schema)
+        if logical is not None and logical.accepts(value):
+            try:
+                value = logical.encode(value)
+            except ValueError as error:
+                raise _Mismatch(path, str(error)) from error
+        elif logical is not None and logical.is_native:
+            raise _wrong_type(value, logical.name, path)
         return _scalar(value, schema, path)
-
-    def _resolve(self, schema: Any) -> Any:
-        return self._named.get(schema, schema) if isinstance(schema, str) else schema
 
     def _record(self, value: Mapping[str, Any], schema: Any, path: Path) -> dict[str, Any]:
         datum = {}
+        defaults = {}
         for field in schema["fields"]:
             name = field["name"]
             if name in value:
                 datum[name] = self.convert(value[name], field["type"], (*path, name))
-            elif "default" not in field:
+            elif "default" in field:
+                defaults[name] = default_datum(field, self._avro)
+            else:
                 raise _Mismatch((*path, name), f"of {schema['name']} has no default, and the model does not have it")
 
         if len(datum) < len(value):
             dropped = next(name for name in value if name not in datum)
             raise _Mismatch((*path, dropped), f"would be dropped, because {schema['name']} has no such field")
-        return datum
+        return datum | defaults
 
     def _union(self, value: Any, branches: list[Any], path: Path) -> tuple[str, Any]:
         """Return the value in fastavro's tuple notation, which names the branch."""
+        if value is None and "null" in branches:
+            return "null", None
+
+        if len(branches) - branches.count("null") > 1 and isinstance(value, Mapping | Enum):
+            branches = self._named_like_class(branches, path) or branches
+
         fitting = {}
         mismatches = []
-        for branch in sorted(map(self._resolve, branches), key=lambda branch: kind_of(branch) in CONVERTING_KINDS):
-            kind = kind_of(branch)
-            name = branch["name"] if kind in NAMED_KINDS else kind
+        for branch in sorted(branches, key=lambda branch: kind_of(branch) in CONVERTING_KINDS):
+            kind = kind_of(self._resolve(branch))
+            name = name_of(branch)
             try:
                 datum = self.convert(value, branch, path)
             except _Mismatch as mismatch:
@@ -109,23 +124,25 @@ class _Converter:
                 return name, datum
             fitting[name] = datum
 
+        if len(fitting) > 1:
+            raise _Mismatch(path, f"fits the records {' and '.join(fitting)}; give its class the name of one of them")
         if fitting:
-            name = next(iter(fitting)) if len(fitting) == 1 else self._record_named_like_class(list(fitting), path)
-            return name, fitting[name]
+            return fitting.popitem()
 
         closest = [mismatch for mismatch in mismatches if not mismatch.is_wrong_type or mismatch.path != path]
         raise closest[0] if closest else _wrong_type(value, " or ".join(map(_describe, branches)), path)
 
-    def _record_named_like_class(self, names: list[str], path: Path) -> str:
-        """Choose between the records of a union that have the same fields."""
+    def _named_like_class(self, branches: list[Any], path: Path) -> list[Any]:
+        """Return the branches with the name or the title of the class at a path."""
         value: object = self._model
         for step in path:
             value = _child(value, step)
 
-        matching = [name for name in names if name.rpartition(".")[2] == type(value).__name__]
-        if len(matching) != 1:
-            raise _Mismatch(path, f"fits the records {' and '.join(names)}; give its class the name of one of them")
-        return matching[0]
+        while isinstance(value, RootModel):
+            value = value.root
+
+        names = (type(value).__name__, value.model_config.get("title") if isinstance(value, BaseModel) else None)
+        return [branch for branch in branches if unqualified(name_of(branch)) in names]
 
 
 def _child(value: object, step: str | int) -> object:
@@ -204,39 +221,6 @@ def _exact_float(value: float | Decimal, kind: str, path: Path) -> float:
 
     advice = "use double" if kind == "float" and isinstance(value, float) else "use a long or a decimal"
     raise _Mismatch(path, f"would be rounded by an Avro {kind}; {advice} in the schema")
-
-
-def _logical(value: Any, schema: Any, path: Path) -> Any:
-    logical = schema["logicalType"]
-    if logical == "decimal" and isinstance(value, Decimal | int) and not isinstance(value, bool):
-        return _decimal_bytes(Decimal(value), schema, path)
-    if logical == "date" and isinstance(value, date) and not isinstance(value, datetime):
-        return value
-    if not isinstance(value, datetime if "timestamp" in logical else time) or logical in ("date", "decimal"):
-        raise _wrong_type(value, logical, path)
-
-    is_aware = value.utcoffset() is not None
-    if logical.startswith("timestamp") and not is_aware:
-        raise _Mismatch(path, f"has no time zone, which {logical} needs; add one, or use local-{logical}")
-    if is_aware and not logical.startswith("timestamp"):
-        raise _Mismatch(path, f"would lose its time zone, because {logical} has none")
-    if logical.endswith("millis") and value.microsecond % 1000:
-        advice = f"round it, or use {logical.replace('millis', 'micros')}"
-        raise _Mismatch(path, f"would lose its microseconds in {logical}; {advice}")
-    return value
-
-
-def _decimal_bytes(value: Decimal, schema: Any, path: Path) -> bytes:
-    precision = schema["precision"]
-    scale = schema.get("scale", 0)
-    context = Context(prec=precision, traps=[Inexact, InvalidOperation])
-    try:
-        unscaled = int(context.quantize(value, Decimal(f"1e-{scale}")).scaleb(scale, context))
-    except (ArithmeticError, ValueError) as error:
-        raise _Mismatch(path, f"does not fit in a decimal with precision {precision} and scale {scale}") from error
-
-    size = schema["size"] if schema["type"] == "fixed" else unscaled.bit_length() // 8 + 1
-    return unscaled.to_bytes(size, "big", signed=True)
 
 
 def _describe(schema: Any) -> str:
