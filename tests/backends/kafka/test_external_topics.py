@@ -214,9 +214,7 @@ async def test_compressed_large_and_unusual_records_block_nothing(
 
 @pytest.mark.soak
 async def test_tombstones_can_be_skipped_as_documented(app: Reliamq, kafka: KafkaCluster, topic: str) -> None:
-    seen = collect_messages(
-        app, topic, Plain(type=lambda record: Invoice if record.body else "deleted"), unknown="pass"
-    )
+    seen = collect_messages(app, topic, Plain(id=InBody("number"), key=InBody("account")), unknown="pass")
 
     async with open_owner(kafka, topic) as owner, owner.producer() as producer, app, running_worker(app):
         await producer.send_and_wait(topic, None, b"ada")
