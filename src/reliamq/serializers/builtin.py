@@ -207,7 +207,7 @@ def _text_of(what: str, source: object) -> str:
         except (TypeError, RecursionError) as error:
             raise ValueError(f"it cannot be written as JSON: {error}") from error
 
-    is_json = isinstance(source, str) and source.lstrip().startswith(("{", "["))
+    is_json = isinstance(source, str) and source.lstrip().startswith(("{", "[", "//", "/*"))
     need(is_json, what, 'JSON text, a dict, or a file such as Path("order.json")', source)
     return str(source).strip()
 
