@@ -23,7 +23,7 @@ __all__ = ["ElasticPool"]
 
 logger = logging.getLogger("reliamq.database")
 
-GROWTH_DELAY_SECONDS = 1.0
+GROWTH_DELAY_SECONDS = 2.0
 
 
 class ElasticPool:
@@ -33,8 +33,8 @@ class ElasticPool:
         engine: An engine that has not connected yet. For an async engine, pass its `sync_engine`.
 
     Attributes:
-        soft_limit: Beyond this many connections, a checkout waits up to a second for a free one before it opens
-            another. None means no wait. Only an async engine can have a limit.
+        soft_limit: Beyond this many connections, checkouts queue for a free one, and the pool grows only when the
+            queue has not moved for two seconds. None means no wait. Only an async engine can have a limit.
     """
 
     def __init__(self, engine: Engine) -> None:
@@ -46,6 +46,7 @@ class ElasticPool:
         self._lock = threading.Lock()
         self._returned_at: dict[ConnectionPoolEntry, float] = {}  # for each open connection; infinite while in use
         self._pending_checkouts = 0
+        self._queue = asyncio.Lock()
         self._next_return: asyncio.Event | None = None
 
         setattr(self._pool, "connect", self._check_out)  # noqa: B010  # SQLAlchemy has no event before a checkout
@@ -82,13 +83,16 @@ class ElasticPool:
                 logger.debug("an idle database connection was already broken: %r", error)
 
     def _check_out(self) -> PoolProxiedConnection:
-        if self._is_at_limit():
+        if self._queue.locked() or self._is_at_limit():
             await_in_listener(self._wait_for_return())
 
         with self._lock:
             self._pending_checkouts += 1
         try:
             return self._connect()
+        except BaseException:
+            self._wake_queue()  # otherwise each waiting checkout would report an outage later than the previous one
+            raise
         finally:
             with self._lock:
                 self._pending_checkouts -= 1
@@ -97,10 +101,11 @@ class ElasticPool:
         return self.soft_limit is not None and self._pool.checkedout() >= max(self.soft_limit, len(self._returned_at))
 
     async def _wait_for_return(self) -> None:
-        with anyio.move_on_after(GROWTH_DELAY_SECONDS):
-            while self._is_at_limit():
-                self._next_return = self._next_return or asyncio.Event()
-                await self._next_return.wait()
+        async with self._queue:
+            with anyio.move_on_after(GROWTH_DELAY_SECONDS):
+                while self._is_at_limit():
+                    self._next_return = asyncio.Event()
+                    await self._next_return.wait()
 
     def _note_checkout(self, _connection: object, entry: ConnectionPoolEntry, _proxy: object) -> None:
         self._returned_at[entry] = math.inf
@@ -110,7 +115,9 @@ class ElasticPool:
             self._returned_at.pop(entry, None)
         else:
             self._returned_at[entry] = time.monotonic()
+        self._wake_queue()
 
+    def _wake_queue(self) -> None:
         if self._next_return is not None:
             self._next_return.set()
             self._next_return = None

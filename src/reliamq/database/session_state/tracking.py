@@ -16,7 +16,7 @@ logger = logging.getLogger("reliamq.database")
 COMMIT_AND_HOLD = "COMMIT AND CHAIN"
 """Commits, and begins another transaction. PgBouncer discards a server connection if its client leaves in one."""
 
-REPORTED_SETTINGS = ("search_path", "TimeZone", "DateStyle", "session_authorization")
+REPORTED_SETTINGS = ("search_path", "TimeZone")
 """PostgreSQL tells the client when these change, even in a stored function. `search_path` needs version 18."""
 ATTRIBUTES = ("row_factory", "cursor_factory", "cursorclass")
 REGISTRATIONS: dict[str, str | None] = {
