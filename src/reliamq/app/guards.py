@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
@@ -12,6 +13,7 @@ from typing import TYPE_CHECKING
 import anyio
 
 from reliamq.handlers import Handler
+from reliamq.handlers.connections import connection_name
 from reliamq.handlers.handler import CALL_GUARD, call_of, connection_class_of
 from reliamq.handlers.repeatable import RepeatableGuard
 from reliamq.settings import Settings
@@ -28,6 +30,8 @@ if TYPE_CHECKING:  # reliamq.idempotency loads SQLAlchemy, which an application 
     from reliamq.idempotency.cleaning import Cleanable
 
 __all__ = ["Guards"]
+
+logger = logging.getLogger("reliamq.idempotency")
 
 IDLE_MARGIN = timedelta(seconds=90)
 """How much longer than a handler's timeout its transaction may be idle before PostgreSQL ends it."""
@@ -77,6 +81,7 @@ class Guards:
     async def open(self) -> AsyncIterator[Mapping[str, EffectGuard]]:
         """Yield the guards by `guard_name`, and delete expired processed ids in the background (I5)."""
         self.check()
+        self._warn_of_provided_connections()
 
         effects = {handler.effects for handler in self.handlers}
         guards: dict[str, EffectGuard] = {"repeatable": RepeatableGuard()}
@@ -158,6 +163,17 @@ class Guards:
                 from reliamq.database.native import require_postgresql
 
                 require_postgresql(self.settings.database, subject)
+
+    def _warn_of_provided_connections(self) -> None:
+        for handler in self.handlers:
+            names = [name for name, kind in handler.provided if connection_name(kind) is not None]
+            if names and handler.effects == "transaction" and self.transactions is None:
+                logger.warning(
+                    "parameter '%s' of handler %s gets the connection from app.provide, which is outside the handler's "
+                    "transaction, so its writes can take effect twice; remove that provide to get reliamq's connection",
+                    names[0],
+                    handler.name,
+                )
 
     def _check_processed_window(self, retry_period: timedelta) -> None:
         from reliamq.idempotency import check_window

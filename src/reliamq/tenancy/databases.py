@@ -61,6 +61,7 @@ class TenantDatabases(Databases):
 
     async def prepare(self, create_tables: Callable[[], Awaitable[None]]) -> None:
         tenant_dbs = await self._list()
+        _warn_of_fallback_tenants(tenant_dbs)
         await self._create_shared_tables()
 
         if failures := _describe_failures(await for_each_tenant(tenant_dbs, TenantDatabase.prepare)):
@@ -185,6 +186,16 @@ class TenantDatabases(Databases):
                 f"table {outbox.fullname} belongs to no tenant, so no relay would send a message that a session adds "
                 "to it by mistake; drop it when it is empty, or list a tenant for it, such as Tenant('main'). In that "
                 "case, do not replay rows that were sent earlier: they would get new ids and take effect again"
+            )
+
+
+def _warn_of_fallback_tenants(tenant_dbs: Sequence[TenantDatabase]) -> None:
+    for tenant_db in tenant_dbs:
+        if tenant_db.tenant.schema in (None, "public") and tenant_db.database.tenant_count > 1:
+            logger.warning(
+                "tenant '%s' uses the default schema of a database that has other tenants, so it receives the rows and "
+                "messages of any session that selects no tenant, or whose tenant lacks a table; give it its own schema",
+                tenant_db.tenant.name,
             )
 
 

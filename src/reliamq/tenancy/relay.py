@@ -25,6 +25,7 @@ from reliamq.stores import relay_options
 from reliamq.telemetry.health import ComponentHealth
 from reliamq.tenancy.database import TenantDatabase
 from reliamq.tenancy.directory import TenantDirectory
+from reliamq.tenancy.listing import location_of
 from reliamq.tenancy.pools import DatabasePools
 
 __all__ = ["TenantRelays"]
@@ -32,6 +33,7 @@ __all__ = ["TenantRelays"]
 logger = logging.getLogger("reliamq.tenants")
 
 PREPARE_TIMEOUT_SECONDS = 60.0
+COUNT_TIMEOUT_SECONDS = 5.0
 RETRY_DELAYS = {"first": 0.5, "ceiling": 10.0}
 
 
@@ -116,6 +118,35 @@ class TenantRelays:
                 state.health.problem = "it is waiting for the database or the broker"
                 with anyio.move_on_after(delay.longer()):
                     await state.stop.wait()
+
+        if tenant_db not in self._states:
+            await self._report_unsent(tenant_db)
+
+    async def _report_unsent(self, tenant_db: TenantDatabase) -> None:
+        """Warn if a tenant that was removed or moved leaves messages in an outbox that is no longer relayed."""
+        name = tenant_db.tenant.name
+        relayed = {location_of(listed.tenant, self._settings) for listed in self._states}
+        if location_of(tenant_db.tenant, self._settings) in relayed:
+            return
+
+        try:
+            async with asyncio.timeout(COUNT_TIMEOUT_SECONDS):
+                store = self._create_store(await tenant_db.engine())
+                status = await store.status()
+                unsent = status.waiting + status.parked + await store.later()
+        except Exception as error:  # its tables may have been dropped
+            logger.warning(
+                "tenant '%s': cannot check whether its old outbox is empty: %s", name, summarize_error(error)
+            )
+            return
+
+        if unsent:
+            logger.warning(
+                "tenant '%s' was removed or moved, but its old outbox has unsent messages (%d); unless they have moved "
+                "too, list the tenant again until they are sent",
+                name,
+                unsent,
+            )
 
     async def _relay(self, tenant_db: TenantDatabase, state: _RelayState, publisher: Publisher) -> None:
         database = tenant_db.database

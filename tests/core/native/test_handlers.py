@@ -208,13 +208,14 @@ def test_wrong_signatures_are_refused() -> None:
         app.handler(orders, group="billing", effects="lease")(handler_for("asyncpg.Connection", record))
 
 
-async def test_a_provided_connection_is_still_injected() -> None:
+@pytest.mark.parametrize("mode", ["repeatable", "transaction"])
+async def test_a_provided_connection_is_still_injected(mode: Any, caplog: pytest.LogCaptureFixture) -> None:
     app, orders = new_app()
     own = object.__new__(psycopg.Connection)
     received = []
     app.provide(psycopg.Connection, own)
 
-    @app.handler(orders, group="billing", effects="repeatable")
+    @app.handler(orders, group="billing", effects=mode)
     def handler(order: Order, connection: psycopg.Connection) -> None:
         received.append(connection is own)
 
@@ -222,3 +223,4 @@ async def test_a_provided_connection_is_still_injected() -> None:
         await stage.publish(orders, Order(name="a"))
         await stage.settled()
     assert received == [True]
+    assert ("outside the handler's transaction" in caplog.text) == (mode == "transaction")

@@ -8,8 +8,11 @@ from typing import Any
 import asyncpg
 import pytest
 
+from reliamq import Backoff, Batch
+from tests.core.native.conftest import Order
 from tests.support.databases import MYSQL
 from tests.support.tenants import sql
+from tests.support.waiting import eventually
 
 from .conftest import Worker, execute, on_postgresql
 
@@ -70,6 +73,37 @@ async def test_another_unsupported_feature_is_no_conflict(url: str, kind: str) -
             await worker.handle(fail)
 
     assert len(calls) == 1
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("style", ["call", "batch"])
+async def test_a_new_column_repeats_no_external_call_and_fails_no_batch(postgresql_url: str, style: str) -> None:
+    await sql(postgresql_url, ACCOUNT)
+    worker = Worker(postgresql_url, "asyncpg.Connection")
+    payments = worker.app.topic("payments", Order)
+    calls = []
+    rows = []
+
+    async def charge(order: Order) -> int:
+        calls.append(order)
+        return 1
+
+    async def record(order: Order, result: int, connection: asyncpg.Connection) -> None:
+        rows.append(await execute(connection, "SELECT * FROM account"))
+
+    async def record_all(orders: list[Order], connection: asyncpg.Connection) -> None:
+        await record(orders[0], 1, connection)
+
+    options, handler = ({"call": charge}, record) if style == "call" else ({"batch": Batch()}, record_all)
+    worker.app.handler(payments, group="bank", effects="transaction", retry=Backoff(attempts=1), **options)(handler)
+
+    async with worker.running():
+        await worker.execute("SELECT * FROM account")
+        await sql(postgresql_url, "ALTER TABLE account ADD COLUMN note text")
+        await payments.publish(Order(name="a"))
+        assert await eventually(lambda: rows) == [7]
+
+    assert len(calls) == (style == "call")
 
 
 @pytest.mark.full
