@@ -10,6 +10,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
+from urllib.parse import parse_qsl
 
 Answer = tuple[int, object]
 """The status and the body, which is sent as JSON unless it is bytes."""
@@ -25,6 +26,7 @@ class Request:
     line: str
     authorization: str | None
     body: Any
+    query: dict[str, str]
 
 
 @dataclass
@@ -58,8 +60,10 @@ def scripted_registry(tls: ssl.SSLContext | None = None) -> Iterator[ScriptedReg
 
         def answer(self) -> None:
             content = self.rfile.read(int(self.headers.get("Content-Length", 0)))
-            line = f"{self.command} {self.path.partition('?')[0]}"
-            request = Request(line, self.headers.get("Authorization"), json.loads(content or "null"))
+            path, _, query = self.path.partition("?")
+            line = f"{self.command} {path}"
+            authorization = self.headers.get("Authorization")
+            request = Request(line, authorization, json.loads(content or "null"), dict(parse_qsl(query)))
             registry.requests.append(request)
 
             answer = registry.answers.get(line, WRONG_PATH)

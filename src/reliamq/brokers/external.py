@@ -12,7 +12,7 @@ from datetime import timedelta
 from typing import Any
 
 from reliamq.brokers.factory import brokers_of
-from reliamq.spi import Backend, GroupSpec, JoinsForeign, NotSupported, TopicSpec, return_topic
+from reliamq.spi import Backend, Foreign, GroupSpec, JoinsForeign, NotSupported, TopicSpec, return_topic
 from reliamq.topics import Topic
 
 __all__ = ["is_external", "specs_for", "with_external_topics"]
@@ -29,7 +29,7 @@ def is_external(backend: Backend, topic: Topic[Any]) -> bool:
             f"topic '{topic.name}' is external, and backend '{backend.name}' does not support external topics"
         )
 
-    layout = topic.reader.for_backend()
+    layout = _layout_for(backend, topic)
     if layout is not None and layout.prepare is not None and not backend.capabilities.prepares_foreign:
         raise NotSupported(
             f"topic '{topic.name}' is external, and backend '{backend.name}' cannot wait for a schema to read the "
@@ -43,7 +43,7 @@ def with_external_topics(backend: Backend, topics: Iterable[Topic[Any]]) -> Back
     """Return the backend to publish and subscribe with, configured for the external topics among `topics`."""
     external = {}
     for topic in topics:
-        if is_external(backend, topic) and (layout := topic.reader.for_backend()):
+        if is_external(backend, topic) and (layout := _layout_for(backend, topic)):
             external[topic.name] = layout
 
     if external and isinstance(backend, JoinsForeign):
@@ -56,7 +56,17 @@ def specs_for(backend: Backend, topic: Topic[Any], spec: TopicSpec) -> Sequence[
     if not is_external(backend, topic):
         return [spec]
 
-    specs = [replace(spec, foreign=topic.reader.for_backend(), keyed=True)]
+    specs = [replace(spec, foreign=_layout_for(backend, topic), keyed=True)]
     if groups := tuple(GroupSpec(group.name) for group in spec.groups):
         specs.append(replace(spec, name=return_topic(spec.name), groups=groups, retention=timedelta(0), keyed=True))
     return specs
+
+
+def _layout_for(backend: Backend, topic: Topic[Any]) -> Foreign | None:
+    """Describe an external topic. A backend that cannot wait for schemas need not, if the format finds keys without."""
+    layout = topic.reader.for_backend()
+    if layout is None or not topic.reader.format.guesses_types:
+        return layout
+
+    can_wait = brokers_of(backend).backend_for(topic.name).capabilities.prepares_foreign
+    return layout if can_wait else replace(layout, prepare=None)

@@ -16,7 +16,7 @@ from reliamq.cli.arguments import Json, Target, command_group
 from reliamq.cli.runner import run_async
 from reliamq.cli.terminal import escape_controls, fail, print_notice
 from reliamq.schema_registry import Registry, Schema, SchemaRejected, UncheckableSchema, open_registry
-from reliamq.serializers import subjects_of
+from reliamq.serializers import schema_to_register, subjects_of
 
 __all__ = ["commands"]
 
@@ -74,6 +74,10 @@ def register(target: Target, topics: Topics = None, as_json: Json = False) -> No
 async def _run(app: Reliamq, topics: Sequence[str], *, registers: bool) -> list[Result]:
     selected = _select(app, topics)
     async with open_registry(app.settings) as registry:
+        selected = [
+            (topic, subject, await schema_to_register(app.topics[topic], registry, subject, schema))
+            for topic, subject, schema in selected
+        ]
         results = [await _check(registry, topic, subject, schema) for topic, subject, schema in selected]
 
         for index, (_, _, schema) in enumerate(selected):

@@ -333,7 +333,7 @@ class Pipeline:
         reason = str(postponed)
         if isinstance(postponed.__cause__, Exception):
             reason = self._redact(reason)
-            self._record_error(self._as_seen(delivery).message, postponed.__cause__)
+            self._record_error(self._as_dead_letter(delivery).message, postponed.__cause__)
 
         retry = Retry(delivery, postponed.delay, keep_order=postponed.keep_order, counts=False, reason=reason)
         has_other_handlers = len(self._invokers) > 1

@@ -38,10 +38,11 @@ class Unwrapper:
             Undecodable: The message is invalid.
         """
         try:
-            return replace(seen, message=await self._topic._unwrap(seen.message))
+            message = await self._topic._unwrap(seen.message)
         except EffectBusy as error:
             self._outage_log.warning(UNAVAILABLE, self._topic.name, self._group, seen.message.id, str(error))
             raise Postponed(error.retry_after.total_seconds(), str(error)) from error
+        return seen if message is seen.message else replace(seen, message=message)
 
     async def unwrap_all(self, deliveries: Sequence[Delivery]) -> list[Delivery]:
         """Unwrap the deliveries of a batch. Raise the first error."""

@@ -1,6 +1,7 @@
 """A client for schema registries with Confluent's API. Importing this package does not import the HTTP library."""
 
 from reliamq.schema_registry.contract import (
+    EncryptedSchema as EncryptedSchema,
     Reference as Reference,
     Registry as Registry,
     RegistryUnavailable as RegistryUnavailable,

@@ -15,6 +15,8 @@ __all__ = ["SchemaCache"]
 RETRY_SECONDS = 1.0
 """After a failure, calls for the same id repeat its error for this long without a request."""
 MAX_FAILURES = 1000
+Key = tuple[int, tuple[str, ...]]
+"""A schema id, and the subjects that determine its context."""
 
 
 @dataclass(frozen=True)
@@ -36,24 +38,24 @@ class SchemaCache:
         fetch: Requests the schema with an id.
     """
 
-    def __init__(self, fetch: Callable[[int], Awaitable[Schema]]) -> None:
+    def __init__(self, fetch: Callable[[int, tuple[str, ...]], Awaitable[Schema]]) -> None:
         self._fetch = fetch
-        self._schemas: dict[int, Schema] = {}
-        self._failures: dict[int, _Failure] = {}
-        self._requests: dict[int, asyncio.Task[Schema | _Failure]] = {}
+        self._schemas: dict[Key, Schema] = {}
+        self._failures: dict[Key, _Failure] = {}
+        self._requests: dict[Key, asyncio.Task[Schema | _Failure]] = {}
 
-    async def get(self, schema_id: int) -> Schema:
+    async def get(self, key: Key) -> Schema:
         """Return a schema. Cancelling the call does not affect other calls that wait for the same request."""
-        if (schema := self._schemas.get(schema_id)) is not None:
+        if (schema := self._schemas.get(key)) is not None:
             return schema
 
-        failure = self._failures.get(schema_id)
+        failure = self._failures.get(key)
         if failure is not None and time.monotonic() < failure.retry_at:
             raise failure.new_error()
 
-        if schema_id not in self._requests:
-            self._requests[schema_id] = asyncio.create_task(self._load(schema_id))
-        result = await asyncio.shield(self._requests[schema_id])
+        if key not in self._requests:
+            self._requests[key] = asyncio.create_task(self._load(key))
+        result = await asyncio.shield(self._requests[key])
 
         if isinstance(result, _Failure):
             raise result.new_error() from result.error.__cause__
@@ -67,35 +69,35 @@ class SchemaCache:
         if requests:
             await asyncio.wait(requests)
 
-    async def _load(self, schema_id: int) -> Schema | _Failure:
+    async def _load(self, key: Key) -> Schema | _Failure:
         try:
-            schema = await self._fetch_confirmed(schema_id)
+            schema = await self._fetch_confirmed(key)
         except (RegistryUnavailable, UnknownSchema) as error:
-            return self._record_failure(schema_id, error)
+            return self._record_failure(key, error)
         finally:
-            del self._requests[schema_id]
+            del self._requests[key]
 
-        self._failures.pop(schema_id, None)
-        self._schemas[schema_id] = schema
+        self._failures.pop(key, None)
+        self._schemas[key] = schema
         return schema
 
-    async def _fetch_confirmed(self, schema_id: int) -> Schema:
+    async def _fetch_confirmed(self, key: Key) -> Schema:
         """Ask twice before declaring an id unknown, because a replica may lag behind a new registration."""
-        previous = self._failures.get(schema_id)
+        previous = self._failures.get(key)
         try:
-            return await self._fetch(schema_id)
+            return await self._fetch(*key)
         except UnknownSchema:
             if previous is not None and isinstance(previous.error, UnknownSchema):
                 raise
 
         await asyncio.sleep(RETRY_SECONDS)
-        return await self._fetch(schema_id)
+        return await self._fetch(*key)
 
-    def _record_failure(self, schema_id: int, error: RegistryUnavailable | UnknownSchema) -> _Failure:
-        self._failures.pop(schema_id, None)
+    def _record_failure(self, key: Key, error: RegistryUnavailable | UnknownSchema) -> _Failure:
+        self._failures.pop(key, None)
         if len(self._failures) >= MAX_FAILURES:  # malformed messages can carry any id
             del self._failures[next(iter(self._failures))]
 
         failure = _Failure(time.monotonic() + RETRY_SECONDS, error)
-        self._failures[schema_id] = failure
+        self._failures[key] = failure
         return failure

@@ -3,27 +3,28 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from http import HTTPStatus
 from typing import Any, TypeVar
-from urllib.parse import quote
 
 import anyio
-from pydantic import BaseModel, Field, ValidationError
+from pydantic import BaseModel
 
 from reliamq.runtime.backoff import RetryDelay
 from reliamq.runtime.outage_log import OutageLog
+from reliamq.schema_registry.api import MAX_ID, Id, StoredSchema, Verdict, Version, is_not_found, parse, subject_path
 from reliamq.schema_registry.cache import SchemaCache
 from reliamq.schema_registry.contract import (
-    Kind,
-    Reference,
+    EncryptedSchema,
     RegistryUnavailable,
     Schema,
     SchemaRejected,
     UncheckableSchema,
     UnknownSchema,
 )
-from reliamq.schema_registry.limits import MAX_SCHEMA_BYTES, Budget, check_limits
+from reliamq.schema_registry.fetching import fetch_schema
+from reliamq.schema_registry.limits import check_limits
 from reliamq.schema_registry.transport import Misconfigured, Response, Transport, quoted
 from reliamq.settings import RegistrySettings
 from reliamq.spi import ConfigurationError
@@ -31,12 +32,10 @@ from reliamq.spi import ConfigurationError
 __all__ = ["RegistryClient"]
 
 logger = logging.getLogger("reliamq.app")
+T = TypeVar("T")
 M = TypeVar("M", bound=BaseModel)
 
-# A wrong path is HTTP 404 as well, so only these codes mean that a subject, a version or a schema does not exist
-NOT_FOUND_CODES = (40401, 40402, 40403)
 OPERATION_DENIED_CODE = 40301  # the user is authenticated, but lacks a permission
-MAX_ID = (1 << 31) - 1  # for a larger id, registries answer as they do for a wrong path
 REJECTED_STATUSES = (HTTPStatus.CONFLICT, HTTPStatus.REQUEST_ENTITY_TOO_LARGE, HTTPStatus.UNPROCESSABLE_ENTITY)
 NO_REASON = "it breaks the subject's compatibility rule; the registry gives no details"
 
@@ -45,68 +44,54 @@ class _OutdatedReferences(SchemaRejected):
     """The registry has the text of a schema with other references, and treats the two as the same schema."""
 
 
-class _StoredReference(BaseModel):
-    name: str
-    subject: str
-    version: int
-
-
-class _StoredSchema(BaseModel):
-    text: str = Field(alias="schema")
-    kind: Kind | None = Field(default=None, alias="schemaType")  # absent for Avro
-    references: list[_StoredReference] | None = None
-
-
-class _Id(BaseModel):
-    id: int = Field(ge=0, le=MAX_ID)
-
-
-class _Version(_Id):
-    version: int
-    references: list[_StoredReference] | None = None
-
-
-class _Verdict(BaseModel):
-    is_compatible: bool
-    messages: list[str] | None = None
-
-
 class RegistryClient:
     """A `Registry` on a server. Call `connect` first, and `aclose` at the end."""
 
     def __init__(self, settings: RegistrySettings) -> None:
         self._transport = Transport(settings)
-        self._cache = SchemaCache(self._fetch)
-        self._versions: dict[tuple[str, Schema], _Version] = {}
+        self._cache = SchemaCache(partial(fetch_schema, self._transport))
+        self._versions: dict[tuple[str, Schema], Version] = {}
         self._is_connected = False
+        self._max_wait = 0.0
 
     async def connect(self, max_wait: float) -> None:
         """Check the URL and the credentials, unless an earlier call has done so.
 
         Args:
-            max_wait: The seconds after which an unavailable registry is no longer retried.
+            max_wait: The seconds after which an unavailable registry is no longer retried, also in later calls.
 
         Raises:
             ConfigurationError: The failure points to the settings.
             RegistryUnavailable: The registry stayed unavailable.
         """
-        deadline = anyio.current_time() + max_wait
+        self._max_wait = max_wait
+        if self._is_connected:
+            return
+
+        try:
+            await self._retry(self._probe)
+        except Misconfigured as error:
+            raise ConfigurationError(str(error)) from error
+        self._is_connected = True
+
+    async def _retry(self, operation: Callable[[], Awaitable[T]]) -> T:
+        """Repeat an operation of a startup or a command during an outage. Consumers postpone messages instead."""
+        deadline = anyio.current_time() + self._max_wait
         delay = RetryDelay(first=0.2, ceiling=5.0)
         log = OutageLog(logger)
 
-        while not self._is_connected:
+        while True:
             try:
-                await self._probe()
-            except Misconfigured as error:
-                raise ConfigurationError(str(error)) from error
+                return await operation()
+            except Misconfigured:
+                raise
             except RegistryUnavailable as error:
                 if anyio.current_time() >= deadline:
                     detail = f"{error.detail}; check registry.url, and that the registry is running"
                     raise RegistryUnavailable(error.url, detail) from error
                 log.warning("waiting for the schema registry: %s", error)
-                await anyio.sleep(min(delay.longer(), deadline - anyio.current_time()))
-            else:
-                self._is_connected = True
+
+            await anyio.sleep(min(delay.longer(), deadline - anyio.current_time()))
 
     async def _probe(self) -> None:
         response = await self._transport.request("GET", "schemas/types")
@@ -123,51 +108,30 @@ class RegistryClient:
 
     # --- reading ---------------------------------------------------------------------------------------------------
 
-    async def schema(self, schema_id: int) -> Schema:
+    async def schema(self, schema_id: int, subjects: Sequence[str] = ()) -> Schema:
         if schema_id > MAX_ID:
             raise UnknownSchema(f"schema {schema_id} does not exist, because ids end at {MAX_ID}")
-        return await self._cache.get(schema_id)
+        return await self._cache.get((schema_id, tuple(subjects)))
 
-    async def _fetch(self, schema_id: int) -> Schema:
-        def unusable(problem: str) -> UnknownSchema:
-            return UnknownSchema(f"schema {schema_id} of the registry {self._transport.url} {problem}")
-
-        budget = Budget(unusable)
-        fetched: dict[str, _StoredSchema] = {}
-
-        async def resolve(path: str, if_missing: str, depth: int) -> Schema:
-            if path not in fetched:
-                response = await self._transport.request("GET", path)
-                if _is_not_found(response):
-                    raise unusable(if_missing)
-                if response.status == HTTPStatus.OK and response.is_too_large:
-                    raise unusable(f"is larger than {MAX_SCHEMA_BYTES >> 20} MiB")
-                fetched[path] = self._parse(response, _StoredSchema)
-
-            stored = fetched[path]
-            budget.add_text(stored.text)
-
-            references = []
-            for reference in stored.references or ():
-                budget.add_reference(depth + 1)
-                # Messages may outlive the soft deletion of a version
-                version_path = f"{_subject_path(reference.subject)}/versions/{reference.version}?deleted=true"
-                missing = f"refers to the missing version {reference.version} of subject '{quoted(reference.subject)}'"
-                schema = await resolve(version_path, missing, depth + 1)
-                references.append(Reference(reference.name, reference.subject, schema))
-            return Schema(stored.kind or "AVRO", stored.text, tuple(references))
-
-        return await resolve(f"schemas/ids/{schema_id}", "does not exist", 0)
+    async def latest_text(self, subject: str) -> str | None:
+        latest = await self._retry(partial(self._latest, subject, StoredSchema))
+        return None if latest is None else latest.text
 
     async def find_id(self, subject: str, schema: Schema) -> int | None:
         check_limits(subject, schema)
         try:
-            found = await self._find(subject, schema)
+            found = await self._retry(partial(self._find, subject, schema))
         except _OutdatedReferences:  # `register` reports it
             return None
+
+        if found is not None and (rule := found.encryption_rule()) is not None:
+            raise EncryptedSchema(
+                f"subject '{subject}' has {rule}, and reliamq would publish its values unencrypted; "
+                "create the bodies with Confluent's serializer, and publish them with Raw()"
+            )
         return None if found is None else found.id
 
-    async def _find(self, subject: str, schema: Schema) -> _Version | None:
+    async def _find(self, subject: str, schema: Schema) -> Version | None:
         if (subject, schema) in self._versions:
             return self._versions[subject, schema]
 
@@ -178,26 +142,26 @@ class RegistryClient:
                 return None
             versions.append(found.version)
 
-        response = await self._transport.request("POST", _subject_path(subject), _request_body(schema, versions))
-        if _is_not_found(response):
+        response = await self._transport.request("POST", subject_path(subject), _request_body(schema, versions))
+        if is_not_found(response):
             return None
         _raise_if_rejected(subject, response)
 
-        found = self._parse(response, _Version)
+        found = parse(self._transport, response, Version)
         if schema.kind == "AVRO":
             await self._verify_references(subject, schema, versions, found)
 
         self._versions[subject, schema] = found
         return found
 
-    async def _verify_references(self, subject: str, schema: Schema, versions: Sequence[int], found: _Version) -> None:
+    async def _verify_references(self, subject: str, schema: Schema, versions: Sequence[int], found: Version) -> None:
         """Apicurio 2 identifies a schema by its text alone. With a wrong id, Avro is silently read as other values."""
         wanted = {(reference.subject, version) for reference, version in zip(schema.references, versions, strict=True)}
         stored = {(reference.subject, reference.version) for reference in found.references or ()}
         if not stored or stored == wanted:
             return
 
-        if _referenced_texts(await self.schema(found.id)) != _referenced_texts(schema):
+        if _referenced_texts(await self.schema(found.id, [subject])) != _referenced_texts(schema):
             raise _OutdatedReferences(
                 f"the registry has the schema for subject '{subject}' with other versions of its references, and does "
                 'not tell the two apart; change the text of the schema too, for example its "doc"'
@@ -207,7 +171,7 @@ class RegistryClient:
 
     async def register(self, subject: str, schema: Schema) -> int:
         check_limits(subject, schema)
-        return await self._register(subject, schema)
+        return await self._retry(partial(self._register, subject, schema))
 
     async def _register(self, subject: str, schema: Schema) -> int:
         if (found := await self._find(subject, schema)) is not None:
@@ -222,10 +186,10 @@ class RegistryClient:
                 raise RegistryUnavailable(self._transport.url, detail)
             versions.append(found.version)
 
-        path = f"{_subject_path(subject)}/versions"
+        path = f"{subject_path(subject)}/versions"
         response = await self._transport.request("POST", path, _request_body(schema, versions))
         _raise_if_rejected(subject, response)
-        schema_id = self._parse(response, _Id).id
+        schema_id = parse(self._transport, response, Id).id
 
         if schema.references:
             await self._find(subject, schema)  # raises if the registry has ignored the new references
@@ -244,7 +208,8 @@ class RegistryClient:
         for own_subject, own_schema in _with_references(subject, schema):
             prefix = "" if own_schema is schema else f"reference '{own_subject}': "
             try:
-                reasons += [prefix + reason for reason in await self._check(own_subject, own_schema)]
+                found = await self._retry(partial(self._check, own_subject, own_schema))
+                reasons += [prefix + reason for reason in found]
             except SchemaRejected as error:
                 reasons.append(str(error))
             except UncheckableSchema as error:
@@ -256,7 +221,7 @@ class RegistryClient:
 
     async def _check(self, subject: str, schema: Schema) -> Sequence[str]:
         """Check one schema. A reference that is not registered yet is replaced by its subject's latest version."""
-        if await self._find(subject, schema) is not None or await self._latest(subject) is None:
+        if await self._find(subject, schema) is not None or await self._latest(subject, Version) is None:
             return ()
 
         versions = []
@@ -265,7 +230,7 @@ class RegistryClient:
             found = await self._find(reference.subject, reference.schema)
             if found is None:
                 pending.append(f"'{reference.subject}'")
-                found = await self._latest(reference.subject)
+                found = await self._latest(reference.subject, Version)
             if found is not None:
                 versions.append(found.version)
 
@@ -278,35 +243,22 @@ class RegistryClient:
             raise uncheckable
         _raise_if_rejected(subject, response)
 
-        verdict = self._parse(response, _Verdict)
+        verdict = parse(self._transport, response, Verdict)
         if verdict.is_compatible:
             return ()
         return [quoted(message) for message in verdict.messages or [NO_REASON]]
 
-    async def _latest(self, subject: str) -> _Version | None:
-        response = await self._transport.request("GET", f"{_subject_path(subject)}/versions/latest")
-        return None if _is_not_found(response) else self._parse(response, _Version)
+    async def _latest(self, subject: str, model: type[M]) -> M | None:
+        response = await self._transport.request("GET", f"{subject_path(subject)}/versions/latest")
+        return None if is_not_found(response) else parse(self._transport, response, model)
 
     async def _request_verdict(self, subject: str, body: object) -> Response:
         """Check against all versions that the subject's rule covers. Older registries check only a single version."""
-        path = f"compatibility/{_subject_path(subject)}/versions"
+        path = f"compatibility/{subject_path(subject)}/versions"
         response = await self._transport.request("POST", f"{path}?verbose=true", body)
         if response.status in (HTTPStatus.NOT_FOUND, HTTPStatus.METHOD_NOT_ALLOWED):
             response = await self._transport.request("POST", f"{path}/latest?verbose=true", body)
         return response
-
-    def _parse(self, response: Response, model: type[M]) -> M:
-        if response.status != HTTPStatus.OK:
-            raise self._transport.error_for(response)
-
-        try:
-            return model.model_validate(response.body)
-        except ValidationError as error:
-            raise self._transport.error_for(response) from error
-
-
-def _subject_path(subject: str) -> str:
-    return f"subjects/{quote(subject, safe='', errors='replace')}"
 
 
 def _request_body(schema: Schema, versions: Sequence[int]) -> dict[str, Any]:
@@ -328,10 +280,6 @@ def _with_references(subject: str, schema: Schema) -> list[tuple[str, Schema]]:
 
 def _referenced_texts(schema: Schema) -> set[str]:
     return {referenced.text for _, referenced in _with_references("", schema)} - {schema.text}
-
-
-def _is_not_found(response: Response) -> bool:
-    return response.status == HTTPStatus.NOT_FOUND and response.error_code in NOT_FOUND_CODES
 
 
 def _raise_if_rejected(subject: str, response: Response) -> None:

@@ -9,6 +9,7 @@ from typing import Literal, Protocol
 from reliamq.spi import ConfigurationError, ReliamqError, StoreUnavailable
 
 __all__ = [
+    "EncryptedSchema",
     "Kind",
     "Reference",
     "Registry",
@@ -64,6 +65,10 @@ class SchemaRejected(ConfigurationError):
     """One of the application's schemas is invalid, incompatible with its subject, or past a limit."""
 
 
+class EncryptedSchema(UnknownSchema, SchemaRejected):
+    """A schema has a rule for client-side encryption, so its messages can be neither read nor written."""
+
+
 class UncheckableSchema(ReliamqError):
     """The registry cannot check a schema's compatibility until the schema's references are registered."""
 
@@ -71,18 +76,25 @@ class UncheckableSchema(ReliamqError):
 class Registry(Protocol):
     """A schema registry. Every method may raise `RegistryUnavailable`, and can then safely be called again."""
 
-    async def schema(self, schema_id: int) -> Schema:
+    async def schema(self, schema_id: int, subjects: Sequence[str] = ()) -> Schema:
         """Return the schema with this id. Results are cached, and concurrent calls share one request.
+
+        Args:
+            schema_id: The id, which is unique only within a context of the registry.
+            subjects: The subjects under which the schema is expected. They determine the context.
 
         Raises:
             UnknownSchema: The id has no usable schema.
         """
 
+    async def latest_text(self, subject: str) -> str | None:
+        """Return the definition that a new version of a subject has to be compatible with, if there is one."""
+
     async def find_id(self, subject: str, schema: Schema) -> int | None:
         """Return the id of a schema, or None if it is not registered under this subject.
 
         Raises:
-            SchemaRejected: The schema is invalid or past a limit.
+            SchemaRejected: The schema is invalid or past a limit, or has an encryption rule.
         """
 
     async def register(self, subject: str, schema: Schema) -> int:

@@ -20,10 +20,13 @@ class MemoryRegistry:
         self._ids: dict[Schema, int] = {}
         self._schemas: dict[int, Schema] = {}
 
-    async def schema(self, schema_id: int) -> Schema:
+    async def schema(self, schema_id: int, subjects: Sequence[str] = ()) -> Schema:
         if schema_id not in self._schemas:
             raise UnknownSchema(f"the test harness's registry has no schema with id {schema_id}")
         return self._schemas[schema_id]
+
+    async def latest_text(self, subject: str) -> str | None:
+        return None
 
     async def find_id(self, subject: str, schema: Schema) -> int | None:
         return await self.register(subject, schema)

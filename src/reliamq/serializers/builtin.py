@@ -60,7 +60,8 @@ class Avro:
 class Protobuf:
     """Writes the classes that `protoc` generates, which are then the topic's models. Needs the extra `protobuf`.
 
-    Reading needs no registry, and accepts bodies with and without the registry's header.
+    Reading accepts bodies with and without the registry's header. On an external topic, the writer's schema in the
+    registry determines which message a body is.
 
     Args:
         subject: The subject naming strategy; see `Avro`. Imported files are references, with their path as subject.
@@ -96,6 +97,8 @@ class JsonSchema:
         subject: The subject naming strategy; see `Avro`. The record name is the schema's `title`.
         references: The schemas that `schema` refers to, by the name in `$ref`, which is also their subject. Each may
             refer to the earlier ones.
+        closed: Whether a generated schema forbids additional properties, so that a new optional field is backward
+            compatible. By default it does, unless the latest version of its subject is open.
 
     Raises:
         ConfigurationError: An argument is invalid.
@@ -107,9 +110,13 @@ class JsonSchema:
         *,
         subject: Strategy = "topic",
         references: Mapping[str, SchemaSource] | None = None,
+        closed: bool | None = None,
     ) -> None:
+        need(isinstance(closed, bool | None), "JsonSchema: closed", "True or False", closed)
+        need(schema is None or closed is None, "JsonSchema: closed", "omitted with a schema", closed)
         need(schema is not None or not references, "JsonSchema: references", "omitted without a schema", references)
         self._subject = _checked_strategy("JsonSchema", subject)
+        self._closed = closed
         self._schemas = None
         if schema is not None:
             self._schemas = _read_schemas("JsonSchema", schema, references, json_schema.with_references)
@@ -117,7 +124,7 @@ class JsonSchema:
     def _attach_serializer(self, topic: Topic[Any], /) -> None:
         _check_models(topic, BaseModel, "JsonSchema needs pydantic models")
         schemas = {} if self._schemas is None else _schema_of_each_model(topic, self._schemas)
-        json_schema.JsonSchemaFormat(topic, self._subject, schemas).attach()
+        json_schema.JsonSchemaFormat(topic, self._subject, schemas, closed=self._closed).attach()
 
 
 class Raw:

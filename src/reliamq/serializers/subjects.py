@@ -7,14 +7,14 @@ from collections.abc import Sequence
 from functools import cached_property
 from typing import Any, Literal
 
-from reliamq.schema_registry import Schema, open_registry
+from reliamq.schema_registry import EncryptedSchema, Registry, Schema, open_registry
 from reliamq.serializers.framing import encode_header
 from reliamq.settings import Settings
 from reliamq.spi import ConfigurationError
 from reliamq.topics import Topic, type_name
 from reliamq.topics.formats import Format
 
-__all__ = ["RegisteredFormat", "Strategy", "subjects_of"]
+__all__ = ["RegisteredFormat", "Strategy", "schema_to_register", "subjects_of"]
 
 logger = logging.getLogger("reliamq.app")
 Strategy = Literal["topic", "record", "topic-record"]
@@ -35,6 +35,14 @@ def subjects_of(topic: Topic[Any]) -> Sequence[tuple[str, Schema]]:
     """Return each subject of a topic with its schema. The result is empty if the topic needs no registry."""
     body_format = topic.reader.format
     return list(dict.fromkeys(body_format.subjects.values())) if isinstance(body_format, RegisteredFormat) else []
+
+
+async def schema_to_register(topic: Topic[Any], registry: Registry, subject: str, schema: Schema) -> Schema:
+    """Return a schema from `subjects_of` in the form that suits the existing versions of its subject."""
+    body_format = topic.reader.format
+    if isinstance(body_format, RegisteredFormat):
+        return await body_format.choose_form(registry, subject, schema)
+    return schema
 
 
 class RegisteredFormat(Format):
@@ -60,6 +68,14 @@ class RegisteredFormat(Format):
     def describe(self, model: type) -> tuple[str, Schema]:
         """Return the record name and the schema of a model."""
         raise NotImplementedError
+
+    async def find_id(self, registry: Registry, subject: str, schema: Schema) -> int | None:
+        """Return the id of one of the topic's schemas, in any form in which it may be registered."""
+        return await registry.find_id(subject, schema)
+
+    async def choose_form(self, registry: Registry, subject: str, schema: Schema) -> Schema:
+        """See `schema_to_register`."""
+        return schema
 
     @cached_property  # deferred, because a model may refer to classes that are declared after its topic
     def subjects(self) -> dict[type, tuple[str, Schema]]:
@@ -97,7 +113,13 @@ class RegisteredFormat(Format):
         else:
             async with open_registry(settings) as registry:
                 for model, (subject, schema) in self.subjects.items():
-                    if (schema_id := await registry.find_id(subject, schema)) is None:
+                    try:
+                        schema_id = await self.find_id(registry, subject, schema)
+                    except EncryptedSchema as error:
+                        problems[model] = str(error)
+                        continue
+
+                    if schema_id is None:
                         problems[model] = NOT_REGISTERED.format(subject, self.topic.name)
                     else:
                         ids[model] = schema_id
@@ -107,7 +129,7 @@ class RegisteredFormat(Format):
         for model in problems:
             if required:
                 raise self._cannot_publish(model)
-            logger.info("%s; consuming is not affected", self._cannot_publish(model))
+            logger.info("%s; its handlers start nevertheless", self._cannot_publish(model))
 
     def header_of(self, model: type) -> bytes:
         """Return the start of a model's bodies.

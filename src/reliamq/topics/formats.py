@@ -38,6 +38,8 @@ class Format:
         resolves_fields: Whether schemas decide which fields a model gets, so that a change is not a guess.
         finds_types: Whether `find_type` works, so that a plain message needs no other type.
         fetches_schemas: Whether a body can only be read after `prepare`.
+        guesses_types: Whether `guess_type` works, so that a backend need not wait for `prepare`.
+        misread_content_types: The other formats whose bodies this one might accept, with wrong values.
     """
 
     has_fields = False
@@ -46,6 +48,8 @@ class Format:
     resolves_fields = False
     finds_types = False
     fetches_schemas = False
+    guesses_types = False
+    misread_content_types: tuple[str, ...] = ()
 
     def __init__(self, name: str, content_type: str) -> None:
         self.name = name
@@ -65,6 +69,10 @@ class Format:
 
     def find_type(self, body: bytes) -> FoundType:
         """Return the type of a body, or raise ValueError."""
+        raise NotImplementedError
+
+    def guess_type(self, body: bytes) -> str:
+        """Return the type from which to take the key of a body that is not prepared, or raise ValueError."""
         raise NotImplementedError
 
     def parse_json(self, text: bytes, model: type) -> Any:

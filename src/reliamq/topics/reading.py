@@ -291,6 +291,10 @@ class Reader:
 
     def _read_for_backend(self, message: Message) -> Message:
         """Fill in the type, id and key as far as they can be determined. See `reliamq.spi.Foreign`."""
+        plain = self._external
+        if self.format.guesses_types and isinstance(plain, Plain) and not self.format.is_prepared(message):
+            return self._with_guessed_key(message, plain)
+
         try:
             message = self._with_source(self.identify(message))
             has_key = isinstance(self._external, Plain) and self._external.key is not None
@@ -298,6 +302,18 @@ class Reader:
         except Exception:  # including errors of validators; the worker hits the same error and dead-letters the message
             return message
         return message if model is None else self._with_key(message, model)
+
+    def _with_guessed_key(self, message: Message, plain: Plain) -> Message:
+        """Fill in only the key. The worker determines the type and the id, after it has fetched the schema."""
+        if plain.key is None and self._key is None:
+            return message
+
+        guessing = replace(plain, type=lambda stored: self.format.guess_type(stored.body), id=None)
+        try:
+            guessed = guessing.identify(message, "", self.format)
+        except ValueError:  # it has another type, or else the worker dead-letters it
+            return message
+        return replace(message, key=self._read_for_backend(guessed).key)
 
     def _with_source(self, message: Message) -> Message:
         """Prefix the id with the source if the event resembles one of reliamq's, but its time is not in UTC."""

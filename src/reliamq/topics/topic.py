@@ -569,6 +569,9 @@ class Topic(Generic[M]):
                 raise Undecodable("", message.id, "its body is in the object store, and only a worker downloads it")
             if self._decrypting is not None:
                 message = self._decrypting.decrypt(message)
+            if message.content_type in self.reader.format.misread_content_types:
+                problem = f"its body is {message.content_type}, but the topic reads {self.reader.format.name}"
+                raise Undecodable("", message.id, f"{problem}; restore the topic's former serializer, then replay it")
             message = self.reader.update(self.reader.identify(message))
         return self.reader.read(message)  # type: ignore[no-any-return]  # every model of the topic is an M
 

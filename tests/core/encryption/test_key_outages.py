@@ -46,6 +46,7 @@ async def test_messages_wait_in_order_until_the_source_answers(has_key: bool, ca
 
     async with working(service.app):
         await service.orders.publish(Order(number=1))
+        await eventually(lambda: service.handled)
         source.is_down = True
         await publish_with_new_key(service, 2)
         await service.orders.publish(Order(number=3))

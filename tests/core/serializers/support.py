@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import tempfile
 import uuid
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import cache
 from importlib.resources import files
 from io import BytesIO
@@ -86,7 +86,7 @@ class StoppableRegistry(MemoryRegistry):
             self.refusals += 1
             raise RegistryUnavailable("memory://", "it is stopped")
 
-    async def schema(self, schema_id: int) -> Schema:
+    async def schema(self, schema_id: int, subjects: Sequence[str] = ()) -> Schema:
         self._check()
         return await super().schema(schema_id)
 

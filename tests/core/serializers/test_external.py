@@ -158,7 +158,6 @@ def test_only_kafka_may_need_a_schema_to_identify_a_record(external: Any, key: A
     [
         ([bytes], Raw(), Plain(id=InBody("id")), "cannot read the bodies of Raw"),
         ([Placed, Paid], Protobuf(), Plain(type=InBody("kind")), "cannot read a field before it has the type"),
-        ([Placed, Money], Protobuf(subject="record"), Plain(), r"Plain\(type=…\)"),
         ([Placed, Paid], Protobuf(registry=False), Plain(), r"Plain\(type=…\)"),
         ([Order, Cancelled], JsonSchema(subject="record"), Plain(), r"Plain\(type=…\)"),
     ],

@@ -3,26 +3,23 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager
-from datetime import timedelta
+from collections.abc import Mapping
 from io import BytesIO
 from typing import Any
 
 import fastavro
 from pydantic import BaseModel
 
-from reliamq.runtime.clock import Clock
-from reliamq.schema_registry import Registry, RegistryUnavailable, Schema, UnknownSchema, open_registry
+from reliamq.schema_registry import Schema
 from reliamq.serializers.avro.decoding import Decoder, Incompatible
 from reliamq.serializers.avro.matching import best_matches, full_names
 from reliamq.serializers.avro.schemas import AvroType, kind_of, parse, self_contained
 from reliamq.serializers.avro.validation import validate, validate_tagged
 from reliamq.serializers.avro.values import to_datum
-from reliamq.serializers.framing import HEADER_BYTES, is_framed, read_long, schema_id_of
-from reliamq.serializers.subjects import RegisteredFormat, Strategy
-from reliamq.settings import Settings
-from reliamq.spi import ConfigurationError, EffectBusy, Message, Undecodable
+from reliamq.serializers.framing import HEADER_BYTES, read_long, schema_id_of
+from reliamq.serializers.subjects import Strategy
+from reliamq.serializers.writers import FetchingFormat, shortened
+from reliamq.spi import ConfigurationError
 from reliamq.topics import Topic, type_name
 from reliamq.topics.formats import FoundType
 from reliamq.topics.round_trip import first_loss
@@ -34,10 +31,6 @@ __all__ = ["AvroFormat"]
 logger = logging.getLogger("reliamq")
 CONTENT_TYPE = "application/avro"
 ASYNCAPI_FORMAT = "application/vnd.apache.avro+json;version=1.9.0"
-ID_HEADER = "__value_schema_id"
-OUTAGE_PAUSE = timedelta(seconds=2)
-MAX_FAILURES = 1000
-MAX_DETAIL_CHARACTERS = 300
 FASTAVRO_ERRORS = (ValueError, TypeError, LookupError, ArithmeticError, EOFError, RecursionError)
 CAUSES_OF_LOSS = (
     "a secret is written as asterisks unless its field has a serializer; fields with exclude=True are omitted, and so "
@@ -55,7 +48,7 @@ class _Upcast(bytes):
     fields: dict[str, Any]
 
 
-class AvroFormat(RegisteredFormat):
+class AvroFormat(FetchingFormat[AvroType | list[AvroType]]):
     """The format of one topic.
 
     Attributes:
@@ -67,14 +60,12 @@ class AvroFormat(RegisteredFormat):
     resolves_fields = True
     finds_types = True
     fetches_schemas = True
+    needs_registry = True
 
     def __init__(self, topic: Topic[Any], strategy: Strategy, schemas: Mapping[type, Schema]) -> None:
         super().__init__("Avro", CONTENT_TYPE, topic, strategy)
         self._schemas = schemas
         self.types = {model: self._parse_own(model, schema) for model, schema in schemas.items()}
-        self._registry: Registry | None = None
-        self._writers: dict[int, AvroType | list[AvroType]] = {}
-        self._failures: dict[int, str] = {}  # why an id was unusable when it was last requested
         self._decoders: dict[tuple[AvroType, type | None, bool], Decoder] = {}
         self._matches: dict[AvroType, list[type]] = {}
         self._reported: set[str] = set()
@@ -91,9 +82,7 @@ class AvroFormat(RegisteredFormat):
         return avro
 
     def attach(self) -> None:
-        self.check_subjects()
-        self.topic._set_serializer(lambda model: _AvroSerializer(self, model), self)
-        self.topic._add_resource(self._open)
+        self.attach_serializers(lambda model: _AvroSerializer(self, model))
 
     def describe(self, model: type) -> tuple[str, Schema]:
         return self.types[model].name, self._schemas[model]
@@ -103,65 +92,21 @@ class AvroFormat(RegisteredFormat):
 
     # --- the writers' schemas --------------------------------------------------------------------------------------
 
-    @asynccontextmanager
-    async def _open(self, settings: Settings, clock: Clock) -> AsyncIterator[None]:
-        if self.topic.home is not None and self.topic.home.is_relay_only():
-            yield
-            return
+    def own_writer(self, model: type) -> AvroType:
+        return self.types[model]
 
-        async with open_registry(settings) as registry:
-            # The registry may be another one than last time, as in the test harness
-            self._writers = {}
-            self._failures = {}
-            self._decoders = {}
-            self._matches = {}
-            self._registry = registry
-            try:
-                yield
-            finally:
-                self._registry = None
+    def parse_writer(self, schema_id: int, schema: Schema) -> AvroType | list[AvroType]:
+        return parse(schema, is_writer=True)
 
-    def is_prepared(self, message: Message) -> bool:
-        return not is_framed(message.body) or self._known_writer(schema_id_of(message.body)) is not None
-
-    async def prepare(self, message: Message) -> None:
-        if ID_HEADER in message.headers:
-            problem = f"its schema id is in the header '{ID_HEADER}'; configure the producer to put the id in the body"
-            raise Undecodable("", message.id, problem)
-        if self.is_prepared(message):
-            return
-        if self._registry is None:
-            raise ConfigurationError(f"topic '{self.topic.name}' cannot fetch a schema while its application is closed")
-
-        schema_id = schema_id_of(message.body)
-        try:
-            self._writers[schema_id] = parse(await self._registry.schema(schema_id), is_writer=True)
-        except RegistryUnavailable as error:
-            raise EffectBusy(OUTAGE_PAUSE, f"schema {schema_id} cannot be fetched: {error}") from error
-        except UnknownSchema as error:
-            raise self._unusable(message, schema_id, str(error)) from error
-        except ValueError as error:
-            raise self._unusable(message, schema_id, f"schema {schema_id} is unusable: {_shortened(error)}") from error
-
-    def _unusable(self, message: Message, schema_id: int, reason: str) -> Undecodable:
-        if len(self._failures) >= MAX_FAILURES:  # malformed messages can carry any id
-            del self._failures[next(iter(self._failures))]
-
-        self._failures[schema_id] = reason
-        return Undecodable("", message.id, reason)
-
-    def _known_writer(self, schema_id: int) -> AvroType | list[AvroType] | None:
-        for model, own_id in self.ids.items():
-            if own_id == schema_id:
-                return self.types[model]
-        return self._writers.get(schema_id)
+    def forget_writers(self) -> None:
+        super().forget_writers()
+        self._decoders = {}
+        self._matches = {}
 
     def writer_of(self, body: bytes) -> tuple[AvroType, int]:
         """Return the schema that a body was written with, and where its data starts. Raises ValueError."""
         schema_id = schema_id_of(body)
-        writer = self._known_writer(schema_id)
-        if writer is None:
-            raise ValueError(self._failures.get(schema_id, f"schema {schema_id} has not been fetched"))
+        writer = self.require_writer(schema_id)
         if not isinstance(writer, list):
             return writer, HEADER_BYTES
 
@@ -194,7 +139,7 @@ class AvroFormat(RegisteredFormat):
         """Return the models whose schemas match the name of a writer's record most closely."""
         if writer not in self._matches:
             # If a union has both a.Event and b.Event, they are different types
-            union = self._known_writer(schema_id_of(body))
+            union = self.known_writer(schema_id_of(body))
             others = {branch.name for branch in union} if isinstance(union, list) else set()
             readers = [avro.schema for avro in self.types.values()]
             readers = [own for own in readers if own["name"] not in others or writer.name in full_names(own)]
@@ -247,7 +192,7 @@ class _AvroSerializer:
         try:
             fastavro.schemaless_writer(buffer, self._avro.schema, datum)
         except FASTAVRO_ERRORS as error:
-            raise ValueError(f"it cannot be written as Avro: {_shortened(error)}") from error
+            raise ValueError(f"it cannot be written as Avro: {shortened(error)}") from error
 
         body = buffer.getvalue()
         received = self._read(body, self._avro, HEADER_BYTES)
@@ -268,14 +213,8 @@ class _AvroSerializer:
             fields = decoder.decode(body, start)
         except Incompatible as error:
             problem = f"schema {schema_id_of(body)} is not compatible with this application's {self._avro.name}"
-            raise ValueError(f"{problem}: {_shortened(error)}") from error
+            raise ValueError(f"{problem}: {shortened(error)}") from error
 
         if decoder.has_tags:
             return validate_tagged(self._model, Position.of(self._model), fields)
         return validate(self._model, fields)
-
-
-def _shortened(error: Exception) -> str:
-    """Return the text of an error from fastavro, which may quote whole schemas."""
-    text = str(error)
-    return text if len(text) <= MAX_DETAIL_CHARACTERS else f"{text[:MAX_DETAIL_CHARACTERS]}…"

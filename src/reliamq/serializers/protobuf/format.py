@@ -1,62 +1,107 @@
-"""Protobuf. Only `reliamq.serializers.Protobuf` imports this module, when it is used."""
+"""Writes and reads Protobuf. On an external topic, the writer's schema determines which message a body is."""
 
 from __future__ import annotations
 
-from base64 import b64encode
-from collections.abc import Iterator, Mapping, Sequence
-from functools import cache
+from collections.abc import Mapping
 from typing import Any
 
 from google.protobuf import json_format
-from google.protobuf.descriptor_pb2 import DescriptorProto, FileDescriptorProto
 from google.protobuf.message import DecodeError, EncodeError, Message
 
-from reliamq.schema_registry import Reference, Schema
-from reliamq.serializers.framing import encode_indexes, is_framed, read_indexes
-from reliamq.serializers.subjects import RegisteredFormat, Strategy
+from reliamq.schema_registry import Schema
+from reliamq.serializers.framing import encode_indexes, is_framed, read_indexes, schema_id_of
+from reliamq.serializers.protobuf.resolution import Writer, describe_indexes
+from reliamq.serializers.protobuf.schemas import Definitions, Indexes, definitions_of, schema_of
+from reliamq.serializers.subjects import Strategy
+from reliamq.serializers.writers import NO_REGISTRY, UNCHECKED, FetchingFormat
 from reliamq.topics import Topic, type_name
 from reliamq.topics.formats import FoundType
 
 __all__ = ["ProtobufFormat"]
 
 CONTENT_TYPE = "application/protobuf"
-BUILT_IN_FILES = ("google/protobuf/", "google/type/", "confluent/")
-"""A registry knows these imports, so they are not references."""
-Indexes = tuple[int, ...]
+IGNORED_ID = UNCHECKED + "it has a schema id, but the serializer has registry=False"
+EMPTY_BODY = "an empty body, which may be a tombstone, is read as a message with default values"
+WRONG_GUESS = (
+    "schema {} has {} at another index than this application's file, and the broker cannot wait for a schema, so "
+    "the first messages may be handled out of order; take the key from a header, or update the generated classes"
+)
 
 
-class ProtobufFormat(RegisteredFormat):
+class ProtobufFormat(FetchingFormat[Writer]):
     """The format of one topic. Without a strategy, bodies are written without the registry's header."""
 
     has_fields = True
     fields_need_type = True
+    misread_content_types = ("application/avro",)
 
     def __init__(self, topic: Topic[Any], strategy: Strategy | None) -> None:
         super().__init__("Protobuf", CONTENT_TYPE, topic, strategy)
         self.has_header = strategy is not None
+        self.finds_types = self.has_header
+        self.fetches_schemas = self.has_header and self.has_untyped_messages
 
-        # Message indexes identify a type only within one file
-        files = {model.DESCRIPTOR.file.name for model in topic.models}
-        self.finds_types = self.has_header and len(files) == 1
+        # Without the writer's schema, message indexes can only be looked up in a single file
+        has_one_file = len({model.DESCRIPTOR.file.name for model in topic.models}) == 1
+        self.guesses_types = self.fetches_schemas and has_one_file
+        self.needs_registry = self.fetches_schemas and not has_one_file
+        self._has_guessed = False
+
         self._records = _records_in(topic.models[0].DESCRIPTOR.file)
         self._types = {model.DESCRIPTOR.full_name: type_name(model) for model in topic.models}
+        self._own_writers = {
+            model: self._create_writer(model.DESCRIPTOR.file.name, definitions_of(model.DESCRIPTOR.file))
+            for model in topic.models
+        }
 
     def attach(self) -> None:
-        self.check_subjects()
-        self.topic._set_serializer(lambda model: _ProtobufSerializer(self, model), self)
+        self.attach_serializers(lambda model: _ProtobufSerializer(self, model))
 
     def describe(self, model: Any) -> tuple[str, Schema]:
-        return model.DESCRIPTOR.full_name, _schema_of(model.DESCRIPTOR.file)
+        return model.DESCRIPTOR.full_name, schema_of(model.DESCRIPTOR.file)
+
+    def own_writer(self, model: type) -> Writer:
+        return self._own_writers[model]
+
+    def parse_writer(self, schema_id: int, schema: Schema) -> Writer:
+        return self._create_writer(f"schema {schema_id}", Definitions(schema))
+
+    def _create_writer(self, name: str, definitions: Definitions) -> Writer:
+        return Writer(name, definitions, self.topic.models, self.warn_once)
 
     def find_type(self, body: bytes) -> FoundType:
         if is_framed(body):
-            indexes = read_indexes(body)[0]
-            record = self._records.get(indexes) or f"message index {'.'.join(map(str, indexes[:10]))}"
+            record = self._find_record(schema_id_of(body), read_indexes(body)[0])
         elif len(self._types) == 1:
             (record,) = self._types
         else:
             raise ValueError("it has no type: its body does not start with a schema id and message indexes")
         return FoundType(self._types.get(record, record), record)
+
+    def _find_record(self, schema_id: int, indexes: Indexes) -> str:
+        if self.registry is None and not self.needs_registry and self.known_writer(schema_id) is None:
+            self.warn_once(NO_REGISTRY)
+            return self._records.get(indexes) or describe_indexes(indexes)
+
+        record = self.require_writer(schema_id).resolve(indexes)
+        if self._has_guessed and record in self._types and record != self._guess_record(indexes):
+            self.warn_once(WRONG_GUESS.format(schema_id, record))
+        return record
+
+    def guess_type(self, body: bytes) -> str:
+        self._has_guessed = True
+        return self._types[self._guess_record(read_indexes(body)[0])]
+
+    def _guess_record(self, indexes: Indexes) -> str:
+        record = self._records.get(indexes, "")
+        return record if record in self._types else next(iter(self._types))
+
+    def check_writer(self, schema_id: int, indexes: Indexes, model: type) -> None:
+        """Raise ValueError if the schema of an external message shows that a class would misread it."""
+        if not self.has_header:
+            self.warn_once(IGNORED_ID)
+        elif (writer := self.known_writer(schema_id)) is not None:
+            writer.check(indexes, model)
 
     def can_read(self, message_type: str) -> bool:
         return self.topic.knows(message_type)
@@ -88,6 +133,9 @@ class _ProtobufSerializer:
     def __init__(self, body_format: ProtobufFormat, model: type[Message]) -> None:
         self._format = body_format
         self._model = model
+        self._is_external = body_format.topic.foreign is not None
+        if body_format.checks_writers:
+            self.prepare = body_format.prepare
 
         records = _records_in(model.DESCRIPTOR.file)
         self._indexes = encode_indexes(next(path for path in records if records[path] == model.DESCRIPTOR.full_name))
@@ -104,9 +152,17 @@ class _ProtobufSerializer:
     def deserialize(self, body: bytes) -> Message:
         if not body and self._format.has_header:  # a tombstone must not become a message with default values
             raise ValueError("it is empty")
+        if not body and self._format.topic._plain is not None:
+            self._format.warn_once(EMPTY_BODY)
+
+        start = 0
+        if is_framed(body):
+            indexes, start = read_indexes(body)
+            if self._is_external:
+                self._format.check_writer(schema_id_of(body), indexes, self._model)
 
         try:
-            message = self._model.FromString(body[read_indexes(body)[1] :] if is_framed(body) else body)
+            message = self._model.FromString(body[start:])
         except DecodeError as error:
             raise ValueError(str(error)) from error
 
@@ -115,24 +171,9 @@ class _ProtobufSerializer:
         return message
 
 
-@cache
-def _schema_of(file: Any) -> Schema:
-    imports = [imported for imported in file.dependencies if not imported.name.startswith(BUILT_IN_FILES)]
-    references = tuple(Reference(imported.name, imported.name, _schema_of(imported)) for imported in imports)
-    return Schema("PROTOBUF", b64encode(file.serialized_pb).decode(), references)
-
-
 def _records_in(file: Any) -> dict[Indexes, str]:
-    """Return the full name of each message in a file, by its message indexes."""
-    definition = FileDescriptorProto.FromString(file.serialized_pb)
-    return dict(_walk(definition.message_type, (), definition.package))
-
-
-def _walk(messages: Sequence[DescriptorProto], path: Indexes, scope: str) -> Iterator[tuple[Indexes, str]]:
-    for index, message in enumerate(messages):
-        name = f"{scope}.{message.name}".removeprefix(".")
-        yield (*path, index), name
-        yield from _walk(message.nested_type, (*path, index), name)
+    """Return the full name of each message in a generated file, by its message indexes."""
+    return {indexes: name for indexes, (name,) in definitions_of(file).records.items()}
 
 
 def _fields_of(message: Message) -> dict[str, Any]:
