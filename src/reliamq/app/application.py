@@ -64,6 +64,10 @@ from reliamq.monitoring import (
     poll_saga_gauges,
 )
 from reliamq.runtime.tasks import background_tasks
+from reliamq.runtime.unprotected import (
+    SECOND_TRANSACTION,
+    warn_if_transactional,
+)
 from reliamq.settings import Settings
 from reliamq.spi import (
     Backend,
@@ -510,6 +514,7 @@ class Reliamq(Declarations):
             TransactionRequired: A statement failed and the block continued, or the block tried to end the transaction
                 of a native connection.
         """
+        warn_if_transactional(SECOND_TRANSACTION)
         if connection is None:
             return sessions_of(self).transaction(tenant)
 
@@ -840,4 +845,4 @@ def broker_optional(app: Reliamq) -> Iterator[None]:
 @asynccontextmanager
 async def _open_outbox(databases: Databases, tenant: str | None) -> AsyncIterator[OutboxStore]:
     async with databases:
-        yield databases.outbox(await databases.engine(tenant))
+        yield await databases.open_outbox(tenant)

@@ -16,6 +16,10 @@ from reliamq.consuming.time_limit import HANDLER, TimeLimit
 from reliamq.handlers import Batch, Handler
 from reliamq.handlers.handler import Arguments, connection_class_of
 from reliamq.handlers.idempotency_key import fixed_type_of
+from reliamq.runtime.unprotected import (
+    UnprotectedEffects,
+    current_effects,
+)
 from reliamq.spi import Delivery, EffectGuard, ProcessedId
 from reliamq.telemetry.logs import handling
 from reliamq.topics.correlation import Cause, current_cause
@@ -82,6 +86,7 @@ class HandlerInvoker:
         self._batch_guard = cast(BatchGuard, guard)  # registration refuses batches with any other transaction guard
         self._is_native = connection_class_of(handler) is not None
         self._needs_guard = handler.effects != "repeatable" or not self._is_async
+        self._unprotected = UnprotectedEffects(handler.name) if handler.effects == "transaction" else None
         self._fixed_type = fixed_type_of(handler.topic)
 
     def run(self, model: Input, delivery: Delivery, limit: TimeLimit) -> Awaitable[Any]:
@@ -122,9 +127,14 @@ class HandlerInvoker:
         """Call the handler within its timeout. `resource` is what the guard supplies, such as a session."""
         limit.enter(HANDLER, self._seconds)
         limit.handler_ran = True
+        if self._unprotected is not None:
+            current_effects.set(self._unprotected)
+
         try:
             await self.handler.function(**self._new_arguments(model, delivery, resource))
         finally:
+            if self._unprotected is not None:
+                current_effects.set(None)
             limit.enter()
 
     async def _call_batch(
@@ -154,9 +164,14 @@ class HandlerInvoker:
         limit.enter(HANDLER, self._seconds)
         limit.handler_ran = True
         limit.thread_effects = self.handler.effects
+        if self._unprotected is not None:
+            current_effects.set(self._unprotected)
+
         try:
             check_finished(self.handler.function(**self._new_arguments(model, delivery, resource)))
         finally:
+            if self._unprotected is not None:
+                current_effects.set(None)
             limit.thread_effects = ""
             limit.enter()
 

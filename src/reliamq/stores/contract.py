@@ -170,6 +170,10 @@ class Databases(ABC):
             A single database has the key `None`, and its error is raised.
         """
 
+    async def open_outbox(self, tenant: str | None) -> SqlOutboxStore:
+        """Return the outbox store of a tenant, from an instance that is used for nothing else."""
+        return self.outbox(await self.engine(tenant))
+
     def outbox(self, engine: AsyncEngine) -> SqlOutboxStore:
         """Return the outbox store for an engine from `engine` or `for_each`."""
         from reliamq.outbox import SqlOutboxStore

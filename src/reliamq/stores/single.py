@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
 
     from reliamq.idempotency import TransactionGuard
+    from reliamq.outbox import SqlOutboxStore
     from reliamq.stores.database import Database
 
 __all__ = ["SingleDatabase"]
@@ -66,6 +67,15 @@ class SingleDatabase(Databases):
         self, work: Callable[[AsyncEngine], Awaitable[T]], *, feature: str = "the outbox"
     ) -> Mapping[str | None, T | Exception]:
         return {None: await work(await self._engine_for(feature))}
+
+    async def open_outbox(self, tenant: str | None) -> SqlOutboxStore:
+        from reliamq.database import MYSQL
+        from reliamq.database.idle_transactions import end_idle_transactions
+
+        engine = await self.engine(tenant)
+        if engine.dialect.name in MYSQL:  # on PostgreSQL, the outbox sets a timeout for each transaction
+            end_idle_transactions(engine)
+        return self.outbox(engine)
 
     def relays(self, open_outbox: OutboxOpener | None = None) -> Relays:
         return _SingleRelay(open_outbox or self._open_outbox, self.settings)

@@ -14,6 +14,10 @@ from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from reliamq.app import Reliamq, native_sync_transaction, sync_transaction
 from reliamq.handlers.connections import require_connection_name
+from reliamq.runtime.unprotected import (
+    SECOND_TRANSACTION,
+    warn_if_transactional,
+)
 from reliamq.spi import BrokerUnavailable, ConfigurationError, Confirmation, Rejected
 from reliamq.spi.arguments import check_time, need
 from reliamq.spi.messages import NO_HEADERS
@@ -97,6 +101,7 @@ def transaction(app: Reliamq, connection: type | None = None, *, tenant: str | N
         ConfigurationError: An event loop is running in the calling thread.
     """
     _check_call(app, "transaction", "async with app.transaction()")
+    warn_if_transactional(SECOND_TRANSACTION)
     if connection is not None:
         require_connection_name("transaction: connection", connection, ["psycopg.Connection"])
         source = _background.call(lambda resources: resources.native_source(app, tenant))

@@ -44,6 +44,6 @@ async def test_other_keys_are_relayed(database, engine, tmp_path, mode, is_analy
                 await unfinished.flush()
                 await publish(session, count // 2)
                 if is_analyzed and count == 3:
-                    await analyze(engine, "reliamq_later" if delay else "reliamq_outbox")
+                    await analyze(engine, "reliamq_outbox_later" if delay else "reliamq_outbox")
 
             await eventually(lambda: received == set(sent), 40, describe=lambda: f"{len(received)} of {len(sent)}")
