@@ -139,7 +139,7 @@ class _JsonSchemaSerializer:
 
     def __init__(self, body_format: JsonSchemaFormat, model: type[BaseModel]) -> None:
         self._format = body_format
-        self._json = JsonSerializer(model)
+        self._json = JsonSerializer(model, checks_unions=True)
         if body_format.checks_writers:
             self.prepare = body_format.prepare
 

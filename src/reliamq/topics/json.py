@@ -52,7 +52,12 @@ def check_type(what: str, name: object) -> None:
 
 
 class JsonSerializer:
-    """The default serializer, which converts instances of one model class to JSON and back."""
+    """The default serializer, which converts instances of one model class to JSON and back.
+
+    Args:
+        model: The model class.
+        checks_unions: Whether to apply `UnionCheck`. Sagas do not, because a refusal would stop running instances.
+    """
 
     content_type = JSON
 
@@ -69,7 +74,7 @@ class JsonSerializer:
         "model",
     )
 
-    def __init__(self, model: type[BaseModel]) -> None:
+    def __init__(self, model: type[BaseModel], *, checks_unions: bool = False) -> None:
         self.model = model
         self._by_alias = _writes_aliases(model)
         self._adapter: TypeAdapter[BaseModel] = TypeAdapter(model)
@@ -78,7 +83,7 @@ class JsonSerializer:
         # For each verified combination of value types, how often "null" occurs in the JSON. A NaN would add one.
         self._null_counts: dict[tuple[type, ...], int] = {}
         self._traits: Traits | None = None
-        self._unions = UnionCheck(model)
+        self._unions = UnionCheck(model) if checks_unions else None
         self._validate: Validate = self._validate_first
 
     @property
@@ -157,7 +162,8 @@ class JsonSerializer:
                 errors.append(ValueError(f"{error} ({NO_NAN})") if b"null" in body else error)
                 continue
 
-            self._unions.check(model, received)
+            if self._unions is not None:
+                self._unions.check(model, received)
             if lost is None:
                 return body
             errors.append(ValueError(f"field '{lost}' would not arrive unchanged: {CAUSES_OF_LOSS}"))

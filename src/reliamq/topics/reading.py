@@ -140,7 +140,7 @@ class Reader:
 
         name = type_name(model)
         check_type(f"{model.__name__}: __message_type__", name)
-        serializer: Any = JsonSerializer(model) if issubclass(model, BaseModel) else None
+        serializer: Any = JsonSerializer(model, checks_unions=True) if issubclass(model, BaseModel) else None
 
         # Models may share a type only if each declares it. A class name or an inherited type collides by accident.
         others = [other for other, declared in self.by_model.items() if declared.name == name]

@@ -79,6 +79,7 @@ async def test_a_union_at_the_top_selects_the_model() -> None:
 @pytest.mark.parametrize(
     ("annotation", "reason"),
     [
+        (Annotated[Frozen | Closed, BeforeValidator(lambda it: {**it})], "a validator fails on its decoded form"),
         (Frozen | None, "'value' is the record Closed, which has no class"),
         (Ended | with_account("Held"), "'value' fits the classes Ended and Held"),
         (with_account("Held", days=(int, 0)) | create_model("Gone", account=(int, ...)), "'value.account'"),

@@ -63,6 +63,13 @@ def validate_tagged(model: type[BaseModel], root: Position, fields: object) -> B
             misread = {doubt.path for doubt in replacer.doubts if doubt.plain in inputs}
             if misread <= forced:
                 raise ValueError(summarize_errors(error, replacer.failed_at)) from error
+        except (TypeError, AttributeError) as error:
+            if not forced:
+                raise
+            advice = "let it accept a model or a time too, or give the union a discriminator"
+            raise _error(
+                forced.pop(), f"would be misread, and a validator fails on its decoded form; {advice}"
+            ) from error
         else:
             if not replacer.doubts or not (misread := _find_misread(result, replacer.doubts)):
                 return result
@@ -164,7 +171,8 @@ class _Replacer:
             return plain
 
         if position.is_preprocessed and path not in self._forced:
-            self.doubts.append(_Doubt(path, plain, type(named[0]), {str, *map(type, options)} - {type(named[0])}))
+            rivals: set[object] = {str, *map(type, options)}
+            self.doubts.append(_Doubt(path, plain, type(named[0]), rivals - {type(named[0])}))
             return plain
         return named[0]
 
