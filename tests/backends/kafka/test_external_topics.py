@@ -221,7 +221,8 @@ async def test_tombstones_can_be_skipped_as_documented(app: Reliamq, kafka: Kafk
         await owner.write([invoice(1)])
         await eventually(lambda: numbers(seen) == [1])
 
-    assert await letters(app, topic, 0) == []
+    async with app.dead_letters() as queue:
+        assert not await queue.list(topic=topic)
 
 
 @pytest.mark.soak
