@@ -39,7 +39,7 @@ class Consumer:
         self.member = ExternalMembership(admin, read_settings("kafka://127.0.0.1:1", {}), "t", "g", reader)
         self.member.windows |= {number: self.member._new_window(number, Progress(0, 0, 0)) for number in LOGS}
 
-    async def _commits(self, *arguments: object) -> dict[int, tuple[int, str]]:
+    async def _commits(self, *arguments: object, stable: bool = False) -> dict[int, tuple[int, str]]:
         return dict.fromkeys(LOGS, (0, ""))
 
     def _is_prepared(self, message: Message) -> bool:
