@@ -72,7 +72,7 @@ def random_version(random: Random, kinds: list[str], scope: str = "") -> tuple[s
     return source, numbers
 
 
-@pytest.mark.parametrize("seeds", [range(15), pytest.param(range(15, 150), marks=pytest.mark.full)], ids=str)
+@pytest.mark.parametrize("seeds", [range(8), pytest.param(range(8, 150), marks=pytest.mark.full)], ids=str)
 async def test_any_two_versions_of_a_file_agree_on_types_and_shared_fields(seeds: range) -> None:
     for seed in seeds:
         random = Random(seed)
@@ -95,7 +95,7 @@ async def test_any_two_versions_of_a_file_agree_on_types_and_shared_fields(seeds
                 assert found == f"bank.{name}", seed
 
 
-@pytest.mark.parametrize("count", [30, pytest.param(len(EXTREMES) ** 2, marks=pytest.mark.full)])
+@pytest.mark.parametrize("count", [15, pytest.param(len(EXTREMES) ** 2, marks=pytest.mark.full)])
 async def test_a_changed_field_type_never_changes_a_value_silently(
     count: int, caplog: pytest.LogCaptureFixture
 ) -> None:
