@@ -232,7 +232,7 @@ class Declarations(ABC):
             expression: Minute, hour, day, month and weekday, such as `"0 3 * * *"`. An optional sixth field in front
                 is the second.
             zone: The time zone of the expression, such as `"Europe/Berlin"`. The database's clock is used (O8).
-            missed: Which runs to catch up on if they were due during a slow run or while no worker was running: the
+            missed: Which runs to catch up on if they were due during a slow run, a pause or an outage: the
                 `"latest"`, `"all"`, or with `"skip"` none that is more than a minute late.
             name: The topic and the group are named `schedule.NAME`. The default is the function's name.
             effects: The default is `"transaction"` if the function takes a session or connection, else `"lease"`.

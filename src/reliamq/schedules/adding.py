@@ -6,9 +6,11 @@ wins. That worker adds the runs in the same transaction.
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
+from datetime import UTC, datetime
 
 from sqlalchemy import Table, insert, select, update
 from sqlalchemy.exc import IntegrityError
@@ -20,11 +22,14 @@ from reliamq.outbox.due import explain_missing_table
 from reliamq.outbox.table import outbox_tables
 from reliamq.outbox.transaction_settings import set_idle_timeout
 from reliamq.runtime.clock import Clock
-from reliamq.schedules.schedule import Progress, Schedule, ScheduledRun
+from reliamq.schedules.backlog import Observation
+from reliamq.schedules.schedule import ON_TIME_SECONDS, Progress, Schedule, ScheduledRun
 from reliamq.settings import TableSettings
 from reliamq.spi import rfc3339
 
 __all__ = ["Runs"]
+
+logger = logging.getLogger("reliamq.schedules")
 
 
 class Runs:
@@ -36,6 +41,7 @@ class Runs:
         self._engine = engine
         self._clock = clock
         self._table: Table = outbox_tables(tables).schedule
+        self._observations: dict[Schedule, Observation] = {}
 
     async def add_due(self, schedules: Collection[Schedule]) -> float:
         """Add the runs that are due, and return the seconds until the next run of any schedule.
@@ -56,6 +62,11 @@ class Runs:
                 if not any(had_runs):
                     return min(next(schedule.times.after(int(now)), math.inf) for schedule in schedules) - now
 
+    def update_backlogs(self, tenant: str | None) -> None:
+        """Pass what `add_due` has read to the schedules. `tenant` is the owner of the outbox."""
+        for schedule, observation in self._observations.items():
+            schedule.backlogs[tenant].observe(observation)
+
     async def _read(self) -> tuple[float, Mapping[str, Progress]]:
         """Return the current time, and the progress of each schedule by name."""
         async with self._engine.execution_options(**{READING: True}).connect() as connection:
@@ -72,8 +83,9 @@ class Runs:
             async with AsyncSession(self._engine) as session, session.begin():
                 if await self._replace(await session.connection(), schedule.name, stored, progress):
                     _add(session, schedule, runs)
+                    _report_skipped_by_change(schedule, stored, now)
 
-        schedule.backlog.added_until = progress.done_until
+        self._observations[schedule] = Observation(now, None if stored is None else schedule.latest_run(stored))
         return bool(runs)
 
     async def _insert_progress(self, name: str, progress: Progress) -> None:
@@ -88,6 +100,15 @@ class Runs:
         await set_idle_timeout(connection)
         as_read = (row.name == name, row.rule == old.rule, row.done_until == old.done_until)
         return (await connection.execute(update(self._table).where(*as_read).values(new._asdict()))).rowcount == 1
+
+
+def _report_skipped_by_change(schedule: Schedule, stored: Progress, now: int) -> None:
+    if stored.rule == schedule.times.rule or schedule.missed == "skip":
+        return
+
+    if any(schedule.times.between(stored.done_until, now - ON_TIME_SECONDS)):
+        text = "schedule '%s': the expression or the zone has changed, so no run that was missed after %s is caught up"
+        logger.warning(text, schedule.name, datetime.fromtimestamp(stored.done_until, UTC))
 
 
 def _add(session: AsyncSession, schedule: Schedule, runs: Sequence[ScheduledRun]) -> None:

@@ -1,45 +1,51 @@
-"""Decides which queued runs are skipped after a run that took longer than its schedule's interval."""
+"""Decides which queued runs of a schedule are skipped, after a slow run, a pause, or an outage of relay or broker."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
+from typing import NamedTuple
 
-from reliamq.schedules.times import Times
+__all__ = ["Backlog", "Observation"]
 
-__all__ = ["Backlog"]
+
+class Observation(NamedTuple):
+    """What a worker has read about a schedule: the database's time, and the latest run that was added, if known."""
+
+    now: int
+    latest_run: int | None
 
 
 class Backlog:
-    """Tracks the runs of one schedule in one process. All times are whole seconds since the Unix epoch.
+    """Tracks the runs of one schedule and tenant in one process. All times are whole seconds since the Unix epoch.
 
-    It reads no clock. A run is skipped only if a later one has been added to the outbox, so the latest run is never
-    skipped, however slow the relay is and whatever the worker's clock says.
+    It reads no clock. A run is superseded only if a later one has been added to the outbox, so the latest run never is,
+    however slow the relay is and whatever the worker's clock says.
 
     Attributes:
-        added_until: The time up to which workers have added the due runs, as far as this process knows.
+        observed_at: The database's time at the last observation.
     """
 
-    def __init__(self, times: Times) -> None:
-        self._times = times
-        self.reset()
+    def __init__(self) -> None:
+        self.observed_at = 0
+        self._latest = 0
+        self._awaited: int | None = None
+        self._started: int | None = None
 
-    def reset(self) -> None:
-        """Forget all runs, when a worker starts."""
-        self.added_until: int | None = None
-        self._superseded = range(0)
+    def observe(self, observation: Observation) -> None:
+        self.observed_at = observation.now
+        self._latest = observation.latest_run or self._latest
 
-    def is_superseded(self, due_at: int) -> bool:
-        return due_at in self._superseded
+    def has_started(self, due_at: int) -> bool:
+        """Return whether this run was the last to be admitted."""
+        return due_at == self._started
 
-    @contextmanager
-    def running(self, due_at: int) -> Iterator[None]:
-        """Wrap a run. If several runs are added in the meantime, all queued runs but the newest are superseded."""
-        added_before = self.added_until
-        try:
-            yield
-        finally:
-            # For a new tenant or a changed expression, added_until is not the time of a run
-            newest = added_before and self.added_until and self._times.last_between(added_before, self.added_until)
-            if added_before and newest and any(self._times.between(added_before, newest - 1)):
-                self._superseded = range(due_at + 1, newest)
+    def admit(self, due_at: int) -> bool:
+        """Return True if a run may start, or False if a later one supersedes it."""
+        # The awaited run stays the same until it arrives. Otherwise none would start while the lag exceeds the interval
+        awaited = self._latest if self._awaited is None else min(self._awaited, self._latest)
+        if due_at < awaited:
+            self._awaited = awaited
+            return False
+
+        self._awaited = None
+        self._started = due_at
+        return True

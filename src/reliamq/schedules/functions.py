@@ -6,16 +6,17 @@ import inspect
 import logging
 import sys
 import typing
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from functools import wraps
 from typing import Any
 
+from reliamq.consuming.postponed import Postponed
 from reliamq.handlers import Effects
 from reliamq.handlers.connections import connection_classes, connection_name
 from reliamq.handlers.functions import label_of
-from reliamq.schedules.schedule import Schedule, ScheduledRun
+from reliamq.schedules.schedule import ON_TIME_SECONDS, Schedule, ScheduledRun
 from reliamq.spi import Delivery, HandlerSignatureError
+from reliamq.topics.tenant import TENANT_HEADER
 
 __all__ = ["effects_for", "taking_the_run"]
 
@@ -24,6 +25,12 @@ logger = logging.getLogger("reliamq.schedules")
 # The names of the parameters that are added to a scheduled function
 RUN = "reliamq_run"
 DELIVERY = "reliamq_delivery"
+
+STARTUP_DELAY_SECONDS = 0.5
+OTHER_EXPRESSION = (
+    "schedule '%s': the run for %s does not match '%s'. Unless the expression or the zone has just changed, another "
+    "service on this broker has a schedule with this name, and the two take each other's runs; give one another name=…"
+)
 
 
 def effects_for(function: Callable[..., Any], provided: Sequence[type] = ()) -> Effects:
@@ -40,43 +47,58 @@ def effects_for(function: Callable[..., Any], provided: Sequence[type] = ()) -> 
 
 
 def taking_the_run(function: Callable[..., Any], schedule: Schedule | None = None) -> Callable[..., Any]:
-    """Return a handler that calls a scheduled function, except for runs that have piled up behind a slow run."""
+    """Return a handler that calls a scheduled function, except for the queued runs that `missed=` skips."""
     hints = _hints(function)
     parameters = list(inspect.signature(function).parameters.values())
     run_name = next((parameter.name for parameter in parameters if hints.get(parameter.name) is ScheduledRun), RUN)
     added = {DELIVERY: Delivery, RUN: ScheduledRun} if run_name == RUN else {DELIVERY: Delivery}
 
-    @contextmanager
-    def running(arguments: dict[str, Any]) -> Iterator[bool]:
-        """Remove the added arguments, and yield whether to call the function."""
+    def is_wanted(arguments: dict[str, Any]) -> bool:
+        """Remove the added arguments, and return whether to call the function."""
         run = arguments[run_name]
-        is_replay = arguments[DELIVERY].message.only_group is not None
+        delivery = arguments[DELIVERY]
         for name in added:
             del arguments[name]
 
-        due_at = int(run.due_at.timestamp())
-        if schedule is None or schedule.missed == "all" or is_replay:
-            yield True
-        elif schedule.backlog.is_superseded(due_at):
-            logger.info("schedule '%s': skipping the run for %s, because a later one is due", run.schedule, run.due_at)
-            yield False
-        else:
-            with schedule.backlog.running(due_at):
-                yield True
+        return schedule is None or _admit(schedule, run, delivery)
 
     def call(**arguments: Any) -> Any:
-        with running(arguments) as is_wanted:
-            return function(**arguments) if is_wanted else None
+        return function(**arguments) if is_wanted(arguments) else None
 
     async def call_async(**arguments: Any) -> Any:
-        with running(arguments) as is_wanted:
-            return await function(**arguments) if is_wanted else None
+        return await function(**arguments) if is_wanted(arguments) else None
 
     handler: Callable[..., Any] = wraps(function)(call_async if inspect.iscoroutinefunction(function) else call)
     parameters += [inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY) for name in added]
     vars(handler)["__signature__"] = inspect.Signature(sorted(parameters, key=lambda parameter: parameter.kind))
     handler.__annotations__ = {**hints, **added}
     return handler
+
+
+def _admit(schedule: Schedule, run: ScheduledRun, delivery: Delivery) -> bool:
+    """Return whether a run happens. One that has begun is always retried, because it may be half done."""
+    due_at = int(run.due_at.timestamp())
+    if not schedule.times.includes(due_at):
+        logger.warning(OTHER_EXPRESSION, run.schedule, run.due_at, schedule.times.expression)
+
+    is_replay = delivery.message.only_group is not None
+    if schedule.missed == "all" or is_replay or delivery.attempt > 1:
+        return True
+
+    backlog = schedule.backlogs[delivery.message.headers.get(TENANT_HEADER)]
+    if schedule.is_starting and not backlog.observed_at:  # startup does not wait for the databases of tenants
+        raise Postponed(STARTUP_DELAY_SECONDS, "the worker does not know yet whether a later run is due")
+    if backlog.has_started(due_at):  # a rerun after a conflict counts no attempt
+        return True
+
+    if schedule.missed == "skip" and backlog.observed_at - due_at > ON_TIME_SECONDS:
+        text = "schedule '%s': skipping the run for %s, because it is more than a minute late"
+        logger.warning(text, run.schedule, run.due_at)
+        return False
+    if not backlog.admit(due_at):
+        logger.info("schedule '%s': skipping the run for %s, because a later one is due", run.schedule, run.due_at)
+        return False
+    return True
 
 
 def _takes_connection(function: Callable[..., Any], provided: Sequence[type]) -> bool:

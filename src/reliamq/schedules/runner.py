@@ -33,7 +33,7 @@ RETRY_SECONDS = 2.0
 
 
 async def add_due_runs(
-    schedules: Collection[Schedule], engine: AsyncEngine, settings: Settings, clock: Clock
+    schedules: Collection[Schedule], engine: AsyncEngine, settings: Settings, clock: Clock, tenant: str | None = None
 ) -> float | None:
     """Add the runs that are due to one outbox. See `reliamq.schedules.adding` for errors and cancellation.
 
@@ -45,7 +45,10 @@ async def add_due_runs(
 
     from reliamq.schedules.adding import Runs  # it loads SQLAlchemy
 
-    return await Runs(engine, settings.tables, clock).add_due(schedules)
+    runs = Runs(engine, settings.tables, clock)
+    seconds = await runs.add_due(schedules)
+    runs.update_backlogs(tenant)
+    return seconds
 
 
 @asynccontextmanager
@@ -63,7 +66,8 @@ async def running_schedules(
         return
 
     for schedule in schedules:
-        schedule.backlog.reset()
+        schedule.backlogs.clear()
+        schedule.is_starting = True
 
     step = partial(_add_to_all_outboxes, schedules, databases, settings, clock)
     delay = 0.0
@@ -84,13 +88,25 @@ async def _add_to_all_outboxes(
     schedules: Collection[Schedule], databases: Databases, settings: Settings, clock: Clock
 ) -> float:
     """Add the due runs to each outbox, and return the seconds to sleep."""
+    from reliamq.schedules.adding import Runs  # it loads SQLAlchemy
 
-    async def add(engine: AsyncEngine) -> float:
+    async def add(engine: AsyncEngine) -> tuple[Runs, float]:
+        runs = Runs(engine, settings.tables, clock)
         async with asyncio.timeout(QUERY_TIMEOUT_SECONDS):
-            seconds = await add_due_runs(schedules, engine, settings, clock)
-        return time.monotonic() + (seconds or 0)
+            seconds = await runs.add_due(schedules)
+        return runs, time.monotonic() + seconds
 
-    results = await databases.for_each(add, feature="a schedule")
+    next_runs = []
+    try:
+        results = await databases.for_each(add, feature="a schedule")
+        for tenant, result in results.items():
+            if not isinstance(result, Exception):
+                runs, next_run = result
+                runs.update_backlogs(tenant)
+                next_runs.append(next_run)
+    finally:
+        for schedule in schedules:
+            schedule.is_starting = False
 
     if failures := [(tenant, result) for tenant, result in results.items() if isinstance(result, Exception)]:
         tenant, error = failures[0]
@@ -99,7 +115,6 @@ async def _add_to_all_outboxes(
         )
 
     # One unavailable tenant must not make the worker poll all the others more often
-    next_runs = [result for result in results.values() if not isinstance(result, Exception)]
     if not next_runs:
         return RETRY_SECONDS
     return min(min(next_runs) - time.monotonic(), MAX_SLEEP_SECONDS)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from itertools import islice
@@ -14,11 +15,11 @@ from reliamq.schedules.times import Times
 from reliamq.spi.arguments import check_name, need
 from reliamq.topics import Topic
 
-__all__ = ["Missed", "Progress", "Schedule", "ScheduledRun"]
+__all__ = ["ON_TIME_SECONDS", "Missed", "Progress", "Schedule", "ScheduledRun"]
 
 Missed = Literal["latest", "all", "skip"]
 ON_TIME_SECONDS = 60
-"""A run counts as missed if no worker has added it this long after its due time."""
+"""A run counts as missed if no worker has added or started it this long after its due time."""
 MAX_RUNS_PER_TRANSACTION = 500
 
 
@@ -44,7 +45,12 @@ class Progress(NamedTuple):
 
 
 class Schedule:
-    """A cron schedule and the topic of its runs. See `reliamq.Reliamq.every`."""
+    """A cron schedule and the topic of its runs. See `reliamq.Reliamq.every`.
+
+    Attributes:
+        backlogs: What this process knows about the queued runs, by tenant.
+        is_starting: Whether a worker has started, and has not yet tried to read the progress.
+    """
 
     def __init__(self, name: str, times: Times, missed: Missed, broker: str | None) -> None:
         check_name("every: name", name)
@@ -53,7 +59,8 @@ class Schedule:
         self.name = name
         self.times = times
         self.missed = missed
-        self.backlog = Backlog(times)
+        self.backlogs = defaultdict[str | None, Backlog](Backlog)
+        self.is_starting = False
         # All runs share one key, so that they are handled sequentially
         self.topic = Topic(f"schedule.{name}", ScheduledRun, key=lambda run: run.schedule, source=None, broker=broker)
 
@@ -74,6 +81,10 @@ class Schedule:
 
         runs = [ScheduledRun(schedule=self.name, due_at=datetime.fromtimestamp(moment, UTC)) for moment in due]
         return runs, Progress(self.times.rule, max(due, default=since))
+
+    def latest_run(self, progress: Progress) -> int | None:
+        """Return the time of the last run that was added, or None if the progress is that of a new expression."""
+        return progress.done_until if self.times.includes(progress.done_until) else None
 
     def _due(self, since: int, now: int) -> Sequence[int]:
         if self.missed == "all":

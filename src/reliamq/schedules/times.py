@@ -68,6 +68,10 @@ class Times:
         """Yield the times after `since`, up to and including `until`."""
         return takewhile(lambda moment: moment <= until, self.after(since))
 
+    def includes(self, moment: int) -> bool:
+        """Return whether `moment` is a due time."""
+        return any(self.between(moment - 1, moment))
+
     def last_between(self, since: int, until: int) -> int | None:
         """Return the last time of `between`, or None."""
         # Search backwards in growing spans, because a long downtime may contain millions of due times

@@ -136,7 +136,7 @@ async def test_concurrent_workers_add_each_run_once(engine: AsyncEngine) -> None
 
 
 @only_sqlite
-async def test_a_new_expression_has_missed_nothing_and_runs_beside_the_old_one(engine: AsyncEngine) -> None:
+async def test_a_new_expression_has_missed_nothing_and_runs_beside_the_old_one(engine: AsyncEngine, caplog) -> None:
     old = scheduled("0 3,20 * * *", missed="all")
     new = scheduled("0 5,15,20 * * *", missed="all")
     both = [(app, moment) for moment in ("01T10:00", "01T15:00:01", "01T20:00:01", "02T03:00:01") for app in (old, new)]
@@ -144,6 +144,7 @@ async def test_a_new_expression_has_missed_nothing_and_runs_beside_the_old_one(e
     assert await runs_added_by(engine, (old, "01T00:00"), (old, "01T03:00"), *both) == [
         *("01T03:00", "01T15:00", "01T20:00", "02T03:00")
     ]
+    assert caplog.text.count("so no run that was missed after 2031-05-01 03:00") == 1
 
 
 @pytest.mark.parametrize(
@@ -163,6 +164,7 @@ def test_daylight_saving_time_neither_skips_nor_repeats_a_daily_run(
     start, *expected = [int(datetime.fromisoformat(f"2031-{moment}").timestamp()) for moment in (after, *times)]
 
     assert list(islice(Times(expression, "Europe/Berlin").after(start), len(times))) == expected
+    assert all(map(Times(expression, "Europe/Berlin").includes, expected))
 
 
 @pytest.mark.usefixtures("virtual_time")
@@ -319,11 +321,10 @@ async def test_runs_behind_a_slow_run_follow_the_catch_up_policy(tmp_path, misse
 async def test_the_latest_run_is_not_skipped_when_the_expression_changes_during_a_slow_run(engine: AsyncEngine) -> None:
     old = scheduled("0 * * * *")
     new = scheduled("0 3 * * *")
-    backlog = old.schedules["schedule.job"].backlog
+    backlog = old.schedules["schedule.job"].backlogs[None]
     await runs_added_by(engine, (old, "01T09:30"), (old, "01T10:00"))
 
-    with backlog.running(int(FixedClock("01T10:00").shared(0))):
-        runs = await runs_added_by(engine, (old, "01T11:00"), (new, "01T11:30"), (old, "01T11:30"))
+    runs = await runs_added_by(engine, (old, "01T11:00"), (new, "01T11:30"), (old, "01T11:30"))
 
     assert runs[-1] == "01T11:00"
-    assert not backlog.is_superseded(int(FixedClock("01T11:00").shared(0)))
+    assert backlog.admit(int(FixedClock("01T11:00").shared(0)))

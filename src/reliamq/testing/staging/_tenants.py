@@ -125,11 +125,7 @@ class TenantOutboxes:
         await self._databases.create_tables(tenant.name)  # the test may have added this tenant
         engine = await self._databases.engine(tenant.name)
         publisher = TenantPublisher(self._publisher, tenant.name)
-        return _TenantOutbox(engine, self._databases.settings, publisher, self._clock)
-
-
-class _TenantOutbox(StagedOutbox):
-    _has_tenants = True
+        return StagedOutbox(engine, self._databases.settings, publisher, self._clock, tenant.name)
 
 
 def _read_outbox(settings: Settings, tenant: Tenant) -> list[Message]:

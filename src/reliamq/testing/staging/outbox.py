@@ -36,15 +36,16 @@ class StagedOutbox:
         next_run: When the next scheduled run is due, as of the last `send`. None if there are no schedules.
     """
 
-    _has_tenants = False
-
-    def __init__(self, engine: AsyncEngine, settings: Settings, publisher: Publisher, clock: Clock) -> None:
+    def __init__(
+        self, engine: AsyncEngine, settings: Settings, publisher: Publisher, clock: Clock, tenant: str | None = None
+    ) -> None:
+        self._tenant = tenant
         self._engine = engine
         self._settings = settings
         self._publisher = publisher
         self._clock = clock
-        self._delayed = _DelayedRows(engine, settings.tables, clock, has_tenants=self._has_tenants)
-        self._store = _Store(engine, settings, self._delayed, has_tenants=self._has_tenants)
+        self._delayed = _DelayedRows(engine, settings.tables, clock, has_tenants=tenant is not None)
+        self._store = _Store(engine, settings, self._delayed, has_tenants=tenant is not None)
         self.next_run: float | None = None
 
     @property
@@ -60,7 +61,8 @@ class StagedOutbox:
         Raises:
             ReliamqError: The broker did not confirm a message. It stays in the outbox.
         """
-        seconds = await add_due_runs(registry.schedules.values(), self._engine, self._settings, self._clock)
+        schedules = registry.schedules.values()
+        seconds = await add_due_runs(schedules, self._engine, self._settings, self._clock, self._tenant)
         self.next_run = None if seconds is None else self._clock.now() + seconds
 
         # A new relay for each batch, because after a failure a relay backs off in real time
