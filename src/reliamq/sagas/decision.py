@@ -15,6 +15,7 @@ from reliamq.sagas.context import Outgoing, Requests, SagaContext
 from reliamq.sagas.definition import Definition, Phase, Route
 from reliamq.sagas.records import InstanceRecord, Outcome, PendingTimeout, SagaTimeout, stored_id
 from reliamq.sagas.state import NewerState
+from reliamq.sagas.timeouts import load_timeout, timeout_type
 from reliamq.telemetry.errors import is_sensitive, mark_safe
 from reliamq.topics.topic import new_message_id
 
@@ -37,19 +38,23 @@ class Step:
         record: The new row of the instance.
         outcome: The outcome for its history.
         function_name: The function that ran, if any.
-        detail: A note for its history.
+        notes: The details for its history.
         messages: The messages to send.
         timeouts: The delayed messages of new timeouts.
         cancelled: The ids of the delayed messages whose timeouts were cancelled or replaced.
+        overwritten: The keys of the timeouts that the function has set more than once.
+        changed_fields: The stored fields that read back differently.
     """
 
     record: InstanceRecord
     outcome: Outcome
     function_name: str | None = None
-    detail: str | None = None
+    notes: Sequence[str] = ()
     messages: Sequence[Outgoing] = ()
     timeouts: Sequence[Outgoing] = ()
     cancelled: Sequence[str] = ()
+    overwritten: Sequence[str] = ()
+    changed_fields: Sequence[str] = ()
 
 
 def dead_letter(reason: str) -> DeadLetter:
@@ -132,9 +137,9 @@ class Decider:
         pending = others.pop(due.type, None)
         if pending is None or pending.id != due.timeout_id:
             reason = "it was cancelled or replaced" if record.completed_at is None else "the instance had completed"
-            return Step(replace(record, steps=record.steps + 1, updated_at=self._now), Outcome.SKIPPED, detail=reason)
+            return Step(replace(record, steps=record.steps + 1, updated_at=self._now), Outcome.SKIPPED, notes=[reason])
 
-        declared = self._definition.timeouts.get(due.type)
+        declared = self._definition.timeouts.get(timeout_type(due.type, self._definition.timeouts))
         if declared is None:
             raise NeedsNewerCode(
                 f"{self._label} has no function for timeout {due.type}; deploy one with the decorator @….timeout"
@@ -142,11 +147,14 @@ class Decider:
 
         state = self._load_state(record)
         try:
-            model = declared.serializer.deserialize(pending.body.encode())
+            model = load_timeout(declared.serializer, pending.body)
+        except NewerState as error:
+            details = _details(error, hidden="it has a field that its model lacks; deploy code that has the field")
+            raise NeedsNewerCode(f"{self._label}: timeout {due.type} cannot be read: {details}") from None
         except ValueError as error:
             raise dead_letter(
                 f"{self._label}: timeout {due.type} cannot be read: {_details(error)}; give new fields of its model a "
-                "default, then replay the message"
+                "default and renamed ones a validation_alias, then replay the message"
             ) from None
         return self._run(declared.function, model, state, others)
 
@@ -173,7 +181,7 @@ class Decider:
         previous = self._record
         completed_at = None if previous is None else previous.completed_at
         requests = Requests(is_completed=completed_at is not None)
-        text = self._dump_state(self._call(function, model, state, requests))
+        text = self._dump_state(self._call(function, model, state, requests), requests)
 
         if completed_at is not None:
             outcome = Outcome.LATE
@@ -186,7 +194,9 @@ class Decider:
         changes = dict.fromkeys(pending) if requests.is_completed else requests.timeouts
         timeouts = {name: timeout for name, timeout in pending.items() if name not in changes}
         delayed: list[Outgoing] = []
-        notes: list[str] = []
+        changed_fields = list(dict.fromkeys(requests.changed_fields))
+        notes = [f"field {path} does not read back equal" for path in changed_fields]
+        notes += [f"replaced timeout {name}, which this step had set to {old}" for name, old in requests.overwritten]
 
         for name, change in changes.items():
             if change is not None:
@@ -194,6 +204,8 @@ class Decider:
                 due = SagaTimeout(saga_id=self._id, type=name, timeout_id=new_message_id())
                 timeouts[name] = PendingTimeout(due.timeout_id, self._now + delay.total_seconds(), body)
                 delayed.append(Outgoing(self._definition.timeout_topic, due, id=due.timeout_id, delay=delay))
+                if name in pending:
+                    notes.append(f"replaced timeout {name}")
                 notes.append(f"set timeout {name} to {delay}")
             elif name in pending:
                 notes.append(f"cancelled timeout {name}")
@@ -207,9 +219,16 @@ class Decider:
             updated_at=self._now,
             completed_at=completed_at,
         )
-        cancelled = [timeout.id for name, timeout in pending.items() if name in changes]
         return Step(
-            record, outcome, label_of(function), "; ".join(notes) or None, requests.messages, delayed, cancelled
+            record,
+            outcome,
+            function_name=label_of(function),
+            notes=notes,
+            messages=requests.messages,
+            timeouts=delayed,
+            cancelled=[timeout.id for name, timeout in pending.items() if name in changes],
+            overwritten=[name for name, _ in requests.overwritten],
+            changed_fields=changed_fields,
         )
 
     def _call(
@@ -236,9 +255,10 @@ class Decider:
             raise dead_letter(f"{returned}; return the initial {state_model.__name__}, then replay the message")
         return result
 
-    def _dump_state(self, state: BaseModel) -> str:
+    def _dump_state(self, state: BaseModel, requests: Requests) -> str:
+        codec = self._definition.codec
         try:
-            return self._definition.codec.dump(state)
+            return codec.dump(state, lambda path: requests.changed_fields.append(f"{codec.model.__name__}.{path}"))
         except ValueError as error:
             raise dead_letter(
                 f"{self._label}: the new state cannot be stored: {_details(error)}. Fix the function or the model, "

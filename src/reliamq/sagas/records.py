@@ -63,7 +63,7 @@ class SagaTimeout(BaseModel):
 
     Attributes:
         saga_id: The id of the instance.
-        type: The message type of the timeout's model.
+        type: The message type of the timeout's model, followed by `#NAME` if the timeout has a name.
         timeout_id: The `PendingTimeout.id`. The message is skipped unless the instance still has this timeout.
     """
 
@@ -81,7 +81,7 @@ class InstanceRecord:
     Attributes:
         state: The state as JSON.
         version: The version of the saga that wrote the state.
-        timeouts: The pending timeouts by message type.
+        timeouts: The pending timeouts by `SagaTimeout.type`.
         steps: The number of the last step in its history.
         started_at: When the first step ran.
         updated_at: When the last step ran.

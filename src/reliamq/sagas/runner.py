@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
+from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from typing import Any
@@ -15,9 +16,11 @@ from reliamq.consuming.postponed import Postponed
 from reliamq.runtime.clock import Clock
 from reliamq.runtime.outage_log import OutageLog
 from reliamq.runtime.text import visible
-from reliamq.sagas.decision import Decider, NeedsNewerCode, NotStarted, dead_letter, instance_id_of
+from reliamq.sagas.decision import Decider, NeedsNewerCode, NotStarted, Step, dead_letter, instance_id_of
 from reliamq.sagas.definition import Definition, Route
+from reliamq.sagas.ordering import EarlyOrder
 from reliamq.sagas.records import SagaTimeout
+from reliamq.sagas.step_log import StepLog
 from reliamq.sagas.storage import InstanceStore, SagaTransaction, SessionTransaction
 from reliamq.sagas.tables import saga_tables
 from reliamq.sagas.waiting import WaitTimers
@@ -48,6 +51,8 @@ class SagaRunner:
         self._clock = clock
         self._early = WaitTimers(EARLY_LIMIT, MAX_EARLY_DELAY_SECONDS)
         self._newer = WaitTimers(settings.worker.unknown_patience, MAX_BLOCKING_DELAY_SECONDS)
+        self._order = EarlyOrder(definition, clock)
+        self._step_log = StepLog(definition, clock)
         self._early_log = OutageLog(logger)
         self._newer_log = OutageLog(logger)
 
@@ -64,7 +69,13 @@ class SagaRunner:
         except NeedsNewerCode as error:
             raise self._wait_for_newer_code(error, message) from None
 
+        if record is None:
+            self._order.record_start(message)
+        elif (overtaken_id := self._order.finish(saga_id, message)) is not None:
+            step = self._report_overtaking(step, saga_id, message, overtaken_id)
+
         store.write(step, topic=message.topic, message_type=message.type, message_id=message.id)
+        self._step_log.write(saga_id, step)
         self._stop_timers(message)
 
     def handle_timeout(self, transaction: SagaTransaction, due: SagaTimeout, message: Message) -> None:
@@ -83,6 +94,7 @@ class SagaRunner:
             return
 
         store.write(step, topic=message.topic, message_type=due.type, message_id=message.id)
+        self._step_log.write(due.saga_id, step)
         self._stop_timers(message)
 
     def _wait_for_start(self, saga_id: str, message: Message) -> Exception:
@@ -90,6 +102,7 @@ class SagaRunner:
         name = self._definition.name
         seconds = self._early.next_delay(_timer_key(message), self._clock.monotonic())
         if seconds is None:
+            self._order.expire(saga_id, message)
             starts = [route for route in self._definition.routes.values() if "start" in route.functions]
             choices = " or ".join(f"{route.model.__name__} on topic '{route.topic.name}'" for route in starts)
             return dead_letter(
@@ -102,8 +115,16 @@ class SagaRunner:
             text = "saga '%s': message %s (%s) is still waiting for instance %r to start"
             self._early_log.warning(text, name, visible(message.id), visible(message.type), saga_id)
 
-        # Non-blocking, because the start may be behind this message, with the same key
-        return Postponed(seconds, f"its instance of saga '{name}' has not started yet", keep_order=False)
+        keep_order = self._order.postpone(saga_id, message)
+        return Postponed(seconds, f"its instance of saga '{name}' has not started yet", keep_order=keep_order)
+
+    def _report_overtaking(self, step: Step, saga_id: str, message: Message, overtaken_id: str) -> Step:
+        """Log that a message is applied out of order, and return its step with a note for the history."""
+        # Not certain, because another worker may have handled the early message
+        note = f"may have overtaken message {visible(overtaken_id)}, which arrived before the start"
+        text = "saga '%s', id %r: message %s %s; check the state with 'reliamq sagas show'"
+        logger.warning(text, self._definition.name, saga_id, visible(message.id), note)
+        return replace(step, notes=[note, *step.notes])
 
     def _wait_for_newer_code(self, error: NeedsNewerCode, message: Message) -> Exception:
         """Return the error that postpones a message during a rolling deploy, or finally dead-letters it (G5)."""

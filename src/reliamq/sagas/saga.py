@@ -55,7 +55,7 @@ class SagaInstance(Generic[S]):
         started_at: When it was started.
         updated_at: When it last handled a message or a timeout.
         completed_at: When it was completed, or None while it is open.
-        timeouts: When each pending timeout is due, by the message type of its model.
+        timeouts: When each pending timeout is due, by the message type of its model, or `TYPE#NAME` if it has a name.
     """
 
     id: str

@@ -3,22 +3,40 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 from pydantic import BaseModel, ValidationError
 from pydantic_core import from_json, to_json
 
+from reliamq.sagas.comparison import changed_fields
 from reliamq.spi.arguments import shown
 from reliamq.topics.json import JsonSerializer
 
-__all__ = ["MAX_STATE_BYTES", "NewerState", "StateCodec", "StateUpcast", "serialize_checked"]
+__all__ = [
+    "MAX_STATE_BYTES",
+    "NewerState",
+    "Serialized",
+    "StateCodec",
+    "StateUpcast",
+    "forbidden_field",
+    "lost_fields",
+    "serialize_checked",
+]
 
 MAX_STATE_BYTES = 1_048_576
 StateUpcast = Callable[[dict[str, Any]], dict[str, Any]]
 
 
 class NewerState(ValueError):
-    """The state was probably written by newer code. The text says so, and names the fix."""
+    """The state or a timeout was probably written by newer code. The text says so, and names the fix."""
+
+
+class Serialized(NamedTuple):
+    """A model as JSON, the model that this JSON is read as, and the paths of the fields in which the two differ."""
+
+    body: bytes
+    read_back: BaseModel
+    changed_fields: list[str]
 
 
 class StateCodec:
@@ -36,15 +54,18 @@ class StateCodec:
         self.upcasts: dict[int, StateUpcast] = {}
         self._serializer = JsonSerializer(model)
 
-    def dump(self, state: BaseModel) -> str:
-        """Return JSON that `load_for_update` accepts.
+    def dump(self, state: BaseModel, on_changed: Callable[[str], None] = lambda field: None) -> str:
+        """Return JSON that `load_for_update` accepts. Call `on_changed` for each field that reads back differently.
 
         Raises:
             ValueError: The state is invalid or too large, or would lose data.
         """
-        body = serialize_checked(self._serializer, state, MAX_STATE_BYTES)
-        if (field := self._lost_field(body, self._serializer.deserialize(body))) is not None:
+        body, read_back, changed = serialize_checked(self._serializer, state, MAX_STATE_BYTES)
+        if (field := self._lost_field(body, read_back)) is not None:
             raise ValueError(f"field '{field}' would be lost when it is read; does a validator rename or remove it?")
+
+        for field in changed:
+            on_changed(field)
         return body.decode()
 
     def load(self, text: str, version: int) -> BaseModel:
@@ -67,7 +88,7 @@ class StateCodec:
         try:
             state = self._serializer.deserialize(body)
         except ValueError as error:
-            if (field := _forbidden_field(error)) is None:
+            if (field := forbidden_field(error)) is None:
                 raise
             raise self._unknown_field(field, version) from None
 
@@ -95,12 +116,7 @@ class StateCodec:
 
     def _lost_field(self, body: bytes, state: BaseModel) -> str | None:
         """Return the path of a field that `body` has, and that the state which was read from it would not write."""
-        rewritten = self._serializer.serialize(state)
-        if rewritten == body:
-            return None
-
-        kept = set(_field_paths(from_json(rewritten)))
-        return next((".".join(path) for path in _field_paths(from_json(body)) if path not in kept), None)
+        return next(map(".".join, lost_fields(body, self._serializer.serialize(state))), None)
 
     def _unknown_field(self, field: str, version: int) -> ValueError:
         problem = f"it has a field '{field}' that {self.model.__name__} lacks"
@@ -111,7 +127,7 @@ class StateCodec:
         )
 
 
-def serialize_checked(serializer: JsonSerializer, model: BaseModel, max_bytes: int) -> bytes:
+def serialize_checked(serializer: JsonSerializer, model: BaseModel, max_bytes: int) -> Serialized:
     """Return a model as JSON that is certain to be readable.
 
     Raises:
@@ -123,8 +139,17 @@ def serialize_checked(serializer: JsonSerializer, model: BaseModel, max_bytes: i
             f"its {len(body):,} bytes of JSON are over the limit of {max_bytes:,}; keep large data elsewhere"
         )
 
-    serializer.deserialize(body)  # an assignment may have violated a constraint, which serializing does not check
-    return body
+    read_back = serializer.deserialize(body)  # unlike serializing, this checks the constraints of assigned values
+    return Serialized(body, read_back, changed_fields(model, read_back))
+
+
+def lost_fields(body: bytes, rewritten: bytes) -> list[tuple[str, ...]]:
+    """Return the path of each field that the JSON `body` has, and that `rewritten` lacks."""
+    if rewritten == body:
+        return []
+
+    kept = set(_field_paths(from_json(rewritten)))
+    return [path for path in dict.fromkeys(_field_paths(from_json(body))) if path not in kept]
 
 
 def _field_paths(value: object, prefix: tuple[str, ...] = ()) -> Iterator[tuple[str, ...]]:
@@ -139,7 +164,7 @@ def _field_paths(value: object, prefix: tuple[str, ...] = ()) -> Iterator[tuple[
             yield from _field_paths(part, prefix)
 
 
-def _forbidden_field(error: ValueError) -> str | None:
+def forbidden_field(error: ValueError) -> str | None:
     """Return the path of an unknown field that a model with `extra="forbid"` has rejected."""
     if not isinstance(error.__cause__, ValidationError):
         return None

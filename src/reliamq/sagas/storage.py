@@ -26,6 +26,8 @@ __all__ = ["InstanceStore", "SagaTransaction", "SessionTransaction", "Statement"
 
 Statement = Insert | Update | Select[Any]
 RECORD_COLUMNS = ("state", "version", "timeouts", "steps", "started_at", "updated_at", "completed_at")
+MAX_DETAIL_CHARACTERS = 16_000
+"""Fits into the 64 KiB of MySQL's TEXT."""
 PLACEHOLDER = {
     "state": "",
     "version": 0,
@@ -139,7 +141,7 @@ class InstanceStore:
             "message_type": message_type,
             "message_id": message_id,
             "sent": json.dumps(sent),
-            "detail": step.detail,
+            "detail": _to_detail(step.notes),
         }
         transaction.execute(_append(self._tables), {**self._key, **entry})
 
@@ -164,6 +166,13 @@ async def check_writable(engine: AsyncEngine, tables: SagaTables) -> None:
             await connection.execute(update(tables.instance).where(false()).values(steps=0))
             for table in (tables.instance, tables.step):
                 await connection.execute(insert(table).from_select(table.columns.keys(), select(table).where(false())))
+
+
+def _to_detail(notes: Sequence[str]) -> str | None:
+    detail = "; ".join(notes)
+    if len(detail) > MAX_DETAIL_CHARACTERS:
+        return f"{detail[:MAX_DETAIL_CHARACTERS]}… ({len(notes)} entries in all)"
+    return detail or None
 
 
 def _to_record(row: Sequence[Any]) -> InstanceRecord | None:

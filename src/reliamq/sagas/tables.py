@@ -62,8 +62,8 @@ class SagaTables:
             equality lets every database read open instances from an index in the order of `started_at, id`.
         step: The history: one row for each committed message, numbered from 1. `outcome` is an `Outcome`.
             `message_id` is the id that the broker has, and `message_type` of a timeout is that of the timeout's model.
-            `sent` is a JSON list of objects with `topic`, `type` and `id`. `detail` names the timeouts that were set or
-            cancelled, or says why one was skipped. It never quotes the state or a body.
+            `sent` is a JSON list of objects with `topic`, `type` and `id`. `detail` names the timeouts that were set,
+            replaced, cancelled or skipped, and the problems of the step. It never quotes the state or a body.
     """
 
     def __init__(self, settings: TableSettings) -> None:
