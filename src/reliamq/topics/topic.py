@@ -17,6 +17,7 @@ from uuid import UUID
 
 import uuid_utils
 
+from reliamq.runtime.unprotected import DIRECT_PUBLISH, warn_if_transactional
 from reliamq.settings.tenant import check_tenant_name
 from reliamq.spi import (
     ConfigurationError,
@@ -705,6 +706,8 @@ class Topic(Generic[M]):
                 f"topic '{self.name}' is not bound to an application; use app.topic or app.include"
             )
 
+        if id is None:
+            warn_if_transactional(DIRECT_PUBLISH)
         if self.has_tenants and tenant is None and isinstance(headers, Mapping):
             tenant = headers.get(TENANT_HEADER)  # a handler may forward the headers of the message that it handles
         if delay is not None and isinstance(headers, Mapping):
