@@ -90,6 +90,7 @@ async def test_an_idle_database_keeps_one_connection_and_works_again_afterwards(
     await eventually(lambda: has_at_most(0))
 
 
+@pytest.mark.full
 async def test_a_handler_that_fills_its_pool_blocks_neither_transactions_nor_the_relay(postgresql_url: str) -> None:
     app, orders = new_app(postgresql_url, database_pool_size=1)
     receipts = app.topic("receipts", Order)
@@ -115,6 +116,7 @@ async def test_a_handler_that_fills_its_pool_blocks_neither_transactions_nor_the
         assert await eventually(lambda: attempts) == [1]
 
 
+@pytest.mark.full
 async def test_overlapping_background_work_shares_a_connection(
     postgresql_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -16,6 +16,7 @@ from .test_tenants import Hotel, in_file, in_schemas
 pytestmark = pytest.mark.anyio
 
 
+@pytest.mark.full
 async def test_a_removed_tenant_with_unsent_messages_is_reported(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
