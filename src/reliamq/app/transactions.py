@@ -10,12 +10,11 @@ import asyncio
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import asynccontextmanager, contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import anyio
 import anyio.to_thread
 
-from reliamq.spi import TransactionRequired
 from reliamq.stores import Databases
 
 if TYPE_CHECKING:
@@ -23,20 +22,13 @@ if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncSession
     from sqlalchemy.orm import Session
 
+    from reliamq.database.checked_session import CheckedSession
     from reliamq.database.native import NativeSource
 
 __all__ = ["Sessions", "native_sync_transaction", "sync_transaction"]
 
 # Using a session after its block raises an error, because its writes would never be committed
 SESSION_OPTIONS: dict[str, Any] = {"expire_on_commit": False, "close_resets_only": False}
-TRANSACTION_ABORTED = (
-    "nothing was committed, because a statement failed and the block continued; raise an exception or call "
-    "session.rollback(), or use session.begin_nested() around a statement that may fail"
-)
-TRANSACTION_ROLLED_BACK = (
-    "the database rolled back the transaction after an error, such as a deadlock, and the block continued; let the "
-    "error propagate, or call session.rollback() and repeat all statements"
-)
 
 
 class Sessions:
@@ -56,19 +48,22 @@ class Sessions:
         """See `reliamq.Reliamq.transaction`."""
         from sqlalchemy.ext.asyncio import AsyncSession
 
+        from reliamq.database.checked_session import CheckedSession
+
         source = await self.databases.for_transaction(tenant)
-        async with AsyncSession(await source.session_engine(), **SESSION_OPTIONS) as session:
+        engine = await source.session_engine()
+        async with AsyncSession(engine, sync_session_class=CheckedSession, **SESSION_OPTIONS) as session:
             yield session
             await session.run_sync(_commit)
 
     @asynccontextmanager
     async def transaction_for_threads(self, tenant: str | None) -> AsyncIterator[Session]:
         """Like `transaction`, with a sync session that the block passes to a thread. Cancellation awaits a commit."""
-        from sqlalchemy.orm import Session
+        from reliamq.database.checked_session import CheckedSession
 
         source = await self.databases.for_transaction(tenant)
         async with source.reserve_sync_connection():
-            session = Session(source.sync_engine(), **SESSION_OPTIONS)
+            session = CheckedSession(source.sync_engine(), **SESSION_OPTIONS)
             # Bypass the default thread limiter, whose threads may all be waiting for this session's connection
             limiter = anyio.CapacityLimiter(1)
             try:
@@ -140,9 +135,9 @@ class Sessions:
 @contextmanager
 def sync_transaction(engine: Engine) -> Iterator[Session]:
     """Open a session in this thread, and commit it when the block ends without an exception."""
-    from sqlalchemy.orm import Session
+    from reliamq.database.checked_session import CheckedSession
 
-    with Session(engine, **SESSION_OPTIONS) as session:
+    with CheckedSession(engine, **SESSION_OPTIONS) as session:
         yield session
         _commit(session)
 
@@ -165,17 +160,9 @@ def native_sync_transaction(source: NativeSource) -> Iterator[Any]:
 
 def _commit(session: Session) -> None:
     """Commit the open transaction, if any. Raises TransactionRequired if it was aborted."""
-    from reliamq.database import has_failed, was_rolled_back
     from reliamq.outbox.add import insert_last_message
 
-    if not session.is_active or (_is_open_on_postgresql(session) and has_failed(session.connection())):
-        raise TransactionRequired(TRANSACTION_ABORTED)
-    if was_rolled_back(session):
-        raise TransactionRequired(TRANSACTION_ROLLED_BACK)
-
-    insert_last_message(session)
-    session.commit()
-
-
-def _is_open_on_postgresql(session: Session) -> bool:
-    return session.in_transaction() and session.get_bind().dialect.name == "postgresql"
+    checked = cast("CheckedSession", session)
+    checked.check_intact()
+    insert_last_message(checked)
+    checked.commit_unchecked()

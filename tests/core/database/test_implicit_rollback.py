@@ -15,6 +15,7 @@ from sqlalchemy.exc import IntegrityError, OperationalError
 from reliamq import Reliamq, sync
 from reliamq.settings import Settings
 from reliamq.spi import TransactionRequired
+from tests.support.databases import database_url
 
 pytestmark = pytest.mark.anyio
 ADD_ONE = text("UPDATE accounts SET cents = cents + 1 WHERE id = :id")
@@ -92,3 +93,16 @@ async def test_a_caught_sqlite_error_fails_the_block_only_after_a_rollback(
                 await asyncio.to_thread(write_in_thread)
 
         assert await balances(app) == ([0, 0] if resolution == "ROLLBACK" else [1, 0])
+
+
+@pytest.mark.parametrize("driver", ["sqlite", pytest.param("psycopg", marks=pytest.mark.server)])
+async def test_an_explicit_commit_does_not_hide_the_rollback(request, tmp_path: Path, driver: str) -> None:
+    verb = "INSERT OR ROLLBACK" if driver == "sqlite" else "INSERT"
+    async with bank(database_url(request, driver, tmp_path)) as app, app.transaction() as session:
+        await session.execute(ADD_ONE, {"id": 1})
+        with pytest.raises(IntegrityError):
+            await session.execute(text(f"{verb} INTO accounts VALUES (2, 0)"))
+
+        with pytest.raises(TransactionRequired):
+            await session.commit()
+        await session.rollback()
