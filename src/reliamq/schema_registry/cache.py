@@ -27,7 +27,7 @@ class _Failure:
     def new_error(self) -> Exception:
         """Return a copy of the error, because raising one instance repeatedly would grow its traceback."""
         if isinstance(self.error, RegistryUnavailable):
-            return RegistryUnavailable(self.error.url, self.error.detail)
+            return type(self.error)(self.error.url, self.error.detail)
         return copy.copy(self.error)
 
 

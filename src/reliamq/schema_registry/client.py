@@ -17,6 +17,7 @@ from reliamq.schema_registry.api import MAX_ID, Id, StoredSchema, Verdict, Versi
 from reliamq.schema_registry.cache import SchemaCache
 from reliamq.schema_registry.contract import (
     EncryptedSchema,
+    Misconfigured,
     RegistryUnavailable,
     Schema,
     SchemaRejected,
@@ -25,7 +26,7 @@ from reliamq.schema_registry.contract import (
 )
 from reliamq.schema_registry.fetching import fetch_schema
 from reliamq.schema_registry.limits import check_limits
-from reliamq.schema_registry.transport import Misconfigured, Response, Transport, quoted
+from reliamq.schema_registry.transport import Response, Transport, quoted
 from reliamq.settings import RegistrySettings
 from reliamq.spi import ConfigurationError
 

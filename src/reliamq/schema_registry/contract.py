@@ -9,8 +9,10 @@ from typing import Literal, Protocol
 from reliamq.spi import ConfigurationError, ReliamqError, StoreUnavailable
 
 __all__ = [
+    "AccessDenied",
     "EncryptedSchema",
     "Kind",
+    "Misconfigured",
     "Reference",
     "Registry",
     "RegistryUnavailable",
@@ -55,6 +57,14 @@ class Reference:
 
 class RegistryUnavailable(StoreUnavailable):
     """An outage: the registry is unreachable, fails, denies access, or does not answer as a registry does."""
+
+
+class Misconfigured(RegistryUnavailable):
+    """A failure that points to the settings. It stops a startup immediately, and is an outage after that."""
+
+
+class AccessDenied(Misconfigured):
+    """The registry does not permit a request (HTTP 403)."""
 
 
 class UnknownSchema(ReliamqError):

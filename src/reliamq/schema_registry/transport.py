@@ -17,13 +17,13 @@ from reliamq.parts.connecting import Secured, causes_of, why_no_connection
 from reliamq.parts.credentials import Credentials, CredentialSource, CredentialsUnavailable
 from reliamq.parts.tls import reloading_ssl_context
 from reliamq.runtime.text import visible
-from reliamq.schema_registry.contract import RegistryUnavailable
+from reliamq.schema_registry.contract import AccessDenied, Misconfigured, RegistryUnavailable
 from reliamq.schema_registry.limits import MAX_SCHEMA_BYTES
 from reliamq.settings import RegistrySettings
 from reliamq.settings.registry import is_token
 from reliamq.spi import ConfigurationError
 
-__all__ = ["Misconfigured", "Response", "Transport", "quoted"]
+__all__ = ["Response", "Transport", "quoted"]
 
 MEDIA_TYPE = "application/vnd.schemaregistry.v1+json"
 HEADERS = {"Accept": f"{MEDIA_TYPE}, application/json", "Accept-Encoding": "identity", "Content-Type": MEDIA_TYPE}
@@ -33,10 +33,6 @@ MAX_QUOTED_CHARACTERS = 1000
 LOOPBACK_HOSTS = ("localhost", "127.0.0.1", "::1")
 TRANSIENT_STATUSES = (HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_MANY_REQUESTS)
 URL_ADVICE = "check registry.url, which for Apicurio ends in a path such as /apis/ccompat/v7"
-
-
-class Misconfigured(RegistryUnavailable):
-    """A failure that points to the settings. It stops a startup immediately, and is an outage after that."""
 
 
 def quoted(text: str) -> str:
@@ -143,7 +139,7 @@ class Transport:
             return Misconfigured(self.url, f"authentication with the schema registry failed (HTTP 401); {advice}")
         if response.status == HTTPStatus.FORBIDDEN:
             advice = "check the credentials and their permissions"
-            return Misconfigured(self.url, f"the schema registry denied access ({status}); {advice}")
+            return AccessDenied(self.url, f"the schema registry denied access ({status}); {advice}")
         return Misconfigured(self.url, f"the response is not that of a schema registry ({status}); {URL_ADVICE}")
 
     async def _authorization(self) -> dict[str, str]:

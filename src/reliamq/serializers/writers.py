@@ -11,6 +11,7 @@ from typing import Any, Generic, TypeVar
 from reliamq.runtime.clock import Clock
 from reliamq.runtime.text import visible
 from reliamq.schema_registry import EncryptedSchema, Registry, RegistryUnavailable, Schema, UnknownSchema, open_registry
+from reliamq.schema_registry.contract import AccessDenied
 from reliamq.serializers.framing import is_framed, schema_id_of
 from reliamq.serializers.subjects import RegisteredFormat, Strategy
 from reliamq.settings import Settings
@@ -37,8 +38,8 @@ NO_REGISTRY = UNCHECKED + "registry.url is not set, or the application is not op
 class FetchingFormat(RegisteredFormat, Generic[W]):
     """A format that looks up the schema id of each body that it reads. `W` is a parsed schema.
 
-    With `fetches_schemas`, a message whose schema is unusable is dead-lettered. Otherwise the schema serves only as a
-    check, and the message is read with a warning. An encryption rule always causes a dead letter.
+    A message is dead-lettered if its schema has an encryption rule, is invalid (with `fetches_schemas`), or is missing
+    (with `needs_registry`). Otherwise a message without a usable schema is read with a warning.
 
     Attributes:
         needs_registry: Whether the topic cannot be read at all without a registry.
@@ -54,6 +55,7 @@ class FetchingFormat(RegisteredFormat, Generic[W]):
         self.registry: Registry | None = None
         self._writers: dict[int, W] = {}
         self._failures: dict[int, str] = {}  # why an id was unusable when it was last requested
+        self._unchecked: set[int] = set()  # the failed ids whose messages are read nevertheless
         self._warnings: set[str] = set()
 
     def own_writer(self, model: type) -> W:
@@ -68,6 +70,7 @@ class FetchingFormat(RegisteredFormat, Generic[W]):
         """Empty the caches, because the registry may be another one than last time, as in the test harness."""
         self._writers = {}
         self._failures = {}
+        self._unchecked = set()
 
     @property
     def checks_writers(self) -> bool:
@@ -100,7 +103,10 @@ class FetchingFormat(RegisteredFormat, Generic[W]):
     def is_prepared(self, message: Message) -> bool:
         if not self.needs_registry and (message.type or self.registry is None):
             return True
-        return not is_framed(message.body) or self.known_writer(schema_id_of(message.body)) is not None
+        return not is_framed(message.body) or self._is_looked_up(schema_id_of(message.body))
+
+    def _is_looked_up(self, schema_id: int) -> bool:
+        return self.known_writer(schema_id) is not None or schema_id in self._unchecked
 
     async def prepare(self, message: Message) -> None:
         if ID_HEADER in message.headers:
@@ -111,7 +117,7 @@ class FetchingFormat(RegisteredFormat, Generic[W]):
             return
 
         schema_id = schema_id_of(message.body)
-        if self.known_writer(schema_id) is not None or (schema_id in self._failures and not self.fetches_schemas):
+        if self._is_looked_up(schema_id):
             return
 
         if self.registry is not None:
@@ -128,21 +134,28 @@ class FetchingFormat(RegisteredFormat, Generic[W]):
             if schema_id not in self._writers:  # many messages may have waited for the same request
                 self._writers[schema_id] = self.parse_writer(schema_id, schema)
         except RegistryUnavailable as error:
-            raise EffectBusy(OUTAGE_PAUSE, f"schema {schema_id} cannot be fetched: {error}") from error
+            reason = f"schema {schema_id} cannot be fetched: {error}"
+            if self.needs_registry or not isinstance(error, AccessDenied):
+                raise EffectBusy(OUTAGE_PAUSE, reason) from error
+            self._on_unusable(message, schema_id, reason, is_needed=False)
         except EncryptedSchema as error:
             raise Undecodable("", message.id, str(error)) from error
         except UnknownSchema as error:
-            self._on_unusable(message, schema_id, str(error))
+            self._on_unusable(message, schema_id, str(error), is_needed=self.needs_registry)
         except ValueError as error:
-            self._on_unusable(message, schema_id, f"schema {schema_id} is unusable: {shortened(error)}")
+            reason = f"schema {schema_id} is unusable: {shortened(error)}"
+            self._on_unusable(message, schema_id, reason, is_needed=self.fetches_schemas)
 
-    def _on_unusable(self, message: Message, schema_id: int, reason: str) -> None:
+    def _on_unusable(self, message: Message, schema_id: int, reason: str, *, is_needed: bool) -> None:
         if len(self._failures) >= MAX_REMEMBERED:
-            del self._failures[next(iter(self._failures))]
+            oldest = next(iter(self._failures))
+            del self._failures[oldest]
+            self._unchecked.discard(oldest)
         self._failures[schema_id] = reason
 
-        if self.fetches_schemas:
+        if is_needed:
             raise Undecodable("", message.id, reason)
+        self._unchecked.add(schema_id)
         self.warn_once(UNCHECKED + reason)
 
     def known_writer(self, schema_id: int) -> W | None:

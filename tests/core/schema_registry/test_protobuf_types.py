@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 
 from reliamq import Batch, ConfigurationError, Delivery, InBody, InHeader, Plain
-from reliamq.schema_registry import cache
 from reliamq.serializers import Protobuf
 from tests.core.schema_registry.support import Catalog, Consumer
 from tests.core.serializers.protos import PAYMENT, REFUND, Proto, confluent_body
@@ -119,20 +118,18 @@ async def test_classes_may_come_from_several_files_if_there_is_a_registry(server
         await Consumer(None, Payment, returns["Refund"], serializer=Protobuf(subject="record")).consume()
 
 
-@pytest.mark.parametrize("has_type", [False, True])
-async def test_an_unknown_schema_is_a_dead_letter_only_if_the_type_depends_on_it(
-    server: ScriptedRegistry, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, has_type: bool
-) -> None:
-    monkeypatch.setattr(cache, "RETRY_SECONDS", 0)
-    server.answers["POST /subjects/orders-value"] = NO_SCHEMA
-    server.answers["GET /schemas/ids/1"] = NO_SCHEMA
-    external = Plain(type=lambda _: Payment) if has_type else Plain()
-    consumer = Consumer(server, Payment, serializer=Protobuf(), external=external, unknown="pass")
+async def test_a_message_that_differs_only_in_its_name_is_never_skipped(server: ScriptedRegistry) -> None:
+    body = written(server, 1, Proto(PAYMENT.replace("Payment", "Value")), "Value", cents=50)
+    consumer = Consumer(server, Payment, serializer=Protobuf(), unknown="pass")
+    declared = Plain(type=lambda _: Payment, id=InBody("cents"))
+    corrected = Consumer(server, Payment, serializer=Protobuf(), external=declared)
 
-    await consumer.consume(confluent_body(1, PAID))
+    await consumer.consume(body)
+    await corrected.consume(body)
 
-    assert (consumer.handled, len(consumer.reasons)) == (([PAID], 0) if has_type else ([], 1))
-    assert "does not exist" in caplog.text
+    (reason,) = consumer.reasons
+    assert "bank.Value of schema 1 has the index and the fields of bank.Payment" in reason
+    assert (consumer.handled, corrected.handled, corrected.ids) == ([], [PAID], ["bank.Payment 50"])
 
 
 @pytest.mark.parametrize(

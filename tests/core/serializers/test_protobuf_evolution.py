@@ -86,7 +86,13 @@ async def test_any_two_versions_of_a_file_agree_on_types_and_shared_fields(seeds
             values = {number: random.choice(EXTREMES[kinds[number]]) for number in theirs[name]}
             body = confluent_body(1, writer[name](**{f"f{number}": value for number, value in values.items()}))
 
-            found = await read(random.choice([writer.source, writer.serialized]), body, *(reader[own] for own in ours))
+            schema = random.choice([writer.source, writer.serialized])
+            try:
+                found = await read(schema, body, *(reader[own] for own in ours))
+            except Undecodable as error:
+                if name in ours or "has the index and the fields" not in str(error):
+                    raise
+                continue  # it may be one of our classes under another name
 
             if name in ours:
                 assert found == ProtobufDeserializer(reader[name], BY_TOPIC)(body, CONTEXT), seed

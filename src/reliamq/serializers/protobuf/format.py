@@ -79,9 +79,11 @@ class ProtobufFormat(FetchingFormat[Writer]):
         return FoundType(self._types.get(record, record), record)
 
     def _find_record(self, schema_id: int, indexes: Indexes) -> str:
-        if self.registry is None and not self.needs_registry and self.known_writer(schema_id) is None:
-            self.warn_once(NO_REGISTRY)
-            return self._records.get(indexes) or describe_indexes(indexes)
+        if not self.needs_registry and self.known_writer(schema_id) is None:
+            if self.registry is None:
+                self.warn_once(NO_REGISTRY)
+            if self.registry is None or self._is_looked_up(schema_id):
+                return self._records.get(indexes) or describe_indexes(indexes)
 
         record = self.require_writer(schema_id).resolve(indexes)
         if self._has_guessed and record in self._types and record != self._guess_record(indexes):

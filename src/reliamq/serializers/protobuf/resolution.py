@@ -35,7 +35,7 @@ class Writer:
         """Return the full name of the class that reads a message, or else its name in the schema.
 
         Raises:
-            ValueError: The indexes do not identify a message.
+            ValueError: The indexes do not identify a message, or it may be a class under another name.
         """
         if indexes not in self._resolved:
             self._resolved[indexes] = self._find_class(indexes)
@@ -66,11 +66,22 @@ class Writer:
 
         for own in absent:
             if own in similar or definitions_of(own.file).records.get(indexes) == {own.full_name}:
-                self._warn(
-                    f"{record} of {self._name} is an unknown type; if it is {own.full_name} under another name, "
-                    f"{UPDATE}, or use Plain(type=…)"
-                )
+                self._report_other_name(record, own)
         return record
+
+    def _report_other_name(self, record: str, own: Any) -> None:
+        """Refuse a message whose fields fit a class. Skipping may lose a payment, and reading may book a refund."""
+        advice = "select the class with Plain(type=…)"  # a class with another name would derive other ids
+        shared = self._definitions.fields_of(record).keys() & own.fields_by_number.keys()
+        if shared and self._renamed_field(record, own) is None:
+            raise ValueError(
+                f"{record} of {self._name} has the index and the fields of {own.full_name}; "
+                f"if they are the same type, {advice}, and otherwise add its own class to the topic"
+            )
+
+        self._warn(
+            f"{record} of {self._name} is an unknown type; if it is {own.full_name} under another name, {advice}"
+        )
 
     def check(self, indexes: Indexes, model: Any) -> None:
         """Raise ValueError if a class would read wrong values from a message."""
