@@ -31,4 +31,4 @@ def find_aliased(document: Any, path: Sequence[str], position: Position) -> obje
         names += [aliases[name] for name in names if name in aliases]
         document = next((document[name] for name in names if name in document), None)
         position = position.child(step)
-    return document
+    return None if isinstance(document, dict | list) else document  # an `AliasPath` starts with a container

@@ -66,9 +66,13 @@ class GuessCheck:
 
     @cached_property
     def _guessing_types(self) -> frozenset[str]:
-        nodes = schema_nodes(self._model.__pydantic_core_schema__)
-        has_unit = any(node.get("val_temporal_unit") in ("seconds", "milliseconds") for node in nodes)
-        return TIME_TYPES - {"datetime", "date"} if has_unit else TIME_TYPES
+        types = TIME_TYPES
+        for node in schema_nodes(self._model.__pydantic_core_schema__):
+            if node.get("val_temporal_unit") in ("seconds", "milliseconds"):
+                types -= {"datetime", "date"}
+            if self._has_all_fields and node.get("ser_json_timedelta") == "float":
+                types -= {"timedelta"}
+        return types
 
     def _find(self, value: object, position: Position, path: Path) -> Iterator[tuple[Path, str]]:
         if position.is_preprocessed or not position.types:
@@ -94,7 +98,7 @@ class GuessCheck:
             yield path, AMBIGUOUS
 
         declared = {name for names in position.field_names for name in names}
-        others = [name for name in fields if name not in declared]
+        others = [name for name in fields if name not in declared and name not in position.computed_names]
         for name in fields.keys() & declared:
             yield from self._find(fields[name], position.child(name), (*path, name))
         for name in others[:MAX_ITEMS]:  # the keys of a map are data, which must not be logged

@@ -32,6 +32,8 @@ logger = logging.getLogger("reliamq")
 LOG_INTERVAL_SECONDS = 60.0
 TOMBSTONE_TYPE = "reliamq.tombstone"
 TOMBSTONE_ADVICE = '; to skip tombstones, give the topic unknown="pass"'
+MAX_LOGGED_TYPES = 1000
+SKIPPED = "topic '%s': messages of type %r are skipped, because the topic has unknown=\"pass\""
 KEY_FUNCTION_FAILED = "topic '%s': its key function failed, so messages such as %s may be handled out of order: %r"
 UNAVAILABLE = "topic '%s': message %s and later ones in its partition wait, because their keys cannot be read: %s"
 
@@ -90,6 +92,7 @@ class Reader:
         self._external = external
         self._key = key
         self._skips_unknown = skips_unknown
+        self._logged_types: set[str] = set()
         self._next_log_at = 0.0
         self._outage_log = OutageLog(logger)
         self.upcasts = Upcasts()
@@ -165,14 +168,24 @@ class Reader:
             return message
 
         if self._skips_unknown and self._is_tombstone(message):
+            self._log_skipped(TOMBSTONE_TYPE, logging.WARNING)  # it may be a deletion that the application needs
             return replace(message, type=TOMBSTONE_TYPE, content_type=self.format.content_type)
 
         try:
-            if isinstance(self._external, Plain):
-                return self._external.identify(message, next(iter(self.by_type)), self.format, self)
-            return parse_structured_event(message)
+            if not isinstance(self._external, Plain):
+                return parse_structured_event(message)
+            message = self._external.identify(message, next(iter(self.by_type)), self.format, self)
         except ValueError as error:
             raise Undecodable("", message.id, self._explain(message, error)) from error
+
+        if self.skips(message.type):
+            self._log_skipped(message.type, logging.INFO)
+        return message
+
+    def _log_skipped(self, message_type: str, level: int) -> None:
+        if message_type not in self._logged_types and len(self._logged_types) < MAX_LOGGED_TYPES:
+            self._logged_types.add(message_type)
+            logger.log(level, SKIPPED, self._topic, message_type)
 
     def _is_tombstone(self, message: Message) -> bool:
         """Return whether an external message has a key but no body, in a format where that is not a valid message."""

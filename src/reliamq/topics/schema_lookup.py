@@ -106,6 +106,12 @@ class Position:
             for name, field in _by_name(schema.get("fields", {})).items()
         ]
 
+    @cached_property
+    def computed_names(self) -> set[str]:
+        """The names and aliases of the computed fields, which are written but never read."""
+        fields = [field for schema in self._schemas for field in schema.get("computed_fields", ())]
+        return {field[key] for field in fields for key in ("property_name", "alias") if key in field}
+
     def has_required_fields(self, fields: Mapping[str, Any]) -> bool:
         """Return whether an object has each field that has no default."""
         declared = [field for schema in self._schemas for field in _by_name(schema.get("fields", {})).values()]
@@ -163,7 +169,8 @@ class Member:
     Attributes:
         cls: The class.
         names: Its name and its title.
-        reads_attributes: Whether it also accepts instances of other classes.
+        origin: The class without its type arguments.
+        rebuilds_instances: Whether it validates an instance again, or accepts instances of other classes.
     """
 
     def __init__(self, schema: Schema, definitions: Mapping[str, Schema], parent: Position) -> None:
@@ -174,7 +181,8 @@ class Member:
         config = schema.get("config", {})
         self.cls: type = schema["cls"]
         self.names = {self.cls.__name__, config.get("title") if schema["type"] == "model" else None} - {None}
-        self.reads_attributes = bool(config.get("from_attributes"))
+        self.origin: type = schema.get("generic_origin") or self.cls
+        self.rebuilds_instances = bool(config.get("from_attributes")) or config.get("revalidate_instances") == "always"
 
     @cached_property
     def position(self) -> Position:

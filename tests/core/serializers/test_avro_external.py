@@ -137,3 +137,10 @@ def test_a_nested_type_may_have_no_namespace() -> None:
     row = model(inner={"next": {"next": None}}, net={"cents": 1}, tax={"cents": 2})
 
     assert topic.decode(topic.message(row)) == row
+
+
+async def test_a_record_from_another_namespace_keeps_its_own_upcast() -> None:
+    consumer = Consumer({Order: ORDER})
+    consumer.topic.upcast("staging.Order")(lambda body: (Order, {"number": body["number"] * 100}))
+
+    assert await consumer.read(STAGING, DATUM) == Order(number=700)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import make_dataclass
 from enum import Enum
-from typing import Annotated, Any, Literal, Self
+from typing import Annotated, Any, Generic, Literal, Self, TypeVar
 
 import pytest
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, RootModel, create_model, model_validator
@@ -15,6 +15,7 @@ from tests.core.serializers.avro_support import Consumer, read_field
 from tests.core.serializers.support import avro_body, loaded, record
 
 pytestmark = pytest.mark.anyio
+T = TypeVar("T")
 FROZEN = record("Frozen", account="string", reason=(["null", "string"], None))
 CLOSED = record("Closed", account="string")
 UNION = [FROZEN, CLOSED]
@@ -135,3 +136,21 @@ def test_the_class_selects_the_branch_that_is_written() -> None:
 
     assert topic.message(row).body == avro_body(1, schema, {"event": WRITTEN, "state": ("shop.Parcel", "LOST")})
     assert topic.decode(topic.message(row)) == row
+
+
+async def test_a_generic_class_arrives_with_the_type_that_was_written() -> None:
+    class Box(BaseModel, Generic[T]):
+        content: T
+
+    union = [record("Number", content="long"), record("Text", content="string")]
+
+    assert await read_field(Box[int] | Box[str], union, {"content": "1"}) == Box[str](content="1")
+
+
+async def test_a_class_that_revalidates_instances_converts_its_fields_once() -> None:
+    in_cents = Annotated[int, BeforeValidator(lambda euros: euros * 100)]
+    paid: Any = create_model("Paid", amount=(in_cents, ...), __config__=ConfigDict(revalidate_instances="always"))
+
+    received = await read_field(paid | Closed, [record("Paid", amount="long"), CLOSED], {"amount": 2})
+
+    assert received.amount == 200

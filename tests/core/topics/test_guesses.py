@@ -9,7 +9,17 @@ from enum import Enum
 from typing import Annotated, Any, Literal, NamedTuple
 
 import pytest
-from pydantic import AliasPath, BaseModel, BeforeValidator, ConfigDict, Field, Json, JsonValue, create_model
+from pydantic import (
+    AliasPath,
+    BaseModel,
+    BeforeValidator,
+    ConfigDict,
+    Field,
+    Json,
+    JsonValue,
+    computed_field,
+    create_model,
+)
 
 from reliamq import Delivery, InvalidMessage, Plain, Topic
 
@@ -108,5 +118,19 @@ def test_recursive_and_unusual_models_are_checked_without_a_report(caplog: pytes
         deep=(int, Field(validation_alias=AliasPath("path", 0, "a"))),
         data=(Frozen, ...),
     )
+
+    assert caplog.text == ""
+
+
+def test_computed_fields_and_declared_seconds_are_not_reported(caplog: pytest.LogCaptureFixture) -> None:
+    class Call(BaseModel, ser_json_timedelta="float"):
+        length: timedelta
+        added: int = 0
+
+        @computed_field(alias="isFree")
+        def is_free(self) -> bool:
+            return not self.length
+
+    read_twice(b'{"call": {"length": 1.5, "isFree": false}}', call=(Call, ...))
 
     assert caplog.text == ""

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from pydantic import BaseModel, ConfigDict
+from pydantic import AliasPath, BaseModel, ConfigDict, Field
 from pydantic.alias_generators import to_camel
 
 from reliamq import Delivery, InBody, Message, Plain, Topic
@@ -94,3 +94,23 @@ async def test_a_worker_continues_after_a_tombstone_without_a_dead_letter(tmp_pa
         await orders.publish(Order(number=2))
         await eventually(lambda: handled == [2])
         assert await dead_letters_of(app, 0) == []
+
+
+def test_each_skipped_type_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("INFO", "reliamq")
+    topic = Topic("orders", Order, external=Plain(type=InBody("kind"), id=InBody("number")), unknown="pass")
+    for body in [b"", b'{"kind": "Heartbeat"}', b'{"kind": "Order", "number": 7}'] * 2:
+        fetched(topic, body)
+
+    assert [record.levelname for record in caplog.records] == ["WARNING", "INFO"]
+    assert "'reliamq.tombstone'" in caplog.messages[0]
+    assert "'Heartbeat'" in caplog.messages[1]
+
+
+def test_the_start_of_an_alias_path_is_not_taken_for_the_key() -> None:
+    class Visit(BaseModel):
+        account: str | None = Field(None, validation_alias=AliasPath("meta", "account"))
+
+    topic = Topic("visits", Visit, external=Plain(key=InBody("account")))
+
+    assert topic.decode(fetched(topic, b'{"meta": {}}')).account is None

@@ -126,6 +126,8 @@ class AvroFormat(FetchingFormat[AvroType | list[AvroType]]):
 
         reader = self.types[models[-1]]
         if writer.name != reader.name and writer.name not in full_names(reader.schema):
+            if self.topic.knows(writer.name) or writer.name in self.topic.reader.upcasts:
+                return FoundType(writer.name, writer.name)
             if len(set(map(type_name, models))) > 1:
                 names = " or ".join(self.types[model].name for model in models)
                 advice = "add it to the aliases of one, or give it a model of its own"

@@ -198,7 +198,7 @@ class _Replacer:
         if len(position.members) == 1 and not takes_dict:
             return fields
 
-        if position.is_preprocessed or any(other.reads_attributes for other in position.members):
+        if position.is_preprocessed or any(other.rebuilds_instances for other in position.members):
             rivals: set[object] = {dict, *(other.cls for other in position.members)}
             self.doubts.append(_Doubt(path, fields, member.cls, rivals - {member.cls}))
             if path not in self._forced:
@@ -214,6 +214,8 @@ class _Replacer:
         """Return the best class that accepts a record, or else the best of all, whose validation explains why not."""
         for group in ranked:
             valid = [member for member in group if self._is_valid(record, member, path)]
+            if len(valid) > 1 and len({member.origin for member in valid}) == 1:  # "1" also fits a Box[int]
+                valid = [member for member in valid if self._is_valid(record, member, path, strict=True)] or valid
             if len(valid) > 1:
                 classes = " and ".join(member.cls.__name__ for member in valid)
                 advice = f"give exactly one class the name or the title {branch.names[0]}, or use a discriminator"
@@ -222,9 +224,10 @@ class _Replacer:
                 return valid[0]
         return ranked[0][0]
 
-    def _is_valid(self, record: Record, member: Member, path: Path) -> bool:
+    def _is_valid(self, record: Record, member: Member, path: Path, *, strict: bool = False) -> bool:
         try:
-            member.validator.validate_python(_Replacer(self._forced)._fields(record, member.position, path), **LAX)
+            fields = _Replacer(self._forced)._fields(record, member.position, path)
+            member.validator.validate_python(fields, strict=strict, by_alias=True, by_name=True)
         except ValueError:
             return False
         return True
