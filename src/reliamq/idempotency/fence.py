@@ -150,14 +150,15 @@ def partly_applied() -> DeadLetter:
 
 def refuse_driver_commit(driver: Any) -> None:
     """Make `commit()` of a driver's connection raise TransactionRequired, unless its class forbids that."""
-    if hasattr(driver, "__dict__"):
-        driver.commit = _refuse
+    # A proxy may forward an assignment to a class in C, or may not forward the deletion
+    getattr(driver, "__dict__", {}).setdefault("commit", _refuse)
 
 
 def allow_driver_commit(driver: Any) -> None:
     """Undo `refuse_driver_commit`, if it was called."""
-    if getattr(driver, "commit", None) is _refuse:
-        del driver.commit
+    attributes = getattr(driver, "__dict__", {})
+    if attributes.get("commit") is _refuse:
+        del attributes["commit"]
 
 
 def _refuse() -> NoReturn:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import threading
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
@@ -12,7 +13,7 @@ from weakref import WeakKeyDictionary, WeakSet, ref
 from sqlalchemy import Connection, Engine, Table, event, select
 from sqlalchemy.exc import DBAPIError, IntegrityError, TimeoutError as PoolTimeout
 from sqlalchemy.orm import Session
-from sqlalchemy.pool import ConnectionPoolEntry
+from sqlalchemy.pool import ConnectionPoolEntry, Pool
 
 from reliamq.database import MYSQL, has_failed, is_about_values
 from reliamq.database.faults import InvalidCredentials
@@ -37,6 +38,8 @@ from reliamq.parts.credentials import CredentialsUnavailable
 from reliamq.spi import ConfigurationError, EffectBusy, ProcessedId, TransactionRequired
 
 __all__ = ["IS_BATCH", "SessionTransaction", "SqlAlchemyDriver"]
+
+logger = logging.getLogger("reliamq.idempotency")
 
 IS_BATCH = "reliamq_is_batch"  # the key in `Session.info` of the processed ids after a batch's first
 
@@ -137,8 +140,8 @@ class SessionTransaction(Transaction):
     def _set_fence(self, connection: Connection) -> None:
         session = self._session
         driver = connection.connection.driver_connection
-        has_id = partial(_has_id, session, self._driver.table, self._identity)
-        self._fence = CommitFence(self._identity, connection.dialect.name, driver, partial(_execute, session), has_id)
+        has_id = partial(_has_id, connection, self._driver.table, self._identity)
+        self._fence = CommitFence(self._identity, connection.dialect.name, driver, connection.exec_driver_sql, has_id)
         self._transaction = session.get_transaction()
         self._connection = connection
 
@@ -149,9 +152,10 @@ class SessionTransaction(Transaction):
     def check_failure(self, error: Exception) -> None:
         session = self._session
         can_inspect = not self._is_commit_sent and session.get_transaction() is self._transaction
-        if can_inspect and not session.is_active:  # a flush has failed and rolled back
-            can_inspect = self._connection.dialect.name in MYSQL and not self._connection.invalidated
-            session.rollback()
+        if can_inspect and self._connection.dialect.name in MYSQL and not self._connection.invalidated:
+            _roll_back_savepoints(session)
+        elif not session.is_active:  # a flush has failed and rolled back, and the fence has seen its statements
+            can_inspect = False
 
         try:
             self._fence.check_failure(error, can_inspect=can_inspect)
@@ -166,6 +170,10 @@ class SessionTransaction(Transaction):
 
         connection = session.connection()
         driver = connection.connection.driver_connection
+        if connection.dialect.name in MYSQL:  # releasing the fence's savepoint would remove all later ones
+            while (savepoint := session.get_nested_transaction()) is not None:
+                savepoint.commit()
+
         self._fence.check_success()
         if connection.dialect.name == "postgresql" and has_failed(connection):  # COMMIT would silently roll back
             raise TransactionRequired(GONE)
@@ -224,12 +232,16 @@ def _lock_timeouts(connection: Connection, waits: LockWaits) -> AbstractContextM
     return mysql_lock_timeouts(waits.timeouts(), connection.exec_driver_sql, close_later)
 
 
-def _execute(session: Session, statement: str) -> None:
-    session.connection().exec_driver_sql(statement)
+def _roll_back_savepoints(session: Session) -> None:
+    while (savepoint := session.get_nested_transaction()) is not None:
+        try:
+            savepoint.rollback()
+        except DBAPIError as error:  # it has ended with its transaction. That must not replace the handler's error
+            logger.info("cannot roll back a savepoint of a failed handler: %s", type(error).__name__)
 
 
-def _has_id(session: Session, table: Table, identity: ProcessedId) -> bool:
-    return session.connection().scalar(select(table.c.message_id).filter_by(**key_of(identity))) is not None
+def _has_id(connection: Connection, table: Table, identity: ProcessedId) -> bool:
+    return connection.scalar(select(table.c.message_id).filter_by(**key_of(identity))) is not None
 
 
 def _watch_engine(engine: Engine) -> None:
@@ -241,7 +253,6 @@ def _watch_engine(engine: Engine) -> None:
         if engine not in _watched_engines:
             event.listen(engine, "commit", _check_connection)
             event.listen(engine, "before_cursor_execute", _check_statement)
-            event.listen(engine, "checkin", _lift_on_return)
             _watched_engines.add(engine)
 
 
@@ -263,6 +274,7 @@ def _check_statement(connection: Connection, _cursor: object, statement: str, *_
         fence.check_statement(statement)
 
 
+@event.listens_for(Pool, "checkin")  # not for each engine, because tenants share a pool that threads are already using
 def _lift_on_return(_connection: object, record: ConnectionPoolEntry) -> None:
     allow_driver_commit(record.driver_connection)
 

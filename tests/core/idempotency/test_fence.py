@@ -1,8 +1,11 @@
 """A handler with a session commits its whole effect or nothing, and an early commit is never silent (I2)."""
 
+import sqlite3
+
 import pytest
 from pydantic import BaseModel
-from sqlalchemy import insert, text
+from sqlalchemy import create_engine, insert, text
+from sqlalchemy.exc import OperationalError
 from sqlalchemy.ext.asyncio import AsyncSession
 
 from reliamq import Batch, DeadLetter, Reliamq
@@ -13,7 +16,7 @@ from reliamq.testing import run
 from tests.support.databases import MYSQL
 from tests.support.early_commits import EARLY_COMMITS
 
-from .conftest import Account, Effect, effects, every_driver, inbox_size, new_id
+from .conftest import Account, Effect, effects, every_driver, inbox_size, new_id, record_sync
 
 pytestmark = pytest.mark.anyio
 
@@ -104,6 +107,54 @@ async def test_a_commit_in_a_stored_procedure_is_reported(engine, transfer, capl
     for after in (fail, fail_in_flush, lambda session: (fail_in_flush(session), session.flush())):
         with pytest.raises(DeadLetter, match="only a part of the effect"):
             await transfer(executing("CALL commits()"), after)
+
+
+async def test_a_handler_may_leave_savepoints_open(engine, transfer):
+    def open_savepoints(session):
+        session.begin_nested()
+        session.begin_nested()
+
+    assert await transfer(open_savepoints)
+    with pytest.raises(LookupError):
+        await transfer(open_savepoints, fail)
+    if engine.dialect.name == "mysql":  # as after a deadlock that the handler has caught
+        with pytest.raises(OperationalError):
+            await transfer(open_savepoints, on_driver_cursor("ROLLBACK"))
+
+    assert (await effects(engine), await inbox_size(engine)) == (2, 1)
+
+
+class ConnectionProxy:
+    def __init__(self, connection):
+        vars(self)["connection"] = connection
+
+    def __getattr__(self, name):
+        return getattr(self.connection, name)
+
+    def __setattr__(self, name, value):
+        setattr(self.connection, name, value)
+
+
+@pytest.mark.parametrize("database", ["sqlite"], indirect=True)
+async def test_a_proxied_driver_connection_commits(engine, sync_engine, request):
+    url = sync_engine.url
+    proxied = create_engine(
+        url, creator=lambda: ConnectionProxy(sqlite3.connect(url.database, check_same_thread=False))
+    )
+    request.addfinalizer(proxied.dispose)
+
+    assert await TransactionGuard(engine, proxied).apply_in_thread(new_id(), record_sync(new_id()))
+    assert await effects(engine) == 1
+
+
+def test_tenants_add_no_listeners_to_their_shared_pool():
+    shared = create_engine("sqlite://")
+    listeners = len(shared.pool.dispatch.checkin)
+
+    for schema in ("first", "second"):
+        TransactionGuard(None, shared.execution_options(schema_translate_map={None: schema}))
+
+    assert len(shared.pool.dispatch.checkin) == listeners
 
 
 class Transfer(BaseModel):
