@@ -10,19 +10,23 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from typing import Any, NamedTuple, Protocol
+from datetime import timedelta
+from typing import Any, Protocol
 
 from reliamq.consuming.admission import Admission
-from reliamq.consuming.inputs import Copied, Input
+from reliamq.consuming.inputs import Copied, Input, NotCopied
 from reliamq.consuming.invoker import HandlerInvoker, check_finished
 from reliamq.consuming.time_limit import CALL, TimeLimit
 from reliamq.handlers import Handler, Providers
 from reliamq.handlers.handler import Arguments, ExternalCall
-from reliamq.spi import Delivery, EffectGuard, FencingToken, ProcessedId
+from reliamq.spi import Delivery, EffectBusy, EffectGuard, FencingToken, ProcessedId
 
 __all__ = ["CallInvoker", "HeldLease"]
 
 logger = logging.getLogger("reliamq.consuming")
+
+MAX_CALLS_PER_ATTEMPT = 10
+"""The limit for calls that are repeated after a conflict, because their results cannot be copied."""
 
 
 class HeldLease(Protocol):
@@ -42,13 +46,6 @@ class HeldLease(Protocol):
             EffectBusy: The store did not answer.
         """
         ...
-
-
-class _Called(NamedTuple):
-    """A message with the result of its call. It takes the place of the model on the way to the handler."""
-
-    model: Any
-    result: Any
 
 
 class _NotProcessed(Exception):
@@ -80,6 +77,7 @@ class CallInvoker(HandlerInvoker):
         self._external = call.handler
         self._external_arguments = call.handler.arguments(providers)
         self._leases = leases
+        self._calls_with_conflict: dict[ProcessedId, int] = {}
 
     async def run(self, model: Input, delivery: Delivery, limit: TimeLimit) -> None:
         """Make the call and commit its result, unless the message is a duplicate. Errors of both propagate."""
@@ -95,14 +93,21 @@ class CallInvoker(HandlerInvoker):
             result = await self._make_call(message, delivery, limit, lease)
             await lease.confirm()
 
-            if not await run_handler(Copied(_Called(message, result)), delivery, limit):
+            if not await run_handler(Copied((message, result)), delivery, limit):
                 logger.warning(
                     "message %s, group %s: another worker has committed its result first, so this one is discarded",
                     identity.message_id,
                     identity.group,
                 )
 
-        await self._leases.apply(identity, call_and_commit)
+        calls = self._calls_with_conflict.pop(identity, 0) + 1
+        try:
+            await self._leases.apply(identity, call_and_commit)
+        except NotCopied as error:
+            if calls >= MAX_CALLS_PER_ATTEMPT:
+                raise
+            self._calls_with_conflict[identity] = calls
+            raise EffectBusy(timedelta(seconds=1), str(error)) from error
 
     async def _is_processed(self, identity: ProcessedId) -> bool:
         """Return whether the inbox has the message, by inserting its id and rolling back.
@@ -147,10 +152,11 @@ class CallInvoker(HandlerInvoker):
 
 
 def _with_result(arguments: Arguments, result_parameter: str | None) -> Arguments:
-    def build(called: _Called, delivery: Delivery, resource: Any) -> dict[str, Any]:
-        built = arguments(called.model, delivery, resource)
+    def build(called: tuple[Any, Any], delivery: Delivery, resource: Any) -> dict[str, Any]:
+        model, result = called
+        built = arguments(model, delivery, resource)
         if result_parameter is not None:
-            built[result_parameter] = called.result
+            built[result_parameter] = result
         return built
 
     return build

@@ -6,23 +6,27 @@ rolls a failed run back, but the changes that the run has made to its arguments 
 
 from __future__ import annotations
 
+import pickle
 from collections.abc import Callable
 from copy import deepcopy
-from datetime import timedelta
 from typing import Any, Protocol
 
-from reliamq.spi import EffectBusy, Message
+from reliamq.spi import Message
 
-__all__ = ["Copied", "Decoded", "Input"]
+__all__ = ["Copied", "Decoded", "Input", "NotCopied"]
 
 NOT_COPIED = "after a conflict, the call is repeated too, because its result or its message cannot be copied"
+
+
+class NotCopied(Exception):
+    """A further run needs a copy of a value that cannot be copied."""
 
 
 class Input(Protocol):
     """The source of a handler's argument."""
 
     def take(self) -> Any:
-        """Return a value that no earlier run has had."""
+        """Return a value that no earlier run has changed."""
         ...
 
 
@@ -45,7 +49,7 @@ class Decoded:
 
 
 class Copied:
-    """Values that cannot be created again. The first run gets the originals, and each further run a deep copy."""
+    """Values that cannot be created again. A further run gets deep copies in place of those that have changed."""
 
     def __init__(self, values: tuple[Any, ...]) -> None:
         self._values = values
@@ -62,8 +66,18 @@ class Copied:
             self._is_taken = True
             return self._values
         if self._error is not None:
-            raise EffectBusy(timedelta(seconds=1), NOT_COPIED) from self._error
-        return _copy(self._snapshot)
+            raise NotCopied(NOT_COPIED) from self._error
+
+        # A handler may compare a value with a constant by identity
+        pairs = zip(self._values, _copy(self._snapshot), strict=True)
+        return tuple(original if _is_unchanged(original, copy) else copy for original, copy in pairs)
+
+
+def _is_unchanged(original: object, copy: object) -> bool:
+    try:
+        return pickle.dumps(original) == pickle.dumps(copy)  # `==` may compare only identities or primary keys
+    except Exception:  # not comparable, so it may have changed
+        return False
 
 
 def _copy(values: tuple[Any, ...]) -> tuple[Any, ...]:

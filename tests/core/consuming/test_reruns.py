@@ -9,7 +9,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 from sqlalchemy.orm.exc import StaleDataError
 
-from reliamq import Batch, Delivery, Reliamq, Saga, SagaContext
+from reliamq import Backoff, Batch, Delivery, Reliamq, Saga, SagaContext
 from reliamq.settings import Settings
 from reliamq.testing import run
 
@@ -97,6 +97,43 @@ async def test_the_result_of_a_call_is_unchanged(bank, extra, expected_calls):
     await bank.handle()
 
     assert (bank.amounts, len(receipts)) == ([[970, 970]] * 3, expected_calls)
+
+
+async def test_a_result_that_the_failed_run_has_not_changed_keeps_its_identity(bank):
+    declined = Receipt()
+    seen = []
+
+    async def charge(transfer: Transfer) -> Receipt:
+        return declined
+
+    @bank.handler(call=charge)
+    async def book(transfer: Transfer, receipt: Receipt, session: AsyncSession):
+        seen.append(receipt is declined)
+        bank.deduct_fee(transfer)
+
+    await bank.handle()
+
+    assert (seen, bank.amounts) == ([True] * 3, [[970]] * 3)
+
+
+async def test_a_permanent_conflict_does_not_repeat_a_call_forever(bank):
+    receipts = []
+
+    async def charge(transfer: Transfer) -> Receipt:
+        receipts.append(Receipt())
+        receipts[-1].extra = threading.Lock()
+        return receipts[-1]
+
+    @bank.handler(call=charge, retry=Backoff(attempts=1))
+    async def book(transfer: Transfer, receipt: Receipt, session: AsyncSession):
+        if len(receipts) <= 10:
+            raise StaleDataError
+
+    async with run(bank.app) as stage:
+        await stage.publish(bank.transfers, Transfer())
+        await stage.advance()
+
+        assert len(stage.dead_letters) == 1
 
 
 async def test_a_middleware_that_retries_passes_a_new_message(bank):
