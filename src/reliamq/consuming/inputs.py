@@ -6,6 +6,7 @@ rolls a failed run back, but the changes that the run has made to its arguments 
 
 from __future__ import annotations
 
+import io
 import pickle
 from collections.abc import Callable
 from copy import deepcopy
@@ -81,5 +82,13 @@ def _is_unchanged(original: object, copy: object) -> bool:
 
 
 def _copy(values: tuple[Any, ...]) -> tuple[Any, ...]:
+    if any(_has_open_stream(value) for value in values):  # copying a streamed response of `requests` would consume it
+        raise TypeError("cannot copy an object with an open stream")
+
     sentinels = {id(value): value for value in values if type(value) is object}  # they are compared by identity
     return deepcopy(values, sentinels)
+
+
+def _has_open_stream(value: object) -> bool:
+    streams = [item for item in getattr(value, "__dict__", {}).values() if isinstance(item, io.IOBase)]
+    return any(not stream.closed and not stream.seekable() for stream in streams)

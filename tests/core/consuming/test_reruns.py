@@ -1,9 +1,12 @@
 """A handler that runs again within one attempt gets its inputs as they arrived (I4)."""
 
+import io
 import threading
 from contextlib import suppress
 
 import pytest
+import requests
+import urllib3
 from pydantic import BaseModel
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
@@ -114,6 +117,24 @@ async def test_a_result_that_the_failed_run_has_not_changed_keeps_its_identity(b
     await bank.handle()
 
     assert (seen, bank.amounts) == ([True] * 3, [[970]] * 3)
+
+
+async def test_each_run_can_read_a_streamed_response(bank):
+    bodies = []
+
+    async def download(transfer: Transfer) -> requests.Response:
+        response = requests.Response()
+        response.raw = urllib3.HTTPResponse(io.BytesIO(b"receipt"), preload_content=False)
+        return response
+
+    @bank.handler(call=download)
+    async def book(transfer: Transfer, response: requests.Response, session: AsyncSession):
+        bodies.append(response.raw.read())
+        bank.deduct_fee()
+
+    await bank.handle()
+
+    assert bodies == [b"receipt"] * 3
 
 
 async def test_a_permanent_conflict_does_not_repeat_a_call_forever(bank):
