@@ -152,3 +152,40 @@ def test_the_scanner_agrees_with_sqlite():
 @pytest.mark.parametrize("opening", ["'", '"', "/* "])
 def test_unterminated_text_is_left_to_the_server_to_refuse(dialect, opening):
     assert not ends_transaction(f"SELECT {opening * 10_001}; COMMIT", dialect)
+
+
+@pytest.mark.parametrize(
+    "statement", ["commit;", "/* a\n tag */ COMMIT", "-- a tag\nEND", "COMMIT/**/", "ROLLBACK -- to be safe", "; BEGIN"]
+)
+def test_a_statement_that_ends_the_transaction_is_detected(statement: str) -> None:
+    assert ends_transaction(statement, "postgresql")
+
+
+@pytest.mark.parametrize(
+    "statement", ["", "/* COMMIT */ SELECT 1", "/* a */ ROLLBACK /* b */ TO one", "CREATE TEMPORARY TABLE one (a int)"]
+)
+def test_other_statements_may_run(statement: str) -> None:
+    assert not ends_transaction(statement, "mysql")
+
+
+@pytest.mark.parametrize("statement", ["# a tag\nDROP TABLE one", "/*!50000 TRUNCATE one */"])
+def test_only_mysql_commits_implicitly_before_ddl(statement: str) -> None:
+    assert (ends_transaction(statement, "mariadb"), ends_transaction(statement, "sqlite")) == (True, False)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "SELECT 'a; COMMIT', \"b; END\", $$; COMMIT$$, $x$ $$; COMMIT $x$, E'\\'; COMMIT' -- ; COMMIT",
+        "SELECT CASE WHEN a THEN 1 END /* /* */ ; COMMIT */",
+        "DO $$ BEGIN PERFORM 1; END $$",
+        "ROLLBACK WORK TO SAVEPOINT s",
+        "PREPARE p AS SELECT 1; CLOSE c",
+    ],
+)
+def test_harmless_statements_are_not_refused(text: str) -> None:
+    assert not ends_transaction(text, "postgresql", has_fence_cursor=True)
+
+
+def test_a_commit_after_an_escaped_quote_is_found() -> None:
+    assert ends_transaction(r"SELECT E'\''; COMMIT; SELECT 'b'", "postgresql")
