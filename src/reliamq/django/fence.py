@@ -12,7 +12,7 @@ from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import Any
 
-from reliamq.django.statements import execute_text
+from reliamq.django.statements import execute_text, text_of
 from reliamq.idempotency.fence import CommitFence, allow_driver_commit, refuse_driver_commit
 from reliamq.spi import ProcessedId, TransactionRequired
 
@@ -43,14 +43,8 @@ def _check_statement(fence: CommitFence, block: object, run: Callable[..., objec
     connection = more[-1]["connection"]
     if block not in connection.atomic_blocks:
         raise TransactionRequired(ENDED)
-    fence.check_statement(_text_of(sql, connection.connection))
+    fence.check_statement(text_of(sql, connection.connection))
     return run(sql, *more)
-
-
-def _text_of(sql: object, driver: object) -> str:
-    if isinstance(sql, bytes):
-        return sql.decode("latin-1")
-    return str(sql.as_string(driver) if hasattr(sql, "as_string") else sql)  # psycopg's composed SQL
 
 
 @contextmanager

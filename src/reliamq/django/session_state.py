@@ -12,6 +12,7 @@ from django.db.backends.signals import connection_created
 from reliamq.database.connecting import OTHER_PROCESS
 from reliamq.database.session_state import SessionState
 from reliamq.database.session_state.tracking import ChangeLog
+from reliamq.django.statements import text_of
 
 __all__ = ["changed_connections", "watch_connections"]
 
@@ -33,8 +34,7 @@ class _Watcher:
 
     def __call__(self, execute: Callable[..., object], sql: object, parameters: object, *more: Any) -> object:
         if self.state is not None:
-            text = sql.as_string(more[-1]["connection"].connection) if hasattr(sql, "as_string") else str(sql)
-            self.state.note_statement(text, parameters)
+            self.state.note_statement(text_of(sql, more[-1]["connection"].connection), parameters)
         return execute(sql, parameters, *more)
 
 

@@ -82,11 +82,11 @@ anyio.run(main)
 PERSISTENT = {"CONN_MAX_AGE": None}
 
 
-def run_program(folder: Path, url: str, entry: object) -> str:
+def run_program(folder: Path, url: str, entry: object, program: str = PROGRAM) -> str:
     project = Project(folder / "project", Path(sys.executable), url)
     project.manage("migrate", "--run-syncdb")
     project.configure(f"DATABASES['default'] |= {entry}")
-    (project.folder / "program.py").write_text(PROGRAM)
+    (project.folder / "program.py").write_text(program)
     return project.manage("shell", "--command", "import program")
 
 
@@ -112,3 +112,9 @@ def test_state_that_stays_behind_pgbouncer_is_reported(postgresql_url: str, tmp_
         output = run_program(tmp_path, pooled, PERSISTENT)
 
     assert "other clients can get that state" in output
+
+
+def test_a_change_in_sql_that_is_passed_as_bytes_does_not_last(postgresql_url: str, tmp_path: Path) -> None:
+    program = PROGRAM.replace("SET % 2", "(SET % 2).encode()")
+
+    assert run_program(tmp_path, postgresql_url, PERSISTENT, program).count("modes: {1}") == 6
