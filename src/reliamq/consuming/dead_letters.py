@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
 from functools import partial
 
-from reliamq.consuming.replay import EXTERNAL_HEADER, BeforeRemoval, Publish, RecipientCheck, Replay, group_by_key
+from reliamq.consuming.replay import BeforeRemoval, Publish, RecipientCheck, Replay, group_by_key
 from reliamq.parts.identity import identity_of
 from reliamq.parts.paging import remove_from, scan_of, unheard
 from reliamq.parts.pause import LimitedRetries
@@ -19,7 +19,7 @@ from reliamq.spi import (
 )
 from reliamq.spi.arguments import need
 
-__all__ = ["EXTERNAL_HEADER", "BeforeRemoval", "DeadLetterDesk"]
+__all__ = ["BeforeRemoval", "DeadLetterDesk"]
 
 logger = logging.getLogger("reliamq.consuming")
 READ_ATTEMPTS = 3

@@ -28,7 +28,7 @@ from reliamq.database.urls import shown
 from reliamq.parts.credentials import Credentials, CredentialSource, RejectedLogin
 from reliamq.spi import ConfigurationError
 
-__all__ = ["REFUSES_WRITES", "configure_connect", "detect_lost_servers", "driver_of"]
+__all__ = ["REFUSES_WRITES", "backend_pid_of", "configure_connect", "detect_lost_servers", "driver_of"]
 
 UNPREPARED: dict[str, dict[str, Any]] = {
     "psycopg": {"prepare_threshold": None},
@@ -68,6 +68,11 @@ OTHER_PROCESS = "SELECT 1 WHERE pg_backend_pid() <> "
 def driver_of(connection: Any) -> Any:
     """Return the driver connection, unwrapping SQLAlchemy's adapter for async drivers."""
     return getattr(connection, "driver_connection", connection)
+
+
+def backend_pid_of(driver: Any, driver_name: str) -> int:
+    """Return the process id that PostgreSQL, or a pooler, announced when a driver connection was opened."""
+    return int(driver.get_server_pid() if driver_name == "asyncpg" else driver.info.backend_pid)
 
 
 def configure_connect(engine: Engine, url: str) -> None:

@@ -19,7 +19,6 @@ from reliamq.parts.credentials import CredentialsUnavailable
 from reliamq.spi import ConfigurationError, NotPermitted
 
 __all__ = [
-    "IN_TRANSACTION",
     "InvalidCredentials",
     "codes_of",
     "has_code",
@@ -28,7 +27,6 @@ __all__ = [
     "is_busy",
     "is_rejected_login",
     "is_retriable",
-    "known_status",
     "lacks_table",
     "permanent_errors",
 ]

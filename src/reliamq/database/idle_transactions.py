@@ -7,7 +7,7 @@ from typing import Any
 from sqlalchemy import event
 from sqlalchemy.ext.asyncio import AsyncEngine
 
-from reliamq.database.connecting import driver_of
+from reliamq.database.connecting import backend_pid_of, driver_of
 from reliamq.database.tables import MYSQL
 
 __all__ = ["end_idle_transactions"]
@@ -34,6 +34,6 @@ def _statement(dialect: Any, driver: Any) -> str:
         return f"SET SESSION {'idle_transaction_timeout' if dialect.is_mariadb else 'wait_timeout'} = {IDLE_SECONDS}"
 
     # Behind a pooler, another process answers, and its session must stay unchanged
-    process = driver.get_server_pid() if dialect.driver == "asyncpg" else driver.info.backend_pid
+    process = backend_pid_of(driver, dialect.driver)
     setting = f"set_config('idle_in_transaction_session_timeout', '{IDLE_SECONDS}s', false)"
     return f"SELECT {setting} WHERE pg_backend_pid() = {process}"

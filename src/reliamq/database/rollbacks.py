@@ -12,7 +12,7 @@ from weakref import WeakSet
 from sqlalchemy import Connection, Engine, RootTransaction, event
 from sqlalchemy.engine import ExceptionContext
 
-from reliamq.database.faults import codes_of
+from reliamq.database.faults import LOCK_TIMEOUT_CODES, codes_of
 from reliamq.database.tables import MYSQL
 
 if TYPE_CHECKING:
@@ -21,7 +21,6 @@ if TYPE_CHECKING:
 __all__ = ["was_rolled_back"]
 
 MYSQL_ROLLBACK_CODES = {1020, 1206, 1213}  # changed since it was read (MariaDB 11.6), lock table full, deadlock
-LOCK_WAIT_TIMEOUT = 1205
 
 _rolled_back: WeakSet[RootTransaction] = WeakSet()
 _timed_out: WeakSet[RootTransaction] = WeakSet()
@@ -59,7 +58,7 @@ def _note_rollback(context: ExceptionContext) -> None:
         codes = codes_of(context.original_exception)
         if codes & MYSQL_ROLLBACK_CODES:
             _rolled_back.add(transaction)
-        elif LOCK_WAIT_TIMEOUT in codes:
+        elif not codes.isdisjoint(LOCK_TIMEOUT_CODES):
             _timed_out.add(transaction)
 
 

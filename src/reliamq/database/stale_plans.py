@@ -17,7 +17,7 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.pool import ConnectionPoolEntry
 
 from reliamq.database.connecting import CONNECTED_AT
-from reliamq.database.faults import codes_of
+from reliamq.database.faults import codes_of, has_code
 from reliamq.parts.connecting import causes_of
 
 __all__ = ["PoolExpiry", "expire_after_migrations", "is_stale_plan"]
@@ -62,9 +62,9 @@ class PoolExpiry:
             return False
 
         now = time.monotonic()
-        causes = causes_of(error)
-        is_mismatch = any(codes_of(cause) & TYPE_MISMATCHES for cause in causes)
-        if any(map(is_stale_plan, causes)) or (is_mismatch and now - self._expired_at >= MISMATCH_INTERVAL_SECONDS):
+        is_stale = any(map(is_stale_plan, causes_of(error)))
+        is_mismatch = has_code(error, *TYPE_MISMATCHES)
+        if is_stale or (is_mismatch and now - self._expired_at >= MISMATCH_INTERVAL_SECONDS):
             self._expired_at = now
             return True
         return False

@@ -9,13 +9,12 @@ import json
 import time
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing
-from datetime import datetime
 
 from reliamq.logkit.catalog import scan_notes
 from reliamq.logkit.codec import message_of, pack, place_of, record_of, unpack_record, unpack_values
 from reliamq.logkit.contract import Log, Note, PagedNotes
 from reliamq.parts import dead_letters
-from reliamq.parts.identity import fingerprint_of, qualified_id
+from reliamq.parts.identity import DeadLetterVersion, fingerprint_of, qualified_id, version_of
 from reliamq.parts.paging import PAGE, pages_of, remove_pages, unheard
 from reliamq.parts.tracebacks import shortened
 from reliamq.spi import BrokerUnavailable, ConfigurationError, Confirmation, DeadLetterRecord, InDoubt, Outcome
@@ -27,7 +26,6 @@ MAX_ESCAPED_TRACEBACK = 16_000
 """A traceback of ordinary text needs little escaping, so it may be longer."""
 
 _Encoded = tuple[DeadLetterRecord, bytes]
-_Version = tuple[str, str, str, datetime]
 
 
 class LogDeadLetters:
@@ -96,7 +94,7 @@ class LogDeadLetters:
 
     async def _remove(self, records: Sequence[DeadLetterRecord]) -> int:
         found = await self._find_unchanged(records, _plain_place)
-        others = [record for record in records if _version(record) not in found]
+        others = [record for record in records if version_of(record) not in found]
         removed = await self._delete(found.values())
         return len(removed) + await self._remove_qualified(others)
 
@@ -111,10 +109,10 @@ class LogDeadLetters:
 
     async def _find_unchanged(
         self, records: Sequence[DeadLetterRecord], locate: Callable[[DeadLetterRecord], str]
-    ) -> Mapping[_Version, Note]:
+    ) -> Mapping[DeadLetterVersion, Note]:
         """Return the notes that still hold exactly these dead letters."""
-        stored = {_version(_decode(note)): note for note in await self._notes_at(map(locate, records))}
-        return {version: stored[version] for version in map(_version, records) if version in stored}
+        stored = {version_of(_decode(note)): note for note in await self._notes_at(map(locate, records))}
+        return {version: stored[version] for version in map(version_of, records) if version in stored}
 
     async def _notes_at(self, places: Iterable[str]) -> Sequence[Note]:
         distinct = list(dict.fromkeys(places))
@@ -142,10 +140,6 @@ def _qualified_place(record: DeadLetterRecord) -> str:
 def _index_place(record: DeadLetterRecord) -> str:
     message = record.message
     return place_of("dead-index", message.topic, record.group, message.id, fingerprint_of(message))
-
-
-def _version(record: DeadLetterRecord) -> _Version:
-    return record.message.topic, record.group, qualified_id(record.message), record.died_at
 
 
 def _encode(record: DeadLetterRecord) -> bytes:

@@ -26,6 +26,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 from sqlalchemy.pool import ConnectionPoolEntry
 
 from reliamq.database import READING
+from reliamq.database.connecting import backend_pid_of
 from reliamq.database.replication import replicated_commit
 from reliamq.outbox.transaction_settings import IDLE_TIMEOUT, INDEX_SCAN_SETTINGS
 
@@ -192,7 +193,7 @@ def _driver_of(connection: AsyncConnection) -> Any:
 async def _apply_session_settings(connection: AsyncConnection) -> None:
     """Apply the settings and record how to undo them, or record that the connection is behind a pooler."""
     driver = _driver_of(connection)
-    process = driver.get_server_pid() if connection.dialect.driver == "asyncpg" else driver.info.backend_pid
+    process = backend_pid_of(driver, connection.dialect.driver)
     try:
         previous = (await connection.execute(_APPLY_SESSION_SETTINGS, {"process": process})).all()
     except BaseException:

@@ -3,16 +3,27 @@
 from __future__ import annotations
 
 import json
+from datetime import datetime
 from hashlib import blake2b
 
+from reliamq.spi.contracts import DeadLetterRecord
 from reliamq.spi.messages import Message
 
-__all__ = ["TENANT_HEADER", "MessageIdentity", "fingerprint_of", "identity_of", "qualified_id"]
+__all__ = [
+    "TENANT_HEADER",
+    "DeadLetterVersion",
+    "MessageIdentity",
+    "fingerprint_of",
+    "identity_of",
+    "qualified_id",
+    "version_of",
+]
 
 TENANT_HEADER = "tenant"
 
 MessageIdentity = tuple[str, str | None, str, str]
 """The topic, the tenant, the type and the id."""
+DeadLetterVersion = tuple[str, str, str, datetime]
 
 
 def identity_of(message: Message) -> MessageIdentity:
@@ -37,3 +48,8 @@ def qualified_id(message: Message) -> str:
     The plain id is preferred, because versions up to 0.2 look for a dead letter only there.
     """
     return f"{message.id}#{fingerprint_of(message)}"
+
+
+def version_of(record: DeadLetterRecord) -> DeadLetterVersion:
+    """Return what distinguishes a dead letter from all others, including earlier ones of the same message."""
+    return record.message.topic, record.group, qualified_id(record.message), record.died_at

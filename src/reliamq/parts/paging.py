@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Hashable, Itera
 from math import ceil
 from typing import TypeVar
 
-from reliamq.parts.identity import qualified_id
+from reliamq.parts.identity import version_of
 from reliamq.spi.contracts import DeadLetterRecord, DeadLetters
 from reliamq.spi.paging import PagedDeadLetters
 
@@ -69,10 +69,7 @@ def scan_of(
     """Scan any store; see `reliamq.spi.PagedDeadLetters.scan`."""
     if isinstance(store, PagedDeadLetters):
         return store.scan(topic=topic, group=group)
-    return pages_by_limit(
-        lambda limit: store.find(topic=topic, group=group, limit=limit),
-        lambda record: (record.message.topic, record.group, qualified_id(record.message), record.died_at),
-    )
+    return pages_by_limit(lambda limit: store.find(topic=topic, group=group, limit=limit), version_of)
 
 
 async def remove_from(

@@ -84,6 +84,7 @@ class Schedule:
 
     def latest_run(self, progress: Progress) -> int | None:
         """Return the time of the last run that was added, or None if the progress is that of a new expression."""
+        # Until the first run, the progress is the time of the first start
         return progress.done_until if self.times.includes(progress.done_until) else None
 
     def _due(self, since: int, now: int) -> Sequence[int]:

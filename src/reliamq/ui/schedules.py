@@ -94,8 +94,7 @@ def _to_row(schedule: Schedule, tenant: str | None, now: int, stored: Mapping[st
     last = None
     overdue = None
     if progress is not None and progress.rule == times.rule:  # a new expression has no past runs
-        # Until the first run, the progress is the time of the first start
-        last = times.last_between(progress.done_until - 1, progress.done_until)
+        last = schedule.latest_run(progress)
         overdue = next(times.between(progress.done_until, now - ON_TIME_SECONDS), None)
 
     return ScheduleRow(

@@ -270,8 +270,8 @@ def _find_misread(result: BaseModel, doubts: list[_Doubt]) -> set[Path]:
     guesses = {wrong for doubt in doubts for wrong in doubt.wrong}
 
     # The wrong guess for one value can look like the right result for another
-    suspects = [doubt for doubt in doubts if surplus[doubt.right] < 0 or (doubt.is_time and doubt.right in guesses)]
-    return {doubt.path for doubt in suspects if any(surplus[wrong] > 0 for wrong in doubt.wrong)}
+    candidates = [doubt for doubt in doubts if surplus[doubt.right] < 0 or (doubt.is_time and doubt.right in guesses)]
+    return {doubt.path for doubt in candidates if any(surplus[wrong] > 0 for wrong in doubt.wrong)}
 
 
 def _error(path: Path, reason: str) -> ValueError:

@@ -12,7 +12,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 
-from reliamq.parts.identity import qualified_id
+from reliamq.parts.identity import qualified_id, version_of
 from reliamq.spi import (
     Backend,
     Confirmation,
@@ -147,8 +147,8 @@ class _DeadLetters:
 
     async def remove(self, records: Sequence[DeadLetterRecord]) -> int:
         before = len(self.records)
-        removed = {(_identity(record), record.died_at) for record in records}
-        self.records = [record for record in self.records if (_identity(record), record.died_at) not in removed]
+        removed = {version_of(record) for record in records}
+        self.records = [record for record in self.records if version_of(record) not in removed]
         return before - len(self.records)
 
 
