@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 
 from docs.tools.markup import table
 
-from reliamq.audit import database
+from reliamq.durability.audit import database
 from reliamq.parts.rules import Rule
 from reliamq.spi import Severity
 from reliamq_embedded import audit as embedded

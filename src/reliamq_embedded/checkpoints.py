@@ -23,7 +23,7 @@ WRITE = """
 
 
 class EmbeddedCheckpoints:
-    """See `reliamq.checkpoints.protocols.Checkpoints`."""
+    """See `reliamq.spi.Checkpoints`."""
 
     def __init__(self, database: Database) -> None:
         self._database = database

@@ -10,10 +10,6 @@ from reliamq.brokers.availability import (
 )
 from reliamq.brokers.contract import Brokers as Brokers, Instrument as Instrument, TopicPublisher as TopicPublisher
 from reliamq.brokers.deferred import DeferredLocks as DeferredLocks, DeferredPublisher as DeferredPublisher
-from reliamq.brokers.durability import (
-    required_durability as required_durability,
-    verify_durability as verify_durability,
-)
 from reliamq.brokers.external import (
     is_external as is_external,
     specs_for as specs_for,
@@ -23,3 +19,7 @@ from reliamq.brokers.factory import brokers_of as brokers_of, create_backend as 
 from reliamq.brokers.open_files import check_open_file_limit as check_open_file_limit
 from reliamq.brokers.routes import check_broker_names as check_broker_names
 from reliamq.brokers.status import open_group_reader as open_group_reader
+from reliamq.durability.verification import (
+    required_durability as required_durability,
+    verify_durability as verify_durability,
+)

@@ -16,13 +16,13 @@ from reliamq.backends import open_backend
 from reliamq.brokers.connection import closing_all
 from reliamq.brokers.contract import Instrument, PublisherOpener
 from reliamq.brokers.dead_letters import open_dead_letters
-from reliamq.brokers.durability import default_durability, required_durability, verify_durability
 from reliamq.brokers.publishing import open_routing_publisher
 from reliamq.brokers.relay import open_batch_router
 from reliamq.brokers.routes import Broker, DurabilityCheck, Routes
 from reliamq.brokers.status import BrokerStatus, open_group_reader
 from reliamq.brokers.storage import RoutingStorage
 from reliamq.brokers.subscription import DeferredSubscription
+from reliamq.durability.verification import default_durability, required_durability, verify_durability
 from reliamq.settings import Settings, masked
 from reliamq.spi import (
     Backend,

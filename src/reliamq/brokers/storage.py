@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Awaitable, Iterable, Sequence
 from dataclasses import dataclass
 
-from reliamq.brokers.durability import label_findings
 from reliamq.brokers.routes import Broker, Routes
+from reliamq.durability.verification import label_findings
 from reliamq.parts.rules import Audit
 from reliamq.spi import BrokerUnavailable, Durability, Finding, NotPermitted, TopicSpec
 

@@ -16,14 +16,14 @@ from rich.console import Console
 from rich.live import Live
 
 from reliamq.cli.errors import describe_error
+from reliamq.cli.proving.bodies import copy_bodies
+from reliamq.cli.proving.brokers import BrokerKiller
+from reliamq.cli.proving.output import print_introduction, print_result, progress_reporter, result_json
+from reliamq.cli.proving.plan import ConnectionClass, Plan, Rule
+from reliamq.cli.proving.processes import ProcessPool
+from reliamq.cli.proving.proof import Result, prepare, run
+from reliamq.cli.proving.report import write_report
 from reliamq.cli.terminal import fail
-from reliamq.proving.bodies import copy_bodies
-from reliamq.proving.brokers import BrokerKiller
-from reliamq.proving.output import print_introduction, print_result, progress_reporter, result_json
-from reliamq.proving.plan import ConnectionClass, Plan, Rule
-from reliamq.proving.processes import ProcessPool
-from reliamq.proving.proof import Result, prepare, run
-from reliamq.proving.report import write_report
 
 __all__ = ["exit_code", "prove"]
 

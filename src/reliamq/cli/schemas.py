@@ -15,8 +15,8 @@ from reliamq.cli.application import check_topic, load_app
 from reliamq.cli.arguments import Json, Target, command_group
 from reliamq.cli.runner import run_async
 from reliamq.cli.terminal import escape_controls, fail, print_notice
-from reliamq.schema_registry import Registry, Schema, SchemaRejected, UncheckableSchema, open_registry
 from reliamq.serializers import schema_to_register, subjects_of
+from reliamq.serializers.schema_registry import Registry, Schema, SchemaRejected, UncheckableSchema, open_registry
 
 __all__ = ["commands"]
 

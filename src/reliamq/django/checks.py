@@ -10,11 +10,11 @@ from django.core import checks
 from django.db import connections
 from django.db.migrations.recorder import MigrationRecorder
 
-from reliamq.audit import audit_database, audit_durability
 from reliamq.database import open_engine
 from reliamq.django.failures import OperationFailed, run_operation
 from reliamq.django.project import app
 from reliamq.django.tables import missing_tables, recreate_tables_hint
+from reliamq.durability.audit import audit_database, audit_durability
 from reliamq.spi import Finding, ReliamqError, Severity
 
 __all__ = ["register_checks"]

@@ -7,7 +7,7 @@ from reliamq.logkit.contract import Log, Note
 
 
 class LogCheckpoints:
-    """See `reliamq.checkpoints.protocols.Checkpoints`."""
+    """See `reliamq.spi.Checkpoints`."""
 
     def __init__(self, log: Log) -> None:
         self._log = log

@@ -9,7 +9,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 
 from reliamq.brokers import Brokers
-from reliamq.checkpoints import CheckpointMonitor, DatabaseLossReporter, KeepsCheckpoints
+from reliamq.durability.checkpoints import CheckpointMonitor, DatabaseLossReporter, KeepsCheckpoints
 from reliamq.runtime.polling import poll
 from reliamq.runtime.tasks import background_tasks
 from reliamq.settings import Settings
@@ -70,8 +70,8 @@ async def monitoring_checkpoints(
 
             database = None
             if settings.database is not None:
-                from reliamq.checkpoints.database import DatabaseCheckpoints  # it loads SQLAlchemy
                 from reliamq.database import open_engine
+                from reliamq.durability.checkpoints.database import DatabaseCheckpoints  # it loads SQLAlchemy
 
                 engine = await stack.enter_async_context(open_engine(settings.database))
                 database = DatabaseCheckpoints(engine, settings.tables, broker.url)

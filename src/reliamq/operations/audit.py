@@ -8,9 +8,9 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.app import Reliamq, databases_of
 from reliamq.app.claim_checks import with_claim_check
-from reliamq.audit import audit_database, audit_durability
 from reliamq.brokers import brokers_of
 from reliamq.database import open_engine
+from reliamq.durability.audit import audit_database, audit_durability
 from reliamq.parts.rules import Audit
 from reliamq.settings import masked
 from reliamq.spi import Durability, Finding, ReliamqError

@@ -11,8 +11,8 @@ from typing import Any, TypeAlias, get_args
 from pydantic import BaseModel
 
 from reliamq.runtime.text import decode_file
-from reliamq.schema_registry import Schema
 from reliamq.serializers import json_schema
+from reliamq.serializers.schema_registry import Schema
 from reliamq.serializers.subjects import Strategy
 from reliamq.spi import ConfigurationError, MissingExtra
 from reliamq.spi.arguments import need

@@ -8,8 +8,8 @@ from typing import Any
 
 from pydantic import BaseModel, PydanticUserError
 
-from reliamq.schema_registry import Reference, Registry, Schema, SchemaRejected
 from reliamq.serializers.framing import HEADER_BYTES, is_framed
+from reliamq.serializers.schema_registry import Reference, Registry, Schema, SchemaRejected
 from reliamq.serializers.subjects import Strategy
 from reliamq.serializers.writers import FetchingFormat
 from reliamq.spi import ConfigurationError

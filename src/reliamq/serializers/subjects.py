@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from functools import cached_property
 from typing import Any, Literal
 
-from reliamq.schema_registry import EncryptedSchema, Registry, Schema, open_registry
 from reliamq.serializers.framing import encode_header
+from reliamq.serializers.schema_registry import EncryptedSchema, Registry, Schema, open_registry
 from reliamq.settings import Settings
 from reliamq.spi import ConfigurationError
 from reliamq.topics import Topic, type_name

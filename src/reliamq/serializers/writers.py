@@ -10,9 +10,16 @@ from typing import Any, Generic, TypeVar
 
 from reliamq.runtime.clock import Clock
 from reliamq.runtime.text import visible
-from reliamq.schema_registry import EncryptedSchema, Registry, RegistryUnavailable, Schema, UnknownSchema, open_registry
-from reliamq.schema_registry.contract import AccessDenied
 from reliamq.serializers.framing import is_framed, schema_id_of
+from reliamq.serializers.schema_registry import (
+    EncryptedSchema,
+    Registry,
+    RegistryUnavailable,
+    Schema,
+    UnknownSchema,
+    open_registry,
+)
+from reliamq.serializers.schema_registry.contract import AccessDenied
 from reliamq.serializers.subjects import RegisteredFormat, Strategy
 from reliamq.settings import Settings
 from reliamq.spi import ConfigurationError, EffectBusy, Message, Undecodable

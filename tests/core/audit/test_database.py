@@ -11,8 +11,8 @@ import pytest
 from sqlalchemy import make_url, text
 
 from reliamq import idempotency, outbox
-from reliamq.audit import audit_database
 from reliamq.database import open_engine
+from reliamq.durability.audit import audit_database
 from reliamq.spi import BrokerUnavailable, Finding, Severity
 from tests.core.database.conftest import query
 from tests.support.servers.closed_port import CLOSED_ADDRESS

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from reliamq.checkpoints import monitor
+from reliamq.durability.checkpoints import monitor
 from tests.core.checkpoints.ledger import Ledger, loss_reports, since_of, wait_for_loss_report
 from tests.support.servers.clock import postgresql_with_clock
 from tests.support.servers.restorable import RestorableFile

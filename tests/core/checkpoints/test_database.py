@@ -9,8 +9,8 @@ import anyio
 import pytest
 from sqlalchemy import text
 
-from reliamq.checkpoints import monitor
 from reliamq.database import open_sync_engine
+from reliamq.durability.checkpoints import monitor
 from reliamq.idempotency import commits
 from tests.core.checkpoints.conftest import restorable_params
 from tests.core.checkpoints.ledger import Ledger, loss_reports, since_of, wait_for_loss_report

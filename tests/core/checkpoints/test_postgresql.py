@@ -6,8 +6,8 @@ import anyio
 import pytest
 
 from reliamq.backends import open_backend
-from reliamq.checkpoints.database import DatabaseCheckpoints
 from reliamq.database import open_engine
+from reliamq.durability.checkpoints.database import DatabaseCheckpoints
 from reliamq.settings import TableSettings
 from reliamq.spi import BrokerUnavailable, Durability
 from reliamq.testing.harness import Stage

@@ -16,8 +16,8 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
 from reliamq import Batch, Reliamq, Settings, Tenant, idempotency, outbox
-from reliamq.audit import audit_database
 from reliamq.database import open_engine
+from reliamq.durability.audit import audit_database
 from reliamq.idempotency import SqlLeaseStore, TransactionGuard
 from reliamq.outbox import SqlOutboxStore
 from reliamq.spi import LeaseGrant, LeaseState, ProcessedId

@@ -9,8 +9,8 @@ import anyio
 import pytest
 
 from reliamq import outbox
-from reliamq.audit import audit_database
 from reliamq.database import open_engine
+from reliamq.durability.audit import audit_database
 from reliamq.outbox import SqlOutboxStore
 from tests.support.outbox import Recorder, add, first_occurrences, relaying
 from tests.support.servers.cluster import free_ports

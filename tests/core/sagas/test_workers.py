@@ -13,8 +13,8 @@ from sqlalchemy import Engine, event, make_url
 from sqlalchemy.exc import OperationalError
 
 from reliamq import Backoff, ConfigurationError, Reliamq, Settings, Tenant
-from reliamq.audit.database import TABLES
 from reliamq.database import open_sync_engine
+from reliamq.durability.audit.database import TABLES
 from reliamq.sagas import cleaning
 from reliamq.settings import TableSettings, WorkerSettings
 from reliamq.testing import run

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from reliamq import Settings
-from reliamq.schema_registry import (
+from reliamq.serializers.schema_registry import (
     Reference,
     Registry,
     RegistryUnavailable,

@@ -14,7 +14,7 @@ import pytest
 import trustme
 
 from reliamq import Credentials, Reliamq, Settings
-from reliamq.schema_registry import RegistryUnavailable, Schema, UnknownSchema, open_registry
+from reliamq.serializers.schema_registry import RegistryUnavailable, Schema, UnknownSchema, open_registry
 from reliamq.spi import ConfigurationError
 from reliamq.testing import run
 from tests.support.scripted_registry import NO_SUBJECT, Answer, Request, ScriptedRegistry, scripted_registry

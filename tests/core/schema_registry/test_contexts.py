@@ -7,8 +7,8 @@ import json
 import pytest
 from pydantic import BaseModel
 
-from reliamq.schema_registry import open_registry
 from reliamq.serializers import Avro, Protobuf
+from reliamq.serializers.schema_registry import open_registry
 from tests.core.schema_registry.support import MONEY_SOURCE, Catalog, Consumer, framed, new_app
 from tests.core.serializers.support import CANCELLED, Cancelled, avro_body, protobuf_classes, record
 from tests.support.scripted_registry import NO_SCHEMA, ScriptedRegistry

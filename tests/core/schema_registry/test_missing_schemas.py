@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from reliamq import Delivery
-from reliamq.schema_registry import cache
+from reliamq.serializers.schema_registry import cache
 from reliamq.spi import EffectBusy
 from tests.core.schema_registry.support import SAMPLES, Consumer, Sample, framed
 from tests.support.scripted_registry import NO_SCHEMA, Answer, ScriptedRegistry

@@ -10,9 +10,9 @@ from typing import Any
 from pydantic import create_model
 
 from reliamq import Delivery, Message, Plain, Reliamq, Topic
-from reliamq.schema_registry import Schema
-from reliamq.schema_registry.memory import MemoryRegistry
 from reliamq.serializers import Avro
+from reliamq.serializers.schema_registry import Schema
+from reliamq.serializers.schema_registry.memory import MemoryRegistry
 from tests.core.serializers.support import avro_body, new_app, record
 
 

@@ -17,8 +17,8 @@ from grpc_tools import protoc
 from pydantic import BaseModel
 
 from reliamq import Reliamq, Topic, sync
-from reliamq.schema_registry import RegistryUnavailable, Schema
-from reliamq.schema_registry.memory import MemoryRegistry, MemoryRegistrySettings
+from reliamq.serializers.schema_registry import RegistryUnavailable, Schema
+from reliamq.serializers.schema_registry.memory import MemoryRegistry, MemoryRegistrySettings
 from tests.support.local_app import settings
 
 PROTO_FILES = {

@@ -14,8 +14,8 @@ import pytest
 from pydantic import BaseModel, create_model
 
 from reliamq import Batch, Delivery, Plain, Reliamq, Topic
-from reliamq.schema_registry import Reference, Schema
 from reliamq.serializers import Avro
+from reliamq.serializers.schema_registry import Reference, Schema
 from reliamq.spi import Message, Undecodable
 from tests.core.serializers.support import CANCELLED, ORDER, Order, StoppableRegistry, avro_body, loaded, record
 from tests.core.topics.support import dead_letters_of

@@ -15,8 +15,8 @@ from confluent_kafka.serialization import MessageField, SerializationContext
 
 from reliamq import CloudEvents, Delivery, InBody, InHeader, Plain, Reliamq, Topic
 from reliamq.brokers import is_external
-from reliamq.schema_registry import Schema
 from reliamq.serializers import Avro, JsonSchema, Protobuf, Raw, subjects_of
+from reliamq.serializers.schema_registry import Schema
 from reliamq.settings import Settings
 from reliamq.spi import ConfigurationError, Message, NotSupported, Undecodable
 from tests.core.serializers.support import (

@@ -13,9 +13,9 @@ import pytest
 from confluent_kafka.schema_registry.protobuf import ProtobufDeserializer
 
 from reliamq import Delivery, Plain
-from reliamq.schema_registry import Reference, Schema
-from reliamq.schema_registry.memory import MemoryRegistry
 from reliamq.serializers import Avro, Protobuf
+from reliamq.serializers.schema_registry import Reference, Schema
+from reliamq.serializers.schema_registry.memory import MemoryRegistry
 from reliamq.spi import Undecodable
 from tests.core.serializers.protos import BY_TOPIC, CONTEXT, PAYMENT, REFUND, Proto, confluent_body
 from tests.core.serializers.support import Cancelled, loaded, new_app, record

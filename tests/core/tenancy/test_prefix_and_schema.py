@@ -16,9 +16,9 @@ from sqlalchemy.ext.asyncio import AsyncSession
 
 import reliamq
 from reliamq import ConfigurationError, FencingToken, Reliamq, Settings, Topic, outbox
-from reliamq.audit import audit_database
-from reliamq.audit.database import TABLES
 from reliamq.database import open_engine, open_sync_engine
+from reliamq.durability.audit import audit_database
+from reliamq.durability.audit.database import TABLES
 from reliamq.outbox.listening import listening
 from reliamq.outbox.target import configured_tables
 from reliamq.outbox.wakeup import Wakeup, register_wakeup

@@ -26,7 +26,7 @@ from pydantic import (
 from typing_extensions import TypedDict
 
 from reliamq import CloudEvents, Message, Plain, Reliamq, Topic
-from reliamq.proving.scenario import load_body
+from reliamq.cli.proving.scenario import load_body
 from reliamq.spi import Undecodable
 from reliamq.testing import run
 

@@ -11,8 +11,8 @@ from pydantic import AliasPath, BaseModel, ConfigDict, Field
 from pydantic.alias_generators import to_camel
 
 from reliamq import Delivery, InBody, Message, Plain, Topic
-from reliamq.schema_registry.memory import MemoryRegistry
 from reliamq.serializers import Avro, JsonSchema, Protobuf, Raw
+from reliamq.serializers.schema_registry.memory import MemoryRegistry
 from reliamq.spi import Undecodable
 from tests.core.serializers.support import ORDER, Order, new_app, protobuf_classes
 from tests.core.topics.support import dead_letters_of

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from reliamq.proving.bodies import copy_bodies
+from reliamq.cli.proving.bodies import copy_bodies
 from reliamq.spi import ConfigurationError
 
 INVALID_LINES = {

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from reliamq.proving.brokers import BrokerKiller
+from reliamq.cli.proving.brokers import BrokerKiller
 from reliamq.spi import ConfigurationError
 from tests.support.forked_cli import run_forked
 from tests.support.waiting import wait_until

@@ -6,7 +6,7 @@ import random
 
 from hypothesis import given, strategies as st
 
-from reliamq.proving.checker import Entry, Facts, check
+from reliamq.cli.proving.checker import Entry, Facts, check
 
 KEYS = ("ada", "bob", "eve")
 

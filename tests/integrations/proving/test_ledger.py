@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from reliamq.proving.ledger import LedgerReader
+from reliamq.cli.proving.ledger import LedgerReader
 
 
 def test_a_line_that_is_completed_during_a_read_is_read_whole(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -9,9 +9,9 @@ from dataclasses import replace
 from rich.console import Console
 
 from reliamq.cli.prove import exit_code
-from reliamq.proving.checker import Entry, Facts, check
-from reliamq.proving.output import print_result, result_json
-from reliamq.proving.proof import Result
+from reliamq.cli.proving.checker import Entry, Facts, check
+from reliamq.cli.proving.output import print_result, result_json
+from reliamq.cli.proving.proof import Result
 
 PASSED = check(Facts([Entry("a", "ada", 1)], [Entry("a", "ada", 1)], confirmed=["a"], delivered=["a"]))
 RESULT = Result(PASSED, 2, 1, kills=(), crashes=(), seconds=1.0, finished=True, interrupted=False, latencies=())

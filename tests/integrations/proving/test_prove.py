@@ -31,7 +31,7 @@ BROKEN = [
 
 LATE_APPLICATIONS = """
 import time
-import reliamq.proving.roles as roles
+import reliamq.cli.proving.roles as roles
 
 remaining_orders = roles._remaining_orders
 
@@ -87,7 +87,7 @@ def test_a_timed_run_places_orders_and_then_checks_them() -> None:
 
 SLOW_STARTUP = """
 import time
-import reliamq.proving.roles as roles
+import reliamq.cli.proving.roles as roles
 place, late = roles._place, [2.0]
 def place_late(*arguments):
     time.sleep(late.pop() if late else 0)
@@ -181,7 +181,7 @@ def test_an_interruption_stops_every_process_and_checks_the_partial_results(tmp_
 
 
 FAILING_APPLICATION = """
-import reliamq.proving.roles as roles
+import reliamq.cli.proving.roles as roles
 place = roles._place
 def place_or_fail(session, topic, plan, chosen):
     if chosen[0] == 30:
@@ -214,7 +214,7 @@ def test_crashes_and_unplaced_orders_fail_the_run(tmp_path: Path) -> None:
 
 SLOW_HANDLER = """
 import functools, time
-import reliamq.proving.roles as roles
+import reliamq.cli.proving.roles as roles
 record = roles.record_effect
 @functools.wraps(record)
 def record_slowly(*arguments, **others):

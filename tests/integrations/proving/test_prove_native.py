@@ -14,7 +14,7 @@ from tests.support.tiers import soak
 pytestmark = pytest.mark.xdist_group("prove")
 
 WITHOUT_SESSIONS = """
-import reliamq.proving.roles as roles
+import reliamq.cli.proving.roles as roles
 roles._place = roles._apply_async = roles.record_effect = None
 """
 WITHOUT_ASYNCPG = """

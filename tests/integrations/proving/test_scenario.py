@@ -13,11 +13,9 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
 from reliamq import outbox
-from reliamq.database import open_engine, open_sync_engine
-from reliamq.outbox import OutboxMessage
-from reliamq.proving.plan import Plan
-from reliamq.proving.roles import _remaining_orders
-from reliamq.proving.scenario import (
+from reliamq.cli.proving.plan import Plan
+from reliamq.cli.proving.roles import _remaining_orders
+from reliamq.cli.proving.scenario import (
     Order,
     PlannedOrder,
     accounts,
@@ -29,6 +27,8 @@ from reliamq.proving.scenario import (
     remove_unsent,
     tables,
 )
+from reliamq.database import open_engine, open_sync_engine
+from reliamq.outbox import OutboxMessage
 from reliamq.spi import ConfigurationError, Delivery, Message
 from tests.support.databases import KINDS, database_url
 from tests.support.waiting import wait_until

@@ -19,8 +19,8 @@ from confluent_kafka.serialization import MessageField, SerializationContext
 from pydantic import BaseModel
 
 from reliamq import Backoff, Delivery, Plain, Reliamq, Topic
-from reliamq.schema_registry import open_registry
 from reliamq.serializers import Avro, JsonSchema, Protobuf, subjects_of
+from reliamq.serializers.schema_registry import open_registry
 from reliamq.settings import RegistrySettings
 from tests.backends.all.test_external_topics import letters
 from tests.backends.kafka.owner import KafkaOwner, open_owner

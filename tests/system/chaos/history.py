@@ -6,7 +6,7 @@ from collections import defaultdict
 from dataclasses import dataclass
 from itertools import pairwise
 
-from reliamq.proving.checker import Entry, Facts, check
+from reliamq.cli.proving.checker import Entry, Facts, check
 from tests.system.chaos.workload.streams import KEYS, SCHEDULE_SECONDS, STREAMS
 
 SEQUENCES = [(stream, key) for stream in STREAMS for key in ([None] if stream.timed else KEYS)]

@@ -4,7 +4,7 @@ from collections import defaultdict
 
 import pytest
 
-from reliamq.proving.checker import Entry
+from reliamq.cli.proving.checker import Entry
 from tests.system.chaos.faults.definition import BROKER, DATABASE, AllowedLoss
 from tests.system.chaos.history import SEQUENCES, History
 from tests.system.chaos.losses import Losses

@@ -10,13 +10,13 @@ from typing import Any
 import fastavro
 from pydantic import BaseModel
 
-from reliamq.schema_registry import Schema
 from reliamq.serializers.avro.decoding import Decoder, Incompatible
 from reliamq.serializers.avro.matching import best_matches, full_names
 from reliamq.serializers.avro.schemas import AvroType, kind_of, parse, self_contained
 from reliamq.serializers.avro.validation import validate, validate_tagged
 from reliamq.serializers.avro.values import to_datum
 from reliamq.serializers.framing import HEADER_BYTES, read_long, schema_id_of
+from reliamq.serializers.schema_registry import Schema
 from reliamq.serializers.subjects import Strategy
 from reliamq.serializers.writers import FetchingFormat, shortened
 from reliamq.spi import ConfigurationError

@@ -12,9 +12,9 @@ from typing import Any
 import fastavro
 from fastavro.schema import SchemaParseException, UnknownType
 
-from reliamq.schema_registry import Reference, Schema
-from reliamq.schema_registry.limits import MAX_SCHEMA_BYTES
 from reliamq.serializers.avro.logical import mark_invalid_decimal
+from reliamq.serializers.schema_registry import Reference, Schema
+from reliamq.serializers.schema_registry.limits import MAX_SCHEMA_BYTES
 
 __all__ = ["AvroType", "kind_of", "name_of", "parse", "self_contained", "with_references"]
 

@@ -8,10 +8,10 @@ from typing import Any
 from google.protobuf import json_format
 from google.protobuf.message import DecodeError, EncodeError, Message
 
-from reliamq.schema_registry import Schema
 from reliamq.serializers.framing import encode_indexes, is_framed, read_indexes, schema_id_of
 from reliamq.serializers.protobuf.resolution import Writer, describe_indexes
 from reliamq.serializers.protobuf.schemas import Definitions, Indexes, definitions_of, schema_of
+from reliamq.serializers.schema_registry import Schema
 from reliamq.serializers.subjects import Strategy
 from reliamq.serializers.writers import NO_REGISTRY, UNCHECKED, FetchingFormat
 from reliamq.topics import Topic, type_name

@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 from google.protobuf.descriptor_pb2 import DescriptorProto, FieldDescriptorProto, FileDescriptorProto
 from google.protobuf.message import DecodeError
 
-from reliamq.schema_registry import Reference, Schema
 from reliamq.serializers.protobuf.source import TYPE_NAMES, parse_source
+from reliamq.serializers.schema_registry import Reference, Schema
 
 __all__ = ["Definitions", "Field", "Indexes", "definitions_of", "schema_of"]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from reliamq.app import Reliamq
-from reliamq.schema_registry.memory import MemoryRegistrySettings
+from reliamq.serializers.schema_registry.memory import MemoryRegistrySettings
 from reliamq.settings import ObjectStoreSettings
 from reliamq.spi import ConfigurationError, Retry
 from reliamq.testing.staging._tenants import TenantOutboxes

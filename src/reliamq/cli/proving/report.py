@@ -9,8 +9,8 @@ from dataclasses import asdict
 from pathlib import Path
 from string import Template
 
-from reliamq.proving.plan import Plan
-from reliamq.proving.proof import Result
+from reliamq.cli.proving.plan import Plan
+from reliamq.cli.proving.proof import Result
 from reliamq.settings import masked
 
 __all__ = ["write_report"]

@@ -8,7 +8,7 @@ import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
-from reliamq.schema_registry.contract import RegistryUnavailable, Schema, UnknownSchema
+from reliamq.serializers.schema_registry.contract import RegistryUnavailable, Schema, UnknownSchema
 
 __all__ = ["SchemaCache"]
 

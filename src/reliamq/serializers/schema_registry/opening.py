@@ -8,14 +8,14 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from reliamq.schema_registry.contract import Registry
-from reliamq.schema_registry.memory import MemoryRegistrySettings
+from reliamq.serializers.schema_registry.contract import Registry
+from reliamq.serializers.schema_registry.memory import MemoryRegistrySettings
 from reliamq.settings import RegistrySettings, Settings
 from reliamq.settings.registry import EXAMPLE_URL
 from reliamq.spi import ConfigurationError, MissingExtra
 
 if TYPE_CHECKING:
-    from reliamq.schema_registry.client import RegistryClient
+    from reliamq.serializers.schema_registry.client import RegistryClient
 
 __all__ = ["open_registry"]
 
@@ -67,7 +67,7 @@ def _create_client(settings: RegistrySettings) -> RegistryClient:
         )
 
     try:
-        from reliamq.schema_registry.client import RegistryClient
+        from reliamq.serializers.schema_registry.client import RegistryClient
     except ModuleNotFoundError as error:
         raise MissingExtra("registry", error.name or "", "pip install 'reliamq[registry]'") from error
     return RegistryClient(settings)

@@ -23,12 +23,10 @@ from sqlalchemy.orm import Session, configure_mappers
 from reliamq import outbox
 from reliamq.app import Reliamq
 from reliamq.backends import open_backend
-from reliamq.database import READING, open_engine, open_sync_engine
-from reliamq.database.native import NativePool
-from reliamq.proving.ledger import Ledger
-from reliamq.proving.native import native_handler, place_natively
-from reliamq.proving.plan import ConnectionClass, Plan, Rule
-from reliamq.proving.scenario import (
+from reliamq.cli.proving.ledger import Ledger
+from reliamq.cli.proving.native import native_handler, place_natively
+from reliamq.cli.proving.plan import ConnectionClass, Plan, Rule
+from reliamq.cli.proving.scenario import (
     GROUP,
     RETRY,
     Order,
@@ -40,7 +38,9 @@ from reliamq.proving.scenario import (
     place,
     record_effect,
 )
-from reliamq.proving.wrappers import EarlyDeleteOutbox, RecordingBackend
+from reliamq.cli.proving.wrappers import EarlyDeleteOutbox, RecordingBackend
+from reliamq.database import READING, open_engine, open_sync_engine
+from reliamq.database.native import NativePool
 from reliamq.spi import Delivery, Unconfirmed
 from reliamq.topics import Topic, new_message_id
 

@@ -1,4 +1,4 @@
-"""The workload of `reliamq.proving.scenario` on native connections, for `--connection`."""
+"""The workload of `reliamq.cli.proving.scenario` on native connections, for `--connection`."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from pkgutil import resolve_name
 from typing import Any
 
 from reliamq import outbox
+from reliamq.cli.proving.plan import ConnectionClass, Plan, Rule
+from reliamq.cli.proving.scenario import Order, PlannedOrder
 from reliamq.database.native import NativePool, NativeSource, NativeTransaction, run_blocking
-from reliamq.proving.plan import ConnectionClass, Plan, Rule
-from reliamq.proving.scenario import Order, PlannedOrder
 from reliamq.spi import Delivery
 from reliamq.topics import Topic, new_message_id
 

@@ -6,11 +6,11 @@ import time
 
 from sqlalchemy import Engine, exists, func, select
 
+from reliamq.cli.proving.ledger import LedgerReader
+from reliamq.cli.proving.plan import Plan
+from reliamq.cli.proving.scenario import effects, orders
 from reliamq.database import READING
 from reliamq.outbox import OutboxMessage
-from reliamq.proving.ledger import LedgerReader
-from reliamq.proving.plan import Plan
-from reliamq.proving.scenario import effects, orders
 
 __all__ = ["Traffic"]
 

@@ -20,10 +20,10 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 from sqlalchemy.orm import Session
 
 from reliamq.app import Reliamq
+from reliamq.cli.proving.plan import Plan
 from reliamq.database import BY_BYTES, now_seconds
 from reliamq.handlers import Backoff
 from reliamq.outbox import OutboxMessage
-from reliamq.proving.plan import Plan
 from reliamq.settings import OutboxSettings, RelaySettings, WorkerSettings, load_settings
 from reliamq.spi import Backend, ConfigurationError, Delivery
 from reliamq.topics import Topic

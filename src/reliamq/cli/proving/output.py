@@ -11,8 +11,8 @@ from rich.console import Console
 from rich.live import Live
 from rich.table import Table
 
-from reliamq.proving.plan import Plan
-from reliamq.proving.proof import Progress, Result
+from reliamq.cli.proving.plan import Plan
+from reliamq.cli.proving.proof import Progress, Result
 
 __all__ = ["print_introduction", "print_result", "progress_reporter", "result_json"]
 

@@ -17,9 +17,9 @@ from multiprocessing.connection import Connection, wait
 from multiprocessing.process import BaseProcess
 from pathlib import Path
 
-from reliamq.proving.ledger import Ledger
-from reliamq.proving.plan import Plan
-from reliamq.proving.roles import preload, run_role
+from reliamq.cli.proving.ledger import Ledger
+from reliamq.cli.proving.plan import Plan
+from reliamq.cli.proving.roles import preload, run_role
 
 __all__ = ["Child", "ProcessPool"]
 

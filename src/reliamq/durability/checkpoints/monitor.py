@@ -11,8 +11,8 @@ from functools import partial
 from math import inf
 from typing import TYPE_CHECKING
 
-from reliamq.checkpoints.protocols import Checkpoints, DatabaseState, GroupKey, KeepsCheckpoints
-from reliamq.checkpoints.reporting import DatabaseLossReporter
+from reliamq.durability.checkpoints.protocols import Checkpoints, DatabaseState, GroupKey, KeepsCheckpoints
+from reliamq.durability.checkpoints.reporting import DatabaseLossReporter
 from reliamq.parts.data_loss import DatabaseLoss, report_data_loss
 from reliamq.runtime.backoff import RetryDelay
 from reliamq.runtime.tasks import background_tasks
@@ -20,7 +20,7 @@ from reliamq.spi import BrokerUnavailable
 from reliamq.telemetry.health import ComponentHealth
 
 if TYPE_CHECKING:  # it loads SQLAlchemy
-    from reliamq.checkpoints.database import DatabaseCheckpoints
+    from reliamq.durability.checkpoints.database import DatabaseCheckpoints
 
 __all__ = ["CheckpointMonitor"]
 

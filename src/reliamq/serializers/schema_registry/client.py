@@ -13,9 +13,18 @@ from pydantic import BaseModel
 
 from reliamq.runtime.backoff import RetryDelay
 from reliamq.runtime.outage_log import OutageLog
-from reliamq.schema_registry.api import MAX_ID, Id, StoredSchema, Verdict, Version, is_not_found, parse, subject_path
-from reliamq.schema_registry.cache import SchemaCache
-from reliamq.schema_registry.contract import (
+from reliamq.serializers.schema_registry.api import (
+    MAX_ID,
+    Id,
+    StoredSchema,
+    Verdict,
+    Version,
+    is_not_found,
+    parse,
+    subject_path,
+)
+from reliamq.serializers.schema_registry.cache import SchemaCache
+from reliamq.serializers.schema_registry.contract import (
     EncryptedSchema,
     Misconfigured,
     RegistryUnavailable,
@@ -24,9 +33,9 @@ from reliamq.schema_registry.contract import (
     UncheckableSchema,
     UnknownSchema,
 )
-from reliamq.schema_registry.fetching import fetch_schema
-from reliamq.schema_registry.limits import check_limits
-from reliamq.schema_registry.transport import Response, Transport, quoted
+from reliamq.serializers.schema_registry.fetching import fetch_schema
+from reliamq.serializers.schema_registry.limits import check_limits
+from reliamq.serializers.schema_registry.transport import Response, Transport, quoted
 from reliamq.settings import RegistrySettings
 from reliamq.spi import ConfigurationError
 

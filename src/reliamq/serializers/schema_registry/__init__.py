@@ -1,6 +1,6 @@
 """A client for schema registries with Confluent's API. Importing this package does not import the HTTP library."""
 
-from reliamq.schema_registry.contract import (
+from reliamq.serializers.schema_registry.contract import (
     EncryptedSchema as EncryptedSchema,
     Reference as Reference,
     Registry as Registry,
@@ -10,4 +10,4 @@ from reliamq.schema_registry.contract import (
     UncheckableSchema as UncheckableSchema,
     UnknownSchema as UnknownSchema,
 )
-from reliamq.schema_registry.opening import open_registry as open_registry
+from reliamq.serializers.schema_registry.opening import open_registry as open_registry

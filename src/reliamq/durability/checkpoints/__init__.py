@@ -13,6 +13,6 @@ any database.
 A checkpoint is the time in Unix milliseconds, unless a clock has stepped. Detection depends only on their order.
 """
 
-from reliamq.checkpoints.monitor import CheckpointMonitor as CheckpointMonitor
-from reliamq.checkpoints.protocols import KeepsCheckpoints as KeepsCheckpoints
-from reliamq.checkpoints.reporting import DatabaseLossReporter as DatabaseLossReporter
+from reliamq.durability.checkpoints.monitor import CheckpointMonitor as CheckpointMonitor
+from reliamq.durability.checkpoints.protocols import KeepsCheckpoints as KeepsCheckpoints
+from reliamq.durability.checkpoints.reporting import DatabaseLossReporter as DatabaseLossReporter

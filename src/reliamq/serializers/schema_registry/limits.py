@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from reliamq.schema_registry.contract import Schema, SchemaRejected
+from reliamq.serializers.schema_registry.contract import Schema, SchemaRejected
 
 __all__ = ["MAX_DEPTH", "MAX_REFERENCES", "MAX_SCHEMA_BYTES", "Budget", "check_limits"]
 

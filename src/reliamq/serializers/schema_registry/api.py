@@ -8,8 +8,8 @@ from urllib.parse import quote
 
 from pydantic import BaseModel, Field, RootModel, ValidationError
 
-from reliamq.schema_registry.contract import Kind
-from reliamq.schema_registry.transport import Response, Transport, quoted
+from reliamq.serializers.schema_registry.contract import Kind
+from reliamq.serializers.schema_registry.transport import Response, Transport, quoted
 
 __all__ = ["MAX_ID", "Id", "StoredSchema", "Usages", "Verdict", "Version", "is_not_found", "parse", "subject_path"]
 

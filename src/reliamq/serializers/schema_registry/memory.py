@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 from pydantic import PrivateAttr
 
-from reliamq.schema_registry.contract import Schema, UnknownSchema
-from reliamq.schema_registry.limits import check_limits
+from reliamq.serializers.schema_registry.contract import Schema, UnknownSchema
+from reliamq.serializers.schema_registry.limits import check_limits
 from reliamq.settings import RegistrySettings
 
 __all__ = ["MemoryRegistry", "MemoryRegistrySettings"]

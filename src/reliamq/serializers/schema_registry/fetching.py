@@ -11,10 +11,10 @@ from collections.abc import Sequence
 from http import HTTPStatus
 from urllib.parse import urlencode
 
-from reliamq.schema_registry.api import StoredSchema, Usages, is_not_found, parse, subject_path
-from reliamq.schema_registry.contract import EncryptedSchema, Reference, Schema, UnknownSchema
-from reliamq.schema_registry.limits import MAX_SCHEMA_BYTES, Budget
-from reliamq.schema_registry.transport import Transport, quoted
+from reliamq.serializers.schema_registry.api import StoredSchema, Usages, is_not_found, parse, subject_path
+from reliamq.serializers.schema_registry.contract import EncryptedSchema, Reference, Schema, UnknownSchema
+from reliamq.serializers.schema_registry.limits import MAX_SCHEMA_BYTES, Budget
+from reliamq.serializers.schema_registry.transport import Transport, quoted
 
 __all__ = ["fetch_schema"]
 

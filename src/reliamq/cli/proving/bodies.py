@@ -12,7 +12,7 @@ from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
-from reliamq.proving.scenario import MAX_ACCOUNT_CHARACTERS, Order, account_of, load_body, order_topic
+from reliamq.cli.proving.scenario import MAX_ACCOUNT_CHARACTERS, Order, account_of, load_body, order_topic
 from reliamq.spi import ConfigurationError, DeliveryError, PublishError
 
 __all__ = ["copy_bodies"]

@@ -17,14 +17,14 @@ from types import FrameType
 import anyio
 from sqlalchemy import Connection, Engine, Table, select
 
+from reliamq.cli.proving.brokers import BrokerKiller
+from reliamq.cli.proving.checker import Entry, Facts, Verdict, check
+from reliamq.cli.proving.plan import ConnectionClass, Plan
+from reliamq.cli.proving.processes import Child, ProcessPool
+from reliamq.cli.proving.scenario import GROUP, accounts, effects, make_app, orders, remove_unsent, reset_tables
+from reliamq.cli.proving.traffic import Traffic
 from reliamq.database import READING, open_engine, open_sync_engine
 from reliamq.database.native import NativePool
-from reliamq.proving.brokers import BrokerKiller
-from reliamq.proving.checker import Entry, Facts, Verdict, check
-from reliamq.proving.plan import ConnectionClass, Plan
-from reliamq.proving.processes import Child, ProcessPool
-from reliamq.proving.scenario import GROUP, accounts, effects, make_app, orders, remove_unsent, reset_tables
-from reliamq.proving.traffic import Traffic
 from reliamq.settings import masked
 from reliamq.spi import ConfigurationError
 

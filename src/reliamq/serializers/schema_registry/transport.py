@@ -17,8 +17,8 @@ from reliamq.parts.connecting import Secured, causes_of, why_no_connection
 from reliamq.parts.credentials import Credentials, CredentialSource, CredentialsUnavailable
 from reliamq.parts.tls import reloading_ssl_context
 from reliamq.runtime.text import visible
-from reliamq.schema_registry.contract import AccessDenied, Misconfigured, RegistryUnavailable
-from reliamq.schema_registry.limits import MAX_SCHEMA_BYTES
+from reliamq.serializers.schema_registry.contract import AccessDenied, Misconfigured, RegistryUnavailable
+from reliamq.serializers.schema_registry.limits import MAX_SCHEMA_BYTES
 from reliamq.settings import RegistrySettings
 from reliamq.settings.registry import is_token
 from reliamq.spi import ConfigurationError

@@ -12,8 +12,8 @@ from datetime import timedelta
 
 import anyio
 
-from reliamq.proving.ledger import Ledger
-from reliamq.proving.plan import Rule
+from reliamq.cli.proving.ledger import Ledger
+from reliamq.cli.proving.plan import Rule
 from reliamq.spi import (
     CLAIM_BYTES,
     Ack,
