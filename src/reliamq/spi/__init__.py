@@ -55,6 +55,7 @@ from reliamq.spi.foreign import (
     redirected as redirected,
     return_topic as return_topic,
 )
+from reliamq.spi.groups import DeletesGroups as DeletesGroups, GroupListing as GroupListing, ListsGroups as ListsGroups
 from reliamq.spi.hooks import (
     ENTRY_POINT_GROUP as ENTRY_POINT_GROUP,
     WORKER_NUMBER as WORKER_NUMBER,
@@ -62,6 +63,7 @@ from reliamq.spi.hooks import (
     hookimpl as hookimpl,
     hookspec as hookspec,
 )
+from reliamq.spi.identity import KnowsIdentity as KnowsIdentity
 from reliamq.spi.messages import (
     Delivery as Delivery,
     Message as Message,
