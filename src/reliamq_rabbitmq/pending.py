@@ -65,12 +65,12 @@ async def _observe(status: RabbitmqStatus, specs: Sequence[TopicSpec]) -> Mappin
 def _merge(observations: Sequence[GroupStats], delay_queues: Sequence[QueueStats]) -> Listing | str:
     listing = Listing(unlisted_retries=sum(queue.ready for queue in delay_queues))
     for stats in observations:
-        shares = [share for report in stats.reports for share in report.shares]
-        without_ids = sum(share.messages for share in shares if share.failures_by_id is None)
+        partitions = [partition for report in stats.reports for partition in report.partitions]
+        without_ids = sum(partition.messages for partition in partitions if partition.failures_by_id is None)
         listing.unlisted = max(listing.unlisted, without_ids + sum(queue.ready for queue in stats.queues))
 
-        for share in shares:
-            for message_id, failures in (share.failures_by_id or {}).items():
+        for partition in partitions:
+            for message_id, failures in (partition.failures_by_id or {}).items():
                 listing.add(message_id, is_retrying=failures > 0)
 
     if listing.unlisted:  # any message may be pending, so the other counts do not matter
@@ -84,15 +84,15 @@ def _merge(observations: Sequence[GroupStats], delay_queues: Sequence[QueueStats
 
 def _is_fully_reported(stats: GroupStats) -> bool:
     """Return whether each queue has as many consumers as have reported on it."""
-    reporters = Counter(share.share for report in stats.reports for share in report.shares)
-    return all(queue.consumers == reporters[share] for share, queue in enumerate(stats.queues))
+    reporters = Counter(partition.partition for report in stats.reports for partition in report.partitions)
+    return all(queue.consumers == reporters[partition] for partition, queue in enumerate(stats.queues))
 
 
 def _idle_queues(stats: GroupStats) -> list[str]:
     """Return the names of a group's queues without consumers."""
     return [
-        names.share_queue(stats.topic, stats.name, share)
-        for share, queue in enumerate(stats.queues)
+        names.partition_queue(stats.topic, stats.name, partition)
+        for partition, queue in enumerate(stats.queues)
         if not queue.consumers
     ]
 

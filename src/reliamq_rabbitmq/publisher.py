@@ -70,13 +70,13 @@ class RabbitmqPublisher:
         self,
         settings: RabbitmqSettings,
         pool: ChannelPool,
-        foreign: Mapping[str, Foreign],
+        external: Mapping[str, Foreign],
         declarations: Declarations | None,
     ) -> None:
         self._settings = settings
         self._pool = pool
-        self._foreign = foreign
-        self._size_limits = SizeLimitCache(settings, foreign, declarations)
+        self._external = external
+        self._size_limits = SizeLimitCache(settings, external, declarations)
 
     def route(self, message: Message) -> Hashable:
         """Return the topic and the channel of a message; see `reliamq.spi.Publisher.route`."""
@@ -160,7 +160,7 @@ class RabbitmqPublisher:
         outgoing: list[tuple[int, Outgoing]] = []
         for index, message in messages.items():
             encoded = _check_and_encode(
-                message, limits[message.topic], channel.max_header_bytes, self._foreign.get(message.topic)
+                message, limits[message.topic], channel.max_header_bytes, self._external.get(message.topic)
             )
             if isinstance(encoded, Rejection):
                 outcomes[index] = encoded
@@ -170,7 +170,7 @@ class RabbitmqPublisher:
         # Sorting groups the messages by queue. A quorum queue writes and replicates consecutive messages together,
         # which cuts the broker's work by a third. The sort is stable and each key has one routing key, so key order is
         # preserved. That does not hold on an external topic, where a key may have several routing keys.
-        if not any(topic in self._foreign for topic in topics):
+        if not any(topic in self._external for topic in topics):
             outgoing.sort(key=lambda item: item[1].routing_key)
 
         results = await channel.publish([encoded for _, encoded in outgoing], deadline=deadline)
@@ -186,7 +186,7 @@ class RabbitmqPublisher:
         if result is PublishResult.CONFIRMED:
             return Confirmation(message.id)
         if result is PublishResult.RETURNED or (alone and channel.close_code == NOT_FOUND):
-            return _unroutable(message, self._foreign.get(message.topic))
+            return _unroutable(message, self._external.get(message.topic))
         if result is PublishResult.UNSENT:
             return Rejection(message.id, RejectionReason.UNAVAILABLE, "not sent: the broker did not accept it in time")
         if result is PublishResult.REFUSED:
@@ -216,7 +216,7 @@ def _routing_key(message: Message) -> str:
 
 
 def _check_and_encode(
-    message: Message, limit: int | Rejection | None, max_header_bytes: int, foreign: Foreign | None
+    message: Message, limit: int | Rejection | None, max_header_bytes: int, external: Foreign | None
 ) -> Outgoing | Rejection:
     """Check a message against its topic's size limit, and encode or reject it.
 
@@ -224,21 +224,21 @@ def _check_and_encode(
         message: The message.
         limit: The topic's size limit in bytes, None if the topic does not exist, or a Rejection if the lookup failed.
         max_header_bytes: The maximum size of the encoded headers.
-        foreign: The topic's format, if it is external.
+        external: The topic's format, if it is external.
     """
     if limit is None:
-        return _unroutable(message, foreign)
+        return _unroutable(message, external)
     if isinstance(limit, Rejection):
         return replace(limit, message_id=message.id)
     if message.size > limit:
         return too_large(message, limit)
-    return encode_or_reject(message, max_header_bytes, foreign)
+    return encode_or_reject(message, max_header_bytes, external)
 
 
-def encode_or_reject(message: Message, max_header_bytes: int, foreign: Foreign | None) -> Outgoing | Rejection:
+def encode_or_reject(message: Message, max_header_bytes: int, external: Foreign | None) -> Outgoing | Rejection:
     """Encode a message, or reject it if AMQP cannot represent it with `max_header_bytes` bytes of headers."""
     try:
-        outgoing = _encode(message, foreign)
+        outgoing = _encode(message, external)
         available = max_header_bytes - min(RESERVED_HEADER_BYTES, max_header_bytes // 4)
         if len(outgoing.headers) > available:
             raise ValueError(f"its headers have {len(outgoing.headers)} bytes, and the limit is {available}")
@@ -247,21 +247,21 @@ def encode_or_reject(message: Message, max_header_bytes: int, foreign: Foreign |
         return Rejection(message.id, RejectionReason.INVALID, f"cannot encode it for AMQP: {error}", error)
 
 
-def _encode(message: Message, foreign: Foreign | None) -> Outgoing:
+def _encode(message: Message, external: Foreign | None) -> Outgoing:
     exchange = message.topic
     if message.only_group is not None:  # a replay, which external consumers must not receive
-        exchange = group_exchange(exchange if foreign is None else return_topic(exchange), message.only_group)
-    elif foreign is not None:
-        return encode_external(message, foreign)
+        exchange = group_exchange(exchange if external is None else return_topic(exchange), message.only_group)
+    elif external is not None:
+        return encode_external(message, external)
     headers = encode_headers(message)
     return Outgoing(exchange, _routing_key(message), media_type(message.content_type), headers, message.body)
 
 
-def _unroutable(message: Message, foreign: Foreign | None) -> Rejection:
-    if foreign is None or message.only_group is not None:
+def _unroutable(message: Message, external: Foreign | None) -> Rejection:
+    if external is None or message.only_group is not None:
         return unroutable(message)
-    detail = f"{describe_source(message.topic, foreign)} does not exist"
-    if foreign.queue is None:
+    detail = f"{describe_source(message.topic, external)} does not exist"
+    if external.queue is None:
         detail += ", or no queue is bound to it with this routing key (the message's key, or its header 'routing-key')"
     return Rejection(message.id, RejectionReason.UNROUTABLE, detail)
 

@@ -22,8 +22,8 @@ from reliamq.runtime.backoff import RetryDelay
 from reliamq.spi import GroupStatus, MemberStatus, TopicSpec
 from reliamq_rabbitmq.catalog import names
 from reliamq_rabbitmq.catalog.dead_letters import count_by_group
-from reliamq_rabbitmq.catalog.topology import NO_QUEUE, count_shares
-from reliamq_rabbitmq.consuming.reports import ConsumerReport, ShareReport, status_request
+from reliamq_rabbitmq.catalog.topology import NO_QUEUE, count_partitions
+from reliamq_rabbitmq.consuming.reports import ConsumerReport, PartitionReport, status_request
 from reliamq_rabbitmq.consuming.roster import JSON, NO_HEADERS
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel import Channel, Received
@@ -67,7 +67,7 @@ class GroupStats:
     """The data that one status request collects about a consumer group.
 
     Attributes:
-        queues: The counts of each share's queue, by share number.
+        queues: The counts of each partition's queue, by partition number.
         reports: The reports of the group's consumers.
     """
 
@@ -77,8 +77,12 @@ class GroupStats:
     reports: list[ConsumerReport] = field(default_factory=list)
 
     @property
-    def shares(self) -> Mapping[int, ShareReport]:
-        return {share_report.share: share_report for report in self.reports for share_report in report.shares}
+    def partitions(self) -> Mapping[int, PartitionReport]:
+        return {
+            partition_report.partition: partition_report
+            for report in self.reports
+            for partition_report in report.partitions
+        }
 
     @property
     def has_consumers(self) -> bool:
@@ -88,21 +92,21 @@ class GroupStats:
     def all_reported(self) -> bool:
         """Whether every consumer has reported its unacknowledged messages."""
         expected = max((report.members for report in self.reports), default=0)
-        consumed = {share for share, queue in enumerate(self.queues) if queue.consumers}
-        return len(self.reports) >= expected and consumed <= self.shares.keys()
+        consumed = {partition for partition, queue in enumerate(self.queues) if queue.consumers}
+        return len(self.reports) >= expected and consumed <= self.partitions.keys()
 
     @property
     def unreported(self) -> int:
-        """The number of ready messages in shares that no consumer has reported on."""
-        return sum(queue.ready for share, queue in enumerate(self.queues) if share not in self.shares)
+        """The number of ready messages in partitions that no consumer has reported on."""
+        return sum(queue.ready for partition, queue in enumerate(self.queues) if partition not in self.partitions)
 
     @property
     def is_exact(self) -> bool:
-        """Whether every consumer has reported, and the broker counts a consumer for each share that was reported.
+        """Whether every consumer has reported, and the broker counts a consumer for each partition that was reported.
 
         The broker reports a slow queue as empty and without consumers, so its counts alone may be wrong.
         """
-        return self.all_reported and all(self.queues[share].consumers for share in self.shares)
+        return self.all_reported and all(self.queues[partition].consumers for partition in self.partitions)
 
 
 class RabbitmqStatus:
@@ -114,7 +118,7 @@ class RabbitmqStatus:
         self._pool = pool
 
         # The broker logs an error for each passive declare of something that does not exist, so results are cached
-        self._share_counts: dict[tuple[str, str], int] = {}
+        self._partition_counts: dict[tuple[str, str], int] = {}
         self._may_have_delay_queues = True
 
         # For each group with unreported ready messages: since when their count has not fallen, and that count
@@ -141,11 +145,11 @@ class RabbitmqStatus:
 
     async def _read_group(self, spec: TopicSpec, group: str) -> GroupStats:
         topic = spec.name
-        cached_count = self._share_counts.pop((topic, group), 0)
-        count = cached_count or await count_shares(self._connection, self._settings, topic, group)
-        queues = [names.source_queue(topic, group, share, spec.foreign) for share in range(count)]
+        cached_count = self._partition_counts.pop((topic, group), 0)
+        count = cached_count or await count_partitions(self._connection, self._settings, topic, group)
+        queues = [names.source_queue(topic, group, partition, spec.foreign) for partition in range(count)]
         if stats := await self.read_queues(queues):
-            self._share_counts[topic, group] = count
+            self._partition_counts[topic, group] = count
             return GroupStats(topic, group, stats)
 
         # A queue is missing, so read them one by one
@@ -212,7 +216,7 @@ class RabbitmqStatus:
 
     def _build_status(self, group: GroupStats, has_delayed_retries: bool) -> GroupStatus:
         """Return a group's status. The delay queues are shared, so any message there makes some counts estimates."""
-        shares = group.shares.values()
+        partitions = group.partitions.values()
         dead = self._dead_letters
         inexact = {
             "unfinished": has_delayed_retries or not group.is_exact,
@@ -224,23 +228,23 @@ class RabbitmqStatus:
         return GroupStatus(
             group.topic,
             group.name,
-            unfinished=sum(queue.ready for queue in group.queues) + sum(share.messages for share in shares),
+            unfinished=sum(queue.ready for queue in group.queues) + sum(partition.messages for partition in partitions),
             oldest_seconds=self._oldest_age(group),
-            retrying=sum(share.retrying for share in shares),
+            retrying=sum(partition.retrying for partition in partitions),
             dead_letters=None if dead.by_group is None else dead.by_group[group.topic, group.name],
-            members=tuple(MemberStatus(report.name, _shares_of(report)) for report in sorted(group.reports)),
+            members=tuple(MemberStatus(report.name, _partitions_of(report)) for report in sorted(group.reports)),
             estimates=frozenset(name for name, is_estimate in inexact.items() if is_estimate),
         )
 
     def _oldest_age(self, group: GroupStats) -> float | None:
         """Return the age of the group's oldest message, as far as it is known.
 
-        For ready messages in unreported shares, the age is how long this reader has observed them. That time restarts
-        whenever their count falls.
+        For ready messages in unreported partitions, the age is how long this reader has observed them. That time
+        restarts whenever their count falls.
         """
         key = (group.topic, group.name)
         now = time.time()
-        times = [share.oldest for share in group.shares.values() if share.oldest is not None]
+        times = [partition.oldest for partition in group.partitions.values() if partition.oldest is not None]
 
         since, before = self._unreported.pop(key, (now, 0))
         if group.unreported >= before > 0:
@@ -304,8 +308,8 @@ class _DeadLetterCount:
         return counts
 
 
-def _shares_of(report: ConsumerReport) -> tuple[int, ...]:
-    return tuple(sorted(share_report.share for share_report in report.shares))
+def _partitions_of(report: ConsumerReport) -> tuple[int, ...]:
+    return tuple(sorted(partition_report.partition for partition_report in report.partitions))
 
 
 @asynccontextmanager

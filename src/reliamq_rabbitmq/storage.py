@@ -16,9 +16,9 @@ from reliamq_rabbitmq.audit.audit import audit
 from reliamq_rabbitmq.audit.external import check_type
 from reliamq_rabbitmq.catalog.declarations import Declarations
 from reliamq_rabbitmq.catalog.external import check_external_options, check_external_topic
-from reliamq_rabbitmq.catalog.names import check_specs, others_exchange, share_queue
+from reliamq_rabbitmq.catalog.names import check_specs, others_exchange, partition_queue
 from reliamq_rabbitmq.catalog.size_limits import lock_topic, read_limit, write_limit
-from reliamq_rabbitmq.catalog.topology import count_shares, exchange_exists, open_topology
+from reliamq_rabbitmq.catalog.topology import count_partitions, exchange_exists, open_topology
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.client import Connection
 from reliamq_rabbitmq.wire.connection import (
@@ -82,25 +82,25 @@ class RabbitmqStorage:
 
         findings = list(_size_findings(spec, await self._declare_topic(spec)))
         for group in spec.groups:
-            shares = await self._declare_group(spec.name, group.name)
-            findings += _share_findings(spec, group, shares, self._settings.lanes)
+            partitions = await self._declare_group(spec.name, group.name)
+            findings += _partition_findings(spec, group, partitions, self._settings.lanes)
 
         await self._check_permissions(spec)
         return findings
 
-    async def _declare_external(self, spec: TopicSpec, foreign: Foreign) -> None:
+    async def _declare_external(self, spec: TopicSpec, external: Foreign) -> None:
         """Create the missing groups of an external topic, and change nothing else (C13)."""
-        await check_external_topic(self._connection, self._settings, spec, foreign)
+        await check_external_topic(self._connection, self._settings, spec, external)
         if spec.groups:
-            await check_type(self._settings, spec.name, foreign)
+            await check_type(self._settings, spec.name, external)
         for group in spec.groups:
-            await self._declare_external_group(spec.name, group.name, foreign)
+            await self._declare_external_group(spec.name, group.name, external)
 
-    async def _declare_external_group(self, topic: str, group: str, foreign: Foreign) -> None:
-        is_new = not await count_shares(self._connection, self._settings, topic, group)
+    async def _declare_external_group(self, topic: str, group: str, external: Foreign) -> None:
+        is_new = not await count_partitions(self._connection, self._settings, topic, group)
         try:
             async with open_topology(self._connection, self._settings) as topology:
-                await topology.declare_external_group(topic, group, foreign)
+                await topology.declare_external_group(topic, group, external)
         except ChannelAccessRefused:  # an existing group needs no configure permission
             if is_new:
                 raise
@@ -121,22 +121,22 @@ class RabbitmqStorage:
             return limit
 
     async def _declare_group(self, topic: str, group: str) -> int:
-        """Create a group if it is missing, and return how many shares it has."""
+        """Create a group if it is missing, and return how many partitions it has."""
         delay = 0.0
-        shares = await count_shares(self._connection, self._settings, topic, group)
+        partitions = await count_partitions(self._connection, self._settings, topic, group)
         try:
-            if not shares:
+            if not partitions:
                 async with lock_topic(self._connection, self._settings, topic):
-                    shares = await self._record_share_count(topic, group)
+                    partitions = await self._record_partition_count(topic, group)
                 delay = BINDING_PROPAGATION_SECONDS if version_of(self._connection) >= ASYNC_BINDINGS_SINCE else 0.0
             async with open_topology(self._connection, self._settings) as topology:
-                await topology.declare_group(topic, group, shares)
+                await topology.declare_group(topic, group, partitions)
             await asyncio.sleep(delay)
         except ChannelAccessRefused:
             # This exchange is declared last, so a group that has it is complete
             if not await exchange_exists(self._connection, self._settings, others_exchange(topic, group)):
                 raise
-        return shares
+        return partitions
 
     async def _check_permissions(self, spec: TopicSpec) -> None:
         """Raise ChannelAccessRefused if this user may neither publish to the topic nor consume for any of its groups.
@@ -145,7 +145,7 @@ class RabbitmqStorage:
         topic. `basic.get` always fails on a queue with a single active consumer, but the error shows who may read.
         """
         refusals: list[str] = []
-        for queue in ("", *(share_queue(spec.name, group.name, 0) for group in spec.groups)):
+        for queue in ("", *(partition_queue(spec.name, group.name, 0) for group in spec.groups)):
             try:
                 async with temporary_channel(self._connection, self._settings) as channel:
                     request: Awaitable[object]
@@ -166,14 +166,14 @@ class RabbitmqStorage:
 
         raise ChannelAccessRefused(", and ".join(refusals))
 
-    async def _record_share_count(self, topic: str, group: str) -> int:
-        """Store a new group's share count on the broker, unless another process was first, and return the count."""
-        if not await count_shares(self._connection, self._settings, topic, group):
+    async def _record_partition_count(self, topic: str, group: str) -> int:
+        """Store a new group's partition count on the broker, unless another process was first, and return the count."""
+        if not await count_partitions(self._connection, self._settings, topic, group):
             async with open_topology(self._connection, self._settings) as topology:
-                await topology.declare_share_count(topic, group, self._settings.lanes)
+                await topology.declare_partition_count(topic, group, self._settings.lanes)
 
         # Read it back, because early versions write their count without taking the lock
-        return await count_shares(self._connection, self._settings, topic, group)
+        return await count_partitions(self._connection, self._settings, topic, group)
 
 
 def _size_findings(spec: TopicSpec, limit: int) -> Sequence[Finding]:
@@ -192,19 +192,19 @@ def _size_findings(spec: TopicSpec, limit: int) -> Sequence[Finding]:
     return [Finding(severity, f"topic {spec.name}", "max_message_bytes", str(limit), str(requested), why, fix, "S1")]
 
 
-def _share_findings(spec: TopicSpec, group: GroupSpec, shares: int, requested: int) -> Sequence[Finding]:
-    if shares == requested:
+def _partition_findings(spec: TopicSpec, group: GroupSpec, partitions: int, requested: int) -> Sequence[Finding]:
+    if partitions == requested:
         return ()
 
     why = "The group keeps its partition count, which limits how many workers consume in parallel. Nothing is lost."
     fix = "Set 'partitions' to the existing count. Adding partitions would break the order of keys."
     subject = f"group {group.name} of topic {spec.name}"
-    return [Finding(Severity.NOTE, subject, "lanes", str(shares), str(requested), why, fix, "S1")]
+    return [Finding(Severity.NOTE, subject, "lanes", str(partitions), str(requested), why, fix, "S1")]
 
 
 def _mismatch_finding(spec: TopicSpec, error: AMQPError) -> Finding:
     why = f"A queue or exchange exists with other arguments ({error}), so it may lose or reorder messages."
-    queues = share_queue(spec.name, "GROUP", 0)
+    queues = partition_queue(spec.name, "GROUP", 0)
     fix = f"Drain that queue (such as {queues}), delete it, and declare the topic again."
     return Finding(Severity.LOSES, f"topic {spec.name}", "queues", "different", "quorum queues", why, fix, "S1")
 

@@ -13,7 +13,7 @@ from reliamq.spi import Capabilities, Durability, Foreign, Message, Rejection
 from reliamq_redis.catalog.checkpoints import RedisCheckpoints, open_checkpoints
 from reliamq_redis.catalog.dead_letters import open_dead_letters
 from reliamq_redis.consuming.external import open_any_subscription
-from reliamq_redis.consuming.sharing import SharedResources
+from reliamq_redis.consuming.resources import SharedResources
 from reliamq_redis.pending import list_pending
 from reliamq_redis.publisher import open_publisher, rejection_of
 from reliamq_redis.settings import RedisSettings, read_settings

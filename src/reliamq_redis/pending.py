@@ -13,7 +13,7 @@ from typing import Any
 
 from reliamq.parts.paging import pages_of
 from reliamq.parts.pending import MAX_LISTED_MESSAGES, Listing, TopicGroup
-from reliamq_redis.catalog.names import ShareKeys
+from reliamq_redis.catalog.names import PartitionKeys
 from reliamq_redis.catalog.topics import read_config, read_stream_groups
 from reliamq_redis.settings import RedisSettings
 from reliamq_redis.wire.errors import CLIENT_ERRORS
@@ -52,8 +52,8 @@ class _GroupLister:
     async def read(self) -> Listing | None:
         """Return the group's listing, or None if the group is not declared."""
         config = await read_config(self._servers, self._topic)
-        numbers = range(0 if config is None else config.share_count)
-        partitions = [ShareKeys(self._topic, number, self._group) for number in numbers]
+        numbers = range(0 if config is None else config.partition_count)
+        partitions = [PartitionKeys(self._topic, number, self._group) for number in numbers]
 
         infos = [(await read_stream_groups(self._servers, keys.stream)).get(self._group, {}) for keys in partitions]
         if not any(infos):
@@ -73,7 +73,7 @@ class _GroupLister:
         primary = await self._servers.primary_for(key)
         return await self._servers.call_blocking(primary, (command, key, *arguments), 0)
 
-    async def _add_delivered(self, keys: ShareKeys) -> None:
+    async def _add_delivered(self, keys: PartitionKeys) -> None:
         rows = await self._call("XPENDING", keys.stream, keys.consumer_group, "-", "+", MAX_LISTED_MESSAGES + 1)
         if not self._listing.may_read(len(rows)):
             return
@@ -93,7 +93,7 @@ class _GroupLister:
             read_to = order_of(entries[-1][0])
             remaining = {entry_id: order for entry_id, order in remaining.items() if order > read_to}
 
-    async def _add_postponed(self, keys: ShareKeys) -> None:
+    async def _add_postponed(self, keys: PartitionKeys) -> None:
         names = await self._call("ZRANGE", keys.delayed, 0, MAX_LISTED_MESSAGES)
         if not self._listing.may_read(len(names)):
             return
@@ -105,7 +105,7 @@ class _GroupLister:
                 if packed is not None:  # otherwise it has just returned to the stream
                     self._add_entry(_unpack_fields(packed), has_failed=True)
 
-    async def _add_unread(self, keys: ShareKeys, after: bytes) -> None:
+    async def _add_unread(self, keys: PartitionKeys, after: bytes) -> None:
         while True:
             time, number = order_of(after)
             entries = await self._call("XRANGE", keys.stream, f"{time}-{number + 1}", "+", "COUNT", PAGE_SIZE)

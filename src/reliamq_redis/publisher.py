@@ -79,13 +79,13 @@ class RedisPublisher:
     gathering_rounds = 1
 
     def __init__(
-        self, settings: RedisSettings, pool: WritePool, topics: TopicCache, foreign: Mapping[str, Foreign] = NO_FOREIGN
+        self, settings: RedisSettings, pool: WritePool, topics: TopicCache, external: Mapping[str, Foreign] = NO_FOREIGN
     ) -> None:
         self._settings = settings
         self._servers = pool.servers
         self._pool = pool
         self._topics = topics
-        self._foreign = dict(foreign)
+        self._external = dict(external)
         self._locks: dict[tuple[int, Address], asyncio.Lock] = {}
         self._under_replicated: set[Address] = set()  # primaries whose last write reached too few replicas
 
@@ -104,7 +104,7 @@ class RedisPublisher:
         chains = Chains() if chained else None
         split = _SplitBatch()
 
-        for index, message in enumerate(redirected(batch, self._foreign) if self._foreign else batch):
+        for index, message in enumerate(redirected(batch, self._external) if self._external else batch):
             place = None if chains is None else chains.join(message)
             if place is not None and is_behind(place):
                 outcomes[index] = held_back(message.id)
@@ -115,7 +115,7 @@ class RedisPublisher:
                 part = split.by_slot.get((message.topic, slot))
                 if part is None or message.size > part.max_message_bytes:
                     part = await self._part_for(message, slot, split, deadline)
-                part.add(index, message, place, _arguments(message, place, self._foreign.get(message.topic)))
+                part.add(index, message, place, _arguments(message, place, self._external.get(message.topic)))
             except _NotSentError as error:
                 outcomes[index] = error.outcome
                 fail(place)
@@ -146,7 +146,7 @@ class RedisPublisher:
         Raises:
             _NotSentError: The message is unroutable or too large, or a lookup failed.
         """
-        is_external = message.topic in self._foreign
+        is_external = message.topic in self._external
         config_name = external_config_name(message.topic) if is_external else message.topic
         config = self._topics.cached.get(config_name)
         if config is None or message.size > config.max_message_bytes:  # the limit may have been raised
@@ -162,7 +162,7 @@ class RedisPublisher:
         if message.size > config.max_message_bytes:
             raise _NotSentError(too_large(message, config.max_message_bytes))
 
-        stream = message.topic if is_external else stream_of(message.topic, slot % config.share_count)
+        stream = message.topic if is_external else stream_of(message.topic, slot % config.partition_count)
         if stream not in primaries:
             try:
                 async with asyncio.timeout(max(0.0, deadline - time.monotonic())):
@@ -370,26 +370,26 @@ class _StreamBatch:
         return reject_refused(self._settings, message.id, reply)
 
 
-def rejection_of(message: Message, foreign: Foreign | None) -> Rejection | None:
+def rejection_of(message: Message, external: Foreign | None) -> Rejection | None:
     """Return a rejection if the message cannot be encoded as a stream entry."""
     try:
-        _arguments(message, None, foreign)
+        _arguments(message, None, external)
     except _NotSentError as error:
         return error.outcome
     return None
 
 
-def _arguments(message: Message, place: Place | None, foreign: Foreign | None) -> Sequence[Any]:
+def _arguments(message: Message, place: Place | None, external: Foreign | None) -> Sequence[Any]:
     """Return a message's arguments for `publish.lua`. Raises `_NotSentError` if it cannot be encoded."""
     try:
-        fields = fields_of(message) if foreign is None else encode_external(message, foreign)
+        fields = fields_of(message) if external is None else encode_external(message, external)
         if len(fields) > MAX_FIELDS:
             raise ValueError(f"it has {len(fields) // 2} fields, but the limit is {MAX_FIELDS // 2}")
     except ValueError as error:
         detail = f"Redis cannot store it: {error}"
         raise _NotSentError(Rejection(message.id, RejectionReason.INVALID, detail, error)) from error
 
-    group = (message.only_group or "").encode() if foreign is None else NO_GROUP_NEEDED
+    group = (message.only_group or "").encode() if external is None else NO_GROUP_NEEDED
     return [group, b"0" if place is None else place.chain.number, len(fields), *fields]
 
 

@@ -12,7 +12,7 @@ from typing import Any
 from reliamq.spi import GroupStatus, MemberStatus, TopicSpec
 from reliamq_redis.audit.inspector import gather_all
 from reliamq_redis.catalog.dead_letters import DEAD_LETTER_INDEX
-from reliamq_redis.catalog.names import ShareKeys, TopicKeys, external_config_name
+from reliamq_redis.catalog.names import PartitionKeys, TopicKeys, external_config_name
 from reliamq_redis.catalog.topics import read_config, read_stream_groups
 from reliamq_redis.settings import Deployment, RedisSettings
 from reliamq_redis.wire.errors import CLIENT_ERRORS
@@ -29,7 +29,7 @@ MAX_PAGES = 10
 
 
 @dataclass(frozen=True, slots=True)
-class _ShareStatus:
+class _PartitionStatus:
     """The status of one partition.
 
     Attributes:
@@ -93,26 +93,32 @@ class RedisStatus:
 
     async def _group(self, spec: TopicSpec, group: str, dead_letters: int, all_counted: bool) -> GroupStatus | None:
         topic = spec.name
-        foreign = spec.foreign is not None
-        config = await read_config(self._servers, external_config_name(topic) if foreign else topic)
+        external = spec.foreign is not None
+        config = await read_config(self._servers, external_config_name(topic) if external else topic)
 
-        numbers = range(0 if config is None else config.share_count)
-        found = await gather_all(self._share(ShareKeys(topic, number, group, foreign=foreign)) for number in numbers)
-        shares = {number: share for number, share in enumerate(found) if share is not None}
-        if not shares:
+        numbers = range(0 if config is None else config.partition_count)
+        found = await gather_all(
+            self._partition(PartitionKeys(topic, number, group, is_external=external)) for number in numbers
+        )
+        partitions = {number: partition for number, partition in enumerate(found) if partition is not None}
+        if not partitions:
             return None
 
-        is_exact = all(share is not None and share.is_exact for share in found)
+        is_exact = all(partition is not None and partition.is_exact for partition in found)
         inexact = {"unfinished": not is_exact, "oldest_seconds": None in found, "dead_letters": not all_counted}
         return GroupStatus(
             topic,
             group,
-            unfinished=sum(share.unfinished for share in shares.values()),
-            oldest_seconds=max((share.age for share in shares.values() if share.age is not None), default=None),
-            retrying=sum(share.retrying for share in shares.values()),
+            unfinished=sum(partition.unfinished for partition in partitions.values()),
+            oldest_seconds=max(
+                (partition.age for partition in partitions.values() if partition.age is not None), default=None
+            ),
+            retrying=sum(partition.retrying for partition in partitions.values()),
             dead_letters=dead_letters if dead_letters or all_counted else None,  # a sample cannot show there are none
             members=tuple(
-                MemberStatus(name, tuple(number for number, share in shares.items() if share.member == name))
+                MemberStatus(
+                    name, tuple(number for number, partition in partitions.items() if partition.member == name)
+                )
                 for name in await self._members(topic, group)
             ),
             estimates=frozenset(name for name, is_estimate in inexact.items() if is_estimate),
@@ -124,7 +130,7 @@ class RedisStatus:
 
     # --- one partition ---------------------------------------------------------------------------------------------
 
-    async def _share(self, keys: ShareKeys) -> _ShareStatus | None:
+    async def _partition(self, keys: PartitionKeys) -> _PartitionStatus | None:
         """Return the status of one partition, or None if its stream or consumer group does not exist."""
         info = (await read_stream_groups(self._servers, keys.stream)).get(keys.consumer_group)
         if info is None:
@@ -145,7 +151,7 @@ class RedisStatus:
         due = await self._call("ZCOUNT", keys.delayed, "-inf", now)
         (member,) = await self._call("HMGET", keys.state, "member")
 
-        return _ShareStatus(
+        return _PartitionStatus(
             unfinished=unread + info["pending"] + postponed,
             retrying=postponed - due + await self._retrying(keys, now),
             age=None if since is None else max(0.0, now - since) / 1000,
@@ -153,7 +159,7 @@ class RedisStatus:
             is_exact=is_exact,
         )
 
-    async def _waiting_since(self, keys: ShareKeys, next_ids: Sequence[bytes], now: float) -> float | None:
+    async def _waiting_since(self, keys: PartitionKeys, next_ids: Sequence[bytes], now: float) -> float | None:
         """Return the Unix time in milliseconds since which the partition has had a backlog, or None if it has none.
 
         That is when the oldest unacknowledged entry was added or the first postponed retry became due, whichever is
@@ -185,7 +191,7 @@ class RedisStatus:
         fraction = (newest - order_of(ids[0])[0] + 1) / (newest - first + 1)
         return max(MAX_COUNTED_ENTRIES, round(info["length"] * fraction)), False
 
-    async def _retrying(self, keys: ShareKeys, now: float) -> int:
+    async def _retrying(self, keys: PartitionKeys, now: float) -> int:
         """Count the pending entries that wait for a retry. The consumer's prefetch limit bounds their number."""
         waiting = 0
         for text in pairs_of(await self._call("HGETALL", keys.attempts)).values():

@@ -24,7 +24,7 @@ from reliamq_rabbitmq.audit.probe import MISSING, probe
 from reliamq_rabbitmq.audit.values import TopologySnapshot
 from reliamq_rabbitmq.catalog import names
 from reliamq_rabbitmq.catalog.external import source_exists
-from reliamq_rabbitmq.catalog.topology import count_shares, exchange_exists
+from reliamq_rabbitmq.catalog.topology import count_partitions, exchange_exists
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.client import Connection
 from reliamq_rabbitmq.wire.connection import version_of
@@ -158,14 +158,14 @@ class _AuditRun:
         return audit.findings
 
     async def _check_external_topic(
-        self, checker: Checker, audit: Audit, spec: TopicSpec, foreign: Foreign, snapshot: TopologySnapshot | None
+        self, checker: Checker, audit: Audit, spec: TopicSpec, external: Foreign, snapshot: TopologySnapshot | None
     ) -> Sequence[Finding]:
-        exists = await source_exists(self._connection, self._settings, spec.name, foreign)
-        if exists and snapshot is not None and (foreign.queue in snapshot.queues or spec.name in snapshot.exchanges):
-            checker.check_external_groups(audit, spec, foreign, snapshot)
+        exists = await source_exists(self._connection, self._settings, spec.name, external)
+        if exists and snapshot is not None and (external.queue in snapshot.queues or spec.name in snapshot.exchanges):
+            checker.check_external_groups(audit, spec, external, snapshot)
         elif exists:
             await self._probe_topic(checker, audit, spec)
-        return [*audit.findings, *check_source(checker, spec, foreign, snapshot, exists=exists)]
+        return [*audit.findings, *check_source(checker, spec, external, snapshot, exists=exists)]
 
     # --- without the management API --------------------------------------------------------------------------------
 
@@ -173,14 +173,14 @@ class _AuditRun:
         topic = spec.name
         queues = [] if spec.foreign else [names.size_limit_queue(spec.name)]
         for group in [group.name for group in spec.groups]:
-            shares = await count_shares(self._connection, self._settings, topic, group)
-            if shares and spec.foreign and spec.foreign.queue:
+            partitions = await count_partitions(self._connection, self._settings, topic, group)
+            if partitions and spec.foreign and spec.foreign.queue:
                 queues.append(names.ledger_queue(topic, group, 0))
-            elif not shares or not await self._exists(names.group_exchange(topic, group)):
+            elif not partitions or not await self._exists(names.group_exchange(topic, group)):
                 audit.check(rules.GROUP, {f"{group} of topic {topic}": {"declaration": MISSING}}, kind="group")
             else:
-                queues += [names.share_queue(topic, group, share) for share in range(shares)]
-                queues += [names.ledger_queue(topic, group, share) for share in range(shares)]
+                queues += [names.partition_queue(topic, group, partition) for partition in range(partitions)]
+                queues += [names.ledger_queue(topic, group, partition) for partition in range(partitions)]
 
         arguments = names.quorum_arguments(self._settings.replicas)
         observed = {quote(name): await probe(self._connection, self._settings, name, arguments) for name in queues}

@@ -106,12 +106,14 @@ class Checker:
         self._check_regular_queues(audit, queues)
 
     def check_external_groups(
-        self, audit: Audit, spec: TopicSpec, foreign: Foreign, snapshot: values.TopologySnapshot
+        self, audit: Audit, spec: TopicSpec, external: Foreign, snapshot: values.TopologySnapshot
     ) -> None:
         """Check the groups of an external topic, and the exchanges and queues that reliamq declared for them."""
         topic = spec.name
         groups = [group.name for group in spec.groups]
-        observed = {f"{name} of topic {topic}": snapshot.external_group_values(topic, name, foreign) for name in groups}
+        observed = {
+            f"{name} of topic {topic}": snapshot.external_group_values(topic, name, external) for name in groups
+        }
         audit.check(rules.GROUP, observed, kind="group")
 
         ours = [names.group_exchange(topic, group) for group in groups]

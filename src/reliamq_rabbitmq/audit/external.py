@@ -67,33 +67,33 @@ LIMITS = ("message-ttl", "expires", "delivery-limit", *rules.LENGTHS, "delayed-r
 # --- unsupported types ------------------------------------------------------------------------------------------------
 
 
-async def check_type(settings: RabbitmqSettings, topic: str, foreign: Foreign) -> None:
+async def check_type(settings: RabbitmqSettings, topic: str, external: Foreign) -> None:
     """Raise ConfigurationError if a group cannot consume from this type of exchange or queue."""
-    resource = await _fetch_resource(settings, topic, foreign)
+    resource = await _fetch_resource(settings, topic, external)
     kind = None if resource is None else resource.type
 
-    if foreign.queue is not None and resource is not None and resource.auto_delete:
+    if external.queue is not None and resource is not None and resource.auto_delete:
         why = "and auto-delete, so it would be deleted with its messages when a worker stops; remove queue="
-    elif kind == "direct" and not foreign.routes:
+    elif kind == "direct" and not external.routes:
         why = 'which has no wildcard binding; list each routing key to consume: routes=["…"]'
     elif kind == "stream":
         why = "for which reliamq stores no offset; remove queue=, and name the topic after the exchange that feeds it"
-    elif kind is not None and foreign.queue is None and kind not in (*ROUTING_TYPES, *BROADCAST_TYPES):
+    elif kind is not None and external.queue is None and kind not in (*ROUTING_TYPES, *BROADCAST_TYPES):
         why = "on which a new binding may divert messages from other queues; use an exchange of a standard type"
     else:
         return
 
-    raise ConfigurationError(f"topic '{topic}': {describe_source(topic, foreign)} has the type {kind}, {why}")
+    raise ConfigurationError(f"topic '{topic}': {describe_source(topic, external)} has the type {kind}, {why}")
 
 
-async def _fetch_resource(settings: RabbitmqSettings, topic: str, foreign: Foreign) -> Resource | None:
+async def _fetch_resource(settings: RabbitmqSettings, topic: str, external: Foreign) -> Resource | None:
     """Return an external exchange or queue, or None if the management API does not report it. AMQP never does."""
-    name = foreign.queue or topic
+    name = external.queue or topic
     try:
         async with open_management(settings) as management:
             if isinstance(management, ManagementError):
                 raise management
-            search = management.exchanges if foreign.queue is None else management.queues
+            search = management.exchanges if external.queue is None else management.queues
             found = await search([name])
     except ManagementError:  # the audit reports that the type could not be read
         return None
@@ -104,44 +104,44 @@ async def _fetch_resource(settings: RabbitmqSettings, topic: str, foreign: Forei
 
 
 def check_source(
-    checker: Checker, spec: TopicSpec, foreign: Foreign, snapshot: values.TopologySnapshot | None, *, exists: bool
+    checker: Checker, spec: TopicSpec, external: Foreign, snapshot: values.TopologySnapshot | None, *, exists: bool
 ) -> Sequence[Finding]:
     """Return the findings about an external exchange or queue. `snapshot` is None without the management API."""
     audit = Audit(spec.durability)
-    subject = describe_source(spec.name, foreign)
+    subject = describe_source(spec.name, external)
     if not exists:
         audit.say(EXISTS, subject, "missing")
-    elif foreign.queue is None:
-        _check_exchange(checker, audit, spec, foreign, snapshot)
+    elif external.queue is None:
+        _check_exchange(checker, audit, spec, external, snapshot)
     else:
-        _check_queue(checker, audit, spec, foreign.queue, snapshot)
+        _check_queue(checker, audit, spec, external.queue, snapshot)
     return [replace(finding, promise="C13") for finding in audit.findings]
 
 
 def _check_exchange(
-    checker: Checker, audit: Audit, spec: TopicSpec, foreign: Foreign, snapshot: values.TopologySnapshot | None
+    checker: Checker, audit: Audit, spec: TopicSpec, external: Foreign, snapshot: values.TopologySnapshot | None
 ) -> None:
-    subject = describe_source(spec.name, foreign)
+    subject = describe_source(spec.name, external)
     if not spec.groups:
         audit.say(PUBLISHED, subject, "external")
     elif snapshot is None or spec.name not in snapshot.exchanges:
-        direct = "" if foreign.routes else " If it is a direct exchange, nothing arrives until you set routes=."
+        direct = "" if external.routes else " If it is a direct exchange, nothing arrives until you set routes=."
         audit.unseen(subject, "type, durability and bindings", "not seen", ALLOW_ACCESS + direct)
     else:
         exchange = snapshot.exchanges[spec.name]
-        observed = {spec.name: {**values.exchange_values(exchange, ""), **_route_values(spec, foreign, snapshot)}}
+        observed = {spec.name: {**values.exchange_values(exchange, ""), **_route_values(spec, external, snapshot)}}
         for policy in values.effective_policies(checker.policies, exchange):
             observed[f"{spec.name} under policy {policy.name}"] = policy.definition
         audit.check(EXCHANGE, observed, kind="exchange")
 
 
-def _route_values(spec: TopicSpec, foreign: Foreign, snapshot: values.TopologySnapshot) -> values.Values:
+def _route_values(spec: TopicSpec, external: Foreign, snapshot: values.TopologySnapshot) -> values.Values:
     """Return whether an exchange honors a topic's routes, and which obsolete bindings its groups have."""
     if (kind := snapshot.exchanges[spec.name].type) in BROADCAST_TYPES:
-        return {"routes": f"ignored by a {kind} exchange" if foreign.routes else "used"}
+        return {"routes": f"ignored by a {kind} exchange" if external.routes else "used"}
     ours = {names.group_exchange(spec.name, group.name) for group in spec.groups}
     bound = {route for destination, route in snapshot.bindings.get(spec.name, ()) if destination in ours}
-    return {"former routes": values.format_names(bound - set(names.routes_of(foreign)))}
+    return {"former routes": values.format_names(bound - set(names.routes_of(external)))}
 
 
 def _check_queue(

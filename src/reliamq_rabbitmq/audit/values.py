@@ -77,52 +77,56 @@ class TopologySnapshot:
         """Return a group's values for `rules.GROUP`. `is_wanted` says whether this application uses the group."""
         exchange = names.group_exchange(topic, group)
         reached = self.destinations_of(topic)
-        shares = next(
+        partitions = next(
             (
                 count
-                for count in names.SHARE_COUNTS
-                if names.share_count_exchange(topic, group, count) in self.exchanges
+                for count in names.PARTITION_COUNTS
+                if names.partition_count_exchange(topic, group, count) in self.exchanges
             ),
             0,
         )
-        has_queues = any(names.share_queue(topic, group, share) in self.queues for share in range(shares))
+        has_queues = any(
+            names.partition_queue(topic, group, partition) in self.queues for partition in range(partitions)
+        )
 
         # Another application may be declaring the group right now, or an operator may have deleted it as obsolete
         if not is_wanted and not (exchange in reached and has_queues):
             return {"binding": UNUSED_GROUP}
-        if exchange not in self.exchanges or not shares:
+        if exchange not in self.exchanges or not partitions:
             return {"declaration": "missing"}
 
         return {
             "binding": "bound" if exchange in reached else "none",
             "binding for other routing keys": "bound" if names.sorting_exchange(topic, group) in reached else "none",
             "members exchange": _declared(names.members_exchange(topic, group) in self.exchanges),
-            **self._queue_values(topic, group, shares),
+            **self._queue_values(topic, group, partitions),
         }
 
-    def external_group_values(self, topic: str, group: str, foreign: Foreign) -> Values:
+    def external_group_values(self, topic: str, group: str, external: Foreign) -> Values:
         """Return the values for `rules.GROUP` of a group on an external topic."""
-        if names.share_count_exchange(topic, group, 1) not in self.exchanges:
+        if names.partition_count_exchange(topic, group, 1) not in self.exchanges:
             return {"declaration": "missing"}
 
         members = {"members exchange": _declared(names.members_exchange(topic, group) in self.exchanges)}
-        if foreign.queue is not None:
+        if external.queue is not None:
             return {
                 **members,
                 "missing queues": format_names({names.ledger_queue(topic, group, 0)} - self.queues.keys()),
             }
 
-        wanted = {(names.group_exchange(topic, group), route) for route in names.routes_of(foreign)}
+        wanted = {(names.group_exchange(topic, group), route) for route in names.routes_of(external)}
         unbound = _format_routes(wanted - self.bindings.get(topic, frozenset()))
         binding = "bound" if unbound == "none" else f"missing: {unbound}"
         return {"binding": binding, **members, **self._queue_values(topic, group, 1)}
 
-    def _queue_values(self, topic: str, group: str, shares: int) -> Values:
-        """Return the missing queues and the missing and unexpected bindings of a group with this many shares."""
-        queues = [names.share_queue(topic, group, share) for share in range(shares)]
-        ledgers = [names.ledger_queue(topic, group, share) for share in range(shares)]
+    def _queue_values(self, topic: str, group: str, partitions: int) -> Values:
+        """Return the missing queues and the missing and unexpected bindings of a group with this many partitions."""
+        queues = [names.partition_queue(topic, group, partition) for partition in range(partitions)]
+        ledgers = [names.ledger_queue(topic, group, partition) for partition in range(partitions)]
         existing = {
-            queue: names.share_binding_key(share, shares) for share, queue in enumerate(queues) if queue in self.queues
+            queue: names.partition_binding_key(partition, partitions)
+            for partition, queue in enumerate(queues)
+            if queue in self.queues
         }
         routes = self.bindings.get(names.group_exchange(topic, group), frozenset())
         return {

@@ -7,16 +7,16 @@ from collections.abc import Sequence
 from aiormq.exceptions import ChannelLockedResource
 
 from reliamq.spi import ConfigurationError, Foreign, TopicSpec
-from reliamq_rabbitmq.catalog.topology import count_shares, exchange_exists, queue_exists
+from reliamq_rabbitmq.catalog.topology import count_partitions, exchange_exists, queue_exists
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.client import Connection
 
 __all__ = ["check_external_options", "check_external_topic", "describe_source", "source_exists"]
 
 
-def describe_source(topic: str, foreign: Foreign) -> str:
+def describe_source(topic: str, external: Foreign) -> str:
     """Describe an external topic's exchange or queue, such as `exchange invoices`."""
-    return f"exchange {topic}" if foreign.queue is None else f"queue {foreign.queue}"
+    return f"exchange {topic}" if external.queue is None else f"queue {external.queue}"
 
 
 def check_external_options(topics: Sequence[TopicSpec]) -> None:
@@ -33,8 +33,8 @@ def check_external_options(topics: Sequence[TopicSpec]) -> None:
         _check_single_group(queue, groups)
 
 
-def _check_id(topic: str, foreign: Foreign) -> None:
-    if foreign.plain and foreign.by_place:
+def _check_id(topic: str, external: Foreign) -> None:
+    if external.plain and external.by_place:
         raise ConfigurationError(
             f"topic '{topic}' does not say where to find the id of a message, and RabbitMQ has no offsets to use "
             'instead; pass Plain(id=InHeader("message-id")) or Plain(id=InBody(…)), or, if duplicate effects are '
@@ -50,29 +50,29 @@ def _check_single_group(queue: str, groups: Sequence[str]) -> None:
         )
 
 
-async def source_exists(connection: Connection, settings: RabbitmqSettings, topic: str, foreign: Foreign) -> bool:
+async def source_exists(connection: Connection, settings: RabbitmqSettings, topic: str, external: Foreign) -> bool:
     """Return whether an external topic's exchange or queue exists and is not exclusive to another connection."""
-    if foreign.queue is None:
+    if external.queue is None:
         return await exchange_exists(connection, settings, topic)
     try:
-        return await queue_exists(connection, settings, foreign.queue)
+        return await queue_exists(connection, settings, external.queue)
     except ChannelLockedResource:  # it is exclusive
         return False
 
 
 async def check_external_topic(
-    connection: Connection, settings: RabbitmqSettings, spec: TopicSpec, foreign: Foreign
+    connection: Connection, settings: RabbitmqSettings, spec: TopicSpec, external: Foreign
 ) -> None:
-    """Raise ConfigurationError if an external topic does not exist, or if one of its groups has several shares."""
-    if not await source_exists(connection, settings, spec.name, foreign):
+    """Raise ConfigurationError if an external topic does not exist, or if one of its groups has several partitions."""
+    if not await source_exists(connection, settings, spec.name, external):
         raise ConfigurationError(
             f"topic '{spec.name}' is external, so reliamq does not declare it, and virtual host "
-            f"'{settings.virtual_host}' has no {describe_source(spec.name, foreign)} that reliamq can use; start the "
+            f"'{settings.virtual_host}' has no {describe_source(spec.name, external)} that reliamq can use; start the "
             "application that declares it, or correct the name or the virtual host"
         )
 
     for group in spec.groups:
-        if await count_shares(connection, settings, spec.name, group.name) > 1:
+        if await count_partitions(connection, settings, spec.name, group.name) > 1:
             raise ConfigurationError(
                 f"group '{group.name}' has several queues from when reliamq owned topic '{spec.name}', and they cannot "
                 "keep external messages in order; remove external=, or rename the group"

@@ -2,14 +2,15 @@
 
 A topic is a fanout exchange with the topic's name, plus a queue with one record that holds the topic's message size
 limit. A consumer group is a topic exchange `group@topic`, bound to the topic's exchange. A group's messages are divided
-into shares, which users know as partitions. Each share is a quorum queue with a single active consumer, plus a *ledger*
+into partitions. Each partition is a quorum queue with a single active consumer, plus a *ledger*
 queue with the attempt counts of its messages.
 
-A message's routing key is six bits of its key's hash. The leading bits select the share, so a publisher need not know
-how many shares a group has. Messages from external publishers may have other routing keys, and go to the first share.
+A message's routing key is six bits of its key's hash. The leading bits select the partition, so a publisher need not
+know how many partitions a group has. Messages from external publishers may have other routing keys, and go to the first
+partition.
 
 An external topic is an exchange or a queue that another system owns. Its routing keys are unrelated to message keys, so
-each of its groups has only one share.
+each of its groups has only one partition.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ DELAY_QUEUE_COUNT = 23
 """The number of delay queues. Together they can hold a message for 97 days."""
 GROUP_SIZE = "x-quorum-initial-group-size"
 ROUTING_KEY_BITS = 6
-SHARE_COUNTS = tuple(1 << bits for bits in range(ROUTING_KEY_BITS + 1))
+PARTITION_COUNTS = tuple(1 << bits for bits in range(ROUTING_KEY_BITS + 1))
 ROUTING_KEYS = tuple(".".join(f"{number:0{ROUTING_KEY_BITS}b}") for number in range(1 << ROUTING_KEY_BITS))
 VALID_NAME = re.compile(r"[a-zA-Z0-9_.:#,+-]*")
 VALID_QUEUE_NAME = re.compile(r"[a-zA-Z0-9_.:#,+@/ -]{1,255}")
@@ -51,19 +52,19 @@ NO_DELIVERY_LIMIT = 1_000_000_000
 """RabbitMQ 4 drops a message after 20 deliveries by default, and earlier versions have no value for "unlimited"."""
 
 
-def check_names(topic: str, group: str = "", *, is_foreign: bool = False) -> None:
+def check_names(topic: str, group: str = "", *, is_external: bool = False) -> None:
     """Validate the names of a topic and a group.
 
     Args:
         topic: The topic's name.
         group: The group's name, or empty to check only the topic.
-        is_foreign: Whether the topic is external, in which case it may be one of RabbitMQ's predeclared exchanges.
+        is_external: Whether the topic is external, in which case it may be one of RabbitMQ's predeclared exchanges.
 
     Raises:
         ConfigurationError: RabbitMQ or its client library would reject a name.
     """
     for kind, name in (("topic", topic), ("group", group)):
-        if name.startswith(RESERVED_PREFIX) and not (is_foreign and kind == "topic"):
+        if name.startswith(RESERVED_PREFIX) and not (is_external and kind == "topic"):
             raise ConfigurationError(f"{kind} '{name}': RabbitMQ reserves names that begin with '{RESERVED_PREFIX}'")
         if not VALID_NAME.fullmatch(name):
             raise ConfigurationError(f"{kind} '{name}': the AMQP client allows only letters, digits and -_.:#,+")
@@ -79,22 +80,22 @@ def check_specs(topics: Iterable[TopicSpec]) -> None:
     """Raise ConfigurationError if a topic or one of its groups has a name that RabbitMQ does not accept."""
     for spec in topics:
         for group in ("", *(group.name for group in spec.groups)):
-            check_names(spec.name, group, is_foreign=spec.foreign is not None)
+            check_names(spec.name, group, is_external=spec.foreign is not None)
         if spec.foreign is not None:
             _check_external(spec.name, spec.foreign)
 
 
-def _check_external(topic: str, foreign: Foreign) -> None:
-    if foreign.queue is not None and not VALID_QUEUE_NAME.fullmatch(foreign.queue):
+def _check_external(topic: str, external: Foreign) -> None:
+    if external.queue is not None and not VALID_QUEUE_NAME.fullmatch(external.queue):
         allowed = "up to 255 letters, digits, spaces and -_.:#,+@/"
-        raise ConfigurationError(f"topic '{topic}': queue '{foreign.queue}': the AMQP client allows {allowed}")
-    if any(len(route.encode()) > MAX_ROUTE_BYTES for route in foreign.routes):
+        raise ConfigurationError(f"topic '{topic}': queue '{external.queue}': the AMQP client allows {allowed}")
+    if any(len(route.encode()) > MAX_ROUTE_BYTES for route in external.routes):
         raise ConfigurationError(f"topic '{topic}': RabbitMQ allows routes of at most {MAX_ROUTE_BYTES} bytes")
 
 
-def routes_of(foreign: Foreign) -> tuple[str, ...]:
+def routes_of(external: Foreign) -> tuple[str, ...]:
     """Return the binding keys with which a group is bound to an external exchange."""
-    return foreign.routes or ("#",)
+    return external.routes or ("#",)
 
 
 def size_limit_queue(topic: str) -> str:
@@ -103,23 +104,23 @@ def size_limit_queue(topic: str) -> str:
 
 
 def group_exchange(topic: str, group: str) -> str:
-    """Return the name of the exchange that routes a group's messages to its shares."""
+    """Return the name of the exchange that routes a group's messages to its partitions."""
     return f"{group}@{topic}"
 
 
-def share_queue(topic: str, group: str, share: int) -> str:
-    """Return the name of the queue with one share's messages. Shares are numbered from 0."""
-    return f"{group}@{topic}/{share}"
+def partition_queue(topic: str, group: str, partition: int) -> str:
+    """Return the name of the queue with one partition's messages. Partitions are numbered from 0."""
+    return f"{group}@{topic}/{partition}"
 
 
-def source_queue(topic: str, group: str, share: int, foreign: Foreign | None) -> str:
-    """Return the name of the queue that a share consumes: the external queue if there is one, or `share_queue`."""
-    return share_queue(topic, group, share) if foreign is None or foreign.queue is None else foreign.queue
+def source_queue(topic: str, group: str, partition: int, external: Foreign | None) -> str:
+    """Return the name of the queue that a partition consumes: the external queue, if any, or `partition_queue`."""
+    return partition_queue(topic, group, partition) if external is None or external.queue is None else external.queue
 
 
-def ledger_queue(topic: str, group: str, share: int) -> str:
-    """Return the name of the queue with the attempt counts of a share's messages."""
-    return f"{group}@{topic}/{share}/ledger"
+def ledger_queue(topic: str, group: str, partition: int) -> str:
+    """Return the name of the queue with the attempt counts of a partition's messages."""
+    return f"{group}@{topic}/{partition}/ledger"
 
 
 def checkpoint_queue(topic: str, group: str) -> str:
@@ -127,13 +128,13 @@ def checkpoint_queue(topic: str, group: str) -> str:
     return f"reliamq.checkpoints/{group}@{topic}"
 
 
-def share_count_exchange(topic: str, group: str, shares: int) -> str:
-    """Return the name of an unused exchange whose name records how many shares a group has."""
-    return f"{group}@{topic}/lanes/{shares}"
+def partition_count_exchange(topic: str, group: str, partitions: int) -> str:
+    """Return the name of an unused exchange whose name records how many partitions a group has."""
+    return f"{group}@{topic}/lanes/{partitions}"
 
 
 def sorting_exchange(topic: str, group: str) -> str:
-    """Return the name of the exchange that forwards a message to `others_exchange` if no share's binding matches."""
+    """Return the name of the exchange that forwards a message to `others_exchange` if it matches no partition."""
     return f"{group}@{topic}/sorting"
 
 
@@ -168,10 +169,10 @@ def shared_queues(replicas: int) -> Mapping[str, Mapping[str, Any]]:
     return {DEAD_LETTERS: quorum_arguments(replicas), **steps}
 
 
-def share_binding_key(share: int, shares: int) -> str:
-    """Return the binding key of share number `share` in a group with `shares` shares."""
-    bits = shares.bit_length() - 1
-    return ".".join([*f"{share:0{bits}b}", "#"]) if bits else "#"
+def partition_binding_key(partition: int, partitions: int) -> str:
+    """Return the binding key of partition number `partition` in a group with `partitions` partitions."""
+    bits = partitions.bit_length() - 1
+    return ".".join([*f"{partition:0{bits}b}", "#"]) if bits else "#"
 
 
 def routing_key(key: bytes) -> str:

@@ -30,10 +30,10 @@ class SizeLimitCache:
     """Caches the message size limit of each topic for one publisher."""
 
     def __init__(
-        self, settings: RabbitmqSettings, foreign: Mapping[str, Foreign], declarations: Declarations | None = None
+        self, settings: RabbitmqSettings, external: Mapping[str, Foreign], declarations: Declarations | None = None
     ) -> None:
         self._settings = settings
-        self._foreign = foreign
+        self._external = external
         self._declarations = declarations
         self._limits: dict[str, int] = {}
         self._lookup_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
@@ -52,7 +52,7 @@ class SizeLimitCache:
             return self._limits[topic]
 
         try:
-            check_names(topic, is_foreign=topic in self._foreign)
+            check_names(topic, is_external=topic in self._external)
             async with asyncio.timeout(max(0.0, deadline - time.monotonic())):
                 return await self._look_up_once(connection, topic)
         except NotPermitted as error:
@@ -89,26 +89,26 @@ class SizeLimitCache:
 
     def _is_lost(self, topic: str) -> bool:
         # Until all groups are bound again, the broker would confirm messages that only some of them get
-        return self._declarations is not None and self._declarations.is_lost(topic) and topic not in self._foreign
+        return self._declarations is not None and self._declarations.is_lost(topic) and topic not in self._external
 
     async def _look_up_or_restore(self, connection: Connection, topic: str) -> int | None:
         """Return a topic's size limit. If this process declared the topic and it is gone, declare it again first."""
         limit = None if self._is_lost(topic) else await self._look_up(connection, topic)
         declarations = self._declarations
-        if limit is not None or declarations is None or not declarations.has_topic(topic) or topic in self._foreign:
+        if limit is not None or declarations is None or not declarations.has_topic(topic) or topic in self._external:
             return limit
 
         await declarations.restore(topic, "the topic")
         return await self._look_up(connection, topic)
 
     async def _look_up(self, connection: Connection, topic: str) -> int | None:
-        foreign = self._foreign.get(topic)
-        has_exchange = foreign is None or foreign.queue is None  # the broker returns a message for a missing queue
+        external = self._external.get(topic)
+        has_exchange = external is None or external.queue is None  # the broker returns a message for a missing queue
         if has_exchange and not await exchange_exists(connection, self._settings, topic):
             return None
 
         # An external topic has no stored limit
-        return await read_limit(connection, self._settings, topic) if foreign is None else sys.maxsize
+        return await read_limit(connection, self._settings, topic) if external is None else sys.maxsize
 
 
 async def read_limit(connection: Connection, settings: RabbitmqSettings, topic: str) -> int | None:

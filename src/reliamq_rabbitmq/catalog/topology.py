@@ -16,7 +16,7 @@ from reliamq_rabbitmq.wire.channel import Channel
 from reliamq_rabbitmq.wire.client import Connection, TopologyChannel
 from reliamq_rabbitmq.wire.connection import await_reply, close_channel, new_channel, temporary_channel
 
-__all__ = ["NO_QUEUE", "Topology", "count_shares", "exchange_exists", "open_topology", "queue_exists"]
+__all__ = ["NO_QUEUE", "Topology", "count_partitions", "exchange_exists", "open_topology", "queue_exists"]
 
 QUEUE_TIMEOUT_FACTOR = 3
 """Declaring a quorum queue may take this many request timeouts, because its members must start."""
@@ -39,59 +39,59 @@ class Topology:
         await self._declare_exchange(topic, "fanout")
         await self.declare_queue(names.size_limit_queue(topic))
 
-    async def declare_share_count(self, topic: str, group: str, shares: int) -> None:
-        """Record on the broker how many shares a new group has; `count_shares` reads it."""
-        await self._declare_exchange(names.share_count_exchange(topic, group, shares), "fanout")
+    async def declare_partition_count(self, topic: str, group: str, partitions: int) -> None:
+        """Record on the broker how many partitions a new group has; `count_partitions` reads it."""
+        await self._declare_exchange(names.partition_count_exchange(topic, group, partitions), "fanout")
 
-    async def declare_group(self, topic: str, group: str, shares: int) -> None:
-        """Declare the queues and exchanges of a group with this number of shares."""
-        await self._declare_shares(topic, group, shares)
+    async def declare_group(self, topic: str, group: str, partitions: int) -> None:
+        """Declare the queues and exchanges of a group with this number of partitions."""
+        await self._declare_partitions(topic, group, partitions)
         # The group must not receive messages before all its queues exist
         await self._bind_exchange(names.group_exchange(topic, group), topic)
-        await self._declare_fallback_route(topic, group, shares)
+        await self._declare_fallback_route(topic, group, partitions)
 
-    async def declare_external_group(self, topic: str, group: str, foreign: Foreign) -> None:
-        """Declare a group with one share on an external exchange or queue, which must already exist."""
-        if foreign.queue is None:
-            await self._declare_shares(topic, group, 1)
-            for route in names.routes_of(foreign):
+    async def declare_external_group(self, topic: str, group: str, external: Foreign) -> None:
+        """Declare a group with one partition on an external exchange or queue, which must already exist."""
+        if external.queue is None:
+            await self._declare_partitions(topic, group, 1)
+            for route in names.routes_of(external):
                 await self._bind_exchange(names.group_exchange(topic, group), topic, route)
         else:
             await self._declare_exchange(names.members_exchange(topic, group), "fanout")
             await self.declare_queue(names.ledger_queue(topic, group, 0))
 
-        await self.declare_share_count(topic, group, 1)  # last, so that a group with a share count is complete
+        await self.declare_partition_count(topic, group, 1)  # last, so that a group with a partition count is complete
 
-    async def _declare_shares(self, topic: str, group: str, shares: int) -> None:
-        """Declare a group's exchange and members exchange, and the queue and ledger of each share."""
+    async def _declare_partitions(self, topic: str, group: str, partitions: int) -> None:
+        """Declare a group's exchange and members exchange, and the queue and ledger of each partition."""
         exchange = names.group_exchange(topic, group)
         await self._declare_return_exchanges()
         await self._declare_exchange(exchange, "topic")
         await self._declare_exchange(names.members_exchange(topic, group), "fanout")
 
-        for share in range(shares):
-            queue = names.share_queue(topic, group, share)
-            await self.declare_queue(names.ledger_queue(topic, group, share))
+        for partition in range(partitions):
+            queue = names.partition_queue(topic, group, partition)
+            await self.declare_queue(names.ledger_queue(topic, group, partition))
             await self.declare_queue(queue)
-            await self._bind_queue(queue, exchange, names.share_binding_key(share, shares))
+            await self._bind_queue(queue, exchange, names.partition_binding_key(partition, partitions))
             for source in (names.DELAYS_OVER, names.DELAYS_RETURN):
                 await self._bind_queue(queue, source, **{"x-match": "all", names.DESTINATION_HEADER: queue})
 
-    async def _declare_fallback_route(self, topic: str, group: str, shares: int) -> None:
-        """Route external messages whose routing key matches no share to the first share."""
+    async def _declare_fallback_route(self, topic: str, group: str, partitions: int) -> None:
+        """Route external messages whose routing key matches no partition to the first partition."""
         sorting = names.sorting_exchange(topic, group)
         others = names.others_exchange(topic, group)
 
         # RabbitMQ has no binding for "nothing else matches", only alternate exchanges
         await self._declare_exchange(sorting, "topic", alternate=others)
-        for share in range(shares):
+        for partition in range(partitions):
             await self._bind_exchange(
-                names.group_exchange(topic, group), sorting, names.share_binding_key(share, shares)
+                names.group_exchange(topic, group), sorting, names.partition_binding_key(partition, partitions)
             )
         await self._bind_exchange(sorting, topic)  # a message that reaches a queue by two routes is enqueued once
 
         await self._declare_exchange(others, "fanout")
-        await self._bind_queue(names.share_queue(topic, group, 0), others)
+        await self._bind_queue(names.partition_queue(topic, group, 0), others)
 
     async def _declare_return_exchanges(self) -> None:
         """Declare the exchanges through which delayed retries return to their queues."""
@@ -124,7 +124,7 @@ class Topology:
 
         Args:
             name: The queue's name.
-            arguments: Its arguments, by default those of a share's queue.
+            arguments: Its arguments, by default those of a partition's queue.
 
         Raises:
             ChannelPreconditionFailed: The queue exists with other arguments.
@@ -193,10 +193,10 @@ async def queue_exists(connection: Connection, settings: RabbitmqSettings, name:
     return True
 
 
-async def count_shares(connection: Connection, settings: RabbitmqSettings, topic: str, group: str) -> int:
-    """Return how many shares a group has, or 0 if it is not declared."""
+async def count_partitions(connection: Connection, settings: RabbitmqSettings, topic: str, group: str) -> int:
+    """Return how many partitions a group has, or 0 if it is not declared."""
     # Two processes of an early version could record different counts concurrently. The smaller one wins.
-    for count in names.SHARE_COUNTS:
-        if await exchange_exists(connection, settings, names.share_count_exchange(topic, group, count)):
+    for count in names.PARTITION_COUNTS:
+        if await exchange_exists(connection, settings, names.partition_count_exchange(topic, group, count)):
             return count
     return 0

@@ -20,7 +20,7 @@ class ConsumerContext:
     Attributes:
         connection: The connection for consuming.
         writer: A channel on a second connection, for publishing.
-        foreign: The topic's format, if it is external.
+        external: The topic's format, if it is external.
     """
 
     settings: RabbitmqSettings
@@ -28,10 +28,10 @@ class ConsumerContext:
     group: str
     connection: Connection
     writer: Channel
-    foreign: Foreign | None
+    external: Foreign | None
 
-    def queue(self, share: int) -> str:
-        return source_queue(self.topic, self.group, share, self.foreign)
+    def queue(self, partition: int) -> str:
+        return source_queue(self.topic, self.group, partition, self.external)
 
-    def ledger(self, share: int) -> str:
-        return ledger_queue(self.topic, self.group, share)
+    def ledger(self, partition: int) -> str:
+        return ledger_queue(self.topic, self.group, partition)

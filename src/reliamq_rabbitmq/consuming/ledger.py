@@ -1,8 +1,8 @@
-"""The ledger: a journal on the broker with the attempt counts of one share's messages.
+"""The ledger: a journal on the broker with the attempt counts of one partition's messages.
 
 Each message with attempts has one record. To update it, the consumer writes a new record and then removes the old one,
-so the share's next owner finds every confirmed record. While a consumer owns the share, the ledger also holds an *open*
-record. If the next owner finds one, a previous owner crashed or lost its connection.
+so the partition's next owner finds every confirmed record. While a consumer owns the partition, the ledger also holds
+an *open* record. If the next owner finds one, a previous owner crashed or lost its connection.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class LedgerWriteError(Exception):
 
 
 class Ledger:
-    """Reads and writes the ledger of one share, for the consumer that owns the share.
+    """Reads and writes the ledger of one partition, for the consumer that owns the partition.
 
     Args:
         timeout: The request timeout, in seconds.
@@ -127,7 +127,7 @@ class Ledger:
 
     async def _write_open(self, journal: Journal) -> None:
         await self._write_confirmed(journal, [(header_table([(OPEN, self._session)]), b"")])
-        # If the share is not released cleanly, the new open record stands in for those of crashed owners
+        # If the partition is not released cleanly, the new open record stands in for those of crashed owners
         self._obsolete_tags += self._crashed_open_tags
         self._crashed_open_tags.clear()
 
@@ -211,7 +211,7 @@ class Ledger:
             await self._write_open(journal)
 
     async def close(self, unsettled: Mapping[str, Attempts], *, clean: bool) -> None:
-        """Prepare the ledger for the share's next owner.
+        """Prepare the ledger for the partition's next owner.
 
         Args:
             unsettled: The attempts, by tracking id, of messages that an earlier delivery may have left unsettled.

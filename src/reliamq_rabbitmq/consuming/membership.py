@@ -1,4 +1,4 @@
-"""Keeps a consumer in its group while it polls for messages, and acquires and releases its assigned shares."""
+"""Keeps a consumer in its group while it polls for messages, and acquires and releases its assigned partitions."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from reliamq.runtime.tasks import end_tasks
 from reliamq.spi import BrokerUnavailable, Foreign
 from reliamq_rabbitmq.catalog.declarations import Declarations
 from reliamq_rabbitmq.catalog.names import others_exchange
-from reliamq_rabbitmq.catalog.topology import NO_QUEUE, count_shares, exchange_exists, open_topology
+from reliamq_rabbitmq.catalog.topology import NO_QUEUE, count_partitions, exchange_exists, open_topology
 from reliamq_rabbitmq.consuming.context import ConsumerContext
 from reliamq_rabbitmq.consuming.ledger import LedgerWriteError
+from reliamq_rabbitmq.consuming.partition import Partition
 from reliamq_rabbitmq.consuming.probe import Probe
-from reliamq_rabbitmq.consuming.reports import ShareReport
+from reliamq_rabbitmq.consuming.reports import PartitionReport
 from reliamq_rabbitmq.consuming.roster import Roster, new_identity, open_roster
-from reliamq_rabbitmq.consuming.share import Share
 from reliamq_rabbitmq.delays import DelayQueues
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel import ConnectionLost
@@ -55,11 +55,11 @@ class Membership(Presence):
     """One consumer's membership in a group on one topic. It joins when it is polled, and leaves when it is idle.
 
     Attributes:
-        shares: The shares that this consumer owns or is waiting for, by number.
+        partitions: The partitions that this consumer owns or is waiting for, by number.
         delay_queues: Publishes delayed retries, or None while there is no connection.
-        foreign: The topic's format, if it is external.
+        external: The topic's format, if it is external.
         probe: Checks that the broker still serves the group.
-        outage_log: Throttles the warnings about lost shares, which all fail together and repeatedly during an outage.
+        outage_log: Throttles the warnings about lost partitions, which all fail together and repeatedly in an outage.
     """
 
     def __init__(
@@ -67,17 +67,17 @@ class Membership(Presence):
         settings: RabbitmqSettings,
         topic: str,
         group: str,
-        foreign: Foreign | None,
+        external: Foreign | None,
         declarations: Declarations | None = None,
     ) -> None:
         super().__init__(f"group '{group}' on '{topic}'", logger, CLIENT_ERRORS)
         self._settings = settings
         self._topic = topic
         self._group = group
-        self.foreign = foreign
+        self.external = external
         self._declarations = declarations
         self._identity = new_identity()
-        self.shares: dict[int, Share] = {}
+        self.partitions: dict[int, Partition] = {}
         self._tasks: dict[int, asyncio.Task[None]] = {}
         self.delay_queues: DelayQueues | None = None
         self.probe = Probe(self.label)
@@ -89,18 +89,18 @@ class Membership(Presence):
 
     def fail(self, operation: str, error: BaseException) -> None:
         """Make `receive` raise an error about the operation `operation`, instead of waiting for messages."""
-        # A missing permission stops a worker that has never owned a share
+        # A missing permission stops a worker that has never owned a partition
         super().fail(operation, permission_error(self._settings, str(error)) or error)
 
     def handed(self) -> int:
         """Return how many deliveries are not settled."""
-        return sum(window.handed for share in self.shares.values() if (window := share.window) is not None)
+        return sum(window.handed for partition in self.partitions.values() if (window := partition.window) is not None)
 
-    def _share_reports(self, with_ids: bool) -> tuple[list[ShareReport], bool]:
-        """Return a report on each owned share, and whether this consumer has used the delay queues."""
-        windows = {number: share.window for number, share in self.shares.items()}
+    def _partition_reports(self, with_ids: bool) -> tuple[list[PartitionReport], bool]:
+        """Return a report on each owned partition, and whether this consumer has used the delay queues."""
+        windows = {number: partition.window for number, partition in self.partitions.items()}
         reports = [
-            ShareReport.of(number, window.entries(), with_ids=with_ids)
+            PartitionReport.of(number, window.entries(), with_ids=with_ids)
             for number, window in windows.items()
             if window is not None
         ]
@@ -109,46 +109,46 @@ class Membership(Presence):
     # --- the group -------------------------------------------------------------------------------------------------
 
     async def join(self) -> None:
-        """Join the group, consume the assigned shares, and leave once this consumer is idle."""
+        """Join the group, consume the assigned partitions, and leave once this consumer is idle."""
         label = f"{self._group}@{self._topic}"
         async with (
             open_connection(self._settings, f"member of {label}") as connection,
             open_channel_pool(self._settings, f"attempts of {label}", near=connection) as pool,
         ):
             writer = await pool.get(time.monotonic() + self._settings.request_timeout_seconds)
-            count = await self._count_or_restore_shares(connection)
+            count = await self._count_or_restore_partitions(connection)
             if not count:
                 raise BrokerUnavailable(self._settings.url, f"{self.label} is not declared")
 
-            context = ConsumerContext(self._settings, self._topic, self._group, connection, writer, self.foreign)
+            context = ConsumerContext(self._settings, self._topic, self._group, connection, writer, self.external)
             self.delay_queues = DelayQueues(writer, self._settings)
-            async with open_roster(self._identity, context, self._share_reports) as roster:
+            async with open_roster(self._identity, context, self._partition_reports) as roster:
                 self.joined = True
                 await self._run_until_idle(context, roster, count)
 
         self._identity = new_identity()  # it has left, and will rejoin as a new consumer
 
-    async def _count_or_restore_shares(self, connection: Connection) -> int:
-        """Return how many shares the group has. If this process declared it and it is gone, declare it again first."""
+    async def _count_or_restore_partitions(self, connection: Connection) -> int:
+        """Return the group's partition count. If this process declared it and it is gone, declare it again first."""
         settings = self._settings
         topic = self._topic
         group = self._group
-        count = await count_shares(connection, settings, topic, group)
+        count = await count_partitions(connection, settings, topic, group)
         if self._declarations is None or not self._declarations.has_group(topic, group):
             return count
 
         is_complete = count > 0 and not self._declarations.is_lost(topic)
-        if is_complete and self.foreign is None:  # this exchange is declared last
+        if is_complete and self.external is None:  # this exchange is declared last
             is_complete = await exchange_exists(connection, settings, others_exchange(topic, group))
         if is_complete:
             return count
 
         await self._declarations.restore(topic, f"group '{group}'")
-        return await count_shares(connection, settings, topic, group)
+        return await count_partitions(connection, settings, topic, group)
 
     async def _run_until_idle(self, context: ConsumerContext, roster: Roster, count: int) -> None:
         heartbeats = asyncio.create_task(roster.run(), name=f"roster of {self.label}")
-        probing = asyncio.create_task(self.probe.run(context, self.shares.keys()), name=f"probe of {self.label}")
+        probing = asyncio.create_task(self.probe.run(context, self.partitions.keys()), name=f"probe of {self.label}")
         try:
             while not self.is_idle():
                 self._rebalance(context, roster, count)
@@ -176,23 +176,23 @@ class Membership(Presence):
         for connection in connections:
             avoid_node(connection)
 
-        # Closing them first spares each share and each channel its own timeout
+        # Closing them first spares each partition and each channel its own timeout
         await asyncio.gather(*map(close, connections))
         raise ConnectionLost(f"the broker's node has not served the group for {limit:g} s; trying another node")
 
     def _rebalance(self, context: ConsumerContext, roster: Roster, count: int) -> None:
-        """Start acquiring newly assigned shares and releasing revoked ones, out of the group's `count`."""
+        """Start acquiring newly assigned partitions and releasing revoked ones, out of the group's `count`."""
         roster.changed.clear()
-        numbers = roster.shares(count)
-        for number, share in self.shares.items():
+        numbers = roster.partitions(count)
+        for number, partition in self.partitions.items():
             if number not in numbers:
-                share.retire()
+                partition.retire()
 
-        for number in numbers - self.shares.keys():
-            share = Share(context, number, self._identity.id, self)
-            self.shares[number] = share
+        for number in numbers - self.partitions.keys():
+            partition = Partition(context, number, self._identity.id, self)
+            self.partitions[number] = partition
             self._tasks[number] = asyncio.create_task(
-                self._run_share(context, share, count), name=f"{share} of {self.label}"
+                self._run_partition(context, partition, count), name=f"{partition} of {self.label}"
             )
 
     async def _wait_for_change(self, roster: Roster) -> None:
@@ -202,46 +202,50 @@ class Membership(Presence):
         if time.monotonic() - started_at > FROZEN_HEARTBEATS * self._settings.heartbeat_seconds:
             self._identity = new_identity()  # so that the attempts that it had begun count as crashes
 
-    # --- one share -------------------------------------------------------------------------------------------------
+    # --- one partition ---------------------------------------------------------------------------------------------
 
-    async def _run_share(self, context: ConsumerContext, share: Share, count: int) -> None:
+    async def _run_partition(self, context: ConsumerContext, partition: Partition, count: int) -> None:
         try:
-            await self._run_share_or_restore(context, share, count)
+            await self._run_partition_or_restore(context, partition, count)
         except (*CLIENT_ERRORS, LedgerWriteError) as error:
-            if not share.retiring:
+            if not partition.retiring:
                 self.outage_log.warning(
-                    "%s: lost %s, consuming from it again: %s", self.label, share, describe_error(error)
+                    "%s: lost %s, consuming from it again: %s", self.label, partition, describe_error(error)
                 )
-                self.fail(f"{share} of {self.label}", error)
+                self.fail(f"{partition} of {self.label}", error)
                 await asyncio.sleep(REJOIN_SECONDS)
         except Exception:
-            logger.exception("%s: %s failed; acquiring it again", self.label, share)
+            logger.exception("%s: %s failed; acquiring it again", self.label, partition)
             await asyncio.sleep(REJOIN_SECONDS)
         finally:
-            del self.shares[share.number], self._tasks[share.number]
+            del self.partitions[partition.number], self._tasks[partition.number]
             self.changed.set()
 
-    async def _run_share_or_restore(self, context: ConsumerContext, share: Share, count: int) -> None:
+    async def _run_partition_or_restore(self, context: ConsumerContext, partition: Partition, count: int) -> None:
         try:
-            await share.hold()
+            await partition.hold()
         except ChannelNotFoundEntity as error:
             if NO_QUEUE not in str(error):
                 raise  # the queue exists but does not respond, so nothing is known to be lost
-            if self.foreign is not None and self.foreign.queue is not None and f"'{self.foreign.queue}'" in str(error):
+            if (
+                self.external is not None
+                and self.external.queue is not None
+                and f"'{self.external.queue}'" in str(error)
+            ):
                 raise  # only its owner may declare an external queue
 
-            report_data_loss(logger, self.label, f"{share} or its ledger is gone; declaring it again ({error})")
+            report_data_loss(logger, self.label, f"{partition} or its ledger is gone; declaring it again ({error})")
             async with open_topology(context.connection, self._settings) as topology:
-                if self.foreign is None:
+                if self.external is None:
                     await topology.declare_group(self._topic, self._group, count)
                 else:
-                    await topology.declare_external_group(self._topic, self._group, self.foreign)
+                    await topology.declare_external_group(self._topic, self._group, self.external)
 
     async def _leave(self) -> None:
-        """Release all shares of this consumer."""
-        for share in self.shares.values():
-            share.retire()
+        """Release all partitions of this consumer."""
+        for partition in self.partitions.values():
+            partition.retire()
         tasks = list(self._tasks.values())
-        if tasks:  # if this is cancelled or times out, the broker releases the shares when the connection closes
+        if tasks:  # if this is cancelled or times out, the broker releases the partitions when the connection closes
             await asyncio.wait(tasks, timeout=LEAVE_TIMEOUT_SECONDS)
             await end_tasks(tasks)

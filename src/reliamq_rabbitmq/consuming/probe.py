@@ -39,18 +39,18 @@ class Probe:
         """How long no write has been confirmed on the current connection; 0 if the latest write was."""
         return 0.0 if self._failing_since is None else time.monotonic() - self._failing_since
 
-    async def run(self, context: ConsumerContext, shares: Collection[int]) -> None:
+    async def run(self, context: ConsumerContext, partitions: Collection[int]) -> None:
         """Probe until cancelled.
 
         Args:
             context: The group and its connections.
-            shares: A live view of the numbers of this member's shares.
+            partitions: A live view of the numbers of this member's partitions.
         """
         self._failing_since = None
         while True:
             await asyncio.sleep(INTERVAL_SECONDS if self.is_passing else INTERVAL_SECONDS / 5)
             started_at = time.monotonic()
-            is_passing = await self._is_served(context, min(shares, default=0))
+            is_passing = await self._is_served(context, min(partitions, default=0))
             if is_passing:
                 self._failing_since = None
             elif self._failing_since is None:
@@ -60,11 +60,11 @@ class Probe:
                 logger.warning("%s: the broker does not confirm writes to the group's queues; not ready", self._label)
             self.is_passing = is_passing
 
-    async def _is_served(self, context: ConsumerContext, share: int) -> bool:
+    async def _is_served(self, context: ConsumerContext, partition: int) -> bool:
         # During a memory or disk alarm the broker confirms nothing, but workers keep consuming
         if await context.writer.is_blocked():
             return True
 
-        record = expired_marker(context.ledger(share))
+        record = expired_marker(context.ledger(partition))
         (result,) = await context.writer.publish([record], deadline=time.monotonic() + TIMEOUT_SECONDS)
         return result is PublishResult.CONFIRMED or await context.writer.is_blocked()

@@ -13,12 +13,12 @@ from typing import NamedTuple
 from reliamq.parts.window import Entry
 from reliamq_rabbitmq.consuming.window import QueueEntry
 
-__all__ = ["REPLY_TO", "WITH_IDS", "ConsumerReport", "ShareReport", "status_request"]
+__all__ = ["REPLY_TO", "WITH_IDS", "ConsumerReport", "PartitionReport", "status_request"]
 
 REPLY_TO = "answer-to"
 WITH_IDS = "with-ids"
 MAX_REPORTED_IDS = 1_000
-"""For each share, so that a report stays below the broker's message size limit."""
+"""For each partition, so that a report stays below the broker's message size limit."""
 
 
 def status_request(queue: str, *, with_ids: bool = False) -> bytes:
@@ -27,11 +27,11 @@ def status_request(queue: str, *, with_ids: bool = False) -> bytes:
     return json.dumps({"since": 0, "id": queue, "left": True, REPLY_TO: queue, WITH_IDS: with_ids}).encode()
 
 
-class ShareReport(NamedTuple):
-    """Describes the unacknowledged messages that a consumer holds from one share.
+class PartitionReport(NamedTuple):
+    """Describes the unacknowledged messages that a consumer holds from one partition.
 
     Attributes:
-        share: The share's number.
+        partition: The partition's number.
         messages: The number of messages.
         retrying: How many of them are waiting for a retry.
         oldest: The Unix time at which the oldest was created, or None if none has a usable time.
@@ -39,15 +39,15 @@ class ShareReport(NamedTuple):
             messages, or if the consumer is of an earlier version.
     """
 
-    share: int
+    partition: int
     messages: int
     retrying: int
     oldest: float | None
     failures_by_id: Mapping[str, int] | None = None
 
     @classmethod
-    def of(cls, share: int, entries: Iterable[Entry[QueueEntry]], *, with_ids: bool = False) -> ShareReport:
-        """Summarize the entries in a share's window."""
+    def of(cls, partition: int, entries: Iterable[Entry[QueueEntry]], *, with_ids: bool = False) -> PartitionReport:
+        """Summarize the entries in a partition's window."""
         held = list(entries)
         now = time.monotonic()
         retrying = sum(entry.due > now for entry in held)
@@ -57,8 +57,8 @@ class ShareReport(NamedTuple):
         oldest = min(times).timestamp() if times else None
 
         if not with_ids or len(held) > MAX_REPORTED_IDS:
-            return cls(share, len(held), retrying, oldest)
-        return cls(share, len(held), retrying, oldest, {entry.content.message.id: entry.failures for entry in held})
+            return cls(partition, len(held), retrying, oldest)
+        return cls(partition, len(held), retrying, oldest, {entry.content.message.id: entry.failures for entry in held})
 
 
 class ConsumerReport(NamedTuple):
@@ -68,14 +68,14 @@ class ConsumerReport(NamedTuple):
         exchange: The exchange on which the request arrived.
         name: The consumer's display name.
         members: The number of consumers that it knows, including itself.
-        shares: A report on each share that it owns.
+        partitions: A report on each partition that it owns.
         uses_delay_queues: Whether it has used the delay queues.
     """
 
     exchange: str
     name: str
     members: int
-    shares: Sequence[ShareReport]
+    partitions: Sequence[PartitionReport]
     uses_delay_queues: bool
 
     def encode(self) -> bytes:
@@ -86,5 +86,9 @@ class ConsumerReport(NamedTuple):
         """Decode a report, ignoring fields that later versions append. Raises ValueError or TypeError if malformed."""
         exchange, name, members, rows, uses_delay_queues, *_ = json.loads(body)
         return cls(
-            exchange, name, members, [ShareReport(*row[: len(ShareReport._fields)]) for row in rows], uses_delay_queues
+            exchange,
+            name,
+            members,
+            [PartitionReport(*row[: len(PartitionReport._fields)]) for row in rows],
+            uses_delay_queues,
         )

@@ -1,7 +1,7 @@
-"""Tracks the live consumers of a group through heartbeats on a fanout exchange, and assigns shares to them.
+"""Tracks the live consumers of a group through heartbeats on a fanout exchange, and assigns partitions to them.
 
 Each consumer computes the assignment itself. A temporary disagreement only costs time, because single active consumer
-ensures that the broker delivers a share to one consumer at a time.
+ensures that the broker delivers a partition to one consumer at a time.
 
 Status requests arrive on the same exchange, and each consumer replies with a report.
 """
@@ -23,7 +23,7 @@ from typing import NamedTuple
 from reliamq.parts.pause import wait_for_event
 from reliamq_rabbitmq.catalog.names import members_exchange
 from reliamq_rabbitmq.consuming.context import ConsumerContext
-from reliamq_rabbitmq.consuming.reports import REPLY_TO, WITH_IDS, ConsumerReport, ShareReport
+from reliamq_rabbitmq.consuming.reports import REPLY_TO, WITH_IDS, ConsumerReport, PartitionReport
 from reliamq_rabbitmq.wire.channel import Channel, ConnectionLost, Received
 from reliamq_rabbitmq.wire.connection import CLIENT_ERRORS, await_reply, temporary_channel
 from reliamq_rabbitmq.wire.frames import Outgoing, header_table, media_type
@@ -37,8 +37,8 @@ CONSUMERS_PER_INTERVAL = 10
 MAX_MISSED_HEARTBEATS = 4
 NO_HEADERS = header_table(())
 JSON = media_type("application/json")
-ReportSource = Callable[[bool], tuple[Sequence[ShareReport], bool]]
-"""Returns a report on each of a consumer's shares, and whether the consumer has used the delay queues.
+ReportSource = Callable[[bool], tuple[Sequence[PartitionReport], bool]]
+"""Returns a report on each of a consumer's partitions, and whether the consumer has used the delay queues.
 
 The argument says whether the reports include message ids.
 """
@@ -89,8 +89,8 @@ class Roster:
         self._echo_pending_since = 0.0
         self.changed = asyncio.Event()
 
-    def shares(self, count: int) -> frozenset[int]:
-        """Return the numbers of the shares that are assigned to this consumer, out of the group's `count`."""
+    def partitions(self, count: int) -> frozenset[int]:
+        """Return the numbers of the partitions that are assigned to this consumer, out of the group's `count`."""
         members = sorted(self._last_seen)  # round-robin, in the order of joining
         return frozenset(range(members.index(self._identity), count, len(members)))
 
@@ -205,5 +205,7 @@ async def open_roster(identity: Identity, context: ConsumerContext, get_reports:
         try:
             yield roster
         finally:
-            if not isinstance(sys.exception(), CLIENT_ERRORS):  # after a failure it reconnects, and keeps its shares
+            if not isinstance(
+                sys.exception(), CLIENT_ERRORS
+            ):  # after a failure it reconnects, and keeps its partitions
                 await roster.leave()

@@ -1,6 +1,6 @@
 """The subscription of one consumer of a group to one topic.
 
-The base class holds the logic that all backends with shares have in common. This module adds RabbitMQ's
+The base class holds the logic that all backends with partitions have in common. This module adds RabbitMQ's
 acknowledgements, and moves retries with long delays to the delay queues.
 """
 
@@ -17,10 +17,10 @@ from reliamq.parts.shares import PostponingSubscription, present
 from reliamq.parts.window import Entry
 from reliamq.spi import NO_FOREIGN, Delivery, Foreign, Message, return_topic
 from reliamq_rabbitmq.catalog.declarations import Declarations
-from reliamq_rabbitmq.catalog.names import share_queue, source_queue
+from reliamq_rabbitmq.catalog.names import partition_queue, source_queue
 from reliamq_rabbitmq.consuming.ledger import LedgerWriteError
 from reliamq_rabbitmq.consuming.membership import Membership
-from reliamq_rabbitmq.consuming.share import Share
+from reliamq_rabbitmq.consuming.partition import Partition
 from reliamq_rabbitmq.consuming.window import QueueEntry
 from reliamq_rabbitmq.delays import DelayedRetry
 from reliamq_rabbitmq.settings import RabbitmqSettings
@@ -34,11 +34,11 @@ MEMORY_CHECK_SECONDS = 5.0
 MEMORY_TOLERANCE = 2
 
 
-class RabbitmqSubscription(PostponingSubscription[Share, QueueEntry]):
+class RabbitmqSubscription(PostponingSubscription[Partition, QueueEntry]):
     """Receives and settles a topic's messages for one consumer of a group; see `reliamq.spi.Subscription`."""
 
     def __init__(self, membership: Membership, topic: str, group: str, lease: timedelta) -> None:
-        super().__init__(membership, membership.shares, group, lease, logger)
+        super().__init__(membership, membership.partitions, group, lease, logger)
         self._membership = membership
         self._topic = topic
         self._prefetch_bytes = 0
@@ -63,7 +63,7 @@ class RabbitmqSubscription(PostponingSubscription[Share, QueueEntry]):
             await asyncio.sleep(MEMORY_CHECK_SECONDS)
             sizes = [entry.size for _, window in self._open() for entry in window.entries()]
 
-        fitting = self._prefetch_bytes * len(sizes) // (sum(sizes) * len(self._shares))
+        fitting = self._prefetch_bytes * len(sizes) // (sum(sizes) * len(self._membership.partitions))
         logger.warning(
             "%s: %d prefetched messages take %.0f MiB, more than worker.prefetch_bytes (%.0f MiB), because RabbitMQ "
             "limits deliveries only by number. To stay within it, set the broker setting 'prefetch' to %d for all "
@@ -75,18 +75,20 @@ class RabbitmqSubscription(PostponingSubscription[Share, QueueEntry]):
             max(1, fitting),
         )
 
-    def message(self, share: Share, entry: Entry[QueueEntry]) -> tuple[Message, str]:
+    def message(self, partition: Partition, entry: Entry[QueueEntry]) -> tuple[Message, str]:
         """Return the message of an entry, and the name of the queue that has it."""
-        return entry.content.message, source_queue(self._topic, self._group, share.number, self._membership.foreign)
+        return entry.content.message, source_queue(
+            self._topic, self._group, partition.number, self._membership.external
+        )
 
-    def _return_queue(self, share: Share) -> str:
-        """Return the name of the queue to which a share's delayed retries return."""
-        if self._membership.foreign is None:
-            return share_queue(self._topic, self._group, share.number)
-        return share_queue(return_topic(self._topic), self._group, 0)  # non-blocking retries have no order to keep
+    def _return_queue(self, partition: Partition) -> str:
+        """Return the name of the queue to which a partition's delayed retries return."""
+        if self._membership.external is None:
+            return partition_queue(self._topic, self._group, partition.number)
+        return partition_queue(return_topic(self._topic), self._group, 0)  # non-blocking retries have no order to keep
 
     async def postpone(
-        self, leaving: Mapping[Hashable, tuple[Share, QueueEntry, Attempts, timedelta]]
+        self, leaving: Mapping[Hashable, tuple[Partition, QueueEntry, Attempts, timedelta]]
     ) -> Collection[object]:
         """Move non-blocking retries of over 30 seconds to the delay queues, where they do not use up the prefetch (C6).
 
@@ -95,8 +97,8 @@ class RabbitmqSubscription(PostponingSubscription[Share, QueueEntry]):
         """
         delay_queues = self._membership.delay_queues
         retries = {
-            receipt: DelayedRetry(content.message, self._group, self._return_queue(share), attempts, delay)
-            for receipt, (share, content, attempts, delay) in leaving.items()
+            receipt: DelayedRetry(content.message, self._group, self._return_queue(partition), attempts, delay)
+            for receipt, (partition, content, attempts, delay) in leaving.items()
             if content.message.type  # an external message without a type cannot be republished
         }
         if delay_queues is None or not retries:
@@ -113,21 +115,21 @@ class RabbitmqSubscription(PostponingSubscription[Share, QueueEntry]):
             return ()
         return {receipt for receipt, is_confirmed in zip(retries, confirmed, strict=True) if is_confirmed}
 
-    async def write(self, shares: Collection[Share]) -> Collection[Share]:
-        """Acknowledge finished messages, store changed attempt counts, and return the shares that were lost."""
-        results = await asyncio.gather(*[share.write() for share in shares], return_exceptions=True)
+    async def write(self, partitions: Collection[Partition]) -> Collection[Partition]:
+        """Acknowledge finished messages, store changed attempt counts, and return the partitions that were lost."""
+        results = await asyncio.gather(*[partition.write() for partition in partitions], return_exceptions=True)
 
-        lost: list[Share] = []
+        lost: list[Partition] = []
         write_errors: list[LedgerWriteError] = []
-        for share, result in zip(shares, results, strict=True):
+        for partition, result in zip(partitions, results, strict=True):
             if isinstance(result, LedgerWriteError):
-                write_errors.append(result)  # the consumer keeps the share
+                write_errors.append(result)  # the consumer keeps the partition
             elif isinstance(result, CLIENT_ERRORS):
                 self._membership.outage_log.warning(
-                    "group '%s': lost %s: %s", self._group, share, describe_error(result)
+                    "group '%s': lost %s: %s", self._group, partition, describe_error(result)
                 )
-                share.lose()
-                lost.append(share)
+                partition.lose()
+                lost.append(partition)
             elif isinstance(result, BaseException):
                 raise result
 

@@ -1,4 +1,4 @@
-"""Tracks a share's unacknowledged messages, and the acknowledgements and ledger updates that are still to be sent.
+"""Tracks a partition's unacknowledged messages, and the acknowledgements and ledger updates that are still to be sent.
 
 Nothing here awaits. The base class, which all backends use, decides which message is handled next. This module adds
 RabbitMQ's delivery tags, and the attempt counts for the ledger.
@@ -17,7 +17,7 @@ from reliamq.parts.window import Entry, Window
 from reliamq.spi import Message
 from reliamq_rabbitmq.wire.channel import Received
 
-__all__ = ["QueueEntry", "ShareWindow"]
+__all__ = ["PartitionWindow", "QueueEntry"]
 
 AWAITING_REDELIVERY = 0
 """The delivery tag of a message that was requeued and has not been redelivered yet."""
@@ -41,12 +41,12 @@ class QueueEntry:
     tracking_id: str
 
 
-class ShareWindow(Window[QueueEntry]):
-    """The unacknowledged messages of one share.
+class PartitionWindow(Window[QueueEntry]):
+    """The unacknowledged messages of one partition.
 
     Args:
         restored: The attempts from the ledger, by tracking id. The ledger adds to this while it is still being read.
-        after_crash: Whether a previous owner of the share crashed or lost its connection.
+        after_crash: Whether a previous owner of the partition crashed or lost its connection.
         clock_offset: Returns how many seconds the wall clock, which ledgers use, is ahead of the monotonic clock.
 
     Attributes:

@@ -27,7 +27,7 @@ def encode_attempts_record(message_id: str, attempts: Attempts, *, member: str, 
     Args:
         message_id: Identifies the message in the ledger.
         attempts: The state to store.
-        member: The id of the consumer that owns the share.
+        member: The id of the consumer that owns the partition.
         writer: An id by which that consumer recognizes its own records.
     """
     stored = {

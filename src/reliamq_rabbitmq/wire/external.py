@@ -47,15 +47,15 @@ PROPERTIES = {
 # --- reading ----------------------------------------------------------------------------------------------------------
 
 
-def decode_external(topic: str, received: Received, foreign: Foreign) -> tuple[Message, str]:
+def decode_external(topic: str, received: Received, external: Foreign) -> tuple[Message, str]:
     """Decode a delivery, and return the message and a tracking id that is stable across redeliveries.
 
     The message id cannot serve as the tracking id: messages of different types may share an id, and a user's id
     function may generate a new one for each delivery.
     """
     raw = _raw_message(topic, received)
-    event = None if foreign.plain else _binary_event(raw, received)
-    return foreign.read(event or raw), raw.id
+    event = None if external.plain else _binary_event(raw, received)
+    return external.read(event or raw), raw.id
 
 
 def _raw_message(topic: str, received: Received) -> Message:
@@ -102,22 +102,22 @@ def _normalize_prefix(name: str) -> str:
 # --- writing ----------------------------------------------------------------------------------------------------------
 
 
-def encode_external(message: Message, foreign: Foreign) -> Outgoing:
+def encode_external(message: Message, external: Foreign) -> Outgoing:
     """Encode a message for an external exchange or queue. Raises ValueError if AMQP cannot represent it."""
-    if foreign.queue is None:
+    if external.queue is None:
         exchange = message.topic
         routing_key = _routing_key(message)
     else:
         exchange = ""
-        routing_key = foreign.queue
+        routing_key = external.queue
 
     # When publishing directly to a queue, its name is the routing key, so the header is kept for consumers
-    headers = {name: text for name, text in message.headers.items() if name != ROUTING_KEY or foreign.queue}
+    headers = {name: text for name, text in message.headers.items() if name != ROUTING_KEY or external.queue}
     properties = {"message-id": message.id}
-    if foreign.plain:
+    if external.plain:
         properties |= {name: headers.pop(name) for name in TEXT_PROPERTIES if headers.get(name)}
 
-    table = _plain_table(headers) if foreign.plain else encode_headers(replace(message, headers=headers))
+    table = _plain_table(headers) if external.plain else encode_headers(replace(message, headers=headers))
     content_type = media_type(message.content_type)
     return Outgoing(exchange, routing_key, content_type, table, message.body, Properties.of(properties))
 

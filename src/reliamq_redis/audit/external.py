@@ -8,7 +8,7 @@ from reliamq.spi import Finding, Severity, TopicSpec
 from reliamq_redis.audit import rules
 from reliamq_redis.audit.inspector import Inspector
 from reliamq_redis.audit.topic import KEY_MISSING, StreamInfo, read_stream, unread_entries
-from reliamq_redis.catalog.names import ShareKeys
+from reliamq_redis.catalog.names import PartitionKeys
 
 __all__ = ["audit_external"]
 
@@ -54,7 +54,7 @@ def _check_trimming(spec: TopicSpec, stream: StreamInfo) -> Finding:
 
 def _check_losses(spec: TopicSpec, stream: StreamInfo) -> Iterator[Finding]:
     for group in spec.groups:
-        name = ShareKeys(spec.name, 0, group.name, foreign=True).consumer_group
+        name = PartitionKeys(spec.name, 0, group.name, is_external=True).consumer_group
         if name in stream.groups and unread_entries(stream, name) == rules.REMOVED:
             setting = f"what group {group.name} had not read"
             yield _finding(spec, Severity.RISKS, setting, "removed", "kept", TRIM_WHY, TRIM_FIX)

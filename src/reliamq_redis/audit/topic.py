@@ -16,7 +16,7 @@ from reliamq.parts.rules import Audit, names_of
 from reliamq.spi import TopicSpec
 from reliamq_redis.audit import rules
 from reliamq_redis.audit.inspector import Inspector, gather_all
-from reliamq_redis.catalog.names import ShareKeys, TopicKeys, stream_of
+from reliamq_redis.catalog.names import PartitionKeys, TopicKeys, stream_of
 from reliamq_redis.catalog.topics import TopicConfig, compare_config
 from reliamq_redis.settings import RedisSettings
 from reliamq_redis.wire.records import order_of, pairs_of
@@ -66,7 +66,7 @@ async def audit_topic(audit: Audit, inspector: Inspector, settings: RedisSetting
         return
 
     audit.findings += compare_config(spec.name, config, TopicConfig.from_spec(spec, settings.lanes))
-    await _audit_groups(audit, inspector, spec, config.share_count, frozenset(name.decode() for name in names))
+    await _audit_groups(audit, inspector, spec, config.partition_count, frozenset(name.decode() for name in names))
 
 
 async def audit_keys(audit: Audit, inspector: Inspector, subject: str, types: Mapping[str, str]) -> Mapping[str, str]:
@@ -138,12 +138,12 @@ class StreamInfo:
 
 
 async def _audit_groups(
-    audit: Audit, inspector: Inspector, spec: TopicSpec, share_count: int, declared: frozenset[str]
+    audit: Audit, inspector: Inspector, spec: TopicSpec, partition_count: int, declared: frozenset[str]
 ) -> None:
     """Check the streams and groups of a topic. `declared` has the groups that are registered on the server."""
     subject = f"topic {spec.name}"
     wanted = [group.name for group in spec.groups]
-    names = [stream_of(spec.name, number) for number in range(share_count)]
+    names = [stream_of(spec.name, number) for number in range(partition_count)]
     states = await audit_keys(audit, inspector, subject, _key_types(spec.name, names, {*wanted, *declared}))
 
     present = [name for name in names if states[name] == "present"]
@@ -176,7 +176,7 @@ def _key_types(topic: str, streams: Sequence[str], groups: Iterable[str]) -> dic
     types = dict.fromkeys(streams, "stream")
     for group in groups:
         types[TopicKeys(topic).members(group)] = "zset"
-        for keys in [ShareKeys(topic, number, group) for number in range(len(streams))]:
+        for keys in [PartitionKeys(topic, number, group) for number in range(len(streams))]:
             types |= {keys.state: "hash", keys.attempts: "hash", keys.delayed: "zset", keys.waiting: "hash"}
     return types
 

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Collection, Sequence
 from contextlib import asynccontextmanager
 
 from reliamq.spi import BrokerUnavailable, Durability
-from reliamq_redis.catalog.names import ShareKeys, external_config_name
+from reliamq_redis.catalog.names import PartitionKeys, external_config_name
 from reliamq_redis.catalog.topics import TopicConfig, read_config
 from reliamq_redis.scripts import script
 from reliamq_redis.settings import RedisSettings
@@ -74,9 +74,12 @@ class RedisCheckpoints:
         return config
 
     def _keys(self, topic: str, group: str, config: TopicConfig | None) -> list[str]:
-        share_count = 1 if config is None else config.share_count
+        partition_count = 1 if config is None else config.partition_count
         is_external = topic in self._external_topics
-        return [ShareKeys(topic, share_number, group, foreign=is_external).state for share_number in range(share_count)]
+        return [
+            PartitionKeys(topic, partition_number, group, is_external=is_external).state
+            for partition_number in range(partition_count)
+        ]
 
     async def _run(self, address: Address, keys: Sequence[str], value: int, replicas: int | None) -> dict[str, int]:
         """Raise the checkpoints on one server, wait until they are durable, and return them by key."""

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from reliamq.spi import ConfigurationError, Finding, TopicSpec
-from reliamq_redis.catalog.names import ShareKeys, external_config_name
+from reliamq_redis.catalog.names import PartitionKeys, external_config_name
 from reliamq_redis.catalog.topics import TopicConfig, compare_config, create_stream_groups, declare_topic
 from reliamq_redis.wire.servers import Servers
 
@@ -26,7 +26,8 @@ async def declare_external(servers: Servers, spec: TopicSpec) -> Sequence[Findin
     config = await declare_topic(servers, external_config_name(spec.name), requested, ())
 
     groups = [
-        replace(group, name=ShareKeys(spec.name, 0, group.name, foreign=True).consumer_group) for group in spec.groups
+        replace(group, name=PartitionKeys(spec.name, 0, group.name, is_external=True).consumer_group)
+        for group in spec.groups
     ]
     await create_stream_groups(servers, spec.name, groups)
     return list(compare_config(external_config_name(spec.name), config, requested))

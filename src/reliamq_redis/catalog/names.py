@@ -16,8 +16,8 @@ from reliamq.spi import ProcessedId
 
 __all__ = [
     "DEAD_LETTER_PREFIX",
-    "SHARE_COUNTS",
-    "ShareKeys",
+    "PARTITION_COUNTS",
+    "PartitionKeys",
     "TopicKeys",
     "external_config_name",
     "lease_of",
@@ -29,7 +29,7 @@ __all__ = [
 PREFIX = "reliamq:"
 DEAD_LETTER_PREFIX = PREFIX + "{dead-letters}"
 SLOTS = 64
-SHARE_COUNTS = tuple(1 << bits for bits in range(7))
+PARTITION_COUNTS = tuple(1 << bits for bits in range(7))
 ESCAPES = str.maketrans({"%": "%25", "{": "%7B", "}": "%7D"})
 
 
@@ -56,8 +56,8 @@ class TopicKeys:
         return f"{self.config}:members:{group}"
 
 
-class ShareKeys:
-    """The keys of one partition for one consumer group. With `foreign`, the topic is the key of an external stream.
+class PartitionKeys:
+    """The keys of one partition for one consumer group. With `is_external`, the topic is the key of an external stream.
 
     Attributes:
         stream: The messages, which all groups read.
@@ -68,14 +68,14 @@ class ShareKeys:
         waiting: A hash with the entries of those retries.
     """
 
-    def __init__(self, topic: str, share_number: int, group: str, *, foreign: bool = False) -> None:
+    def __init__(self, topic: str, partition_number: int, group: str, *, is_external: bool = False) -> None:
         self.topic = topic
-        self.share_number = share_number
+        self.partition_number = partition_number
         self.group = group
-        self.stream = topic if foreign else stream_of(topic, share_number)
-        self.consumer_group = PREFIX + group if foreign else group  # the stream's owner may use the same group name
+        self.stream = topic if is_external else stream_of(topic, partition_number)
+        self.consumer_group = PREFIX + group if is_external else group  # the stream's owner may use the same group name
 
-        prefix = _external_prefix(topic) if foreign else self.stream
+        prefix = _external_prefix(topic) if is_external else self.stream
         self.state = f"{prefix}:state:{group}"
         self.attempts = f"{prefix}:attempts:{group}"
         self.delayed = f"{prefix}:delayed:{group}"
@@ -93,9 +93,9 @@ def external_config_name(topic: str) -> str:
 
 
 @lru_cache(maxsize=10_000)  # called on the publishing path
-def stream_of(topic: str, share_number: int) -> str:
+def stream_of(topic: str, partition_number: int) -> str:
     """Return the key of a partition's stream. Partitions are numbered from 0."""
-    return _tagged(f"{topic}/{share_number}")
+    return _tagged(f"{topic}/{partition_number}")
 
 
 def slot_of(key: bytes) -> int:

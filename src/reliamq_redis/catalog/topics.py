@@ -14,7 +14,7 @@ from redis.exceptions import ResponseError
 
 from reliamq.parts.data_loss import report_data_loss
 from reliamq.spi import BrokerUnavailable, Durability, Finding, GroupSpec, Severity, TopicSpec
-from reliamq_redis.catalog.names import SHARE_COUNTS, TopicKeys, stream_of
+from reliamq_redis.catalog.names import PARTITION_COUNTS, TopicKeys, stream_of
 from reliamq_redis.scripts import script
 from reliamq_redis.wire.errors import CLIENT_ERRORS
 from reliamq_redis.wire.records import pairs_of
@@ -52,7 +52,7 @@ COMPARED_SETTINGS = (  # the name in findings, the attribute of TopicConfig, and
     ("max_message_bytes", "max_message_bytes", "Larger messages are rejected."),
     ("retention", "retention_seconds", "A new consumer group receives less history."),
     ("durability", "durability", "Confirmed messages are less durable."),
-    ("lanes", "share_count", ""),  # the released name of `partitions`, which is part of the audit's JSON output
+    ("lanes", "partition_count", ""),  # the released name of `partitions`, which is part of the audit's JSON output
 )
 
 
@@ -60,20 +60,20 @@ COMPARED_SETTINGS = (  # the name in findings, the attribute of TopicConfig, and
 class TopicConfig:
     """The configuration from a topic's first declaration. Later declarations do not change it."""
 
-    share_count: int
+    partition_count: int
     max_message_bytes: int
     retention_seconds: float
     durability: Durability
 
     @classmethod
-    def from_spec(cls, spec: TopicSpec, share_count: int) -> TopicConfig:
+    def from_spec(cls, spec: TopicSpec, partition_count: int) -> TopicConfig:
         """Return the configuration that an application requests."""
-        return cls(share_count, spec.max_message_bytes, spec.retention.total_seconds(), spec.durability)
+        return cls(partition_count, spec.max_message_bytes, spec.retention.total_seconds(), spec.durability)
 
     def fields(self) -> dict[str, str]:
         """Return the fields of the hash that stores the configuration."""
         return {
-            "lanes": str(self.share_count),
+            "lanes": str(self.partition_count),
             "max-message-bytes": str(self.max_message_bytes),
             "retention-seconds": str(self.retention_seconds),
             "durability": self.durability.name.lower(),
@@ -86,12 +86,12 @@ class TopicConfig:
         if not fields:
             return None
 
-        share_count = int(fields["lanes"])
-        if share_count not in SHARE_COUNTS:
-            raise ValueError(f"{share_count} partitions")
+        partition_count = int(fields["lanes"])
+        if partition_count not in PARTITION_COUNTS:
+            raise ValueError(f"{partition_count} partitions")
 
         durability = Durability[fields["durability"].upper()]
-        return cls(share_count, int(fields["max-message-bytes"]), float(fields["retention-seconds"]), durability)
+        return cls(partition_count, int(fields["max-message-bytes"]), float(fields["retention-seconds"]), durability)
 
 
 async def declare_topic(servers: Servers, topic: str, config: TopicConfig, groups: Sequence[str]) -> TopicConfig:
@@ -111,17 +111,17 @@ async def restore_topic(servers: Servers, topic: str, config: TopicConfig, group
     specs = [GroupSpec(group) for group in sorted(groups)]
 
     # The configuration is stored last, so that the topic still counts as lost if this is interrupted
-    await create_groups(servers, topic, config.share_count, specs)
+    await create_groups(servers, topic, config.partition_count, specs)
     stored = await declare_topic(servers, topic, config, sorted(groups))
-    if stored.share_count > config.share_count:  # another process declared it first, with other settings
-        await create_groups(servers, topic, stored.share_count, specs)
+    if stored.partition_count > config.partition_count:  # another process declared it first, with other settings
+        await create_groups(servers, topic, stored.partition_count, specs)
     return stored
 
 
-async def create_groups(servers: Servers, topic: str, share_count: int, groups: Sequence[GroupSpec]) -> None:
+async def create_groups(servers: Servers, topic: str, partition_count: int, groups: Sequence[GroupSpec]) -> None:
     """Create the missing streams of a topic, and the missing groups on each of its streams."""
-    for share_number in range(share_count):
-        await create_stream_groups(servers, stream_of(topic, share_number), groups)
+    for partition_number in range(partition_count):
+        await create_stream_groups(servers, stream_of(topic, partition_number), groups)
 
 
 async def create_stream_groups(servers: Servers, stream: str, groups: Sequence[GroupSpec]) -> None:

@@ -1,1 +1,1 @@
-"""Consumes a topic as one member of a consumer group. In identifiers, a share is a partition: one stream."""
+"""Consumes a topic as one member of a consumer group. In identifiers, a partition is a partition: one stream."""

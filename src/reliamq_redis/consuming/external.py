@@ -16,11 +16,11 @@ from reliamq.spi import NO_FOREIGN, BrokerUnavailable, Foreign, Message, return_
 from reliamq_redis.audit import rules
 from reliamq_redis.audit.inspector import Inspector
 from reliamq_redis.audit.topic import read_stream, unread_entries
-from reliamq_redis.catalog.names import ShareKeys, external_config_name, slot_of
+from reliamq_redis.catalog.names import PartitionKeys, external_config_name, slot_of
 from reliamq_redis.catalog.topics import TopicConfig, declare_topic, read_config
 from reliamq_redis.consuming.membership import Membership
-from reliamq_redis.consuming.share import StreamShare
-from reliamq_redis.consuming.sharing import SharedResources
+from reliamq_redis.consuming.partition import StreamPartition
+from reliamq_redis.consuming.resources import SharedResources
 from reliamq_redis.consuming.subscription import RedisSubscription, open_subscription
 from reliamq_redis.consuming.window import StreamEntry
 from reliamq_redis.scripts import script
@@ -41,10 +41,10 @@ class ExternalMembership(Membership):
     """Membership on an external stream. Logs an error if the stream's owner removes unread entries."""
 
     def __init__(
-        self, settings: RedisSettings, shared: SharedResources, topic: str, group: str, lease: float, foreign: Foreign
+        self, settings: RedisSettings, shared: SharedResources, topic: str, group: str, lease: float, external: Foreign
     ) -> None:
         super().__init__(settings, shared, topic, group, lease)
-        self.foreign = foreign
+        self.external = external
         self._next_check = 0.0
 
     async def _prepare(self, servers: Servers) -> int:
@@ -61,7 +61,7 @@ class ExternalMembership(Membership):
         if time.monotonic() < self._next_check:
             return
 
-        group = ShareKeys(self._topic, 0, self._group, foreign=True).consumer_group
+        group = PartitionKeys(self._topic, 0, self._group, is_external=True).consumer_group
         stream = await read_stream(Inspector(servers, self._settings), self._topic)
         if stream is not None and group in stream.groups and unread_entries(stream, group) == rules.REMOVED:
             logger.error("%s: the stream's owner removed entries before the group read them: they are lost", self.label)
@@ -77,7 +77,7 @@ class ExternalMembership(Membership):
             await declare_topic(servers, name, self._config, ())
 
 
-class ExternalSubscription(RedisSubscription, PostponingSubscription[StreamShare, Message]):
+class ExternalSubscription(RedisSubscription, PostponingSubscription[StreamPartition, Message]):
     """Consumes an external stream. Long non-blocking retries are postponed to the return topic."""
 
     def __init__(
@@ -88,7 +88,7 @@ class ExternalSubscription(RedisSubscription, PostponingSubscription[StreamShare
         self._settings = settings
 
     async def postpone(
-        self, leaving: Mapping[Hashable, tuple[StreamShare, Message, Attempts, timedelta]]
+        self, leaving: Mapping[Hashable, tuple[StreamPartition, Message, Attempts, timedelta]]
     ) -> Collection[object]:
         """Store the retries. If that is not confirmed, they stay pending in the stream and may be delivered twice."""
         locations = {receipt: self._find(cast(Receipt, receipt)) for receipt in leaving}
@@ -117,7 +117,7 @@ class ExternalSubscription(RedisSubscription, PostponingSubscription[StreamShare
     ) -> bool:
         """Store retries with one partition of the return topic, and return whether enough replicas have them."""
         # Non-blocking retries give up the order of their keys, so any partition will do
-        keys = ShareKeys(topic, slot_of(retries[0][0].id.encode()) % config.share_count, self._group)
+        keys = PartitionKeys(topic, slot_of(retries[0][0].id.encode()) % config.partition_count, self._group)
         arguments = [part for retry in retries for part in self._arguments(*retry)]
         replicas = self._settings.waits_for(config.durability)
 

@@ -12,13 +12,13 @@ from collections.abc import Sequence
 from typing import Any
 
 from reliamq.parts.attempts import Attempts
-from reliamq_redis.catalog.names import ShareKeys
+from reliamq_redis.catalog.names import PartitionKeys
 from reliamq_redis.consuming.window import Changes, Grant
 from reliamq_redis.scripts import script
 from reliamq_redis.wire.records import Fields, format_attempts, parse_attempts
 from reliamq_redis.wire.servers import Servers
 
-__all__ = ["NEW_ENTRIES", "ShareLease", "ShareLost"]
+__all__ = ["NEW_ENTRIES", "PartitionLease", "PartitionLost"]
 
 logger = logging.getLogger("reliamq.redis")
 
@@ -28,20 +28,20 @@ WRITE = script("write")
 NEW_ENTRIES = ">"
 
 
-class ShareLost(Exception):
+class PartitionLost(Exception):
     """Another consumer may own the partition, or a write was lost in a failover. This consumer must stop using it."""
 
 
-class ShareLease:
+class PartitionLease:
     """Acquires, renews and releases the lease on a partition.
 
-    Requests raise the errors of `Servers.call`. `fetch` and `write` also raise `ShareLost`.
+    Requests raise the errors of `Servers.call`. `fetch` and `write` also raise `PartitionLost`.
 
     Attributes:
         seconds: How long the lease lasts after each request.
     """
 
-    def __init__(self, servers: Servers, keys: ShareKeys, member: str, seconds: float, label: str) -> None:
+    def __init__(self, servers: Servers, keys: PartitionKeys, member: str, seconds: float, label: str) -> None:
         self.keys = keys
         self.seconds = seconds
         self.label = label
@@ -121,9 +121,9 @@ class ShareLease:
         self._last_write = max(self._last_write, write_number)  # the reply to a later fetch may have arrived first
         self._expires_at = sent_at + self.seconds
 
-    def _lost(self) -> ShareLost:
+    def _lost(self) -> PartitionLost:
         self._token = 0
-        return ShareLost(f"{self.label} is now owned by another consumer, or a write to it was lost in a failover")
+        return PartitionLost(f"{self.label} is now owned by another consumer, or a write to it was lost in a failover")
 
     @property
     def _milliseconds(self) -> int:

@@ -22,7 +22,7 @@ from reliamq.parts.presence import Presence
 from reliamq.runtime.outage_log import OutageLog
 from reliamq.runtime.tasks import end_tasks
 from reliamq.spi import BrokerUnavailable, Foreign
-from reliamq_redis.catalog.names import ShareKeys, TopicKeys
+from reliamq_redis.catalog.names import PartitionKeys, TopicKeys
 from reliamq_redis.catalog.topics import (
     Declaration,
     TopicConfig,
@@ -31,9 +31,9 @@ from reliamq_redis.catalog.topics import (
     read_topic,
     restore_topic,
 )
-from reliamq_redis.consuming.lease import ShareLease, ShareLost
-from reliamq_redis.consuming.share import MAX_BACKOFF_SECONDS, REQUEST_FAILED, ShareState, StreamShare
-from reliamq_redis.consuming.sharing import ConsumerClient, SharedResources
+from reliamq_redis.consuming.lease import PartitionLease, PartitionLost
+from reliamq_redis.consuming.partition import MAX_BACKOFF_SECONDS, REQUEST_FAILED, PartitionState, StreamPartition
+from reliamq_redis.consuming.resources import ConsumerClient, SharedResources
 from reliamq_redis.consuming.ticker import Ticker, seconds_until_turn
 from reliamq_redis.scripts import script
 from reliamq_redis.settings import RedisSettings
@@ -61,10 +61,10 @@ class Membership(Presence):
     """Acquires and releases the partitions of one consumer.
 
     Attributes:
-        shares: The partitions that the consumer owns or is waiting for, by number.
+        partitions: The partitions that the consumer owns or is waiting for, by number.
     """
 
-    foreign: Foreign | None = None
+    external: Foreign | None = None
 
     def __init__(self, settings: RedisSettings, shared: SharedResources, topic: str, group: str, lease: float) -> None:
         super().__init__(f"group '{group}' on '{topic}'", logger, CLIENT_ERRORS)
@@ -75,9 +75,9 @@ class Membership(Presence):
         self._group = group
         self._lease = min(max(lease, MIN_LEASE_SECONDS), max(settings.member_timeout_seconds, 1.0))
         self._member = _new_name()
-        self.shares: dict[int, StreamShare] = {}
+        self.partitions: dict[int, StreamPartition] = {}
         self._tasks: dict[int, asyncio.Task[None]] = {}
-        self._states: dict[int, ShareState] = {}
+        self._states: dict[int, PartitionState] = {}
         self._config: TopicConfig | None = None
         self._trimmer: Trimmer | None = None
         self._groups: frozenset[str] = frozenset()
@@ -94,16 +94,16 @@ class Membership(Presence):
 
     def handed(self) -> int:
         """Return the number of this consumer's unsettled deliveries."""
-        return sum(window.handed for share in self.shares.values() if (window := share.window) is not None)
+        return sum(window.handed for partition in self.partitions.values() if (window := partition.window) is not None)
 
     # --- membership ------------------------------------------------------------------------------------------------
 
     async def join(self) -> None:
         """Join the group and consume the assigned partitions until the subscription is idle."""
         async with self._shared.client.use() as client:
-            share_count = await self._prepare(client.servers)
+            partition_count = await self._prepare(client.servers)
             try:
-                await self._run(client, share_count)
+                await self._run(client, partition_count)
             except TimeoutError as error:  # its message is empty, which is useless in the log
                 raise self.unavailable(self.label, error) from error
             finally:
@@ -113,7 +113,7 @@ class Membership(Presence):
         """Prepare to join, and return the topic's partition count."""
         config = await self._check_declaration(servers, await read_topic(servers, self._topic))
         self._trimmer = Trimmer(servers, self._settings, self._topic, config)
-        return config.share_count
+        return config.partition_count
 
     async def _check_declaration(self, servers: Servers, declaration: Declaration) -> TopicConfig:
         """Return the topic's configuration. Declare the topic or this group again if it is gone since the last call."""
@@ -137,7 +137,7 @@ class Membership(Presence):
         self._groups = registered
         return config
 
-    async def _run(self, client: ConsumerClient, share_count: int) -> None:
+    async def _run(self, client: ConsumerClient, partition_count: int) -> None:
         """Send heartbeats and rebalance partitions until the subscription is idle.
 
         Raises the errors of `Servers.call` if the server is unavailable for longer than a lease.
@@ -156,27 +156,27 @@ class Membership(Presence):
                 await self._sleep(client.ticker, HEARTBEAT_RETRY_SECONDS)
                 continue
 
-            if self._config is not None and self._config.share_count != share_count:
-                counts = f"{self._config.share_count} partitions, not {share_count}"
+            if self._config is not None and self._config.partition_count != partition_count:
+                counts = f"{self._config.partition_count} partitions, not {partition_count}"
                 detail = f"topic '{self._topic}' was declared again with {counts}"
                 raise BrokerUnavailable(self._settings.url, detail)  # rejoining assigns the new partitions
 
-            assigned = range(members.index(self._member), share_count, len(members))
-            for number, share in self.shares.items():
+            assigned = range(members.index(self._member), partition_count, len(members))
+            for number, partition in self.partitions.items():
                 if number not in assigned:
-                    share.retire()
-            for number in set(assigned) - self.shares.keys():
-                self._start_share(client, number)
+                    partition.retire()
+            for number in set(assigned) - self.partitions.keys():
+                self._start_partition(client, number)
 
             self._interval = HEARTBEAT_SECONDS * max(1.0, len(members) / MEMBERS_PER_HEARTBEAT)
             if self._trimmer is not None:
                 await self._trim(self._trimmer)
 
-            is_balanced = len(self.shares) == len(assigned)
+            is_balanced = len(self.partitions) == len(assigned)
             await self._sleep(client.ticker, seconds_until_turn(self.label, self._interval) if is_balanced else 0.0)
 
     async def _trim(self, trimmer: Trimmer) -> None:
-        owned = [number for number, share in self.shares.items() if share.window is not None]
+        owned = [number for number, partition in self.partitions.items() if partition.window is not None]
         try:
             await trimmer.run(owned, self._groups)
         except (*CLIENT_ERRORS, BrokerUnavailable) as error:  # untrimmed entries do no harm
@@ -207,50 +207,52 @@ class Membership(Presence):
 
     # --- partitions ------------------------------------------------------------------------------------------------
 
-    def _start_share(self, client: ConsumerClient, number: int) -> None:
+    def _start_partition(self, client: ConsumerClient, number: int) -> None:
         label = f"partition {number} of {self.label}"
-        keys = ShareKeys(self._topic, number, self._group, foreign=self.foreign is not None)
-        state = self._states.setdefault(number, ShareState())
-        lease = ShareLease(client.servers, keys, self._member, self._lease, label)
-        share = StreamShare(lease, client.watcher, self._settings, self, state, self.foreign, retry_log=self._retry_log)
-        self.shares[number] = share
-        self._tasks[number] = asyncio.create_task(self._hold(share, state, label), name=label)
+        keys = PartitionKeys(self._topic, number, self._group, is_external=self.external is not None)
+        state = self._states.setdefault(number, PartitionState())
+        lease = PartitionLease(client.servers, keys, self._member, self._lease, label)
+        partition = StreamPartition(
+            lease, client.watcher, self._settings, self, state, self.external, retry_log=self._retry_log
+        )
+        self.partitions[number] = partition
+        self._tasks[number] = asyncio.create_task(self._hold(partition, state, label), name=label)
 
-    async def _hold(self, share: StreamShare, state: ShareState, label: str) -> None:
+    async def _hold(self, partition: StreamPartition, state: PartitionState, label: str) -> None:
         began = time.monotonic()
         try:
-            await share.hold()
-        except ShareLost as error:
+            await partition.hold()
+        except PartitionLost as error:
             self._lease_log.warning("%s; acquiring it again", error)
         except (*CLIENT_ERRORS, BrokerUnavailable) as error:
-            if not share.retiring:
+            if not partition.retiring:
                 self._failure_log.warning(
                     "%s was lost; acquiring it again: %s", label, explain_error(self._settings, error)
                 )
                 self.fail(label, error)
-                await self._back_off(share, state, began)
+                await self._back_off(partition, state, began)
         except Exception as error:
             logger.exception("%s failed; acquiring it again", label)
             self.fail(f"{label} failed", error)
-            await self._back_off(share, state, began)
+            await self._back_off(partition, state, began)
         finally:
-            del self.shares[share.number], self._tasks[share.number]
+            del self.partitions[partition.number], self._tasks[partition.number]
             self.changed.set()
 
-    async def _back_off(self, share: StreamShare, state: ShareState, began: float) -> None:
+    async def _back_off(self, partition: StreamPartition, state: PartitionState, began: float) -> None:
         """Back off after an error. The delay resets if the last attempt, which started at `began`, ran for a while."""
         if time.monotonic() - began > MAX_BACKOFF_SECONDS:
             state.backoff.reset()
 
         left = state.backoff.longer()
-        while left > 0 and not share.retiring:
+        while left > 0 and not partition.retiring:
             await asyncio.sleep(min(left, 0.2))
             left -= 0.2
 
     async def _leave(self, servers: Servers) -> None:
         """Release all partitions and leave the group."""
-        for share in self.shares.values():
-            share.retire()
+        for partition in self.partitions.values():
+            partition.retire()
 
         if tasks := list(self._tasks.values()):
             try:

@@ -16,10 +16,10 @@ from typing import TypeGuard, cast
 from reliamq.parts.shares import LONG, ShareSubscription, present
 from reliamq.parts.window import Entry, Window
 from reliamq.spi import Ack, BrokerUnavailable, Message, Retry, Settlement
-from reliamq_redis.consuming.lease import ShareLost
+from reliamq_redis.consuming.lease import PartitionLost
 from reliamq_redis.consuming.membership import Membership
-from reliamq_redis.consuming.share import StreamShare
-from reliamq_redis.consuming.sharing import SharedResources
+from reliamq_redis.consuming.partition import StreamPartition
+from reliamq_redis.consuming.resources import SharedResources
 from reliamq_redis.consuming.window import StreamEntry, StreamWindow
 from reliamq_redis.settings import RedisSettings
 from reliamq_redis.wire.errors import CLIENT_ERRORS
@@ -29,16 +29,16 @@ __all__ = ["RedisSubscription", "open_subscription"]
 logger = logging.getLogger("reliamq.redis")
 
 
-class RedisSubscription(ShareSubscription[StreamShare, Message]):
+class RedisSubscription(ShareSubscription[StreamPartition, Message]):
     """The `reliamq.spi.Subscription` of the Redis backend."""
 
     def __init__(self, membership: Membership, group: str, lease: timedelta) -> None:
-        super().__init__(membership, membership.shares, group, lease, logger)
+        super().__init__(membership, membership.partitions, group, lease, logger)
         self._membership = membership
 
-    def message(self, share: StreamShare, entry: Entry[Message]) -> tuple[Message, str]:
+    def message(self, partition: StreamPartition, entry: Entry[Message]) -> tuple[Message, str]:
         """Return an entry's message, and its position for display: `<partition>/<entry id>`."""
-        return entry.content, f"{share.number}/{cast(StreamEntry, entry).id}"
+        return entry.content, f"{partition.number}/{cast(StreamEntry, entry).id}"
 
     def apply(self, settlement: Settlement, window: Window[Message], entry: Entry[Message]) -> None:
         """See `reliamq.parts.shares.ShareSubscription.apply`."""
@@ -49,15 +49,15 @@ class RedisSubscription(ShareSubscription[StreamShare, Message]):
         else:
             super().apply(settlement, window, entry)
 
-    async def write(self, shares: Collection[StreamShare]) -> Collection[StreamShare]:
+    async def write(self, partitions: Collection[StreamPartition]) -> Collection[StreamPartition]:
         """Store the settlements of these partitions, and return the partitions that this consumer has lost."""
-        results = await asyncio.gather(*[share.write() for share in shares], return_exceptions=True)
+        results = await asyncio.gather(*[partition.write() for partition in partitions], return_exceptions=True)
 
-        lost: list[StreamShare] = []
+        lost: list[StreamPartition] = []
         failures: list[BaseException] = []
-        for share, result in zip(shares, results, strict=True):
-            if isinstance(result, ShareLost):
-                lost.append(share)
+        for partition, result in zip(partitions, results, strict=True):
+            if isinstance(result, PartitionLost):
+                lost.append(partition)
             elif isinstance(result, (*CLIENT_ERRORS, BrokerUnavailable)):
                 failures.append(result)
             elif isinstance(result, BaseException):

@@ -38,22 +38,22 @@ class Trimmer:
         self._next_run = time.monotonic() + self._interval
         self._warned_at: dict[str, float] = {}
 
-    async def run(self, share_numbers: Collection[int], groups: Collection[str]) -> None:
+    async def run(self, partition_numbers: Collection[int], groups: Collection[str]) -> None:
         """Trim partitions if the interval has elapsed. Raises the errors of `Servers.call`.
 
         Args:
-            share_numbers: The partitions.
+            partition_numbers: The partitions.
             groups: The topic's declared groups, just read from the server.
         """
         if time.monotonic() < self._next_run:
             return
         self._next_run = time.monotonic() + self._interval
 
-        for share_number in share_numbers:
-            await self._trim(share_number, sorted(groups))
+        for partition_number in partition_numbers:
+            await self._trim(partition_number, sorted(groups))
 
-    async def _trim(self, share_number: int, groups: Collection[str]) -> None:
-        stream = stream_of(self._topic, share_number)
+    async def _trim(self, partition_number: int, groups: Collection[str]) -> None:
+        stream = stream_of(self._topic, partition_number)
         for _ in range(MAX_TRIM_BATCHES):
             arguments = [int(self._retention * 1000), TRIM_BATCH_SIZE, *groups]
             removed, oldest, group = await self._servers.run(TRIM, [stream], arguments)

@@ -39,7 +39,7 @@ class RedisStorage:
     async def _declare(self, spec: TopicSpec) -> Sequence[Finding]:
         requested = TopicConfig.from_spec(spec, self._settings.lanes)
         config = await declare_topic(self._servers, spec.name, requested, [group.name for group in spec.groups])
-        await create_groups(self._servers, spec.name, config.share_count, spec.groups)
+        await create_groups(self._servers, spec.name, config.partition_count, spec.groups)
         return list(compare_config(spec.name, config, requested))
 
     async def audit(self, topics: Sequence[TopicSpec]) -> Sequence[Finding]:

@@ -17,20 +17,20 @@ MAX_HEADERS = 1_000
 MAX_TIMESTAMP = datetime(9999, 1, 1, tzinfo=UTC).timestamp()
 
 
-def decode_external(topic: str, foreign: Foreign, entry_id: str, fields: Fields) -> Message:
+def decode_external(topic: str, external: Foreign, entry_id: str, fields: Fields) -> Message:
     """Return the message in an entry. If the entry cannot be decoded, the message's type is empty (C11)."""
     by_name = dict(zip(fields[::2], fields[1::2], strict=False))
-    if not foreign.plain and b"specversion" in by_name:
+    if not external.plain and b"specversion" in by_name:
         with suppress(KeyError, ValueError):  # the consumer reports the invalid attribute
-            return foreign.read(message_of(topic, fields))
+            return external.read(message_of(topic, fields))
 
-    body_field = (foreign.body_field and foreign.body_field.encode()) if foreign.plain else DATA
+    body_field = (external.body_field and external.body_field.encode()) if external.plain else DATA
     body = by_name.pop(body_field, b"") if body_field else _fields_to_json(by_name)
     headers = {_text(field): _text(value) for field, value in islice(by_name.items(), MAX_HEADERS)}
 
     # A producer may choose any entry id, so the timestamp in it can be out of range
     added = datetime.fromtimestamp(min(order_of(entry_id)[0] / 1000, MAX_TIMESTAMP), UTC)
-    return foreign.read(Message(topic, body, f"{topic}/{entry_id}", "", "redis", added, headers=headers))
+    return external.read(Message(topic, body, f"{topic}/{entry_id}", "", "redis", added, headers=headers))
 
 
 def _text(part: bytes, errors: str = "backslashreplace") -> str:
@@ -44,16 +44,16 @@ def _fields_to_json(by_name: dict[bytes, bytes]) -> bytes:
     return json.dumps(texts, ensure_ascii=False).encode(errors="backslashreplace")
 
 
-def encode_external(message: Message, foreign: Foreign) -> list[bytes]:
+def encode_external(message: Message, external: Foreign) -> list[bytes]:
     """Return the fields of the entry for a message.
 
     Raises:
         ValueError: The message cannot be represented as flat fields.
     """
-    if not foreign.plain:
+    if not external.plain:
         return fields_of(message)
 
-    by_name = {foreign.body_field: message.body} if foreign.body_field else _json_to_fields(message.body)
+    by_name = {external.body_field: message.body} if external.body_field else _json_to_fields(message.body)
     if clashing := [name for name, value in message.headers.items() if by_name.get(name, value) != value]:
         raise ValueError(f"header '{clashing[0]}' has the name of a field")
 

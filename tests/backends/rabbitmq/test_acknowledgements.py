@@ -9,7 +9,7 @@ from contextlib import AsyncExitStack, contextmanager
 import pytest
 
 from reliamq.spi import Ack
-from reliamq_rabbitmq.catalog.names import share_queue
+from reliamq_rabbitmq.catalog.names import partition_queue
 from reliamq_rabbitmq.consuming.subscription import open_subscription
 from reliamq_rabbitmq.publisher import open_publisher
 from reliamq_rabbitmq.settings import RabbitmqSettings
@@ -19,13 +19,13 @@ from tests.support.servers.rabbitmq import RabbitmqCluster
 from tests.support.timeouts import TIMEOUT_SECONDS
 
 pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq")]
-FLUSH_SECONDS = "reliamq_rabbitmq.consuming.share.FLUSH_SECONDS"
+FLUSH_SECONDS = "reliamq_rabbitmq.consuming.partition.FLUSH_SECONDS"
 
 
 @contextmanager
 def suspended_queue(cluster: RabbitmqCluster, topic: str) -> Iterator[None]:
     """Keep the leader of the group's queue from applying commands, as a slow disk would."""
-    name = f'rabbit_misc:r(<<"{cluster.virtual_host}">>, queue, <<"{share_queue(topic, "g", 0)}">>)'
+    name = f'rabbit_misc:r(<<"{cluster.virtual_host}">>, queue, <<"{partition_queue(topic, "g", 0)}">>)'
     leader = f"amqqueue:get_pid(element(2, rabbit_amqqueue:lookup({name})))"
     cluster.evaluate(f"persistent_term:put(suspended, {leader}), sys:suspend(persistent_term:get(suspended))")
     try:
@@ -60,8 +60,12 @@ async def test_a_slow_queue_redelivers_no_acknowledged_message(
             for delivery in deliveries[:45]:
                 await consumer.settle([Ack(delivery)])
 
-            share = consumer._membership.shares[0]
-            closing = share._renew_messages(share._channel, share.window) if event == "renewal" else stack.aclose()
+            partition = consumer._membership.partitions[0]
+            closing = (
+                partition._renew_messages(partition._channel, partition.window)
+                if event == "renewal"
+                else stack.aclose()
+            )
             task = asyncio.create_task(closing)
             await asyncio.wait({task}, timeout=1)  # a consumer that does not wait for the queue closes its channel
         await task

@@ -11,7 +11,7 @@ import pytest
 from aiormq.exceptions import ChannelAccessRefused
 
 from reliamq.spi import BrokerUnavailable, GroupSpec, TopicSpec
-from reliamq_rabbitmq.catalog.topology import count_shares, open_topology
+from reliamq_rabbitmq.catalog.topology import count_partitions, open_topology
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.storage import open_storage
 from reliamq_rabbitmq.wire.client import Connection
@@ -74,10 +74,10 @@ async def test_declaring_closes_its_channel(settings: RabbitmqSettings) -> None:
     topic = f"test-{uuid.uuid4()}"
     async with open_connection(settings, "test") as connection:
         async with open_topology(connection, settings) as topology:
-            await topology.declare_share_count(topic, "g", 1)
+            await topology.declare_partition_count(topic, "g", 1)
 
         assert not connection.underlying.channels
-        assert await count_shares(connection, settings, topic, "g") == 1
+        assert await count_partitions(connection, settings, topic, "g") == 1
 
 
 @pytest.mark.full
@@ -93,7 +93,7 @@ async def test_repeated_declarations_do_not_accumulate_on_a_connection(
         for _ in range(declarations):
             with pytest.raises(ChannelAccessRefused) if refused else nullcontext():
                 async with open_topology(connection, settings) as topology:
-                    await topology.declare_share_count(topic, group, 1)
+                    await topology.declare_partition_count(topic, group, 1)
 
         gc.collect()
         return sum(type(candidate) is asyncio.Future for candidate in gc.get_objects())

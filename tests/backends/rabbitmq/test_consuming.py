@@ -22,11 +22,11 @@ from reliamq.parts.attempts import Attempts
 from reliamq.spi import Ack, BrokerUnavailable, DeadLetterRecord, Retry, Unroutable
 from reliamq.testing.harness import bodies
 from reliamq_rabbitmq.catalog.dead_letters import open_dead_letters
-from reliamq_rabbitmq.catalog.names import group_exchange, ledger_queue, share_queue
+from reliamq_rabbitmq.catalog.names import group_exchange, ledger_queue, partition_queue
 from reliamq_rabbitmq.consuming.ledger import OPEN
-from reliamq_rabbitmq.consuming.share import Share
+from reliamq_rabbitmq.consuming.partition import Partition
 from reliamq_rabbitmq.consuming.subscription import open_subscription
-from reliamq_rabbitmq.consuming.window import ShareWindow
+from reliamq_rabbitmq.consuming.window import PartitionWindow
 from reliamq_rabbitmq.delays import DelayedRetry, DelayQueues
 from reliamq_rabbitmq.publisher import open_publisher
 from reliamq_rabbitmq.settings import RabbitmqSettings
@@ -161,7 +161,7 @@ async def test_a_queue_that_is_deleted_under_a_worker_is_reported_and_declared_a
         await publish(app, name, range(10), accounts=3)
         await eventually(lambda: len(runs) == 10)
         with caplog.at_level(logging.ERROR, "reliamq.rabbitmq"):
-            await delete_queue(rabbitmq, share_queue(name, "g", 0))
+            await delete_queue(rabbitmq, partition_queue(name, "g", 0))
             await eventually(lambda: any("is gone" in record.getMessage() for record in caplog.records))
         await publish_once_routable(app, name, range(10, 20))
         await eventually(lambda: len(runs) == 20)
@@ -169,7 +169,7 @@ async def test_a_queue_that_is_deleted_under_a_worker_is_reported_and_declared_a
         await publish(app, name, range(20, 30), accounts=3)
         await eventually(lambda: len(runs) == 30)
 
-    queue = describe_queue(rabbitmq, share_queue(name, "g", 0))
+    queue = describe_queue(rabbitmq, partition_queue(name, "g", 0))
     assert (queue["type"], queue["durable"], len(queue["members"])) == ("quorum", True, rabbitmq.size)
 
 
@@ -193,7 +193,7 @@ async def test_a_deleted_queue_is_detected_without_a_cancel_notification(
     async with app, running_worker(app):
         await publish(app, name, range(10), accounts=3)
         await eventually(lambda: len(runs) == 10)
-        await delete_queue(rabbitmq, share_queue(name, "g", 0))
+        await delete_queue(rabbitmq, partition_queue(name, "g", 0))
         await eventually(lambda: "is gone" in caplog.text)
         await publish_once_routable(app, name, range(10, 20))
         await eventually(lambda: len(runs) == 20)
@@ -381,7 +381,7 @@ async def test_a_delivery_during_a_channel_renewal_acknowledges_no_other_message
                 await anyio.sleep(0.5)
             await close_channel(channel)
 
-        monkeypatch.setattr("reliamq_rabbitmq.consuming.share.close_channel", close_late)
+        monkeypatch.setattr("reliamq_rabbitmq.consuming.partition.close_channel", close_late)
         await publisher.send([message(topic, f"{number}") for number in range(3)], deadline=deadline())
         async with open_subscription(renewing_settings, topic, "g", LEASE) as consumer:
             held = await take(consumer, 3)
@@ -404,16 +404,16 @@ async def test_an_acknowledgement_during_a_channel_renewal_affects_no_other_mess
     topic = await declare(renewing_settings, "g")
     async with open_publisher(renewing_settings) as publisher:
         await publisher.send([message(topic, f"{number}", "k") for number in range(4)], deadline=deadline())
-    renew = Share._renew
-    acknowledge = Share._acknowledge
+    renew = Partition._renew
+    acknowledge = Partition._acknowledge
     settling = list[asyncio.Task[Any]]()
 
-    async def renew_marked(self: Share, window: ShareWindow) -> None:
+    async def renew_marked(self: Partition, window: PartitionWindow) -> None:
         renewing = window.is_old(time.monotonic() - 2)
-        monkeypatch.setattr(Share, "_acknowledge", acknowledge_late if renewing and not settling else acknowledge)
+        monkeypatch.setattr(Partition, "_acknowledge", acknowledge_late if renewing and not settling else acknowledge)
         await renew(self, window)
 
-    async def acknowledge_late(self: Share, window: ShareWindow) -> None:
+    async def acknowledge_late(self: Partition, window: PartitionWindow) -> None:
         await acknowledge(self, window)
         settling.append(asyncio.create_task(consumer.settle([Ack(held[1])])))
         await anyio.sleep(0.1)
@@ -422,7 +422,7 @@ async def test_an_acknowledgement_during_a_channel_renewal_affects_no_other_mess
         held = await take(consumer, 4)
         assert all(consumer.may_start(delivery) for delivery in held)
         assert not await consumer.settle([Ack(held[0])])
-        monkeypatch.setattr(Share, "_renew", renew_marked)
+        monkeypatch.setattr(Partition, "_renew", renew_marked)
         while not settling:
             await consumer.receive(1, max_bytes=1 << 20, wait=timedelta(seconds=0.5))
         assert not await settling[0]

@@ -38,7 +38,7 @@ from reliamq.spi import (
     TopicSpec,
     return_topic,
 )
-from reliamq_rabbitmq.catalog.names import ROUTING_KEYS, group_exchange, share_queue
+from reliamq_rabbitmq.catalog.names import ROUTING_KEYS, group_exchange, partition_queue
 from reliamq_rabbitmq.consuming.subscription import open_subscription
 from reliamq_rabbitmq.publisher import open_publisher
 from reliamq_rabbitmq.settings import RabbitmqSettings
@@ -324,7 +324,7 @@ async def test_a_worker_declares_its_own_deleted_queue_again_but_never_an_extern
     rabbitmq: RabbitmqCluster, settings: RabbitmqSettings, owner: RabbitmqOwner, name: str
 ) -> None:
     await declare_topics(settings, spec(name), spec(f"{name}-queue", on_queue(owner)))
-    for queue in (share_queue(name, "g", 0), owner.queue.name):
+    for queue in (partition_queue(name, "g", 0), owner.queue.name):
         await delete_queue(rabbitmq, queue)
 
     async with open_subscription(settings, name, "g", LEASE, foreign={name: PLAIN}) as consumer:

@@ -14,7 +14,7 @@ from reliamq.parts.attempts import Attempts
 from reliamq.parts.window import Room
 from reliamq.spi import Message
 from reliamq_rabbitmq.consuming.ledger import Ledger
-from reliamq_rabbitmq.consuming.window import ShareWindow
+from reliamq_rabbitmq.consuming.window import PartitionWindow
 from reliamq_rabbitmq.wire.attempts import encode_attempts_record
 from reliamq_rabbitmq.wire.channel import PublishResult, Received
 from reliamq_rabbitmq.wire.journal import Journal
@@ -76,7 +76,7 @@ async def test_the_newest_record_survives_repeated_redelivery() -> None:
 
 def test_the_start_of_a_finished_message_is_not_counted_against_its_copy() -> None:
     """C4: a message that was published twice has one record in the ledger."""
-    window = ShareWindow({}, after_crash=False, clock_offset=lambda: 0.0)
+    window = PartitionWindow({}, after_crash=False, clock_offset=lambda: 0.0)
     for tag in (1, 2):
         message = Message("orders", b"{}", "7", "Order", "tests", datetime.now(UTC))
         window.add_delivery(Received(tag, False, None, {}, b""), message, Attempts(), now=0.0)

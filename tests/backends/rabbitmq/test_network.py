@@ -191,7 +191,7 @@ async def test_a_reconnected_consumer_gets_the_same_partitions(
 
         async def is_balanced() -> bool:
             assert await take_from_each([consumer, other]) == [[], []]
-            return [len(subscription._membership.shares) for subscription in (consumer, other)] == [1, 1]
+            return [len(subscription._membership.partitions) for subscription in (consumer, other)] == [1, 1]
 
         await eventually(is_balanced)
         async with publishing(settings) as publisher:

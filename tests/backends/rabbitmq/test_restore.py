@@ -14,7 +14,7 @@ import pytest
 
 from reliamq.spi import Ack, BrokerUnavailable, Confirmation, Durability, GroupSpec, Publisher, Rejection, TopicSpec
 from reliamq_rabbitmq.backend import RabbitmqBackend
-from reliamq_rabbitmq.catalog.topology import count_shares
+from reliamq_rabbitmq.catalog.topology import count_partitions
 from reliamq_rabbitmq.storage import RabbitmqStorage
 from reliamq_rabbitmq.wire.connection import open_connection
 from tests.backends.rabbitmq.conftest import LEASE, deadline, drain, message
@@ -132,4 +132,4 @@ async def test_a_replicated_topic_is_not_declared_again_on_a_single_node(
     assert not outcome.reason.judges_message, "a relay keeps the row"
     assert "nodes is 1" in outcome.detail
     async with open_connection(backend.settings, "test") as connection:
-        assert await count_shares(connection, backend.settings, topic, "g") == 0
+        assert await count_partitions(connection, backend.settings, topic, "g") == 0

@@ -12,8 +12,8 @@ import anyio
 import pytest
 
 from reliamq.spi import BrokerUnavailable, Confirmation, GroupSpec, Rejection, Severity, TopicSpec
-from reliamq_rabbitmq.catalog.names import ledger_queue, share_queue
-from reliamq_rabbitmq.catalog.topology import count_shares, open_topology
+from reliamq_rabbitmq.catalog.names import ledger_queue, partition_queue
+from reliamq_rabbitmq.catalog.topology import count_partitions, open_topology
 from reliamq_rabbitmq.publisher import open_publisher
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.storage import BINDING_PROPAGATION_SECONDS, open_storage
@@ -34,7 +34,11 @@ async def test_a_partition_is_a_durable_quorum_queue_on_all_nodes_that_drops_not
     rabbitmq: RabbitmqCluster, topic: str
 ) -> None:
     """S1"""
-    for name in (share_queue(topic, "g", 0), share_queue(topic, "g", PARTITIONS - 1), ledger_queue(topic, "g", 0)):
+    for name in (
+        partition_queue(topic, "g", 0),
+        partition_queue(topic, "g", PARTITIONS - 1),
+        ledger_queue(topic, "g", 0),
+    ):
         queue = describe_queue(rabbitmq, name)
         assert (queue["type"], queue["durable"], queue["auto_delete"]) == ("quorum", True, False)
         assert len(queue["members"]) == queue["arguments"]["x-quorum-initial-group-size"] == rabbitmq.size
@@ -88,13 +92,13 @@ async def test_concurrent_declarations_agree_on_the_partition_count(
     first_is_done = anyio.Event()
 
     async def count(connection: Connection, requested: RabbitmqSettings, *names: str) -> int:
-        partitions = await count_shares(connection, requested, *names)
+        partitions = await count_partitions(connection, requested, *names)
         if requested is slow:  # its count is stale when it continues
             counted.set()
             await first_is_done.wait()
         return partitions
 
-    monkeypatch.setattr("reliamq_rabbitmq.storage.count_shares", count)
+    monkeypatch.setattr("reliamq_rabbitmq.storage.count_partitions", count)
     async with open_storage(slow) as second, anyio.create_task_group() as tasks:
         tasks.start_soon(second.declare, [spec(topic, "g")])
         await counted.wait()
@@ -103,7 +107,7 @@ async def test_concurrent_declarations_agree_on_the_partition_count(
         first_is_done.set()
 
     async with open_connection(settings, "count") as connection:
-        assert await count_shares(connection, settings, topic, "g") == 4
+        assert await count_partitions(connection, settings, topic, "g") == 4
 
 
 @pytest.mark.full
@@ -115,8 +119,8 @@ async def test_an_interrupted_declaration_is_completed_by_the_next(
     topic = f"test-{uuid.uuid4()}"
     async with open_connection(settings, "half") as connection, open_topology(connection, settings) as topology:
         await topology.declare_topic(topic)
-        await topology.declare_share_count(topic, "g", PARTITIONS)
-        await topology.declare_queue(share_queue(topic, "g", 1))
+        await topology.declare_partition_count(topic, "g", PARTITIONS)
+        await topology.declare_queue(partition_queue(topic, "g", 1))
     rabbitmq.synchronize()
 
     async with open_publisher(settings) as publisher:
@@ -142,7 +146,7 @@ async def test_a_higher_partition_count_is_reported_and_changes_nothing(settings
 
     assert (finding.severity, finding.setting, finding.found, finding.required) == (Severity.NOTE, "lanes", "2", "8")
     async with open_connection(settings, "count") as connection:
-        assert await count_shares(connection, settings, topic, "g") == PARTITIONS
+        assert await count_partitions(connection, settings, topic, "g") == PARTITIONS
 
 
 @pytest.mark.parametrize(
@@ -158,7 +162,7 @@ async def test_an_existing_queue_with_other_arguments_is_reported_and_left_uncha
 ) -> None:
     """S1 S3"""
     topic = f"test-{uuid.uuid4()}"
-    name = share_queue(topic, "g", 0)
+    name = partition_queue(topic, "g", 0)
     async with await aio_pika.connect(rabbitmq.amqp_url()) as connection:
         await (await connection.channel()).declare_queue(name, durable=True, arguments=arguments)
     async with open_storage(settings) as storage:
@@ -189,7 +193,7 @@ async def test_a_deleted_partition_is_declared_again(rabbitmq: RabbitmqCluster, 
     wide = settings.model_copy(update={"lanes": 4})
     topic = await declare(wide, "g")
     for number in range(4):
-        await delete_queue(rabbitmq, share_queue(topic, "g", number))
+        await delete_queue(rabbitmq, partition_queue(topic, "g", number))
         await delete_queue(rabbitmq, ledger_queue(topic, "g", number))
         async with open_storage(wide) as storage:
             assert not await storage.declare([spec(topic, "g")])

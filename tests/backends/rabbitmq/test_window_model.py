@@ -16,7 +16,7 @@ from hypothesis import given, settings, strategies as st
 from reliamq.parts.attempts import NONE, Attempts
 from reliamq.parts.window import Entry
 from reliamq.spi import Message
-from reliamq_rabbitmq.consuming.window import QueueEntry, ShareWindow
+from reliamq_rabbitmq.consuming.window import PartitionWindow, QueueEntry
 from reliamq_rabbitmq.wire.attempts import decode_attempts_record, encode_attempts_record
 from reliamq_rabbitmq.wire.channel import Received
 from tests.support.partition_model import PartitionModel
@@ -36,7 +36,7 @@ class Queue(PartitionModel[QueueEntry]):
         opened: Whether a consumer has opened the ledger and not closed it.
     """
 
-    window: ShareWindow
+    window: PartitionWindow
 
     def __init__(self) -> None:
         super().__init__()
@@ -97,7 +97,7 @@ class Queue(PartitionModel[QueueEntry]):
         self.now += 100
         self.open_channel()
         restored = {name: decode_attempts_record(record, member=process)[1] for name, record in self.ledger.items()}
-        self.window = ShareWindow(restored, after_crash=self.opened, clock_offset=lambda: 1e9)
+        self.window = PartitionWindow(restored, after_crash=self.opened, clock_offset=lambda: 1e9)
         self.opened = True
         self.exchange()
 
@@ -177,7 +177,7 @@ def test_under_random_faults_every_message_finishes_once_in_key_order_with_its_a
 
 
 def test_a_redelivery_is_not_mistaken_for_another_message_with_its_id() -> None:
-    window = ShareWindow({}, after_crash=False, clock_offset=lambda: 0.0)
+    window = PartitionWindow({}, after_crash=False, clock_offset=lambda: 0.0)
     for tag, message_type, is_redelivered in [(1, "Placed", False), (2, "Cancelled", False), (3, "Cancelled", True)]:
         message = Message("orders", b"{}", "order-2", message_type, "shop", datetime.now(UTC))
         window.add_delivery(Received(tag, is_redelivered, None, {}, b""), message, NONE, now=0.0)

@@ -57,4 +57,4 @@ async def topic(settings: RedisSettings) -> str:
 @pytest.fixture
 def frequent_polls(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make consumers poll their partitions often. A short lease would do that too, but would expire under load."""
-    monkeypatch.setattr("reliamq_redis.consuming.share.MAX_POLL_SECONDS", 0.2)
+    monkeypatch.setattr("reliamq_redis.consuming.partition.MAX_POLL_SECONDS", 0.2)

@@ -28,7 +28,7 @@ from reliamq_redis.audit.rules import AFTER_FAILOVER, SERVER, fix_placeholders, 
 from reliamq_redis.audit.servers import ServerInfo, replica_set_of, replica_states, values_for_failover
 from reliamq_redis.audit.topic import StreamInfo, unread_entries
 from reliamq_redis.catalog.dead_letters import DEAD_LETTER_INDEX
-from reliamq_redis.catalog.names import ShareKeys, TopicKeys, stream_of
+from reliamq_redis.catalog.names import PartitionKeys, TopicKeys, stream_of
 from reliamq_redis.consuming.subscription import open_subscription
 from reliamq_redis.publisher import open_publisher
 from reliamq_redis.settings import RedisSettings, read_settings
@@ -465,7 +465,7 @@ async def test_keys_with_an_expiry_or_a_wrong_type_are_reported_with_a_command_t
     pair: OwnPair, private: RedisSettings, orders: str
 ) -> None:
     topic = TopicKeys(orders)
-    partition = ShareKeys(orders, 0, "g")
+    partition = PartitionKeys(orders, 0, "g")
     pair.primary("ZADD", DEAD_LETTER_INDEX, 1, "a")
     pair.primary("HSET", partition.state, "a", "b")
     for key in (topic.config, topic.groups, partition.stream, partition.state, DEAD_LETTER_INDEX):

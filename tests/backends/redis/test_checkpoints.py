@@ -9,7 +9,7 @@ import pytest
 from reliamq.spi import BrokerUnavailable, Foreign, GroupSpec, TopicSpec
 from reliamq_redis.backend import RedisBackend
 from reliamq_redis.catalog.checkpoints import open_checkpoints
-from reliamq_redis.catalog.names import ShareKeys
+from reliamq_redis.catalog.names import PartitionKeys
 from reliamq_redis.settings import RedisSettings, read_settings
 from reliamq_redis.wire.servers import open_servers
 from tests.backends.redis.helpers import declare
@@ -45,7 +45,7 @@ async def test_the_rollback_of_one_shard_lowers_the_checkpoint(servers: RedisSer
         await checkpoints.write([(topic, "g")], 7)
         assert await checkpoints.read([(topic, "g")]) == [7]
 
-        key = ShareKeys(topic, 2, "g").state
+        key = PartitionKeys(topic, 2, "g").state
         await cluster.call(key, "HSET", key, "checkpoint", 3)
         assert await checkpoints.read([(topic, "g")]) == [3]
 

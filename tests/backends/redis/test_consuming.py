@@ -15,8 +15,8 @@ import anyio
 import pytest
 
 from reliamq.spi import Ack, GroupSpec, Retry, TopicSpec
-from reliamq_redis.catalog.names import ShareKeys, stream_of
-from reliamq_redis.consuming.share import StreamShare
+from reliamq_redis.catalog.names import PartitionKeys, stream_of
+from reliamq_redis.consuming.partition import StreamPartition
 from reliamq_redis.consuming.subscription import RedisSubscription, open_subscription
 from reliamq_redis.publisher import open_publisher
 from reliamq_redis.settings import RedisSettings
@@ -156,9 +156,11 @@ async def test_a_consumer_stays_in_its_group_while_an_acknowledgement_is_in_flig
     topic = await declare(settings, "g")
     write = RedisSubscription.write
 
-    async def slow_write(self: RedisSubscription, shares: Collection[StreamShare]) -> Collection[StreamShare]:
+    async def slow_write(
+        self: RedisSubscription, partitions: Collection[StreamPartition]
+    ) -> Collection[StreamPartition]:
         await asyncio.sleep(3.5)
-        return await write(self, shares)
+        return await write(self, partitions)
 
     async with open_publisher(settings) as publisher, open_subscription(settings, topic, "g", LEASE) as consumer:
         await publisher.send([make_message(topic, "once")], deadline=deadline_in(TIMEOUT_SECONDS))
@@ -166,7 +168,9 @@ async def test_a_consumer_stays_in_its_group_while_an_acknowledgement_is_in_flig
         monkeypatch.setattr(RedisSubscription, "write", slow_write)
 
         assert await consumer.settle([Ack(delivery) for delivery in deliveries]) == []
-        assert not any(share.retiring for share in consumer._membership.shares.values()), "the consumer is leaving"
+        assert not any(partition.retiring for partition in consumer._membership.partitions.values()), (
+            "the consumer is leaving"
+        )
 
 
 @on_every_version
@@ -277,7 +281,7 @@ async def test_a_consumer_that_lost_its_partition_cannot_acknowledge(
     async with open_subscription(settings, topic, "g", LEASE) as late:
         (stale,) = await late.receive(1, max_bytes=1 << 30, wait=timedelta(seconds=10))
         with servers.client(servers.primary) as primary:
-            primary.hincrby(ShareKeys(topic, 0, "g").state, "token", 1)  # simulates a new owner
+            primary.hincrby(PartitionKeys(topic, 0, "g").state, "token", 1)  # simulates a new owner
         assert list(await late.settle([Ack(stale)])) == [Ack(stale)]
     assert bodies(await drain(settings, topic, 1)) == {b"contested": 1}
 
@@ -297,7 +301,7 @@ def test_a_handler_that_outlasts_its_lease_is_repeated_only_after_its_worker_is_
             assert service.lines("started") == [0]
             worker.kill()
             with servers.client(servers.primary) as primary:
-                states = primary.keys(ShareKeys("*", 0, "g").state.replace("/0", "/*").replace("%2A", "*"))
+                states = primary.keys(PartitionKeys("*", 0, "g").state.replace("/0", "/*").replace("%2A", "*"))
                 expiry = max(int(primary.hget(state, "until") or 0) for state in states)
                 assert 0 < expiry / 1000 <= time.time() + lease
             wait_until(lambda: service.lines("done") == [0])

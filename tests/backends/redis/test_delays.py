@@ -16,8 +16,8 @@ from redis import Redis
 
 from reliamq import Delivery as HandlerDelivery, RetryAfter
 from reliamq.spi import Ack, BrokerUnavailable, Confirmation, Delivery, Message, Retry, Subscription
-from reliamq_redis.catalog.names import ShareKeys
-from reliamq_redis.consuming.share import MAX_POLL_SECONDS
+from reliamq_redis.catalog.names import PartitionKeys
+from reliamq_redis.consuming.partition import MAX_POLL_SECONDS
 from reliamq_redis.consuming.subscription import open_subscription
 from reliamq_redis.publisher import open_publisher
 from reliamq_redis.settings import RedisSettings
@@ -51,7 +51,7 @@ class PartitionState:
     """The server's state of the group `g` in the only partition of a topic."""
 
     primary: Redis
-    keys: ShareKeys
+    keys: PartitionKeys
 
     def pending(self) -> int:
         return int(self.primary.xpending(self.keys.stream, "g")["pending"])
@@ -78,7 +78,7 @@ class PartitionState:
 @pytest.fixture
 def state(servers: RedisServers, topic: str) -> Iterator[PartitionState]:
     with servers.client(servers.primary) as primary:
-        yield PartitionState(primary, ShareKeys(topic, 0, "g"))
+        yield PartitionState(primary, PartitionKeys(topic, 0, "g"))
 
 
 async def send(settings: RedisSettings, *messages: Message) -> None:
@@ -209,7 +209,7 @@ async def test_a_retry_is_delivered_before_a_long_lease_is_renewed(
     settings: RedisSettings, topic: str, low_threshold: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """C6: the first renewal is after 200 s, which is beyond the timeout of `receive`."""
-    monkeypatch.setattr("reliamq_redis.consuming.share.MAX_POLL_SECONDS", MAX_POLL_SECONDS)  # the default
+    monkeypatch.setattr("reliamq_redis.consuming.partition.MAX_POLL_SECONDS", MAX_POLL_SECONDS)  # the default
     long_lease = settings.model_copy(update={"member_timeout_seconds": 600.0})
     await send(settings, make_message(topic, "one"))
     async with open_subscription(long_lease, topic, "g", timedelta(minutes=10)) as consumer:
@@ -281,13 +281,13 @@ async def test_a_retry_is_delivered_only_to_its_own_group(
         await postpone(g, await receive(g, 2), timedelta(seconds=1))
         await g.settle([Ack(delivery) for delivery in await receive(g, 2)])
         with servers.client(servers.primary) as primary:
-            stream = ShareKeys(topic, 0, "h").stream
+            stream = PartitionKeys(topic, 0, "h").stream
             await poll_until(  # the other group has skipped the retries
                 h, lambda: not any(group["lag"] or group["pending"] for group in primary.xinfo_groups(stream))
             )
 
             for group in ("g", "h"):
-                keys = ShareKeys(topic, 0, group)
+                keys = PartitionKeys(topic, 0, group)
                 assert primary.xlen(keys.stream) == 4
                 assert primary.xpending(keys.stream, group)["pending"] == 0
                 assert primary.exists(keys.attempts, keys.delayed, keys.waiting) == 0
@@ -303,8 +303,8 @@ async def test_a_retry_is_delivered_after_its_original_entry_was_trimmed(
     async with open_subscription(settings, topic, "g", LEASE) as consumer:
         await postpone(consumer, await receive(consumer, 300))
         with servers.client(servers.primary) as primary:
-            await poll_until(consumer, lambda: primary.xlen(ShareKeys(topic, 0, "g").stream) <= 200)
-            PartitionState(primary, ShareKeys(topic, 0, "g")).make_due()
+            await poll_until(consumer, lambda: primary.xlen(PartitionKeys(topic, 0, "g").stream) <= 200)
+            PartitionState(primary, PartitionKeys(topic, 0, "g")).make_due()
         assert sorted(texts(await receive(consumer, 300)), key=int) == [f"{number}" for number in range(300)]
 
 
@@ -321,7 +321,7 @@ async def test_two_thousand_due_retries_are_each_delivered_once(
 
         state.make_due()
         received = await receive(consumer, 1)
-        monkeypatch.setattr("reliamq_redis.consuming.share.seconds_until_turn", lambda name, interval: 3600.0)
+        monkeypatch.setattr("reliamq_redis.consuming.partition.seconds_until_turn", lambda name, interval: 3600.0)
         received += await receive(consumer, 1_999)
         assert Counter(texts(received)) == Counter(f"{number}" for number in range(2_000))
         assert {delivery.failures for delivery in received} == {1}

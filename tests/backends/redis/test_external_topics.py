@@ -164,7 +164,7 @@ async def test_a_delayed_retry_on_a_cluster_adds_no_entry_to_the_external_stream
 ) -> None:
     """C6"""
     monkeypatch.setattr("reliamq.parts.shares.LONG", timedelta(seconds=0.1))
-    monkeypatch.setattr("reliamq_redis.consuming.share.MAX_POLL_SECONDS", 0.1)
+    monkeypatch.setattr("reliamq_redis.consuming.partition.MAX_POLL_SECONDS", 0.1)
     app = make_app(on_redis(servers), tmp_path, url=servers.cluster_url, lease=30, member_timeout_seconds=30)
     seen = list[tuple[int, int]]()
     counted = anyio.Event()

@@ -34,7 +34,7 @@ def broker(tmp_path: Path) -> Iterator[RestorableRedis]:
 @pytest.fixture(autouse=True)
 def no_polling(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make a message arrive only if a blocking read finds it."""
-    monkeypatch.setattr("reliamq_redis.consuming.share.seconds_until_turn", lambda name, interval: 3600.0)
+    monkeypatch.setattr("reliamq_redis.consuming.partition.seconds_until_turn", lambda name, interval: 3600.0)
 
 
 class Consumers:

@@ -12,7 +12,7 @@ import anyio
 import pytest
 
 from reliamq.spi import Ack, Confirmation, Delivery, Rejection, RejectionReason, Retry, Settlement
-from reliamq_redis.catalog.names import ShareKeys, TopicKeys, stream_of
+from reliamq_redis.catalog.names import PartitionKeys, TopicKeys, stream_of
 from reliamq_redis.consuming.membership import MIN_LEASE_SECONDS
 from reliamq_redis.consuming.subscription import RedisSubscription, open_subscription
 from reliamq_redis.consuming.window import MAX_WINDOW_BYTES
@@ -91,7 +91,7 @@ async def test_entries_from_a_lost_reply_are_delivered_in_order(servers: RedisSe
     async with open_subscription(settings, topic, "g", LEASE) as consumer:
         await publish(settings, topic, "0")
         deliveries = await receive(consumer, 1)
-        keys = ShareKeys(topic, 0, "g")
+        keys = PartitionKeys(topic, 0, "g")
         with servers.client(servers.primary) as primary:
             token = primary.hget(keys.state, "token")
             async with open_publisher(settings) as publisher:
@@ -176,7 +176,7 @@ async def test_a_lease_that_expires_between_two_clock_readings_is_lost(
 @contextmanager
 def rolled_back(servers: RedisServers, topic: str) -> Iterator[None]:
     """Undo the block's writes to the partition, like a failover to a replica that did not have them."""
-    keys = ShareKeys(topic, 0, "g")
+    keys = PartitionKeys(topic, 0, "g")
     names = [keys.stream, keys.state, keys.attempts, keys.delayed, keys.waiting]
     with servers.client(servers.primary) as primary:
         before = {name: primary.dump(name) for name in names}
@@ -229,7 +229,7 @@ async def test_tokens_increase_after_a_failover_lost_the_latest_ones(
 ) -> None:
     """C12: otherwise a consumer with an old token could write."""
     topic = await declare(settings, "g")
-    keys = ShareKeys(topic, 0, "g")
+    keys = PartitionKeys(topic, 0, "g")
     tokens = list[int]()
     with servers.client(servers.primary) as primary:
         for _ in range(3):
@@ -283,7 +283,7 @@ async def lost_partition(
     async with open_subscription(settings, topic, "g", LEASE) as consumer:
         (delivery,) = await receive(consumer, 1)
         with servers.client(servers.primary) as primary:
-            primary.hincrby(ShareKeys(topic, 0, "g").state, "token", 1)  # simulates a new owner
+            primary.hincrby(PartitionKeys(topic, 0, "g").state, "token", 1)  # simulates a new owner
         yield consumer, delivery
 
 
@@ -331,5 +331,5 @@ async def test_a_message_that_cannot_be_rewritten_waits_for_its_retry_in_the_str
         assert not await consumer.settle([Retry(delivery, timedelta(minutes=5), keep_order=False)])
         assert pending(servers, topic) == 1
     with servers.client(servers.primary) as primary:
-        primary.delete(ShareKeys(topic, 0, "g").attempts)  # makes the retry due
+        primary.delete(PartitionKeys(topic, 0, "g").attempts)  # makes the retry due
     assert bodies(await drain(settings, topic, 1)) == {b"large": 1}

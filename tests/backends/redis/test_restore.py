@@ -22,8 +22,8 @@ from reliamq.spi import (
     TopicSpec,
 )
 from reliamq_redis.backend import RedisBackend
-from reliamq_redis.catalog.names import ShareKeys, TopicKeys, external_config_name, stream_of
-from reliamq_redis.consuming.lease import NEW_ENTRIES, ShareLease, ShareLost
+from reliamq_redis.catalog.names import PartitionKeys, TopicKeys, external_config_name, stream_of
+from reliamq_redis.consuming.lease import NEW_ENTRIES, PartitionLease, PartitionLost
 from reliamq_redis.consuming.subscription import open_subscription
 from reliamq_redis.consuming.window import Changes
 from reliamq_redis.publisher import open_publisher
@@ -103,10 +103,10 @@ async def test_a_running_worker_gets_restored_and_new_messages_and_reports_the_l
 async def test_an_old_acknowledgement_does_not_remove_a_new_entry_with_the_same_id(broker: RestorableRedis) -> None:
     """Producers that choose entry ids themselves reuse them after a restore."""
     settings = settings_of(broker)
-    keys = ShareKeys("invoices", 0, "g", foreign=True)
+    keys = PartitionKeys("invoices", 0, "g", is_external=True)
 
     async with open_servers(settings) as servers:
-        lease = ShareLease(servers, keys, "member", 60, "invoices")
+        lease = PartitionLease(servers, keys, "member", 60, "invoices")
         assert await lease.acquire()
         broker.snapshot()
         broker.server("XADD", "invoices", "1-0", "number", "lost")
@@ -114,12 +114,12 @@ async def test_an_old_acknowledgement_does_not_remove_a_new_entry_with_the_same_
 
         await anyio.to_thread.run_sync(broker.restore)
         broker.server("XADD", "invoices", "1-0", "number", "new")
-        with suppress(ShareLost):
+        with suppress(PartitionLost):
             await lease.fetch(NEW_ENTRIES, 10)
-        with suppress(ShareLost):
+        with suppress(PartitionLost):
             await lease.write(Changes(acknowledged=["1-0"]))
 
-        lease = ShareLease(servers, keys, "member", 60, "invoices")
+        lease = PartitionLease(servers, keys, "member", 60, "invoices")
         assert await lease.acquire()
         _, pending, _ = await lease.fetch("0-0", 10)
         _, unread, _ = await lease.fetch(NEW_ENTRIES, 10)

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from reliamq.spi import Durability
-from reliamq_redis.catalog.names import ShareKeys, TopicKeys
-from reliamq_redis.consuming.lease import ShareLease
+from reliamq_redis.catalog.names import PartitionKeys, TopicKeys
+from reliamq_redis.consuming.lease import PartitionLease
 from reliamq_redis.consuming.membership import JOIN
 from reliamq_redis.leases.provider import RedisLeases
 from reliamq_redis.publisher import open_publisher
@@ -72,20 +72,20 @@ async def test_the_stream_of_a_dead_consumer_is_taken_over(broker: ServerWithClo
     # Simulates a crashed consumer. Its name sorts first, so the only stream is assigned to it.
     async with open_servers(settings) as servers:
         await servers.run(JOIN, [TopicKeys(topic).members("g")], ["0 dead", 2000])
-        assert await ShareLease(servers, ShareKeys(topic, 0, "g"), "0 dead", 2, "dead").acquire()
+        assert await PartitionLease(servers, PartitionKeys(topic, 0, "g"), "0 dead", 2, "dead").acquire()
     broker.step_back()
 
     assert [received.body for received in await drain(settings, topic, 1)] == [b"one"]
 
 
 async def test_a_live_consumer_keeps_its_stream(broker: ServerWithClock) -> None:
-    keys = ShareKeys("orders", 0, "g")
+    keys = PartitionKeys("orders", 0, "g")
 
     async with open_servers(read_settings(broker.url, {})) as servers:
-        assert await ShareLease(servers, keys, "owner", 300, "owner").acquire()
+        assert await PartitionLease(servers, keys, "owner", 300, "owner").acquire()
         broker.step_back()
 
-        rival = ShareLease(servers, keys, "rival", 0.001, "rival")
+        rival = PartitionLease(servers, keys, "rival", 0.001, "rival")
         assert await rival.acquire() is None
         await asyncio.sleep(0.01)
         assert await rival.acquire() is None

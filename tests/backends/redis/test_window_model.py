@@ -20,7 +20,7 @@ from redis import Redis
 
 from reliamq.parts.window import Entry
 from reliamq.spi import Delivery, Message, Retry
-from reliamq_redis.catalog.names import ShareKeys
+from reliamq_redis.catalog.names import PartitionKeys
 from reliamq_redis.consuming.window import Changes, Grant, StreamWindow, order_of
 from reliamq_redis.scripts import Script, script
 from reliamq_redis.wire.records import (
@@ -71,7 +71,7 @@ class Stream(PartitionModel[Message]):
         self.client = client
         self.generator = generator
         self.due_at: dict[str, float] = {}
-        self.keys = ShareKeys(f"{uuid.uuid4()}", 0, "g")
+        self.keys = PartitionKeys(f"{uuid.uuid4()}", 0, "g")
         client.xgroup_create(self.keys.stream, "g", "0", mkstream=True)
 
     def publish(self, message: Message) -> None:

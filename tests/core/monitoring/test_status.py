@@ -19,7 +19,7 @@ from reliamq.testing.harness import Stage
 from reliamq_kafka.catalog.groups import DeclaredGroup, GroupTable
 from reliamq_kafka.settings import read_settings
 from reliamq_kafka.wire.admin import open_admin
-from reliamq_redis.catalog.names import ShareKeys
+from reliamq_redis.catalog.names import PartitionKeys
 from tests.core.monitoring.conftest import TARGET, Service
 from tests.core.monitoring.service import Job
 from tests.support.broker_app import Broker
@@ -150,7 +150,7 @@ async def test_an_overdue_non_blocking_retry_has_an_age(redis: RedisServers) -> 
     async with stage.backend.status() as reader:
         (waiting,) = await reader.read([stage.spec()])
         with redis.client(redis.primary) as client:
-            delayed = ShareKeys(stage.topic, 0, "g").delayed
+            delayed = PartitionKeys(stage.topic, 0, "g").delayed
             client.zincrby(delayed, -2 * 3_600_000, client.zrange(delayed, 0, 0)[0])  # two hours pass
         (due,) = await reader.read([stage.spec()])
 

@@ -1,7 +1,7 @@
 """Consumes one partition: acquires its lease, fetches entries, and releases it in a rebalance.
 
-No message is delivered until the previous owner's pending entries are recovered. When `StreamShare.write` returns, the
-server has stored every settlement.
+No message is delivered until the previous owner's pending entries are recovered. When `StreamPartition.write` returns,
+the server has stored every settlement.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from reliamq.parts.shares import foreign_message
 from reliamq.runtime.backoff import RetryDelay
 from reliamq.runtime.outage_log import OutageLog
 from reliamq.spi import BrokerUnavailable, Foreign, Message, RejectionReason
-from reliamq_redis.consuming.lease import NEW_ENTRIES, ShareLease, ShareLost
+from reliamq_redis.consuming.lease import NEW_ENTRIES, PartitionLease, PartitionLost
 from reliamq_redis.consuming.ticker import seconds_until_turn
 from reliamq_redis.consuming.watcher import StreamWatcher, Wakeup
 from reliamq_redis.consuming.window import Grant, StreamWindow, order_of
@@ -40,7 +40,7 @@ from reliamq_redis.wire.records import (
     preview_fields,
 )
 
-__all__ = ["MAX_BACKOFF_SECONDS", "REQUEST_FAILED", "ShareState", "StreamShare"]
+__all__ = ["MAX_BACKOFF_SECONDS", "REQUEST_FAILED", "PartitionState", "StreamPartition"]
 
 logger = logging.getLogger("reliamq.redis")
 
@@ -67,7 +67,7 @@ REQUEST_FAILED = "%s: a request to the broker failed; retrying: %s"
 
 
 @dataclass(slots=True)
-class ShareState:
+class PartitionState:
     """What a consumer remembers about a partition, even while another consumer owns it.
 
     Attributes:
@@ -81,7 +81,7 @@ class ShareState:
     backoff: RetryDelay = field(default_factory=lambda: RetryDelay(first=REJOIN_SECONDS, ceiling=MAX_BACKOFF_SECONDS))
 
 
-class StreamShare:
+class StreamPartition:
     """Consumes one partition for as long as it is assigned to this consumer.
 
     Args:
@@ -90,7 +90,7 @@ class StreamShare:
         settings: The backend's settings.
         presence: The consumer's group membership, which is notified of new messages.
         state: What the consumer remembers from earlier assignments of this partition.
-        foreign: How to decode entries if the stream is external.
+        external: How to decode entries if the stream is external.
         retry_log: Logs requests that fail and are retried. All partitions of a consumer use the same one.
 
     Attributes:
@@ -100,16 +100,16 @@ class StreamShare:
 
     def __init__(
         self,
-        lease: ShareLease,
+        lease: PartitionLease,
         watcher: StreamWatcher,
         settings: RedisSettings,
         presence: Presence,
-        state: ShareState,
-        foreign: Foreign | None,
+        state: PartitionState,
+        external: Foreign | None,
         *,
         retry_log: OutageLog,
     ) -> None:
-        self.number = lease.keys.share_number
+        self.number = lease.keys.partition_number
         self.retiring = False
         self.settled = asyncio.Event()
 
@@ -120,7 +120,7 @@ class StreamShare:
         self._settings = settings
         self._presence = presence
         self._state = state
-        self._foreign = foreign
+        self._external = external
         self._retry_log = retry_log
 
         self._write_lock = asyncio.Lock()
@@ -135,7 +135,7 @@ class StreamShare:
     async def hold(self) -> None:
         """Acquire the partition, consume it until it is revoked, and release it.
 
-        Raises `ShareLost` and the errors of `Servers.call`.
+        Raises `PartitionLost` and the errors of `Servers.call`.
         """
         grant = await self._acquire()
         if grant is None:
@@ -189,7 +189,7 @@ class StreamShare:
         self._state.position = position
 
     def _report_loss(self, evidence: str, since: float | None) -> None:
-        if self._foreign is None:
+        if self._external is None:
             report_data_loss(logger, self._lease.label, evidence, since=since)
         else:
             logger.error("%s: %s; ask the stream's owner which entries were lost", self._lease.label, evidence)
@@ -232,7 +232,7 @@ class StreamShare:
                 await asyncio.sleep(RETRY_SECONDS)
 
         if self._window is None:
-            raise ShareLost(f"{self._lease.label} may be owned by another consumer: its lease expired")
+            raise PartitionLost(f"{self._lease.label} may be owned by another consumer: its lease expired")
 
     async def _fetch_or_wait(self, window: StreamWindow) -> None:
         next_retry_ms = -1
@@ -262,12 +262,12 @@ class StreamShare:
         """Move the remembered position past a fetch, given the group's last delivered id before that fetch.
 
         Raises:
-            ShareLost: The group has moved backwards, as it can in a failover.
+            PartitionLost: The group has moved backwards, as it can in a failover.
         """
         expected = self._state.position
         if order_of(position) < order_of(expected):
             self._check_position(position)
-            raise ShareLost(f"{self._lease.label} is at {position}, but this consumer had read up to {expected}")
+            raise PartitionLost(f"{self._lease.label} is at {position}, but this consumer had read up to {expected}")
 
         self._state.position = entries[-1][0].decode() if entries else position  # XGROUP SETID may have moved it
 
@@ -314,7 +314,7 @@ class StreamShare:
     async def _fetch(
         self, start: str, count: int, *, poll: bool = False
     ) -> tuple[str, list[tuple[bytes, Fields]], int]:
-        """Call `ShareLease.fetch`, and adapt the batch size to how long it took."""
+        """Call `PartitionLease.fetch`, and adapt the batch size to how long it took."""
         sent_at = time.monotonic()
         try:
             reply = await self._lease.fetch(start, count, poll=poll)
@@ -348,7 +348,7 @@ class StreamShare:
         entries.reverse()
         while entries:  # freeing each entry right away makes the garbage collector run less often
             entry_id, fields = entries.pop()
-            message = decode_fast(self._topic, fields) if fields and self._foreign is None else None
+            message = decode_fast(self._topic, fields) if fields and self._external is None else None
             if message is None:
                 self._add_entry(window, entry_id.decode(), fields, was_pending=False)
             else:
@@ -378,8 +378,8 @@ class StreamShare:
 
     def _decode(self, entry_id: str, fields: Fields) -> tuple[Message, bool]:
         """Return the message in an entry, and whether a retry may append it to the stream again."""
-        if self._foreign is not None:
-            return decode_external(self._topic, self._foreign, entry_id, fields), False
+        if self._external is not None:
+            return decode_external(self._topic, self._external, entry_id, fields), False
 
         try:
             return message_of(self._topic, fields), True
@@ -392,7 +392,7 @@ class StreamShare:
     # --- writing ---------------------------------------------------------------------------------------------------
 
     async def write(self, *, renew: bool = False, release: bool = False) -> None:
-        """Store the window's changes. Raises `ShareLost` and the errors of `Servers.call`.
+        """Store the window's changes. Raises `PartitionLost` and the errors of `Servers.call`.
 
         Args:
             renew: Send the request even if there are no changes, to renew the lease.
@@ -401,7 +401,7 @@ class StreamShare:
         async with self._write_lock:
             window = self.window
             if window is None:
-                raise ShareLost(f"{self._lease.label} is no longer owned by this consumer")
+                raise PartitionLost(f"{self._lease.label} is no longer owned by this consumer")
 
             changes = window.changes()
             if not changes and not renew:
@@ -409,7 +409,7 @@ class StreamShare:
 
             try:
                 await self._lease.write(changes, release=release)
-            except ShareLost:
+            except PartitionLost:
                 self._lose()
                 raise
             except BaseException:  # the write is in doubt, but it is idempotent

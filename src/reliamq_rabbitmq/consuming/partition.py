@@ -1,4 +1,4 @@
-"""Acquires one share of a consumer group, consumes its queue, and releases it on a rebalance."""
+"""Acquires one partition of a consumer group, consumes its queue, and releases it on a rebalance."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from reliamq.spi import Message
 from reliamq_rabbitmq.catalog.topology import NO_QUEUE
 from reliamq_rabbitmq.consuming.context import ConsumerContext
 from reliamq_rabbitmq.consuming.ledger import Ledger, LedgerWriteError
-from reliamq_rabbitmq.consuming.window import ShareWindow
+from reliamq_rabbitmq.consuming.window import PartitionWindow
 from reliamq_rabbitmq.wire.attempts import decode_attempt_headers
 from reliamq_rabbitmq.wire.channel import Channel, ConnectionLost, Received
 from reliamq_rabbitmq.wire.connection import (
@@ -31,7 +31,7 @@ from reliamq_rabbitmq.wire.external import decode_external
 from reliamq_rabbitmq.wire.journal import Journal, open_journal
 from reliamq_rabbitmq.wire.records import decode_message, display_headers, fingerprint
 
-__all__ = ["Share"]
+__all__ = ["Partition"]
 
 logger = logging.getLogger("reliamq.rabbitmq")
 RELEASE_GRACE_SECONDS = 2.0
@@ -41,21 +41,21 @@ BLOCKED_CHECK_SECONDS = 2.0
 FLUSH_SECONDS = 5.0
 """How long closing a channel waits for the queue to apply its acknowledgements."""
 QUEUE_CHECK_SECONDS = 10.0
-"""How often the consumer checks that the share's queues exist."""
+"""How often the consumer checks that the partition's queues exist."""
 
 
-class Share:
-    """One consumer's ownership of one share. The owner is the single active consumer of the share's ledger.
+class Partition:
+    """One consumer's ownership of one partition. The owner is the single active consumer of the partition's ledger.
 
     Args:
         context: The consumer's topic, group and connections.
-        number: The share's number in its group, from 0.
+        number: The partition's number in its group, from 0.
         member: The consumer's id.
         presence: The consumer's group membership, which is notified of new messages.
 
     Attributes:
-        window: The unacknowledged messages, or None while this consumer does not own the share.
-        retiring: Whether the share is being released, so that no more messages are delivered or started.
+        window: The unacknowledged messages, or None while this consumer does not own the partition.
+        retiring: Whether the partition is being released, so that no more messages are delivered or started.
         settled: Set whenever a delivery is settled.
     """
 
@@ -69,7 +69,7 @@ class Share:
         self._writes: set[asyncio.Task[None]] = set()
         self._ended = asyncio.Event()
         self._wakeup = asyncio.Event()
-        self.window: ShareWindow | None = None
+        self.window: PartitionWindow | None = None
         self.retiring = False
         self.settled = asyncio.Event()
 
@@ -79,12 +79,12 @@ class Share:
     # --- lifecycle -------------------------------------------------------------------------------------------------
 
     async def hold(self) -> None:
-        """Acquire the share, consume from it until `retire` is called, and release it.
+        """Acquire the partition, consume from it until `retire` is called, and release it.
 
         If the call is cancelled, the next owner treats the messages as it would after a crash of this process.
 
         Raises:
-            LedgerWriteError: The ledger could not be written. As with `CLIENT_ERRORS`, the share is lost.
+            LedgerWriteError: The ledger could not be written. As with `CLIENT_ERRORS`, the partition is lost.
         """
         context = self._context
         queue = context.ledger(self.number)
@@ -102,7 +102,7 @@ class Share:
                 lost.cancel()
 
     async def _acquire(self, journal: Journal) -> bool:
-        """Wait for ownership and read the ledger. Return False if the share was reassigned in the meantime."""
+        """Wait for ownership and read the ledger. Return False if the partition was reassigned in the meantime."""
         reading = asyncio.ensure_future(self._read_ledger(journal))
         ended = asyncio.ensure_future(self._ended.wait())
         try:
@@ -115,14 +115,14 @@ class Share:
             ended.cancel()
 
     async def _read_ledger(self, journal: Journal) -> None:
-        """Read the share's ledger, or as much of it as is possible during a resource alarm."""
+        """Read the partition's ledger, or as much of it as is possible during a resource alarm."""
         reading = asyncio.ensure_future(journal.read_all())
         try:
             while not (await asyncio.wait({reading}, timeout=BLOCKED_CHECK_SECONDS))[0]:
                 # A blocked consumer cannot publish the marker that shows the end of the ledger. It consumes anyway,
                 # because that frees memory and disk. It uses the records that it has read, removes none, and reads the
-                # rest later. Until then it cannot know whether the previous owner has left, but the share's queue also
-                # has a single active consumer.
+                # rest later. Until then it cannot know whether the previous owner has left, but the partition's queue
+                # also has a single active consumer.
                 if await self._context.writer.is_blocked():
                     await journal.read_until_quiet(BLOCKED_CHECK_SECONDS)
                     return
@@ -133,7 +133,7 @@ class Share:
             reading.cancel()
 
     async def _serve(self, journal: Journal) -> None:
-        window = ShareWindow(self._ledger.restored, after_crash=self._ledger.crashed, clock_offset=_clock_offset)
+        window = PartitionWindow(self._ledger.restored, after_crash=self._ledger.crashed, clock_offset=_clock_offset)
         try:
             self.window = window  # deliveries may arrive before `_consume` returns
             await self._consume()
@@ -168,21 +168,21 @@ class Share:
         await await_reply(consuming, context.settings.request_timeout_seconds)
 
     def retire(self) -> None:
-        """Start releasing the share to its next owner."""
+        """Start releasing the partition to its next owner."""
         if not self.retiring:
             self.retiring = True
             self.lose()
             self.settled.set()
 
     def lose(self) -> None:
-        """Stop consuming. The share counts as lost unless `retire` was called."""
+        """Stop consuming. The partition counts as lost unless `retire` was called."""
         self._ended.set()
         self._wakeup.set()
 
     # --- maintenance -----------------------------------------------------------------------------------------------
 
-    async def _maintain(self, journal: Journal, window: ShareWindow) -> None:
-        """Maintain the share until it is lost or must be released.
+    async def _maintain(self, journal: Journal, window: PartitionWindow) -> None:
+        """Maintain the partition until it is lost or must be released.
 
         Retries failed ledger writes, detects deleted queues, and renews deliveries before the acknowledgement timeout.
         """
@@ -204,7 +204,7 @@ class Share:
                 checked_at = time.monotonic()
 
     async def _check_queues_exist(self) -> None:
-        """Raise ChannelNotFoundEntity if the share's queue or its ledger was deleted."""
+        """Raise ChannelNotFoundEntity if the partition's queue or its ledger was deleted."""
         # The broker does not always send `basic.cancel`. It first tries to resubscribe the consumer (in its module
         # `rabbit_channel`), which may succeed while the queue is being deleted.
         context = self._context
@@ -219,21 +219,21 @@ class Share:
                 raise
             logger.debug("%s: cannot check whether it exists: %r", self, error)
 
-    async def _catch_up(self, journal: Journal, window: ShareWindow) -> None:
+    async def _catch_up(self, journal: Journal, window: PartitionWindow) -> None:
         if not self._ledger.is_open and not await self._context.writer.is_blocked():
             await await_reply(journal.read_all(), self._context.settings.request_timeout_seconds)
             await self._ledger.open(journal)
             window.after_crash = window.after_crash or self._ledger.crashed
         await self.write()
 
-    async def _renew(self, window: ShareWindow) -> None:
+    async def _renew(self, window: PartitionWindow) -> None:
         """Have old messages and ledger records redelivered before the broker's acknowledgement timeout expires."""
         before = time.monotonic() - self._context.settings.ack_timeout_seconds / 2
         if self._channel is not None and window.is_old(before):
             await self._renew_messages(self._channel, window)
         await self._ledger.renew(before, rewrite=not await self._context.writer.is_blocked())
 
-    async def _renew_messages(self, channel: Channel, window: ShareWindow) -> None:
+    async def _renew_messages(self, channel: Channel, window: PartitionWindow) -> None:
         async with self._write_lock:
             await self._acknowledge(window)
             channel.ignore_deliveries()
@@ -251,7 +251,7 @@ class Share:
 
     # --- rebalancing -----------------------------------------------------------------------------------------------
 
-    async def _release(self, journal: Journal, window: ShareWindow) -> None:
+    async def _release(self, journal: Journal, window: PartitionWindow) -> None:
         await self._wait_for_handlers(journal, window)
         await self._wait_for_renewed(window)
         window.release_all()  # no handler of these messages has started, and none will
@@ -262,7 +262,7 @@ class Share:
         if self._channel is not None:
             await self._flush_acknowledgements(self._channel)
 
-    async def _wait_for_handlers(self, journal: Journal, window: ShareWindow) -> None:
+    async def _wait_for_handlers(self, journal: Journal, window: PartitionWindow) -> None:
         """Wait until each running handler finishes or its lease expires, and up to 2 seconds for other deliveries."""
         # If the next owner got such a message earlier, it would handle it again and count this attempt as a crash
         started_at = time.monotonic()
@@ -274,13 +274,13 @@ class Share:
                 raise ConnectionLost(f"{self}: {self._close_reason}")
 
             self.settled.clear()
-            # If the ledger is lost, the share already has another consumer, which would receive the requeued messages
+            # If the ledger is lost, the partition already has another consumer, which would get the requeued messages
             if not journal.lost.is_set() and not await self._context.writer.is_blocked():
                 with suppress(LedgerWriteError):
                     await self._renew(window)
             await wait_for_event(self.settled, max(left, 0.1))
 
-    async def _wait_for_renewed(self, window: ShareWindow) -> None:
+    async def _wait_for_renewed(self, window: PartitionWindow) -> None:
         """Wait briefly for the redelivery of requeued messages, because finished ones need it to be acknowledged."""
         with suppress(TimeoutError):
             async with asyncio.timeout(RELEASE_GRACE_SECONDS):
@@ -294,12 +294,12 @@ class Share:
         if self.window is None:
             return
 
-        foreign = self._context.foreign
-        if foreign is None:
+        external = self._context.external
+        if external is None:
             message = self._decode(received)
             tracking_id = None
         else:
-            message, tracking_id = decode_external(self._context.topic, received, foreign)
+            message, tracking_id = decode_external(self._context.topic, received, external)
 
         carried = decode_attempt_headers(received.headers)
         if (
@@ -327,7 +327,7 @@ class Share:
         error is raised.
 
         Raises:
-            LedgerWriteError: The broker did not confirm the attempts. Any other error means that the share is lost.
+            LedgerWriteError: The broker did not confirm the attempts. Any other error means that the partition is lost.
         """
         writing = asyncio.ensure_future(self._write())
         self._writes.add(writing)  # the event loop keeps only a weak reference
@@ -337,7 +337,7 @@ class Share:
     def _finish_write(self, writing: asyncio.Task[None]) -> None:
         self._writes.discard(writing)
         if not writing.cancelled():
-            writing.exception()  # if the caller was cancelled, `hold` still notices that the share is lost
+            writing.exception()  # if the caller was cancelled, `hold` still notices that the partition is lost
 
     async def _write(self) -> None:
         async with self._write_lock:
@@ -360,7 +360,7 @@ class Share:
                 if not written:
                     window.restore_changes(changed, ended)
 
-    async def _acknowledge(self, window: ShareWindow) -> None:
+    async def _acknowledge(self, window: PartitionWindow) -> None:
         """Acknowledge finished messages, and wait until the broker has read that. The queue may apply it later."""
         channel = self._channel
         if channel is None:
@@ -376,7 +376,7 @@ class Share:
         """Keep the broker from discarding acknowledgements when the channel closes."""
         context = self._context
         queue = context.queue(self.number)
-        if context.foreign is not None and context.foreign.queue == queue:
+        if context.external is not None and context.external.queue == queue:
             return  # it may lack a single active consumer, and then a second consumer would reorder its messages
 
         channel.ignore_deliveries()
