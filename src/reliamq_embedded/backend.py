@@ -117,7 +117,7 @@ class EmbeddedBackend:
         yield EmbeddedStatus(self._database)
 
     async def list_pending(self, groups: Sequence[TopicGroup]) -> Mapping[TopicGroup, Listing]:
-        """List the messages that groups have not finished; see `reliamq.parts.pending.ListsPending`."""
+        """List the messages that groups have not finished; see `reliamq.spi.ListsPending`."""
         return await list_pending(self._database, groups)
 
     @asynccontextmanager

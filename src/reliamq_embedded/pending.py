@@ -1,4 +1,4 @@
-"""Lists the messages that a group has not finished; see `reliamq.parts.pending`."""
+"""Lists the messages that a group has not finished; see `reliamq.spi.pending`."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ PENDING = """
 
 
 async def list_pending(database: Database, groups: Sequence[TopicGroup]) -> Mapping[TopicGroup, Listing]:
-    """See `reliamq.parts.pending.ListsPending.list_pending`."""
+    """See `reliamq.spi.ListsPending.list_pending`."""
 
     def job(connection: sqlite3.Connection) -> dict[TopicGroup, Listing]:
         found = {(topic, group): _list_group(connection, topic, group) for topic, group in groups}
@@ -49,7 +49,7 @@ def _list_group(connection: sqlite3.Connection, topic: str, group: str) -> Listi
         return None
 
     unlisted, unread, delivered = row
-    listing = Listing(set(json.loads(unread)), unlisted=unlisted)
+    listing = Listing(ids=set(json.loads(unread)), unlisted=unlisted)
     for message_id, failures in json.loads(delivered):
         listing.add(message_id, is_retrying=failures > 0)
     return listing

@@ -60,7 +60,7 @@ class KafkaBackend(NetworkBackend[KafkaSettings]):
         return self._with_recovery(super().subscription(topic, group, lease=lease))
 
     async def list_pending(self, groups: Sequence[TopicGroup]) -> Mapping[TopicGroup, Listing]:
-        """List the messages that groups have not finished; see `reliamq.parts.pending.ListsPending`."""
+        """List the messages that groups have not finished; see `reliamq.spi.ListsPending`."""
         return await list_pending(self.settings, groups)
 
     def checkpoints(self) -> AbstractAsyncContextManager[KafkaCheckpoints]:

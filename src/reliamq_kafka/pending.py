@@ -1,4 +1,4 @@
-"""Lists the messages that a group has not finished; see `reliamq.parts.pending`.
+"""Lists the messages that a group has not finished; see `reliamq.spi.pending`.
 
 A retry is stored at its next destination before its previous position is committed. So no message is missed if all
 committed offsets are read first, and the ends of all logs afterwards.
@@ -54,7 +54,7 @@ class _Remainder:
 
 
 async def list_pending(settings: KafkaSettings, groups: Sequence[TopicGroup]) -> Mapping[TopicGroup, Listing]:
-    """See `reliamq.parts.pending.ListsPending.list_pending`."""
+    """See `reliamq.spi.ListsPending.list_pending`."""
     async with open_admin(settings) as admin:
         lister = _Lister(admin, settings)
         try:

@@ -13,7 +13,7 @@ DEFAULT_MAX_PAYLOAD = 1_048_576
 
 
 class NatsBackend(JoiningLogBackend):
-    """See `reliamq.parts.limits.KnowsLimits`."""
+    """See `reliamq.spi.KnowsLimits`."""
 
     def __post_init__(self) -> None:
         super().__post_init__()

@@ -46,12 +46,12 @@ class RabbitmqBackend(NetworkBackend[RabbitmqSettings]):
         )
 
     def check_limits(self, message: Message, *, max_message_bytes: int, foreign: Foreign | None) -> Rejection | None:
-        """Check a message against the default frame size; see `reliamq.parts.limits.KnowsLimits`."""
+        """Check a message against the default frame size; see `reliamq.spi.KnowsLimits`."""
         encoded = encode_or_reject(message, FRAME_MAX - HEADER_OVERHEAD, foreign)
         return encoded if isinstance(encoded, Rejection) else None
 
     async def list_pending(self, groups: Sequence[TopicGroup]) -> Mapping[TopicGroup, Listing | str]:
-        """List the messages that groups have not finished; see `reliamq.parts.pending.ListsPending`."""
+        """List the messages that groups have not finished; see `reliamq.spi.ListsPending`."""
         return await list_pending(self.settings, groups)
 
     def checkpoints(self) -> AbstractAsyncContextManager[RabbitmqCheckpoints]:

@@ -1,4 +1,4 @@
-"""Lists the messages that a group has not finished; see `reliamq.parts.pending`.
+"""Lists the messages that a group has not finished; see `reliamq.spi.pending`.
 
 A queue cannot be read without consuming from it. So only the messages that consumers hold are listed, from their
 reports. Ready messages and those in the delay queues are counted.
@@ -33,7 +33,7 @@ NOT_REPORTED = "a consumer did not report the messages that it holds, for exampl
 
 
 async def list_pending(settings: RabbitmqSettings, groups: Sequence[TopicGroup]) -> Mapping[TopicGroup, Listing | str]:
-    """See `reliamq.parts.pending.ListsPending.list_pending`."""
+    """See `reliamq.spi.ListsPending.list_pending`."""
     specs = [TopicSpec(topic, groups=(GroupSpec(group),)) for topic, group in groups]
     names.check_specs(specs)
 

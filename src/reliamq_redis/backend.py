@@ -44,11 +44,11 @@ class RedisBackend(NetworkBackend[RedisSettings]):
         return backend
 
     def check_limits(self, message: Message, *, max_message_bytes: int, foreign: Foreign | None) -> Rejection | None:
-        """Check that a stream entry can hold a message; see `reliamq.parts.limits.KnowsLimits`."""
+        """Check that a stream entry can hold a message; see `reliamq.spi.KnowsLimits`."""
         return rejection_of(message, foreign)
 
     async def list_pending(self, groups: Sequence[TopicGroup]) -> Mapping[TopicGroup, Listing]:
-        """List the messages that groups have not finished; see `reliamq.parts.pending.ListsPending`."""
+        """List the messages that groups have not finished; see `reliamq.spi.ListsPending`."""
         return await list_pending(self.settings, groups)
 
     def checkpoints(self) -> AbstractAsyncContextManager[RedisCheckpoints]:

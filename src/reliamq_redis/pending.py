@@ -1,4 +1,4 @@
-"""Lists the messages that a group has not finished; see `reliamq.parts.pending`.
+"""Lists the messages that a group has not finished; see `reliamq.spi.pending`.
 
 A long retry moves from the pending entries list to a hash, and from there to the end of the stream. Reading the
 group's position, the list, the hash and the stream in this order therefore misses no message. Only the commands of
@@ -32,7 +32,7 @@ FIXED_STRING = 0xA0
 
 
 async def list_pending(settings: RedisSettings, groups: Sequence[TopicGroup]) -> Mapping[TopicGroup, Listing]:
-    """See `reliamq.parts.pending.ListsPending.list_pending`."""
+    """See `reliamq.spi.ListsPending.list_pending`."""
     async with open_servers(settings) as servers:
         try:
             found = {(topic, group): await _GroupLister(servers, topic, group).read() for topic, group in groups}

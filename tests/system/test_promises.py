@@ -30,7 +30,7 @@ def numbers_in(text: str) -> Iterator[str]:
 def checks_by_promise() -> Mapping[str, set[str]]:
     """The names of the tests that name a promise: in their docstring or marker, or in their module's docstring."""
     named = defaultdict[str, set[str]](set)
-    for path in [*(ROOT / "tests").rglob("test_*.py"), *(KIT / "conformance").glob("*.py")]:
+    for path in [*(ROOT / "tests").rglob("test_*.py"), *(KIT / "conformance").rglob("*.py")]:
         source = path.read_text("utf-8")
         if not NUMBERS.search(source):
             continue

@@ -1,6 +1,6 @@
 """Observes which messages a consumer group may still receive.
 
-The built-in backends list the ids of these messages. Any other backend reports at most its consumer lag, which proves
+A backend with `ListsPending` lists the ids of these messages. Any other reports at most its consumer lag, which proves
 that a message is gone only if the lag is zero.
 """
 
@@ -14,8 +14,17 @@ from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import dataclass, replace
 
 from reliamq.brokers import Brokers, open_group_reader
-from reliamq.parts.pending import Listing, ListsPending, TopicGroup
-from reliamq.spi import Backend, BrokerUnavailable, ConfigurationError, GroupSpec, GroupStatus, TopicSpec
+from reliamq.parts.pending import TopicGroup
+from reliamq.spi import (
+    Backend,
+    BrokerUnavailable,
+    ConfigurationError,
+    GroupSpec,
+    GroupStatus,
+    ListsPending,
+    PendingListing,
+    TopicSpec,
+)
 
 __all__ = ["Backlog", "BacklogReader", "open_backlog"]
 
@@ -95,7 +104,7 @@ class BacklogReader:
 
     async def _count_pending(
         self, backend: Backend, groups: Sequence[TopicGroup]
-    ) -> Mapping[TopicGroup, Listing | str]:
+    ) -> Mapping[TopicGroup, PendingListing | str]:
         specs = [
             replace(self._specs.get(topic) or TopicSpec(topic), groups=(GroupSpec(group),)) for topic, group in groups
         ]
@@ -106,7 +115,7 @@ class BacklogReader:
             return dict.fromkeys(groups, f"backend '{backend.name}' does not report consumer lag")
         return {(status.topic, status.group): _listing_of(status) for status in statuses}
 
-    def _interpret(self, backend: Backend, topic: str, listing: Listing | str | None) -> Backlog | str:
+    def _interpret(self, backend: Backend, topic: str, listing: PendingListing | str | None) -> Backlog | str:
         if isinstance(listing, str):
             return listing
         if listing is not None:
@@ -123,13 +132,13 @@ def _describe_unknown_topic(topic: str) -> str:
     return f"this application does not know which broker has topic '{topic}'; define the topic in it"
 
 
-def _listing_of(status: GroupStatus) -> Listing | str:
+def _listing_of(status: GroupStatus) -> PendingListing | str:
     if not status.unfinished and "unfinished" in status.estimates:
         return "the broker reports only an estimate of the group's lag"
-    return Listing(unlisted=status.unfinished)
+    return PendingListing(unlisted=status.unfinished)
 
 
-def _backlog_of(listing: Listing) -> Backlog:
+def _backlog_of(listing: PendingListing) -> Backlog:
     ids = frozenset(listing.ids)
     return Backlog(
         total=len(ids) + listing.unlisted + listing.unlisted_retries,

@@ -119,7 +119,7 @@ class LogBackend:
             yield LogStatus(log)
 
     async def list_pending(self, groups: Sequence[TopicGroup]) -> Mapping[TopicGroup, Listing]:
-        """List the messages that groups have not finished; see `reliamq.parts.pending.ListsPending`."""
+        """List the messages that groups have not finished; see `reliamq.spi.ListsPending`."""
         # Not the shared log, which keeps state for each position from which a consumer may continue to read
         log = self.make_log()
         try:

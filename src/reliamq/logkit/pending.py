@@ -1,4 +1,4 @@
-"""Lists the messages that a group has not finished; see `reliamq.parts.pending`.
+"""Lists the messages that a group has not finished; see `reliamq.spi.pending`.
 
 A long retry is stored in a note before the progress marks its record as finished, and is appended to the log before
 its note is deleted. Reading the progress, the notes and the logs in this order therefore misses no message.
@@ -16,7 +16,7 @@ from reliamq.parts.pending import Listing, TopicGroup
 
 
 async def list_pending(log: Log, groups: Sequence[TopicGroup]) -> Mapping[TopicGroup, Listing]:
-    """See `reliamq.parts.pending.ListsPending.list_pending`."""
+    """See `reliamq.spi.ListsPending.list_pending`."""
     declarations = {topic: await read_declaration(log, topic) for topic in {topic for topic, _ in groups}}
     return {
         (topic, group): await _GroupLister(log, topic, group).read(declaration.shares)

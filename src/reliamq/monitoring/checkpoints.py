@@ -9,11 +9,11 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 
 from reliamq.brokers import Brokers
-from reliamq.durability.checkpoints import CheckpointMonitor, DatabaseLossReporter, KeepsCheckpoints
+from reliamq.durability.checkpoints import CheckpointMonitor, DatabaseLossReporter
 from reliamq.runtime.polling import poll
 from reliamq.runtime.tasks import background_tasks
 from reliamq.settings import Settings
-from reliamq.spi import EffectGuard
+from reliamq.spi import EffectGuard, KeepsCheckpoints
 from reliamq.stores import Databases
 from reliamq.telemetry.health import ComponentHealth
 

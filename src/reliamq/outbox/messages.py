@@ -7,8 +7,7 @@ from dataclasses import replace
 from typing import Any, TypeVar
 
 from reliamq.outbox.due import WAS_DUE_HEADER, Due
-from reliamq.parts.limits import KnowsLimits
-from reliamq.spi import Message, Rejection
+from reliamq.spi import KnowsLimits, Message, Rejection
 from reliamq.spi.errors import publish_error
 from reliamq.telemetry.otel import with_trace
 from reliamq.topics import Topic

@@ -1,16 +1,12 @@
-"""Lets a backend list the ids of the messages that a group may still receive. This is not part of the public API.
-
-Reconciliation reports a message as missing only if it is not in this list. Consumer lag cannot replace the list: a
-retry or a replay appends an old message to the end of a log, so the age of the first pending record proves nothing.
-"""
+"""Limits how much a backend reads to list the pending messages of a group; see `reliamq.spi.ListsPending`."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
-from typing import Protocol, runtime_checkable
+from dataclasses import dataclass
 
-__all__ = ["MAX_LISTED_BYTES", "MAX_LISTED_MESSAGES", "Listing", "ListsPending", "TopicGroup"]
+from reliamq.spi import PendingListing
+
+__all__ = ["MAX_LISTED_BYTES", "MAX_LISTED_MESSAGES", "Listing", "TopicGroup"]
 
 MAX_LISTED_MESSAGES = 10_000
 MAX_LISTED_BYTES = 64 * 2**20
@@ -20,21 +16,9 @@ TopicGroup = tuple[str, str]
 
 
 @dataclass(slots=True)
-class Listing:
-    """The messages that one group has not finished.
+class Listing(PendingListing):
+    """A listing that tracks how much was read from the broker to fill it."""
 
-    Attributes:
-        ids: The ids of the messages that are pending, in flight or waiting for a retry.
-        retrying_ids: Those of `ids` that have had a failed attempt.
-        unlisted: About how many more messages are pending. It is 0 only if that is certain.
-        unlisted_retries: An upper bound of the group's non-blocking retries in storage that all groups share, if their
-            ids cannot be read.
-    """
-
-    ids: set[str] = field(default_factory=set)
-    retrying_ids: set[str] = field(default_factory=set)
-    unlisted: int = 0
-    unlisted_retries: int = 0
     _records_read: int = 0
     _bytes_read: int = 0
 
@@ -55,23 +39,3 @@ class Listing:
 
         self.unlisted += remaining
         return False
-
-
-@runtime_checkable
-class ListsPending(Protocol):
-    """A `reliamq.spi.Backend` that can list the messages that its groups have not finished."""
-
-    async def list_pending(self, groups: Sequence[TopicGroup]) -> Mapping[TopicGroup, Listing | str]:
-        """Connect, and list the unfinished messages of each declared group. No topic is external.
-
-        A listing covers every message that was confirmed before the call and is unfinished after it, even if it moves
-        between a log and the storage for retries meanwhile. The call changes nothing on the broker (S4).
-
-        Returns:
-            For each declared group its listing, or the reason why the broker cannot provide a reliable one.
-
-        Raises:
-            BrokerUnavailable: The broker cannot be reached.
-            ConfigurationError: The user lacks a permission, or the broker does not allow a name.
-        """
-        ...

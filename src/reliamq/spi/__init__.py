@@ -1,11 +1,13 @@
 """The service provider interface (SPI): the contracts between reliamq and its broker backends.
 
 Read the modules in this order: `messages`, `outcomes`, `contracts`, `stores`, `durability`, `capabilities`, `errors`,
-`hooks`, `status`, `foreign`. Shared building blocks for backends are in `reliamq.parts`. This package imports only
-pluggy and the standard library.
+`hooks`. The optional capabilities are in `status`, `pending`, `checkpoints`, `limits`, `identity`, `groups`, `paging`
+and `foreign`. Shared building blocks for backends are in `reliamq.parts`. This package imports only pluggy and the
+standard library.
 """
 
 from reliamq.spi.capabilities import Capabilities as Capabilities
+from reliamq.spi.checkpoints import Checkpoints as Checkpoints, KeepsCheckpoints as KeepsCheckpoints
 from reliamq.spi.contracts import (
     Backend as Backend,
     DeadLetterRecord as DeadLetterRecord,
@@ -64,6 +66,7 @@ from reliamq.spi.hooks import (
     hookspec as hookspec,
 )
 from reliamq.spi.identity import KnowsIdentity as KnowsIdentity
+from reliamq.spi.limits import KnowsLimits as KnowsLimits
 from reliamq.spi.messages import (
     Delivery as Delivery,
     Message as Message,
@@ -84,6 +87,7 @@ from reliamq.spi.outcomes import (
     Settlement as Settlement,
 )
 from reliamq.spi.paging import PagedDeadLetters as PagedDeadLetters
+from reliamq.spi.pending import ListsPending as ListsPending, PendingListing as PendingListing
 from reliamq.spi.status import (
     GroupStatus as GroupStatus,
     MemberStatus as MemberStatus,

@@ -1,4 +1,4 @@
-"""Optional capabilities: listing and deleting consumer groups, whichever service declared them."""
+"""Optional capabilities: listing and deleting consumer groups, whichever service declared them (S7)."""
 
 from __future__ import annotations
 

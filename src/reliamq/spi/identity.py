@@ -1,4 +1,4 @@
-"""An optional capability: telling whether two URLs lead to the same broker."""
+"""An optional capability: telling whether two URLs lead to the same broker (S6)."""
 
 from __future__ import annotations
 

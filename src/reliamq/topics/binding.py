@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cache, cached_property
 
 from reliamq.backends import open_backend
-from reliamq.parts.limits import KnowsLimits, limits_of
 from reliamq.runtime.clock import Clock
 from reliamq.settings import Settings
 from reliamq.settings.brokers import DEFAULT_BROKER
+from reliamq.spi import ConfigurationError, KnowsLimits
 
 __all__ = ["TopicBinding", "configured_limits"]
+
+logger = logging.getLogger("reliamq")
 
 
 @dataclass(eq=False)
@@ -39,7 +42,7 @@ class TopicBinding:
 
     @cached_property
     def limits(self) -> KnowsLimits | None:
-        return None if self.get_backend is None else limits_of(self.get_backend)
+        return None if self.get_backend is None else _limits_of(self.get_backend)
 
 
 @cache
@@ -47,4 +50,18 @@ def configured_limits(broker: str | None) -> KnowsLimits | None:
     """Return the broker limits for a topic without an application, from the environment and the settings files."""
     settings = Settings()
     url = settings.broker_urls.get(broker or DEFAULT_BROKER)
-    return None if url is None else limits_of(lambda: open_backend(url, settings.backends))
+    return None if url is None else _limits_of(lambda: open_backend(url, settings.backends))
+
+
+def _limits_of(get_backend: Callable[[], object]) -> KnowsLimits | None:
+    """Return the backend if it knows its limits, or None.
+
+    A process that only writes to the outbox needs neither a broker URL nor a client library, so it may have no backend.
+    """
+    try:
+        backend = get_backend()
+    except ConfigurationError as error:
+        logger.debug("the outbox does not check the limits of the broker: %s", error)
+        return None
+
+    return backend if isinstance(backend, KnowsLimits) else None

@@ -14,5 +14,4 @@ A checkpoint is the time in Unix milliseconds, unless a clock has stepped. Detec
 """
 
 from reliamq.durability.checkpoints.monitor import CheckpointMonitor as CheckpointMonitor
-from reliamq.durability.checkpoints.protocols import KeepsCheckpoints as KeepsCheckpoints
 from reliamq.durability.checkpoints.reporting import DatabaseLossReporter as DatabaseLossReporter

@@ -13,7 +13,7 @@ from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from reliamq.database import READING, lacks_table, now_seconds, permanent_errors
-from reliamq.durability.checkpoints.protocols import DatabaseState, GroupKey
+from reliamq.durability.checkpoints.state import DatabaseState, GroupKey
 from reliamq.idempotency.tables import lock, placed
 from reliamq.idempotency.versions import retry_on_conflict
 from reliamq.outbox.transaction_settings import set_idle_timeout

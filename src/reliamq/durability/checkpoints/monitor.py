@@ -11,12 +11,12 @@ from functools import partial
 from math import inf
 from typing import TYPE_CHECKING
 
-from reliamq.durability.checkpoints.protocols import Checkpoints, DatabaseState, GroupKey, KeepsCheckpoints
 from reliamq.durability.checkpoints.reporting import DatabaseLossReporter
+from reliamq.durability.checkpoints.state import DatabaseState, GroupKey
 from reliamq.parts.data_loss import DatabaseLoss, report_data_loss
 from reliamq.runtime.backoff import RetryDelay
 from reliamq.runtime.tasks import background_tasks
-from reliamq.spi import BrokerUnavailable
+from reliamq.spi import BrokerUnavailable, Checkpoints, KeepsCheckpoints
 from reliamq.telemetry.health import ComponentHealth
 
 if TYPE_CHECKING:  # it loads SQLAlchemy

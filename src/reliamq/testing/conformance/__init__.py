@@ -11,7 +11,12 @@ process, which opens the backend by its URL as an application does, so the backe
 `Backend.url` is not enough to connect, add a `backend_url` fixture that returns the complete URL, including ports.
 """
 
-from reliamq.testing.conformance.consuming import *  # noqa: F403  # the tests are meant to be collected by the importer
+from reliamq.testing.conformance._optional.checkpoints import *  # noqa: F403  # the importer collects the tests
+from reliamq.testing.conformance._optional.groups import *  # noqa: F403  # as above
+from reliamq.testing.conformance._optional.identity import *  # noqa: F403  # as above
+from reliamq.testing.conformance._optional.limits import *  # noqa: F403  # as above
+from reliamq.testing.conformance._optional.pending import *  # noqa: F403  # as above
+from reliamq.testing.conformance.consuming import *  # noqa: F403  # as above
 from reliamq.testing.conformance.dead_letters import *  # noqa: F403  # as above
 from reliamq.testing.conformance.network import *  # noqa: F403  # as above
 from reliamq.testing.conformance.publishing import *  # noqa: F403  # as above

@@ -1,0 +1,59 @@
+"""Tests a backend that implements `ListsPending`: promise S4."""
+
+from __future__ import annotations
+
+from time import monotonic
+
+import anyio
+
+from reliamq.spi import Ack, ListsPending, Message, PendingListing, Retry
+from reliamq.testing.conformance._optional.selection import require
+from reliamq.testing.harness import HOUR, PATIENCE, Stage, promise
+
+__all__ = ["test_the_pending_listing_covers_every_unfinished_message"]
+
+
+async def _await_listing(stage: Stage, *unfinished: Message) -> PendingListing:
+    """Poll until no finished message is listed. No listing on the way may miss an unfinished one."""
+    backend = require(stage.make_backend(), ListsPending)
+    expected = {message.id for message in unfinished}
+    deadline = monotonic() + PATIENCE.total_seconds()
+
+    while True:
+        listings = await backend.list_pending([(stage.topic, "g"), (stage.topic, "undeclared")])
+        assert listings.keys() == {(stage.topic, "g")}
+
+        listing = listings[stage.topic, "g"]
+        if not isinstance(listing, str):
+            missed = expected - listing.ids
+            assert listing.unlisted or len(missed) <= listing.unlisted_retries, f"{listing} misses {missed}"
+            assert listing.retrying_ids <= listing.ids
+            if listing.ids <= expected:
+                return listing
+
+        assert monotonic() < deadline, f"expected {expected}, but the listing is: {listing}"
+        await anyio.sleep(0.1)
+
+
+@promise("S4")
+async def test_the_pending_listing_covers_every_unfinished_message(stage: Stage) -> None:
+    require(stage.backend, ListsPending)
+    messages = [stage.message(key=key) for key in (b"running", b"blocking", b"delayed", b"finished")]
+    running, blocking, delayed, finished = messages
+    await stage.declare()
+    await stage.publish(*messages)
+
+    assert not (await _await_listing(stage, *messages)).retrying_ids
+
+    async with stage.member() as member:
+        taken = {delivery.message.id: delivery for delivery in await member.take(4)}
+        assert not any(delivery.redelivered for delivery in taken.values()), "listing must not consume messages"
+
+        await member.settle(
+            Retry(taken[blocking.id], HOUR, keep_order=stage.backend.capabilities.waits_in_order),
+            Retry(taken[delayed.id], HOUR, keep_order=False),
+            Ack(taken[finished.id]),
+        )
+        listing = await _await_listing(stage, running, blocking, delayed)
+
+    assert listing.retrying_ids == listing.ids - {running.id}
