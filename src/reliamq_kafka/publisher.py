@@ -50,7 +50,7 @@ class KafkaPublisher:
         topics: Looks up the metadata of topics.
         partitions: The number of partitions of each topic when the publisher was opened.
         settings: The cluster's settings.
-        foreign: How to write to each external topic, by name.
+        external: How to write to each external topic, by name.
         declarations: Distinguishes a topic that the cluster has lost from one that was never declared.
     """
 
@@ -64,15 +64,15 @@ class KafkaPublisher:
         topics: TopicCache,
         partitions: Mapping[str, int],
         settings: KafkaSettings,
-        foreign: Mapping[str, Foreign] = NO_FOREIGN,
+        external: Mapping[str, Foreign] = NO_FOREIGN,
         declarations: Declarations | None = None,
     ) -> None:
         self._declarations = declarations or Declarations()
         self._topics = topics
         self._counts = partitions
         self._settings = settings
-        self._foreign = foreign
-        plain = {name for name, external in foreign.items() if external.plain}
+        self._external = external
+        plain = {name for name, topic in external.items() if topic.plain}
         self._queues = PartitionQueues(sender, compression=settings.compression, plain=plain)
         self._in_doubt: dict[MessageIdentity, PendingRecord] = {}
 
@@ -85,8 +85,8 @@ class KafkaPublisher:
         """Store a batch of messages; see `reliamq.spi.Publisher.send`."""
         started_at = time.monotonic()
         chains = Chains() if chained else None
-        if self._foreign:
-            batch = redirected(batch, self._foreign)
+        if self._external:
+            batch = redirected(batch, self._external)
 
         runs = [
             (await self._look_up(topic, group, started_at, deadline), list(run))

@@ -31,7 +31,7 @@ class TopicMetadata:
         partitions: The number of partitions.
         max_batch_bytes: The topic's `max.message.bytes`, which limits a record batch.
         groups: The declared groups.
-        is_foreign: Whether the topic is external, and so has consumers that reliamq does not know.
+        is_external: Whether the topic is external, and so has consumers that reliamq does not know.
         max_message_size: The largest `reliamq.spi.Message.size` that fits into a batch.
     """
 
@@ -54,13 +54,13 @@ class TopicMetadata:
 class TopicCache:
     """Caches topic metadata. An entry older than a minute is still returned while it is refreshed in the background.
 
-    `foreign` has the names of the external topics.
+    `external` has the names of the external topics.
     """
 
-    def __init__(self, admin: Admin, settings: KafkaSettings, foreign: Collection[str] = ()) -> None:
+    def __init__(self, admin: Admin, settings: KafkaSettings, external: Collection[str] = ()) -> None:
         self._admin = admin
         self._groups = GroupTable(admin, settings)
-        self._foreign = foreign
+        self._external = external
         self._cache: dict[str, tuple[TopicMetadata | None, float]] = {}  # with the monotonic start time of the lookup
         self._lookups: dict[str, tuple[asyncio.Task[TopicMetadata | None], float]] = {}
 
@@ -106,7 +106,7 @@ class TopicCache:
             BrokerUnavailable: The cluster did not answer.
         """
         groups = await self._groups.all()
-        counts = await self._admin.partition_counts(list({*groups, *self._foreign}))
+        counts = await self._admin.partition_counts(list({*groups, *self._external}))
         for topic in counts.keys() & groups.keys():
             declarations.add_groups(topic, (declared.group for declared in groups[topic]))
         return counts
@@ -133,7 +133,7 @@ class TopicCache:
         if partitions is None:
             return None
         settings = await self._admin.topic_settings(topic)
-        return TopicMetadata(len(partitions), int(settings["max.message.bytes"]), groups, topic in self._foreign)
+        return TopicMetadata(len(partitions), int(settings["max.message.bytes"]), groups, topic in self._external)
 
     async def aclose(self) -> None:
         """Cancel the running lookups."""

@@ -96,9 +96,9 @@ class _Held:
 class ExternalMembership(Membership):
     """A membership on an external topic, whose windows hold records that are already decoded."""
 
-    def __init__(self, admin: Admin, settings: KafkaSettings, topic: str, group: str, foreign: Foreign) -> None:
+    def __init__(self, admin: Admin, settings: KafkaSettings, topic: str, group: str, external: Foreign) -> None:
         super().__init__(admin, settings, topic, group)
-        self._foreign = foreign
+        self._external = external
         self._held: dict[int, _Held] = {}
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -117,12 +117,12 @@ class ExternalMembership(Membership):
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def _read(self, part: TopicPartition, record: Record) -> Entry[Fetched]:
-        stored = _as_stored(part, record, plain=self._foreign.plain)
-        is_deferred = self._foreign.prepare is not None  # `_add_fetched` then decodes it
-        return ExternalRecord.entry_of(record, stored if is_deferred else self._foreign.read(stored))
+        stored = _as_stored(part, record, plain=self._external.plain)
+        is_deferred = self._external.prepare is not None  # `_add_fetched` then decodes it
+        return ExternalRecord.entry_of(record, stored if is_deferred else self._external.read(stored))
 
     def _add_fetched(self, number: int, entries: Sequence[Entry[Fetched]]) -> None:
-        prepare = self._foreign.prepare
+        prepare = self._external.prepare
         if prepare is None or number not in self.windows or self.rebalancing:
             super()._add_fetched(number, entries)
             return
@@ -132,7 +132,7 @@ class ExternalMembership(Membership):
             earlier.task.cancel()
             records = [*earlier.records, *records]
 
-        is_prepared = self._foreign.is_prepared
+        is_prepared = self._external.is_prepared
         ready = next((index for index, record in enumerate(records) if not is_prepared(record.message)), len(records))
         self._decode_and_add(number, records[:ready])
 
@@ -143,7 +143,7 @@ class ExternalMembership(Membership):
             self._held[number] = _Held(self.windows[number], self.assignments, waiting, task)
 
     def _decode_and_add(self, number: int, records: Sequence[ExternalRecord]) -> None:
-        entries = [ExternalRecord.entry_of(record, self._foreign.read(record.message)) for record in records]
+        entries = [ExternalRecord.entry_of(record, self._external.read(record.message)) for record in records]
         super()._add_fetched(number, entries)
 
     def _poll_held(self) -> Collection[int]:

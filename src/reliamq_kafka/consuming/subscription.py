@@ -75,10 +75,10 @@ class KafkaSubscription(PostponingSubscription[PartitionWindow, Fetched]):
         """Whether this consumer is in its group, on a topic that the cluster has not lost."""
         return super().joined and not self._membership.is_cut_off and self._topic not in self._declarations.lost
 
-    def message(self, share: PartitionWindow, entry: Entry[Fetched]) -> tuple[Message, str]:
+    def message(self, partition: PartitionWindow, entry: Entry[Fetched]) -> tuple[Message, str]:
         """Return a record's message, and its position as `partition/offset`."""
         record = entry.content
-        position = f"{share.number}/{entry.position}"
+        position = f"{partition.number}/{entry.position}"
         if isinstance(record, Message):
             return record, position
         try:
@@ -101,7 +101,7 @@ class KafkaSubscription(PostponingSubscription[PartitionWindow, Fetched]):
                     window.finish(entry)
             self._membership.changed.set()  # there may be more behind these
             self._membership.commits.request()  # on an idle topic, nothing else would trigger a commit
-        elif not taken and any(share.needs_limit for share, _ in self._open()):
+        elif not taken and any(partition.needs_limit for partition, _ in self._open()):
             self._blocked.set()
         return addressed
 
@@ -126,9 +126,9 @@ class KafkaSubscription(PostponingSubscription[PartitionWindow, Fetched]):
 
     # --- settling --------------------------------------------------------------------------------------------------
 
-    async def write(self, shares: Collection[PartitionWindow]) -> Collection[PartitionWindow]:
+    async def write(self, partitions: Collection[PartitionWindow]) -> Collection[PartitionWindow]:
         """Commit the progress of these partitions, and return those that this consumer had already lost."""
-        versions = [(window, window.version) for window in shares]
+        versions = [(window, window.version) for window in partitions]
         if versions:
             with suppress(MembershipLost):
                 await self._membership.commits.commit()
@@ -157,9 +157,9 @@ class KafkaSubscription(PostponingSubscription[PartitionWindow, Fetched]):
 class ExternalSubscription(KafkaSubscription):
     """Receives messages from an external topic, and never writes to that topic (C13)."""
 
-    def message(self, share: PartitionWindow, entry: Entry[Fetched]) -> tuple[Message, str]:
+    def message(self, partition: PartitionWindow, entry: Entry[Fetched]) -> tuple[Message, str]:
         """Return the message that was decoded when its record was fetched, and its position as `partition/offset`."""
-        return cast(ExternalRecord, entry.content).message, f"{share.number}/{entry.position}"
+        return cast(ExternalRecord, entry.content).message, f"{partition.number}/{entry.position}"
 
     def _delayed_retry(self, fetched: Fetched, attempts: Attempts, delay: timedelta) -> DelayedRetry:
         record = cast(ExternalRecord, fetched).as_own()

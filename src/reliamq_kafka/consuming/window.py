@@ -101,7 +101,7 @@ class PartitionWindow(Window[Fetched]):
 
     @property
     def window(self) -> PartitionWindow:
-        """The window of this share. On Kafka, one object is both the share and its window."""
+        """The window of this partition. On Kafka, one object is both the partition and its window."""
         return self  # it exists only while the partition is assigned
 
     # --- fetching --------------------------------------------------------------------------------------------------
