@@ -27,7 +27,6 @@ from sqlalchemy.orm import Session, class_mapper, object_session
 
 from reliamq.database import has_table
 from reliamq.database.sqlalchemy_internals import cache_flush_tables, flush_last
-from reliamq.outbox.awaiting import explain_if_awaited
 from reliamq.outbox.connections import refuse_autocommit, require_transaction
 from reliamq.outbox.due import Due, cancellation, checked_id, due_of, explain_missing_table, missing_table, replacement
 from reliamq.outbox.duplicates import SESSION_TABLE, IgnorableId, ignore_duplicates_on
@@ -173,7 +172,7 @@ def add(
     due = due_of(topic.name, at, delay)
     message = create_message(topic, model, id=id, headers=headers, correlation_id=correlation_id, due=due)
     _add(session, target_of(topic), [message], due, ignore_duplicate)
-    return explain_if_awaited(message.id)
+    return message.id
 
 
 def add_all(
@@ -198,7 +197,7 @@ def add_all(
         create_message(topic, model, headers=headers, correlation_id=correlation_id, due=due) for model in models
     ]
     _add(session, target_of(topic), messages, due)
-    return explain_if_awaited([message.id for message in messages])
+    return [message.id for message in messages]
 
 
 def _add(

@@ -11,7 +11,6 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
 from reliamq import outbox
-from reliamq.outbox.awaiting import explain_if_awaited
 from reliamq.spi import Confirmation
 from reliamq.spi.messages import NO_HEADERS
 from reliamq.topics import DEFAULT_DEADLINE, Topic
@@ -26,7 +25,7 @@ R = TypeVar("R")
 def _bind_session(function: Callable[Concatenate[Any, P], R]) -> Callable[Concatenate[_Adding, P], R]:
     @wraps(function)
     def method(self: _Adding, /, *args: P.args, **kwargs: P.kwargs) -> R:
-        return explain_if_awaited(function(self.session, *args, **kwargs))
+        return function(self.session, *args, **kwargs)
 
     return method
 

@@ -1,4 +1,4 @@
-"""Awaiting the result of `outbox.add` raises an error that names the fix."""
+"""Awaiting the result of `outbox.add` by mistake raises an error, and loses no message."""
 
 from __future__ import annotations
 
@@ -15,18 +15,20 @@ pytestmark = [pytest.mark.anyio, pytest.mark.parametrize("database", ["sqlite"],
 ORDER = Order(account="a", number=1)
 
 
-async def test_awaiting_the_result_names_the_fix(engine: AsyncEngine) -> None:
+async def test_awaiting_the_result_fails_and_leaves_the_message_in_the_transaction(engine: AsyncEngine) -> None:
     async with AsyncSession(engine) as session:
         module: Any = outbox
         dependency: Any = Outbox(session)
 
-        for _ in range(50):  # the interpreter specializes the calls after a few rounds
-            with pytest.raises(TypeError, match=r"outbox\.add\(\) .* remove 'await'"):
-                await module.add(session, orders, ORDER)
-            with pytest.raises(TypeError, match=r"outbox\.add_all\(\) .* remove 'await'"):
-                await module.add_all(session, orders, [ORDER])
-            with pytest.raises(TypeError, match=r"outbox\.add\(\) .* remove 'await'"):
-                await dependency.add(orders, ORDER, id="one")
+        with pytest.raises(TypeError, match="await"):
+            await module.add(session, orders, ORDER)
+        with pytest.raises(TypeError, match="await"):
+            await module.add_all(session, orders, [ORDER])
+        with pytest.raises(TypeError, match="await"):
+            await dependency.add(orders, ORDER, id="one")
+        await session.commit()
+
+    assert (await outbox.SqlOutboxStore(engine).status()).waiting == 3
 
 
 async def test_results_that_are_not_awaited_have_plain_types(engine: AsyncEngine) -> None:
