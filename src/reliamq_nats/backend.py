@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 from reliamq.logkit import JoiningLogBackend, Log, Refused
 from reliamq.logkit.publisher import ESCAPED_BYTES, RESERVE_BYTES
 from reliamq.spi import Foreign, Message, Rejection, RejectionReason
-from reliamq_nats.foreign_codec import checked_headers
+from reliamq_nats.external_codec import checked_headers
 
 DEFAULT_MAX_PAYLOAD = 1_048_576
 

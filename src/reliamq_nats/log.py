@@ -11,7 +11,7 @@ from reliamq.logkit.history import History, Truncation
 from reliamq.spi import ConfigurationError, Foreign
 from reliamq_nats import audit
 from reliamq_nats.connection import NO_MESSAGE, NO_STREAM, NOTES_STREAM, Connection, Request
-from reliamq_nats.foreign import ExternalStream
+from reliamq_nats.external import ExternalStream
 from reliamq_nats.notes import NOTE_PREFIX, get_all, parse_note, scan
 from reliamq_nats.records import Reader, encode_headers, parse_pub_ack
 from reliamq_nats.settings import NatsSettings
@@ -41,9 +41,9 @@ class NatsLog:
     def largest(self) -> int:
         return self._nats.client.max_payload
 
-    def foreign(self, topic: str, foreign: Foreign) -> ExternalStream:
+    def external(self, topic: str, external: Foreign) -> ExternalStream:
         """Return a client for an external stream, which uses this log's connection."""
-        return ExternalStream(self._nats, self._settings, topic, foreign)
+        return ExternalStream(self._nats, self._settings, topic, external)
 
     async def create(self, topics: Sequence[str]) -> None:
         # Sequence numbers start at the current time in microseconds, so that a recreated stream reuses none
@@ -167,12 +167,12 @@ class _History(History):
         self._nats = connection
         self._reader = reader
 
-    def newest_read(self, topic: str, share: int) -> int:
-        return self._reader.newest_read(STREAM_PREFIX + topic, (_subject_of(topic, share),))
+    def newest_read(self, topic: str, partition: int) -> int:
+        return self._reader.newest_read(STREAM_PREFIX + topic, (_subject_of(topic, partition),))
 
-    async def truncation(self, topic: str, share: int, position: int, stored_until: int) -> Truncation | None:
+    async def truncation(self, topic: str, partition: int, position: int, stored_until: int) -> Truncation | None:
         return await find_truncation(
-            self._nats, STREAM_PREFIX + topic, [_subject_of(topic, share)], position, stored_until
+            self._nats, STREAM_PREFIX + topic, [_subject_of(topic, partition)], position, stored_until
         )
 
     async def exists(self, topic: str) -> bool:

@@ -25,5 +25,5 @@ def reliamq_backend(url: str, settings: Mapping[str, object]) -> Backend:
     config = read_settings(url, settings)
     capabilities = SINGLE_REPLICA_CAPABILITIES if config.replicas == 1 else REPLICATED_CAPABILITIES
     return NatsBackend(
-        "nats", config.url, capabilities, lambda: NatsLog(config), RULES, config, open_foreign=NatsLog.foreign
+        "nats", config.url, capabilities, lambda: NatsLog(config), RULES, config, open_foreign=NatsLog.external
     )

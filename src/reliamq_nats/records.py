@@ -80,9 +80,9 @@ class Reader:
 
     async def read(self, stream: str, subject: str, after: int) -> list[Record]:
         """Return the next records of one of reliamq's own logs."""
-        share = int(subject.rpartition(".")[2])
+        partition = int(subject.rpartition(".")[2])
         messages = await self.messages(stream, (subject,), after)
-        return [_decode_record(message, share, position) for position, message in messages.items()]
+        return [_decode_record(message, partition, position) for position, message in messages.items()]
 
     async def messages(self, stream: str, subjects: tuple[str, ...], after: int) -> dict[int, Msg]:
         """Return the next messages of a stream by sequence number.
@@ -207,7 +207,7 @@ def _without_gap(messages: list[Msg], delivered: int) -> tuple[dict[int, Msg], s
     return found, ""
 
 
-def _decode_record(message: Msg, share: int, position: int) -> Record:
+def _decode_record(message: Msg, partition: int, position: int) -> Record:
     headers = message.headers or {}
     key = headers.pop(KEY_HEADER, None)
     texts: Iterable[str] = headers.values()
@@ -220,7 +220,7 @@ def _decode_record(message: Msg, share: int, position: int) -> Record:
         attributes["datacontenttype"] = attributes["content-type"]
 
     key_bytes = None if key is None else unquote_to_bytes(_without_quotes(key))
-    return Record(share, key_bytes, attributes, message.data, position)
+    return Record(partition, key_bytes, attributes, message.data, position)
 
 
 @lru_cache(maxsize=64)  # small, because external publishers may use names of any length

@@ -45,16 +45,16 @@ class PostgresqlLog:
 
     async def append(self, topic: str, records: Sequence[Record]) -> Sequence[int | Exception]:
         started_at = time.monotonic()
-        shares = [record.share for record in records]
+        partitions = [record.share for record in records]
 
-        counts = dict.fromkeys(sorted(shares), 0)
+        counts = dict.fromkeys(sorted(partitions), 0)
         successors = [0] * len(records)  # for each record, how many records of the same partition follow it
         for index in reversed(range(len(records))):
-            successors[index] = counts[shares[index]]
-            counts[shares[index]] += 1
+            successors[index] = counts[partitions[index]]
+            counts[partitions[index]] += 1
 
         columns = zip(*[(record.key, json.dumps(record.attributes), record.body) for record in records], strict=True)
-        values = (topic, list(counts), list(counts.values()), shares, successors, *columns)
+        values = (topic, list(counts), list(counts.values()), partitions, successors, *columns)
         try:
             rows = await self._pool.run(statements.APPEND, *values, durable=True)
         except CommitInDoubt as error:
@@ -66,7 +66,7 @@ class PostgresqlLog:
 
         ends = {row[0]: row[1] for row in rows}
         self._notifier.notify(topic, ends, started_at)
-        return [ends[share] - following for share, following in zip(shares, successors, strict=True)]
+        return [ends[partition] - following for partition, following in zip(partitions, successors, strict=True)]
 
     async def read(self, topic: str, share: int, after: int) -> Sequence[Record]:
         end = await self._notifier.wait_for_records(topic, share, after)

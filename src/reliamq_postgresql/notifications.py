@@ -75,7 +75,7 @@ class Notifier:
             except (BrokerUnavailable, ConfigurationError) as error:
                 logger.debug("cannot notify readers, so they will find the messages by polling: %s", error)
 
-    async def wait_for_records(self, topic: str, share: int, position: int) -> int | None:
+    async def wait_for_records(self, topic: str, partition: int, position: int) -> int | None:
         """Wait until a partition ends beyond a position, and return its end, or None after `MAX_WAIT_SECONDS`."""
         if topic not in self._ends:
             if not self._ends:
@@ -83,11 +83,11 @@ class Notifier:
             self._ends[topic] = {}
             self._wakeup.set()
 
-        if (end := self._ends[topic].get(share, 0)) > position:
+        if (end := self._ends[topic].get(partition, 0)) > position:
             return end
 
         waiter: asyncio.Future[int | Exception] = asyncio.get_running_loop().create_future()
-        self._waiters[waiter] = topic, share, position
+        self._waiters[waiter] = topic, partition, position
         try:
             await asyncio.wait([waiter], timeout=MAX_WAIT_SECONDS)
         finally:
@@ -100,8 +100,8 @@ class Notifier:
 
     def _wake_readers(self, ends: Mapping[str, Mapping[int, int]]) -> None:
         """Wake the readers whose partition ends beyond their position. `ends` is by topic and partition."""
-        for waiter, (topic, share, position) in self._waiters.items():
-            if topic in ends and not waiter.done() and (end := ends[topic].get(share, 0)) > position:
+        for waiter, (topic, partition, position) in self._waiters.items():
+            if topic in ends and not waiter.done() and (end := ends[topic].get(partition, 0)) > position:
                 waiter.set_result(end)
 
     def _fail_readers(self, error: Exception) -> None:
@@ -132,9 +132,9 @@ class Notifier:
         if self._listener is None or self._listener.connection.is_closed():
             self._listener = await self._pool.connect(self._on_notification)
 
-        for topic, share, end in await self._pool.run(statements.END_POSITIONS, list(self._ends)):
-            if self._ends[topic].get(share) != end:
-                self._ends[topic][share] = end
+        for topic, partition, end in await self._pool.run(statements.END_POSITIONS, list(self._ends)):
+            if self._ends[topic].get(partition) != end:
+                self._ends[topic][partition] = end
                 self._grown_at = time.monotonic()
 
     def _on_notification(self, _connection: object, _process: int, _channel: str, topic: object) -> None:

@@ -16,7 +16,7 @@ MAX_PARTITIONS_PER_STATEMENT = 16
 
 
 class _Request(NamedTuple):
-    share: int
+    partition: int
     after: int
     result: asyncio.Future[list[Record] | Exception]
 
@@ -29,7 +29,7 @@ class Reader:
         self._unsent: dict[str, list[_Request]] = {}  # by topic
         self._tasks: set[asyncio.Task[None]] = set()
 
-    async def read(self, topic: str, share: int, after: int) -> list[Record]:
+    async def read(self, topic: str, partition: int, after: int) -> list[Record]:
         """Return the next records of a partition, without waiting for new ones. Raises the errors of `Pool.run`."""
         requests = self._unsent.get(topic)
         if requests is None or len(requests) == MAX_PARTITIONS_PER_STATEMENT:
@@ -40,7 +40,7 @@ class Reader:
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
 
-        request = _Request(share, after, asyncio.get_running_loop().create_future())
+        request = _Request(partition, after, asyncio.get_running_loop().create_future())
         requests.append(request)
 
         result = await request.result
@@ -63,13 +63,13 @@ class Reader:
                 request.result.set_result(result)
 
     async def _fetch(self, topic: str, requests: list[_Request]) -> list[list[Record]]:
-        shares = [request.share for request in requests]
+        partitions = [request.partition for request in requests]
         positions = [request.after for request in requests]
-        rows = await self._pool.run(statements.READ, topic, shares, positions)
+        rows = await self._pool.run(statements.READ, topic, partitions, positions)
 
         records: list[list[Record]] = [[] for _ in requests]
         for index, position, key, attributes, body in rows:
-            records[index].append(Record(shares[index], key, from_json(attributes), body, position))
+            records[index].append(Record(partitions[index], key, from_json(attributes), body, position))
 
         # Sorted here, because the server would write a large result to disk in order to sort it
         return [sorted(found, key=attrgetter("position")) for found in records]

@@ -15,7 +15,7 @@ from reliamq.logkit.checkpoints import LogCheckpoints
 from reliamq.logkit.contract import ForeignStream, Log
 from reliamq.logkit.dead_letters import LogDeadLetters
 from reliamq.logkit.declarations import Declarations, RedeclaringStorage
-from reliamq.logkit.foreign import ForeignAwareStatus, ForeignAwareStorage, ForeignLog
+from reliamq.logkit.external import ExternalAwareStatus, ExternalAwareStorage, ExternalLog
 from reliamq.logkit.member import Member
 from reliamq.logkit.pending import list_pending
 from reliamq.logkit.publisher import LogPublisher
@@ -81,7 +81,7 @@ class LogBackend:
         return {}
 
     def _storage(self, log: Log) -> Storage:
-        return LogStorage(log, self.settings.shares, self.rules, self._declarations.share_counts)
+        return LogStorage(log, self.settings.shares, self.rules, self._declarations.partition_counts)
 
     def _redeclaring(self, log: Log) -> RedeclaringStorage:
         return RedeclaringStorage(self._storage(log), partial(self._log_of, log), self._declarations)
@@ -146,27 +146,27 @@ class JoiningLogBackend(LogBackend):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        self._foreign = NO_FOREIGN
+        self._external = NO_FOREIGN
 
     def with_foreign(self, topics: Mapping[str, Foreign]) -> Self:
         joined = copy(self)  # the copy shares the connections
-        joined._foreign = topics
+        joined._external = topics
         return joined
 
-    def _foreign_log(self, log: Log, topic: str, foreign: Foreign) -> ForeignLog:
-        return ForeignLog(log, self.open_foreign(log, topic, foreign), topic, foreign)
+    def _external_log(self, log: Log, topic: str, external: Foreign) -> ExternalLog:
+        return ExternalLog(log, self.open_foreign(log, topic, external), topic, external)
 
     def _log_of(self, log: Log, topic: str) -> Log:
-        return self._foreign_log(log, topic, self._foreign[topic]) if topic in self._foreign else log
+        return self._external_log(log, topic, self._external[topic]) if topic in self._external else log
 
     def _streams(self, log: Log) -> Mapping[str, ForeignStream]:
-        return {topic: self.open_foreign(log, topic, foreign) for topic, foreign in self._foreign.items()}
+        return {topic: self.open_foreign(log, topic, external) for topic, external in self._external.items()}
 
     def _storage(self, log: Log) -> Storage:
-        own = LogStorage(log, self.settings.shares, self.rules, self._declarations.share_counts)
-        return ForeignAwareStorage(own, partial(self._foreign_log, log), self.rules)
+        own = LogStorage(log, self.settings.shares, self.rules, self._declarations.partition_counts)
+        return ExternalAwareStorage(own, partial(self._external_log, log), self.rules)
 
     @asynccontextmanager
     async def status(self) -> AsyncIterator[StatusReader]:
         async with self._log() as log:
-            yield ForeignAwareStatus(log, partial(self._foreign_log, log))
+            yield ExternalAwareStatus(log, partial(self._external_log, log))

@@ -8,7 +8,7 @@ from math import ceil
 from reliamq.logkit.codec import encode_name, pack, place_of, unpack_values
 from reliamq.logkit.contract import Log, Note, PagedNotes
 from reliamq.logkit.history import Truncation, history_of
-from reliamq.logkit.share import Progress
+from reliamq.logkit.partition import Progress
 from reliamq.parts.paging import pages_by_limit
 from reliamq.parts.rules import Audit, Rule
 from reliamq.spi import Durability, Finding, GroupSpec, Severity, TopicSpec
@@ -24,14 +24,14 @@ class TopicDeclaration:
     """The stored declaration of a topic.
 
     Attributes:
-        shares: The number of partitions.
+        partitions: The number of partitions.
         retention: The retention in seconds.
         max_message_bytes: The maximum message size.
         groups: The names of its groups, encoded by `encode_name`.
         revision: The revision of the topic's note.
     """
 
-    shares: int
+    partitions: int
     retention: float
     max_message_bytes: int
     groups: frozenset[str] = frozenset()
@@ -58,14 +58,14 @@ def scan_notes(log: Log, pattern: str) -> AsyncGenerator[Sequence[Note], None]:
     return pages_by_limit(partial(log.notes, pattern), lambda note: (note.place, note.revision))
 
 
-async def read_progress(log: Log, topic: str, group: str, shares: Collection[int]) -> list[Note]:
+async def read_progress(log: Log, topic: str, group: str, partitions: Collection[int]) -> list[Note]:
     """Return a group's progress note for each partition, with revision 0 if there is none.
 
     The name of the group must already be encoded.
     """
     # The notes are read individually, because a broker may never finish listing notes that keep changing
     notes: list[Note] = []
-    for place in [f"progress.{encode_name(topic)}.{group}.{share}" for share in shares]:
+    for place in [f"progress.{encode_name(topic)}.{group}.{partition}" for partition in partitions]:
         notes += await log.notes(place, 1) or [Note(place, Progress().packed(), 0)]
 
     return notes
@@ -74,24 +74,24 @@ async def read_progress(log: Log, topic: str, group: str, shares: Collection[int
 async def surviving_progress(log: Log, topic: str, note: Note) -> tuple[Progress, Truncation | None]:
     """Return the progress in a note, rewound if the broker has lost records that the progress covers (S5)."""
     progress = Progress.read(note)
-    share = int(note.place.rpartition(".")[2])
-    truncation = await history_of(log).truncation(encode_name(topic), share, progress.top, progress.stored_until)
+    partition = int(note.place.rpartition(".")[2])
+    truncation = await history_of(log).truncation(encode_name(topic), partition, progress.top, progress.stored_until)
     return progress if truncation is None else progress.rewound_to(truncation.position), truncation
 
 
-async def trim(log: Log, topic: str, shares: Collection[int], now: float) -> None:
+async def trim(log: Log, topic: str, partitions: Collection[int], now: float) -> None:
     """Delete the records that every group has finished and that are older than the retention (C9)."""
     if (declaration := await read_declaration(log, topic)) is None:
         return
 
-    notes = [await read_progress(log, topic, group, shares) for group in declaration.groups]
+    notes = [await read_progress(log, topic, group, partitions) for group in declaration.groups]
     if (
         await read_declaration(log, topic) == declaration
     ):  # a group that was declared in the meantime may need the records
-        for share, *of_groups in zip(shares, *notes, strict=True):
+        for partition, *of_groups in zip(partitions, *notes, strict=True):
             finished = [(await surviving_progress(log, topic, note))[0].finished for note in of_groups]
             if position := min(finished, default=0):
-                await log.trim(encode_name(topic), share, position, now - declaration.retention)
+                await log.trim(encode_name(topic), partition, position, now - declaration.retention)
 
 
 class LogStorage:
@@ -99,19 +99,19 @@ class LogStorage:
 
     Args:
         log: The broker.
-        shares: How many partitions a new topic gets.
+        partitions: How many partitions a new topic gets.
         rules: The rules of the audit.
-        share_counts: Remembers the number of partitions of each declared topic. A lost topic gets the same number
+        partition_counts: Remembers the number of partitions of each declared topic. A lost topic gets the same number
             again, because running publishers still use it.
     """
 
     def __init__(
-        self, log: Log, shares: int, rules: Sequence[Rule], share_counts: dict[str, int] | None = None
+        self, log: Log, partitions: int, rules: Sequence[Rule], partition_counts: dict[str, int] | None = None
     ) -> None:
         self._log = log
-        self._shares = shares
+        self._partitions = partitions
         self._rules = rules
-        self._share_counts = {} if share_counts is None else share_counts
+        self._partition_counts = {} if partition_counts is None else partition_counts
 
     async def declare(self, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
         await self._log.create([encode_name(spec.name) for spec in topics])
@@ -119,33 +119,33 @@ class LogStorage:
         findings: list[Finding] = []
         for spec in topics:
             declaration = await self._declare_topic(spec)
-            self._share_counts[spec.name] = declaration.shares
+            self._partition_counts[spec.name] = declaration.partitions
             for group in spec.groups:
                 if encode_name(group.name) not in declaration.groups:
-                    await self._declare_group(spec.name, group, declaration.shares)
+                    await self._declare_group(spec.name, group, declaration.partitions)
             findings += self._differences(spec, declaration)
 
         return findings
 
     async def _declare_topic(self, spec: TopicSpec) -> TopicDeclaration:
         """Create the note of a topic, or raise its limits. Retry if another process has written it first."""
-        shares = self._share_counts.get(spec.name, self._shares)
+        partitions = self._partition_counts.get(spec.name, self._partitions)
         while True:
-            old = await read_declaration(self._log, spec.name) or TopicDeclaration(shares, 0, 0)
+            old = await read_declaration(self._log, spec.name) or TopicDeclaration(partitions, 0, 0)
             retention = max(old.retention, spec.retention.total_seconds())
             largest = max(old.max_message_bytes, spec.max_message_bytes)
             new = replace(old, retention=retention, max_message_bytes=largest)
 
-            content = pack({"shares": old.shares, "retention": retention, "max_message_bytes": largest})
+            content = pack({"shares": old.partitions, "retention": retention, "max_message_bytes": largest})
             if new == old or all(await self._log.write([Note(place_of("topic", spec.name), content, old.revision)])):
                 return new
 
-    async def _declare_group(self, topic: str, group: GroupSpec, shares: int) -> None:
+    async def _declare_group(self, topic: str, group: GroupSpec, partitions: int) -> None:
         """Store the start position of a new group, and then the group. Existing notes are not overwritten."""
-        for share in range(shares if group.start == "latest" else 0):
-            extent = await self._log.measure(encode_name(topic), share, 0)
+        for partition in range(partitions if group.start == "latest" else 0):
+            extent = await self._log.measure(encode_name(topic), partition, 0)
             start = Progress(top=extent.end, stored_until=ceil(extent.now * 1000 + 1) * 10**6)
-            await self._log.write([Note(place_of("progress", topic, group.name, share), start.packed(), 0)])
+            await self._log.write([Note(place_of("progress", topic, group.name, partition), start.packed(), 0)])
 
         await self._log.write([Note(place_of("group", topic, group.name), pack({"members": {}}), 0)])
 
@@ -153,7 +153,7 @@ class LogStorage:
         for setting, found, required, (why, fix) in (
             ("max_message_bytes", declaration.max_message_bytes, spec.max_message_bytes, LARGEST_APPLIES),
             ("retention", f"{declaration.retention:.0f} s", f"{spec.retention.total_seconds():.0f} s", LARGEST_APPLIES),
-            ("shares", declaration.shares, self._shares, FIXED_PARTITIONS),
+            ("shares", declaration.partitions, self._partitions, FIXED_PARTITIONS),
         ):
             if found != required:
                 yield Finding(Severity.NOTE, f"topic {spec.name}", setting, str(found), str(required), why, fix)

@@ -37,7 +37,7 @@ def place_of(*parts: str | int | None) -> str:
     return ".".join("*" if part is None else encode_name(str(part)) for part in parts)
 
 
-def record_of(message: Message, share: int) -> Record:
+def record_of(message: Message, partition: int) -> Record:
     """Return the record for a message. Raise UnicodeEncodeError if one of its strings cannot be encoded as UTF-8."""
     attributes = cloudevent_attributes(message)
     attributes.pop("partitionkey", None)  # the record has the key
@@ -45,7 +45,7 @@ def record_of(message: Message, share: int) -> Record:
         attributes[HEADER_PREFIX + name] = message.headers[name]
 
     "".join([*message.headers, *attributes.values()]).encode()  # only to raise UnicodeEncodeError
-    return Record(share, message.key, attributes, message.body)
+    return Record(partition, message.key, attributes, message.body)
 
 
 def message_of(topic: str, record: Record) -> Message:

@@ -21,7 +21,7 @@ class Declarations:
 
     def __init__(self) -> None:
         self.specs: dict[str, TopicSpec] = {}
-        self.share_counts: dict[str, int] = {}
+        self.partition_counts: dict[str, int] = {}
         self.reported_at: dict[str, float] = {}
 
 

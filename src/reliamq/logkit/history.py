@@ -29,7 +29,7 @@ class History:
     def __init__(self, epoch: Callable[[], int] = lambda: 0) -> None:
         self.epoch = epoch
 
-    def newest_read(self, topic: str, share: int) -> int:
+    def newest_read(self, topic: str, partition: int) -> int:
         """Return the latest storage time in the batch that `Log.read` has just returned, in Unix nanoseconds.
 
         Other reads of the partition must not count. Another group may already have read a restored log, and the time
@@ -37,12 +37,12 @@ class History:
         """
         return 0
 
-    async def truncation(self, topic: str, share: int, position: int, stored_until: int) -> Truncation | None:
+    async def truncation(self, topic: str, partition: int, position: int, stored_until: int) -> Truncation | None:
         """Return where a partition was truncated, or None if all records up to a position have survived.
 
         Args:
             topic: The name of the topic on the broker.
-            share: The partition.
+            partition: The partition.
             position: The highest position that was read.
             stored_until: No record up to that position was stored later, in Unix nanoseconds; 0 if that is unknown.
         """

@@ -74,7 +74,7 @@ class Member(Presence):
         self._place = place_of("group", topic, group)
         self.ownership = Ownership(log, topic, group, self, redeclare)
         self._redeclare = redeclare
-        self._share_count = 0
+        self._partition_count = 0
         self._confirmed_until = 0.0
         self._clock_offset = 0.0
         self._renewed_at = -float("inf")
@@ -86,7 +86,7 @@ class Member(Presence):
         return time.monotonic() - self._renewed_at < self._settings.member_timeout_seconds * SAFE_TIMEOUT_FRACTION
 
     def handed(self) -> int:
-        return sum(share.handed for share in self.ownership.shares.values())
+        return sum(partition.handed for partition in self.ownership.partitions.values())
 
     def unavailable(self, what: str, error: BaseException) -> BrokerUnavailable:
         return BrokerUnavailable(self._url, f"{what}: {str(error).removeprefix(f'{self._url}: ')}")
@@ -106,7 +106,7 @@ class Member(Presence):
         await self._redeclare()
         if (declaration := await read_declaration(self._log, self._topic)) is None:
             raise BrokerUnavailable(self._url, f"topic '{self._topic}' is not declared")
-        self._share_count = declaration.shares
+        self._partition_count = declaration.partitions
 
     async def _sync_clock(self) -> None:
         """Measure the offset of the broker's clock, so that the workers' clocks need not be synchronized."""
@@ -130,10 +130,10 @@ class Member(Presence):
         """Renew this consumer's entry, and acquire or revoke partitions. Return whether it now has its exact quota."""
         began = time.monotonic()
         timeout = self._settings.member_timeout_seconds
-        shares = self.ownership.shares
+        partitions = self.ownership.partitions
 
         if not (notes := await self._log.notes(self._place, 1)):
-            self.ownership.drop(list(shares.values()))
+            self.ownership.drop(list(partitions.values()))
             await self._read_declaration()
             raise BrokerUnavailable(self._url, "the group is not declared")
 
@@ -142,19 +142,19 @@ class Member(Presence):
             self.ownership.report_loss(
                 "the group's stored state is older than its last write", entry["until"] - timeout
             )
-            self.ownership.drop(list(shares.values()))
+            self.ownership.drop(list(partitions.values()))
 
         if not entry and self._confirmed_until:  # the topic may have been declared again, with other partitions
             await self._read_declaration()
 
-        count = self._share_count
+        count = self._partition_count
         listed = entry.get("shares")
-        self.ownership.drop([share for share in shares.values() if share.number not in (listed or ())])
+        self.ownership.drop([partition for partition in partitions.values() if partition.number not in (listed or ())])
 
-        members = {**live_members(notes[0], began + self._clock_offset), self._name: {"shares": list(shares)}}
+        members = {**live_members(notes[0], began + self._clock_offset), self._name: {"shares": list(partitions)}}
         quota = count // len(members) + (list(members).index(self._name) < count % len(members))
         unassigned = set(range(count)).difference(*(member["shares"] for member in members.values()))
-        assigned = sorted([*shares, *sorted(unassigned)[: max(0, quota - len(shares))]])
+        assigned = sorted([*partitions, *sorted(unassigned)[: max(0, quota - len(partitions))]])
 
         if assigned != listed or began - self._renewed_at > timeout / HEARTBEATS_PER_TIMEOUT / 2:
             members[self._name] = {"until": began + self._clock_offset + timeout, "shares": assigned}
@@ -164,13 +164,13 @@ class Member(Presence):
             self.joined = True
             self._confirmed_until = members[self._name]["until"]
 
-        if new := set(assigned) - shares.keys():
+        if new := set(assigned) - partitions.keys():
             await self.ownership.take(new, self._clock_offset)
             self.had_share = True
 
-        await self._revoke(len(shares) - quota)
-        await self.ownership.store(list(shares.values()))
-        return len(assigned) == len(shares) == quota
+        await self._revoke(len(partitions) - quota)
+        await self.ownership.store(list(partitions.values()))
+        return len(assigned) == len(partitions) == quota
 
     async def _revoke(self, surplus: int) -> None:
         """Pause `surplus` partitions, and release each as soon as it has no unsettled deliveries."""
@@ -178,25 +178,29 @@ class Member(Presence):
         self._surplus_since = (self._surplus_since or now) if surplus > 0 else 0.0
         is_waiting = (now - self._surplus_since) % REVOKE_RETRY_SECONDS < REVOKE_WAIT_SECONDS
 
-        shares = sorted(self.ownership.shares.values(), key=lambda share: (share.handed > 0, not share.retiring))
-        for index, share in enumerate(shares):
-            share.retiring = index < surplus and (is_waiting or not share.handed)
+        partitions = sorted(
+            self.ownership.partitions.values(), key=lambda partition: (partition.handed > 0, not partition.retiring)
+        )
+        for index, partition in enumerate(partitions):
+            partition.retiring = index < surplus and (is_waiting or not partition.handed)
 
-        await self.ownership.release([share for share in shares if share.retiring and not share.handed])
+        await self.ownership.release(
+            [partition for partition in partitions if partition.retiring and not partition.handed]
+        )
         self.changed.set()
 
     async def _leave(self) -> None:
         """Release all partitions and leave the group, so that other consumers need not wait for the timeout (C8)."""
-        shares = list(self.ownership.shares.values())
+        partitions = list(self.ownership.partitions.values())
         try:
             async with asyncio.timeout(CLOSE_SECONDS):
                 if self.stopping or not self.handed():
-                    await self.ownership.release(shares)
+                    await self.ownership.release(partitions)
                     await self._remove_entry()
         except (BrokerUnavailable, ConfigurationError, TimeoutError) as error:
             logger.warning("%s: its partitions are reassigned only after its timeout: %r", self.label, error)
         finally:
-            self.ownership.drop(shares)
+            self.ownership.drop(partitions)
             await end_tasks(list(self.ownership.readers))
 
     async def _remove_entry(self) -> None:
@@ -210,6 +214,8 @@ class Member(Presence):
             await asyncio.sleep(self._settings.trim_interval_seconds)
             try:
                 await self._sync_clock()
-                await trim(self._log, self._topic, list(self.ownership.shares), time.monotonic() + self._clock_offset)
+                await trim(
+                    self._log, self._topic, list(self.ownership.partitions), time.monotonic() + self._clock_offset
+                )
             except (BrokerUnavailable, ConfigurationError) as error:  # untrimmed records do no harm
                 logger.warning("%s: finished messages cannot be removed now: %s", self.label, error)

@@ -15,7 +15,7 @@ from reliamq.logkit.catalog import read_progress, surviving_progress
 from reliamq.logkit.codec import encode_name, unpack_record
 from reliamq.logkit.contract import Log, Note, Record
 from reliamq.logkit.history import history_of
-from reliamq.logkit.share import PERIOD_SECONDS, RETURN_EARLY_SECONDS, Progress, Share
+from reliamq.logkit.partition import PERIOD_SECONDS, RETURN_EARLY_SECONDS, Partition, Progress
 from reliamq.parts.data_loss import REPORT_INTERVAL_SECONDS, report_data_loss
 from reliamq.parts.presence import Presence
 from reliamq.runtime.backoff import RetryDelay
@@ -32,7 +32,7 @@ class Ownership:
     """The partitions that one consumer owns.
 
     Attributes:
-        shares: The partitions, by number.
+        partitions: The partitions, by number.
         readers: The tasks that read partitions. Each is listed until it has ended.
     """
 
@@ -43,8 +43,8 @@ class Ownership:
         self._topic = topic
         self._group = group
         self._member = member
-        self.shares = dict[int, Share]()
-        self.readers = dict[asyncio.Task[None], Share]()
+        self.partitions = dict[int, Partition]()
+        self.readers = dict[asyncio.Task[None], Partition]()
         self._writing = asyncio.Lock()
         self._redeclare = redeclare
         self._history = history_of(log)
@@ -69,11 +69,11 @@ class Ownership:
         ]
         for note, progress, revision in zip(notes, taken, await self._log.write(claims), strict=True):
             if revision is not None:
-                share = Share(note.place, revision, progress, clock)
-                reader = asyncio.create_task(self._read(share, epoch), name=note.place)
+                partition = Partition(note.place, revision, progress, clock)
+                reader = asyncio.create_task(self._read(partition, epoch), name=note.place)
                 reader.add_done_callback(self.readers.pop)
-                self.shares[share.number] = share
-                self.readers[reader] = share
+                self.partitions[partition.number] = partition
+                self.readers[reader] = partition
 
     def _check_against_confirmed(self, note: Note) -> None:
         """Report a loss if a partition's progress is behind what this consumer stored before it lost the partition."""
@@ -82,83 +82,89 @@ class Ownership:
         if confirmed is not None and stored.finished < Progress.read(confirmed).finished:
             self.report_loss(PROGRESS_LOST, stored.written_at or None)
 
-    async def release(self, shares: Collection[Share]) -> None:
+    async def release(self, partitions: Collection[Partition]) -> None:
         """Record that partitions have no owner, and drop them. None of their handlers may be running."""
-        for share in shares:
-            share.release_all()
-            share.retiring = True
-            share.progress.owner = ""
-            share.version = share.version + 1
+        for partition in partitions:
+            partition.release_all()
+            partition.retiring = True
+            partition.progress.owner = ""
+            partition.version = partition.version + 1
 
         try:
-            await self.store(shares)
+            await self.store(partitions)
         finally:
-            self.drop(shares)
+            self.drop(partitions)
 
-    def drop(self, shares: Collection[Share]) -> None:
+    def drop(self, partitions: Collection[Partition]) -> None:
         """Forget partitions, and stop reading them."""
-        for reader, share in self.readers.items():
-            if share in shares and self.shares.get(share.number) is share:
-                del self.shares[share.number]
+        for reader, partition in self.readers.items():
+            if partition in partitions and self.partitions.get(partition.number) is partition:
+                del self.partitions[partition.number]
                 reader.cancel()
 
-    async def store(self, shares: Collection[Share]) -> Collection[Share]:
+    async def store(self, partitions: Collection[Partition]) -> Collection[Partition]:
         """Commit the progress of partitions, together with all other pending commits. Return the lost partitions."""
-        versions = [(share, share.version) for share in shares]
+        versions = [(partition, partition.version) for partition in partitions]
         async with self._writing:
             while any(
-                share.written < version and self.shares.get(share.number) is share for share, version in versions
+                partition.written < version and self.partitions.get(partition.number) is partition
+                for partition, version in versions
             ):
-                await self._write([share for share in self.shares.values() if share.written < share.version])
+                await self._write(
+                    [partition for partition in self.partitions.values() if partition.written < partition.version]
+                )
 
-        return {share for share, version in versions if share.written < version}
+        return {partition for partition, version in versions if partition.written < version}
 
-    async def _write(self, shares: Sequence[Share]) -> None:
-        versions = [share.version for share in shares]
+    async def _write(self, partitions: Sequence[Partition]) -> None:
+        versions = [partition.version for partition in partitions]
         now = time.monotonic()
-        notes = [Note(share.place, share.packed(now + share.clock), share.revision) for share in shares]
+        notes = [
+            Note(partition.place, partition.packed(now + partition.clock), partition.revision)
+            for partition in partitions
+        ]
 
         # A long retry must be stored before the progress that marks its record as finished
-        for share, pending_retries in [
-            (share, list(share.pending_retries)) for share in shares if share.pending_retries
+        for partition, pending_retries in [
+            (partition, list(partition.pending_retries)) for partition in partitions if partition.pending_retries
         ]:
             await self._log.write(pending_retries)
-            del share.pending_retries[: len(pending_retries)]
+            del partition.pending_retries[: len(pending_retries)]
 
         revisions = await self._log.write(notes)
-        for share, version, note, revision in zip(shares, versions, notes, revisions, strict=True):
+        for partition, version, note, revision in zip(partitions, versions, notes, revisions, strict=True):
             if revision is None:
-                await self._handle_conflict(share)
+                await self._handle_conflict(partition)
             else:
-                share.revision = revision
-                share.written = version
-                share.progress.written_at = now + share.clock
-                self._confirmed[share.place] = note
+                partition.revision = revision
+                partition.written = version
+                partition.progress.written_at = now + partition.clock
+                self._confirmed[partition.place] = note
 
         self._member.changed.set()  # a partition may have been waiting for this commit to deliver more
 
-    async def _handle_conflict(self, share: Share) -> None:
+    async def _handle_conflict(self, partition: Partition) -> None:
         """Find out why a write of a partition's progress was refused."""
-        notes = await self._log.notes(share.place, 1)
-        if notes and notes[0].revision == share.revision:
+        notes = await self._log.notes(partition.place, 1)
+        if notes and notes[0].revision == partition.revision:
             raise self._member.unavailable("the progress is not stored", RuntimeError("the broker was busy"))
 
-        self._reconcile(share, notes)
+        self._reconcile(partition, notes)
 
-    def _reconcile(self, share: Share, notes: Sequence[Note]) -> None:
+    def _reconcile(self, partition: Partition, notes: Sequence[Note]) -> None:
         """Keep a partition only if its stored progress is this consumer's last confirmed write, or a later one.
 
         A later write is one whose reply was lost. An earlier write means that the broker went back in time. The
         partition is then dropped, so that its next owner resumes from the progress that has survived (S5).
         """
         stored = Progress.read(notes[0]) if notes else Progress()
-        if stored.owner != share.owner:
-            self.drop([share])
-        elif stored.written_at < share.progress.written_at:
+        if stored.owner != partition.owner:
+            self.drop([partition])
+        elif stored.written_at < partition.progress.written_at:
             self.report_loss(PROGRESS_LOST, stored.written_at)
-            self.drop([share])
+            self.drop([partition])
         else:
-            share.revision = notes[0].revision or 0
+            partition.revision = notes[0].revision or 0
 
     def report_loss(self, evidence: str, since: float | None) -> None:
         """Log a data loss, unless another partition of this consumer has just reported it."""
@@ -167,90 +173,90 @@ class Ownership:
             self._reported_at = now
             report_data_loss(logger, f"topic '{self._topic}', group '{self._group}'", evidence, since=since)
 
-    async def _verify(self, share: Share) -> None:
+    async def _verify(self, partition: Partition) -> None:
         """Drop a partition if the broker has lost its progress, or records that were read from it (S5)."""
         async with self._writing:
-            self._reconcile(share, await self._log.notes(share.place, 1))
-        if not self._owns(share):
+            self._reconcile(partition, await self._log.notes(partition.place, 1))
+        if not self._owns(partition):
             return
 
         topic = encode_name(self._topic)
         if truncation := await self._history.truncation(
-            topic, share.number, share.read_to, share.progress.stored_until
+            topic, partition.number, partition.read_to, partition.progress.stored_until
         ):
             self.report_loss(TRUNCATED, truncation.stored_at)
-            self.drop([share])
+            self.drop([partition])
 
-    def _owns(self, share: Share) -> bool:
-        return self.shares.get(share.number) is share
+    def _owns(self, partition: Partition) -> bool:
+        return self.partitions.get(partition.number) is partition
 
-    async def _read(self, share: Share, verified_epoch: int) -> None:
+    async def _read(self, partition: Partition, verified_epoch: int) -> None:
         """Fill the window of a partition until the partition is dropped."""
         backoff = RetryDelay(first=0.1)
         has_failed = False
-        while self._owns(share):
+        while self._owns(partition):
             try:
-                while not share.wants_more:
-                    share.drained.clear()
-                    await share.drained.wait()
+                while not partition.wants_more:
+                    partition.drained.clear()
+                    await partition.drained.wait()
 
                 if has_failed:  # a data loss may be the reason, and then every read would fail
                     await self._redeclare()
-                    await self._verify(share)
+                    await self._verify(partition)
 
                 epoch = self._history.epoch()
-                records = await self._log.read(encode_name(self._topic), share.number, share.read_after)
-                newest = self._history.newest_read(encode_name(self._topic), share.number)
+                records = await self._log.read(encode_name(self._topic), partition.number, partition.read_after)
+                newest = self._history.newest_read(encode_name(self._topic), partition.number)
                 # After a reconnect, the records may not follow those in the window
                 if self._history.epoch() != verified_epoch:
-                    await self._verify(share)
+                    await self._verify(partition)
                     verified_epoch = epoch  # the records may predate the reconnect, so the next read verifies them
-                if not self._owns(share):
+                if not self._owns(partition):
                     return
 
-                self._accept(share, records, newest)
+                self._accept(partition, records, newest)
                 has_failed = False
                 backoff.reset()
-                while share.progress.period <= (
-                    due := int((time.monotonic() + share.clock + RETURN_EARLY_SECONDS) // PERIOD_SECONDS)
+                while partition.progress.period <= (
+                    due := int((time.monotonic() + partition.clock + RETURN_EARLY_SECONDS) // PERIOD_SECONDS)
                 ):
-                    await self._return_retries(share, due)
+                    await self._return_retries(partition, due)
             except Exception as error:  # the error is passed to the worker, and this task retries
                 if not isinstance(error, BrokerUnavailable | ConfigurationError):
-                    logger.exception("%s: partition %d cannot be read", self._member.label, share.number)
-                self._member.fail(f"partition {share.number} of {self._member.label}", error)
+                    logger.exception("%s: partition %d cannot be read", self._member.label, partition.number)
+                self._member.fail(f"partition {partition.number} of {self._member.label}", error)
                 has_failed = True
                 await asyncio.sleep(backoff.longer())
 
-    def _accept(self, share: Share, records: Sequence[Record], newest: int) -> None:
+    def _accept(self, partition: Partition, records: Sequence[Record], newest: int) -> None:
         """Add records to the window of a partition. `newest` is the latest storage time among them."""
-        share.fetched(records, self._topic, self._group)
+        partition.fetched(records, self._topic, self._group)
         if not records:
             return
 
         # The time bounds all earlier records only if the batch ends at the highest position that was read
-        if records[-1].position == share.read_to:
-            share.progress.stored_until = max(share.progress.stored_until, newest)
+        if records[-1].position == partition.read_to:
+            partition.progress.stored_until = max(partition.progress.stored_until, newest)
         self._member.changed.set()
 
-    async def _return_retries(self, share: Share, last: int) -> None:
+    async def _return_retries(self, partition: Partition, last: int) -> None:
         """Move a batch of retries from the partition's next period back to its log.
 
         A crash in between duplicates the retries, but loses none.
 
         Args:
-            share: The partition.
+            partition: The partition.
             last: The latest period that is due. If the partition has no retries at all, earlier periods are skipped.
         """
-        if share.pending_retries:  # some of these may belong to the period
-            await self.store([share])
+        if partition.pending_retries:  # some of these may belong to the period
+            await self.store([partition])
 
-        period = share.progress.period
-        notes = await self._log.notes(f"{share.retries}.{period}.*", RETRY_BATCH_SIZE)
+        period = partition.progress.period
+        notes = await self._log.notes(f"{partition.retries}.{period}.*", RETRY_BATCH_SIZE)
         if not notes:
-            can_skip = period < last and not await self._log.count(f"{share.retries}.*.*")
-            share.progress.period = last if can_skip else period + 1
-            share.version += 1
+            can_skip = period < last and not await self._log.count(f"{partition.retries}.*.*")
+            partition.progress.period = last if can_skip else period + 1
+            partition.version += 1
             return
 
         results = await self._log.append(encode_name(self._topic), [unpack_record(note) for note in notes])

@@ -11,7 +11,7 @@ from contextlib import aclosing
 from reliamq.logkit.catalog import read_declaration, read_progress, scan_notes, surviving_progress
 from reliamq.logkit.codec import encode_name, message_of, place_of, retry_state_of, unpack_record
 from reliamq.logkit.contract import Log, Record
-from reliamq.logkit.share import Progress
+from reliamq.logkit.partition import Progress
 from reliamq.parts.pending import Listing, TopicGroup
 
 
@@ -19,7 +19,7 @@ async def list_pending(log: Log, groups: Sequence[TopicGroup]) -> Mapping[TopicG
     """See `reliamq.spi.ListsPending.list_pending`."""
     declarations = {topic: await read_declaration(log, topic) for topic in {topic for topic, _ in groups}}
     return {
-        (topic, group): await _GroupLister(log, topic, group).read(declaration.shares)
+        (topic, group): await _GroupLister(log, topic, group).read(declaration.partitions)
         for topic, group in groups
         if (declaration := declarations[topic]) is not None and encode_name(group) in declaration.groups
     }
@@ -39,12 +39,14 @@ class _GroupLister:
 
         await self._add_long_retries()
 
-        extents = [await self._log.measure(self._log_name, share, state.top) for share, state in enumerate(stored)]
+        extents = [
+            await self._log.measure(self._log_name, partition, state.top) for partition, state in enumerate(stored)
+        ]
         counts = [extent.count + len(progress.open) for extent, progress in zip(extents, stored, strict=True)]
         if self._listing.may_read(sum(counts)):
-            for share, progress in enumerate(stored):
-                if counts[share]:
-                    await self._add_partition(share, progress, extents[share].end)
+            for partition, progress in enumerate(stored):
+                if counts[partition]:
+                    await self._add_partition(partition, progress, extents[partition].end)
         return self._listing
 
     async def _add_long_retries(self) -> None:
@@ -62,16 +64,16 @@ class _GroupLister:
                 for note in notes:
                     self._listing.add(message_of(self._topic, unpack_record(note)).id, is_retrying=True)
 
-    async def _add_partition(self, share: int, progress: Progress, end: int) -> None:
+    async def _add_partition(self, partition: int, progress: Progress, end: int) -> None:
         open_positions = set(progress.open)
         after = progress.finished
 
         # Without a record to return, `Log.read` would wait for one
-        while after < end and (await self._log.measure(self._log_name, share, after)).count:
+        while after < end and (await self._log.measure(self._log_name, partition, after)).count:
             if not self._listing.may_read():
                 return
 
-            records = await self._log.read(self._log_name, share, after)
+            records = await self._log.read(self._log_name, partition, after)
             if not records:  # a replica is behind, or the records were trimmed just now
                 self._listing.unlisted += 1
                 return

@@ -68,7 +68,7 @@ class LogPublisher:
     async def _send(self, topic: str, batch: Sequence[Message], deadline: float, chained: bool) -> Sequence[Outcome]:
         """Validate and send the messages of one topic."""
         if topic in self._streams:
-            return await send_in_waves(partial(self._append_foreign, topic, deadline), batch, deadline)
+            return await send_in_waves(partial(self._append_external, topic, deadline), batch, deadline)
 
         checked = await self._validate(topic, batch, deadline)
         if chained:
@@ -132,12 +132,12 @@ class LogPublisher:
 
         try:
             return record_of(
-                message, crc32(message.id.encode() if message.key is None else message.key) % declaration.shares
+                message, crc32(message.id.encode() if message.key is None else message.key) % declaration.partitions
             )
         except UnicodeEncodeError as error:
             return Rejection(message.id, RejectionReason.INVALID, f"UTF-8 cannot hold its text: {error}", error)
 
-    async def _append_foreign(self, topic: str, deadline: float, messages: Sequence[Message]) -> Sequence[Outcome]:
+    async def _append_external(self, topic: str, deadline: float, messages: Sequence[Message]) -> Sequence[Outcome]:
         return await self._append(topic, messages, partial(_append_to_stream, self._streams[topic], messages), deadline)
 
     async def _append(
@@ -193,9 +193,9 @@ def _not_sent(message: Message, error: Exception) -> Rejection:
     return Rejection(message.id, RejectionReason.UNAVAILABLE, f"not sent: {why}", error)
 
 
-def _outcome(message: Message, share: int, answer: int | Exception) -> Outcome:
+def _outcome(message: Message, partition: int, answer: int | Exception) -> Outcome:
     if isinstance(answer, int):
-        return Confirmation(message.id, f"{share}/{answer}")
+        return Confirmation(message.id, f"{partition}/{answer}")
     if isinstance(answer, Refused):
         return Rejection(message.id, answer.reason, str(answer), answer)
     return InDoubt(message.id, f"it was sent and not confirmed: {answer}", answer)

@@ -28,14 +28,14 @@ class LogStatus:
 
     async def _read_group(self, topic: str, group: str, declaration: TopicDeclaration) -> GroupStatus:
         log = self._log
-        notes = await read_progress(log, topic, encode_name(group), range(declaration.shares))
+        notes = await read_progress(log, topic, encode_name(group), range(declaration.partitions))
         stored = [(await surviving_progress(log, topic, note))[0] for note in notes]
 
         unread = 0
         oldest_times: list[float] = []
-        for share, progress in enumerate(stored):
-            extent = await log.measure(encode_name(topic), share, progress.top)
-            oldest = await log.measure(encode_name(topic), share, progress.finished) if progress.open else extent
+        for partition, progress in enumerate(stored):
+            extent = await log.measure(encode_name(topic), partition, progress.top)
+            oldest = await log.measure(encode_name(topic), partition, progress.finished) if progress.open else extent
             unread += extent.count
             now = extent.now
             if oldest.first_at is not None:

@@ -148,22 +148,22 @@ class ShareSubscription(ABC, Generic[S, Content]):
         if not self._presence.is_sure:
             return
 
-        for share in self._shares.values():
-            if not share.retiring and (window := share.window) is not None:
-                yield share, window
+        for partition in self._shares.values():
+            if not partition.retiring and (window := partition.window) is not None:
+                yield partition, window
 
     def _take(self, limit: int, max_bytes: int) -> Sequence[Delivery]:
         """Return deliveries up to both limits. The first partition rotates with each call, for fairness."""
-        shares = list(self._open())
-        if shares:
-            self._rotation = (self._rotation + 1) % len(shares)
+        partitions = list(self._open())
+        if partitions:
+            self._rotation = (self._rotation + 1) % len(partitions)
 
         now = time.monotonic()
         room = Room[Content](limit, max_bytes, now + self._lease, self._delivery_numbers)
         deliveries: list[Delivery] = []
-        for share, window in shares[self._rotation :] + shares[: self._rotation]:
+        for partition, window in partitions[self._rotation :] + partitions[: self._rotation]:
             window.take(room, now=now)
-            deliveries += self._deliveries(share, room.taken[len(deliveries) :])
+            deliveries += self._deliveries(partition, room.taken[len(deliveries) :])
         return deliveries
 
     def _next_due(self) -> float:
@@ -171,12 +171,12 @@ class ShareSubscription(ABC, Generic[S, Content]):
         dues = [due for _, window in self._open() if (due := window.next_due()) is not None]
         return max(0.001, min(dues) - time.monotonic()) if dues else LEASE_CHECK_SECONDS * 5
 
-    def _deliveries(self, share: S, entries: Iterable[Entry[Content]]) -> list[Delivery]:
+    def _deliveries(self, partition: S, entries: Iterable[Entry[Content]]) -> list[Delivery]:
         deliveries = []
-        number = share.number
+        number = partition.number
         group = self._group
         for entry in entries:
-            message, place = self.message(share, entry)
+            message, place = self.message(partition, entry)
             receipt = number, entry.position, entry.hand
             deliveries.append(
                 Delivery(message, group, place, receipt, entry.failures, entry.crashes, entry.redelivered)
@@ -190,11 +190,11 @@ class ShareSubscription(ABC, Generic[S, Content]):
 
     def _find(self, receipt: Receipt) -> tuple[S, Window[Content], Entry[Content]] | None:
         number, position, hand = receipt
-        share = self._shares.get(number)
-        if share is None or (window := share.window) is None:
+        partition = self._shares.get(number)
+        if partition is None or (window := partition.window) is None:
             return None
         entry = window.held(position, hand)
-        return None if entry is None else (share, window, entry)
+        return None if entry is None else (partition, window, entry)
 
     @property
     def withholds(self) -> bool:
@@ -214,12 +214,12 @@ class ShareSubscription(ABC, Generic[S, Content]):
 
     async def begin(self, deliveries: Sequence[Delivery]) -> Sequence[Delivery]:
         """Record that the handlers of these deliveries are starting (C4). Return the deliveries still owned."""
-        shares: set[S] = set()
-        for share, window, entry in [held for delivery in deliveries if (held := self._held(delivery))]:
+        partitions: set[S] = set()
+        for partition, window, entry in [held for delivery in deliveries if (held := self._held(delivery))]:
             window.begin(entry)
-            shares.add(share)
+            partitions.add(partition)
 
-        lost = await self.write(shares)
+        lost = await self.write(partitions)
         return [delivery for delivery in deliveries if (held := self._held(delivery)) and held[0] not in lost]
 
     async def extend(self, deliveries: Sequence[Delivery]) -> Sequence[Delivery]:
@@ -240,19 +240,19 @@ class ShareSubscription(ABC, Generic[S, Content]):
         """Persist settlements. Return those that arrived after this consumer had lost the lease (C12)."""
         receipts = [receipt_of(settlement.delivery) for settlement in settlements]
         applied, late = self._apply_all(settlements, receipts)
-        shares = set(applied.values())
-        for share in shares:
-            share.settled.set()
+        partitions = set(applied.values())
+        for partition in partitions:
+            partition.settled.set()
             self._presence.changed.set()
 
         # If this is cancelled or fails, the core repeats the same settlements, and they are persisted then
         with self._presence.telling():
-            lost = await self.write(shares)
+            lost = await self.write(partitions)
 
         for receipt in applied:
             self._applied.pop(receipt, None)
         if lost:  # before the broker had stored their settlements
-            late.update(receipt for receipt, share in applied.items() if share in lost)
+            late.update(receipt for receipt, partition in applied.items() if partition in lost)
         self._remember(applied.keys() - late if late else applied)
 
         if not late:
@@ -263,17 +263,17 @@ class ShareSubscription(ABC, Generic[S, Content]):
         self, settlements: Sequence[Settlement], receipts: Sequence[Receipt]
     ) -> tuple[dict[Receipt, S], set[Receipt]]:
         """Apply settlements to the windows. Return the receipts to persist, with their partitions, and the late."""
-        shares = self._shares
+        partitions = self._shares
         applied = dict[Receipt, S]()
         late = set[Receipt]()
 
         # Each window is looked up only once, because `write` detects whether the partition is still owned
-        windows = {number: share.window for number, share in shares.items()}
+        windows = {number: partition.window for number, partition in partitions.items()}
         for settlement, receipt in zip(settlements, receipts, strict=True):
             number, position, hand = receipt
             if (window := windows.get(number)) is not None and (entry := window.held(position, hand)) is not None:
                 self.apply(settlement, window, entry)
-                applied[receipt] = self._applied[receipt] = shares[number]
+                applied[receipt] = self._applied[receipt] = partitions[number]
             elif receipt in self._applied:
                 applied[receipt] = self._applied[receipt]
             elif receipt not in self._settled and receipt not in self._settled_earlier:
@@ -293,15 +293,15 @@ class ShareSubscription(ABC, Generic[S, Content]):
         """Until cancelled, requeue the messages whose lease has expired, so that they are redelivered (C2)."""
         while True:
             await asyncio.sleep(self._seconds_until_lease_check())
-            for share in self._shares.values():
-                if (window := share.window) is not None and (lost := window.expire(time.monotonic())):
+            for partition in self._shares.values():
+                if (window := partition.window) is not None and (lost := window.expire(time.monotonic())):
                     self._logger.warning("group '%s': %d leases expired; redelivering", self._group, len(lost))
-                    share.settled.set()
+                    partition.settled.set()
                     self._presence.abandon()
             self._report_delayed(time.monotonic())
 
     def _seconds_until_lease_check(self) -> float:
-        if any((window := share.window) is not None and window.handed for share in self._shares.values()):
+        if any((window := partition.window) is not None and window.handed for partition in self._shares.values()):
             return LEASE_CHECK_SECONDS
 
         # The lease of a delivery that starts during the sleep cannot expire before its end
@@ -313,9 +313,9 @@ class ShareSubscription(ABC, Generic[S, Content]):
             return
 
         self._check_delayed_at = now + DELAYED_CHECK_SECONDS
-        for share in self._shares.values():
-            if (window := share.window) is not None and (count := window.count_delayed(now)) >= MANY_DELAYED:
-                self._logger.warning(DELAYED_WARNING, self._group, count, share.number)
+        for partition in self._shares.values():
+            if (window := partition.window) is not None and (count := window.count_delayed(now)) >= MANY_DELAYED:
+                self._logger.warning(DELAYED_WARNING, self._group, count, partition.number)
                 self._check_delayed_at = now + DELAYED_LOG_SECONDS
                 return
 
@@ -334,9 +334,9 @@ class PostponingSubscription(ShareSubscription[S, Content]):
             if not isinstance(settlement, Retry) or settlement.keep_order or settlement.delay <= LONG:
                 continue
             if held := self._held(settlement.delivery):
-                share, _, entry = held
+                partition, _, entry = held
                 attempts = Attempts(entry.failures + settlement.counts, entry.crashes)
-                leaving[settlement.delivery.receipt] = share, entry.content, attempts, settlement.delay
+                leaving[settlement.delivery.receipt] = partition, entry.content, attempts, settlement.delay
 
         if not leaving:
             return await super().settle(settlements)

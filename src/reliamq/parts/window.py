@@ -1,6 +1,6 @@
 """Buffers the messages of one partition in memory, and decides which may be delivered next.
 
-A partition ("share" in identifiers) is a subset of a group's keys that belongs to one consumer at a time, such as a
+A partition ("share" in public names) is a subset of a group's keys that belongs to one consumer at a time, such as a
 Kafka partition, a stream or a queue. The window delivers the messages of a key in order (C3), and keeps the attempt
 counts of a message across redeliveries (C4). It does no I/O, and the caller supplies the time. The backend fetches
 messages and persists the state.

@@ -35,7 +35,7 @@ from reliamq.spi import (
 )
 from reliamq_nats.audit import audit_external_stream
 from reliamq_nats.connection import Connection
-from reliamq_nats.foreign import ExternalStream
+from reliamq_nats.external import ExternalStream
 from reliamq_nats.settings import read_settings
 from tests.backends.nats.owner import open_owner
 from tests.support.broker_app import running_worker
@@ -445,7 +445,7 @@ async def test_a_message_that_the_stream_cannot_store_is_rejected(
 async def test_a_reply_from_another_subscriber_is_not_a_confirmation(
     stream: Stream, reply: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("reliamq_nats.foreign.CONFIG_CACHE_SECONDS", 1000)
+    monkeypatch.setattr("reliamq_nats.external.CONFIG_CACHE_SECONDS", 1000)
 
     async def respond(message: Msg) -> None:
         await message.respond(reply)

@@ -186,7 +186,7 @@ async def test_lost_records_that_arrive_after_a_reconnect_do_not_hide_their_succ
 ):
     """One group's read spans the restore, while another group of the same process reads the restored stream."""
     if other_group == "full":  # it then leaves its consumer idle, and the delayed group continues with that consumer
-        monkeypatch.setattr("reliamq.logkit.share.MAX_BUFFERED_MESSAGES", 1)
+        monkeypatch.setattr("reliamq.logkit.partition.MAX_BUFFERED_MESSAGES", 1)
     app = Reliamq(Settings(broker=f"{server.url}&partitions=1", durability="development"))
     payments = app.topic("payments", Payment, key=lambda payment: "account")
     groups_by_number = defaultdict(set)

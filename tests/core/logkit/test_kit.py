@@ -17,7 +17,7 @@ import pytest
 from reliamq import Reliamq, Settings
 from reliamq.backends import open_backend
 from reliamq.logkit import LogBackend, Note
-from reliamq.logkit.share import MAX_UNCOMMITTED, PERIOD_SECONDS, Progress
+from reliamq.logkit.partition import MAX_UNCOMMITTED, PERIOD_SECONDS, Progress
 from reliamq.parts.shares import LONG
 from reliamq.spi import (
     Ack,

@@ -44,7 +44,7 @@ class Regression:
 
 
 OVERWRITE_OLDER_PROGRESS = [
-    Patch("reliamq/logkit/ownership.py", "elif stored.written_at < share.progress.written_at:", "elif False:"),
+    Patch("reliamq/logkit/ownership.py", "elif stored.written_at < partition.progress.written_at:", "elif False:"),
     Patch(
         "reliamq/logkit/member.py",
         'if entry.get("until", self._confirmed_until) < self._confirmed_until:',

@@ -7,7 +7,7 @@ from reliamq.logkit.catalog import LogStorage
 from reliamq.logkit.codec import encode_name, place_of, record_of
 from reliamq.logkit.contract import END_OF_LOG, Extent, ForeignStream, Log, Note, Record
 from reliamq.logkit.history import history_of
-from reliamq.logkit.share import Progress
+from reliamq.logkit.partition import Progress
 from reliamq.logkit.status import LogStatus
 from reliamq.parts.rules import Rule
 from reliamq.spi import Finding, Foreign, GroupStatus, TopicSpec, return_topic
@@ -16,13 +16,13 @@ PREFIX = "foreign-"
 """The prefix of an external topic's note keys. A regular topic of the same name has other partitions and positions."""
 
 
-class ForeignLog:
+class ExternalLog:
     """A `reliamq.logkit.Log` for one external topic. Its notes and long retries are stored in reliamq's own log."""
 
-    def __init__(self, log: Log, stream: ForeignStream, topic: str, foreign: Foreign) -> None:
+    def __init__(self, log: Log, stream: ForeignStream, topic: str, external: Foreign) -> None:
         self._log = log
         self.stream = stream
-        self._identify = foreign.read
+        self._identify = external.read
         self._return_topic = encode_name(return_topic(topic))
         self.atomic = log.atomic
         self.history = history_of(stream)
@@ -73,23 +73,23 @@ def _stored_at(place: str) -> str:
     return place if place.startswith("dead") else PREFIX + place  # all dead letters are searched together
 
 
-OpenForeign = Callable[[str, Foreign], ForeignLog]
+OpenExternal = Callable[[str, Foreign], ExternalLog]
 
 
-class ForeignAwareStorage:
+class ExternalAwareStorage:
     """Declares and audits regular and external topics; see `reliamq.spi.Storage`."""
 
-    def __init__(self, own: LogStorage, open_foreign: OpenForeign, rules: Sequence[Rule]) -> None:
+    def __init__(self, own: LogStorage, open_external: OpenExternal, rules: Sequence[Rule]) -> None:
         self._own = own
-        self._open_foreign = open_foreign
+        self._open_external = open_external
         self._rules = rules
 
-    def _foreign(self, topics: Sequence[TopicSpec]) -> Sequence[tuple[TopicSpec, ForeignLog]]:
-        return [(spec, self._open_foreign(spec.name, spec.foreign)) for spec in topics if spec.foreign]
+    def _external(self, topics: Sequence[TopicSpec]) -> Sequence[tuple[TopicSpec, ExternalLog]]:
+        return [(spec, self._open_external(spec.name, spec.foreign)) for spec in topics if spec.foreign]
 
     async def declare(self, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
         # External topics are checked first, so that a wrong name leaves no return topic behind
-        joined = [(spec, log, await log.stream.join(reads=bool(spec.groups))) for spec, log in self._foreign(topics)]
+        joined = [(spec, log, await log.stream.join(reads=bool(spec.groups))) for spec, log in self._external(topics)]
         findings = list(await self._own.declare([spec for spec in topics if not spec.foreign]))
 
         for spec, log, oldest in joined:
@@ -103,18 +103,18 @@ class ForeignAwareStorage:
 
     async def audit(self, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
         findings = list(await self._own.audit([spec for spec in topics if not spec.foreign]))
-        for spec, log in self._foreign(topics):
+        for spec, log in self._external(topics):
             findings += [*await LogStorage(log, 1, self._rules).audit([spec]), *await log.stream.limits()]
         return list(dict.fromkeys(findings))  # the findings of a server are repeated for each topic
 
 
-class ForeignAwareStatus:
+class ExternalAwareStatus:
     """Reads the status of regular and external topics; see `reliamq.spi.StatusReader`."""
 
-    def __init__(self, log: Log, open_foreign: OpenForeign) -> None:
+    def __init__(self, log: Log, open_external: OpenExternal) -> None:
         self._log = log
-        self._open_foreign = open_foreign
+        self._open_external = open_external
 
     async def read(self, topics: Sequence[TopicSpec]) -> Sequence[GroupStatus]:
-        logs = [(spec, self._open_foreign(spec.name, spec.foreign) if spec.foreign else self._log) for spec in topics]
+        logs = [(spec, self._open_external(spec.name, spec.foreign) if spec.foreign else self._log) for spec in topics]
         return [status for spec, log in logs for status in await LogStatus(log).read([spec])]

@@ -16,7 +16,7 @@ from reliamq.logkit.history import History, Truncation
 from reliamq.spi import BrokerUnavailable, ConfigurationError, Finding, Foreign, Message, RejectionReason
 from reliamq_nats import audit
 from reliamq_nats.connection import NO_MESSAGE, NO_STREAM, Connection, Request
-from reliamq_nats.foreign_codec import decode_message, encode_message
+from reliamq_nats.external_codec import decode_message, encode_message
 from reliamq_nats.records import Reader, parse_pub_ack
 from reliamq_nats.settings import NatsSettings
 from reliamq_nats.truncation import find_truncation
@@ -47,13 +47,13 @@ class Span:
 class ExternalStream:
     """See `reliamq.logkit.ForeignStream`."""
 
-    def __init__(self, connection: Connection, settings: NatsSettings, name: str, foreign: Foreign) -> None:
+    def __init__(self, connection: Connection, settings: NatsSettings, name: str, external: Foreign) -> None:
         self._nats = connection
         self._settings = settings
         self._name = name
         self._reader = Reader(connection)
-        self._plain = foreign.plain
-        self._routes = foreign.routes
+        self._plain = external.plain
+        self._routes = external.routes
         self._config: dict[str, Any] = {}
         self._config_expires_at = 0.0
         self._span = Span(0, 0, -1, 0.0)  # as of the last read
@@ -225,10 +225,10 @@ class _History(History):
         super().__init__(lambda: connection.interruptions)
         self._stream = stream
 
-    def newest_read(self, topic: str, share: int) -> int:
+    def newest_read(self, topic: str, partition: int) -> int:
         return self._stream.newest_read()
 
-    async def truncation(self, topic: str, share: int, position: int, stored_until: int) -> Truncation | None:
+    async def truncation(self, topic: str, partition: int, position: int, stored_until: int) -> Truncation | None:
         return await self._stream.truncation(position, stored_until)
 
 

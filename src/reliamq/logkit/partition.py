@@ -97,7 +97,7 @@ class Progress:
         return self.open[0] - 1 if self.open else self.top
 
 
-class Share(Window[Message]):
+class Partition(Window[Message]):
     """The window of one partition, for as long as a consumer owns it.
 
     Attributes:
@@ -107,7 +107,7 @@ class Share(Window[Message]):
         progress: Kept current, except for `open` and `top`, which `packed` computes.
         owner: The owner id with which the partition was acquired.
         clock: The broker's time minus the monotonic time.
-        leaving: The notes of long retries that are not stored yet.
+        pending_retries: The notes of long retries that are not stored yet.
     """
 
     def __init__(self, place: str, revision: int, progress: Progress, clock: float) -> None:
@@ -128,7 +128,7 @@ class Share(Window[Message]):
         self._read_to = progress.top
 
     @property
-    def window(self) -> Share:
+    def window(self) -> Partition:
         return self
 
     @property
