@@ -13,7 +13,7 @@ from typing import Protocol, runtime_checkable
 __all__ = ["ListsPending", "PendingListing"]
 
 
-@dataclass(slots=True, kw_only=True)
+@dataclass(slots=True)
 class PendingListing:
     """The messages that one group has not finished. The listing is complete only if both counts are 0.
 

@@ -104,7 +104,8 @@ async def test_a_deleted_group_is_gone_and_all_other_groups_keep_their_messages(
     assert bodies(await other.handle(1)) == [b"other"]
     if isinstance(backend, ListsGroups):
         listings = await backend.list_groups([stage.topic, other.topic])
-        assert (listings[stage.topic].names, listings[other.topic].names) == ({"g.kept"}, {"g"})
+        assert listings[stage.topic].names == {"g.kept"}
+        assert listings[other.topic].names == {"g"}
 
 
 @promise("S7")
