@@ -1,6 +1,16 @@
 """reliamq brings every message from a committed transaction to a finished effect: none lost, none applied twice.
 
 Each public name is loaded on first use (PEP 562), so that a backend loads only what it imports: `reliamq.spi`.
+
+The packages, by role:
+
+    guarantees    publishing  durability  consuming  outbox  idempotency
+    application   app  topics  handlers  settings
+    plugins       spi  backends  parts  logkit  → reliamq_kafka, reliamq_rabbitmq, reliamq_redis, …
+    features      sagas  schedules  history  tenancy  serializers  encryption  claim_check
+    integrations  django  fastapi  litestar  starlette  asgi  web  sync
+    tools         cli  ui  operations  testing  asyncapi
+    internals     extensions  brokers  stores  database  monitoring  telemetry  runtime
 """
 
 from importlib import import_module

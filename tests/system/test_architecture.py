@@ -37,6 +37,10 @@ VIOLATIONS = [
     ("reliamq.consuming.consumer", "redis"),
     ("reliamq.publishing.publisher", "reliamq.outbox"),  # capability to capability
     ("reliamq.idempotency.lease", "reliamq.consuming"),  # capability to its user
+    ("reliamq.monitoring.status", "reliamq.sagas"),
+    ("reliamq.consuming.pipeline", "reliamq.encryption"),
+    ("reliamq.durability.verification", "reliamq.history"),
+    ("reliamq.sagas.runner", "reliamq.schedules"),  # feature to feature
     ("reliamq.spi.messages", "pydantic"),
     ("reliamq.spi.contracts", "anyio"),
     ("reliamq.spi.stores", "sqlalchemy"),

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import re
+import textwrap
 import tomllib
 from pathlib import Path
 
 import pytest
 
+import reliamq
+from reliamq.extensions import Extension
 from tests import ROOT
 from tests.support.docs import DOCS, python, titled, untitled
 
@@ -29,6 +32,35 @@ def test_the_layers_are_those_of_the_import_contract() -> None:
     rows = re.findall(r"^\| (`.+?`) \|", section, re.M)
 
     assert [re.findall(r"\w+", row) for row in rows] == [re.findall(r"\w+", layer) for layer in layers]
+
+
+def packages_by_role() -> dict[str, list[str]]:
+    rows = [line.partition("→")[0].split() for line in untitled(PAGE, "text", "guarantees").splitlines()]
+    return {role: packages for role, *packages in rows}
+
+
+def test_the_package_map_has_each_package_once_and_is_also_in_the_source() -> None:
+    source = ROOT / "src/reliamq"
+    packages = [path.parent.name for path in source.glob("*/__init__.py")]
+    modules = [path.stem for path in source.glob("[!_]*.py")]
+
+    assert sorted(name for names in packages_by_role().values() for name in names) == sorted(packages + modules)
+    assert textwrap.indent(untitled(PAGE, "text", "guarantees"), "    ") in reliamq.__doc__
+
+
+def test_an_import_contract_separates_the_guarantees_and_the_features_of_the_map() -> None:
+    contracts = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["tool"]["importlinter"]["contracts"]
+    [contract] = [contract for contract in contracts if contract["name"].endswith("import no feature")]
+    roles = packages_by_role()
+
+    assert contract["source_modules"] == [f"reliamq.{name}" for name in (*roles["guarantees"], "monitoring")]
+    assert contract["forbidden_modules"] == [f"reliamq.{name}" for name in roles["features"]]
+
+
+def test_the_page_lists_the_hooks_of_an_extension() -> None:
+    table = (DOCS / PAGE).read_text("utf-8").partition("| Hook |")[2].partition("\n\n")[0]
+
+    assert set(re.findall(r"`(\w+)\(", table)) == {name for name in vars(Extension) if not name.startswith("_")}
 
 
 @pytest.mark.parametrize("page", [PAGE, "internals/life-of-a-message.md"])

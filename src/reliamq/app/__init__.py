@@ -4,19 +4,17 @@ The delivery guarantees are implemented in the packages below this one. Only the
 others are for reliamq's own commands and integrations.
 """
 
-from reliamq.app.application import (
-    Reliamq as Reliamq,
-    broker_optional as broker_optional,
-    databases_of as databases_of,
-    history_context as history_context,
-    sessions_of as sessions_of,
-    status_reader as status_reader,
-)
+from reliamq.app.application import Reliamq as Reliamq, status_reader as status_reader
 from reliamq.app.environment import Environment as Environment
 from reliamq.app.guards import (
     CLEAN_INTERVAL as CLEAN_INTERVAL,
     MAX_IDLE_TIMEOUT as MAX_IDLE_TIMEOUT,
     THREAD_IDLE_MARGIN as THREAD_IDLE_MARGIN,
+)
+from reliamq.app.lifecycle import (
+    broker_optional as broker_optional,
+    databases_of as databases_of,
+    sessions_of as sessions_of,
 )
 from reliamq.app.registry import Registry as Registry
 from reliamq.app.router import Router as Router

@@ -1,69 +1,44 @@
 """The application object: users declare topics and handlers on it, and open it to publish and to consume.
 
-`async with app` connects to the broker, declares the topics, audits the broker and opens the publisher. A broker
-without the required durability is rejected before it receives a message (S3). Leaving the block closes everything.
+`Reliamq` inherits its decorators from `Declarations`, and opening and publishing from `Lifecycle`. The methods here
+delegate to the packages that implement them.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
 from contextlib import (
     AbstractAsyncContextManager,
-    AsyncExitStack,
-    aclosing,
     asynccontextmanager,
-    contextmanager,
     nullcontext,
 )
-from dataclasses import replace
 from datetime import datetime, timedelta
-from functools import cached_property, partial
-from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self, TypeVar, overload
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 import anyio
 
-from reliamq.app.builtin_extensions import PauseExtension, PublishMetricsExtension, ScheduleExtension, TenantExtension
-from reliamq.app.claim_checks import PacketLimitExtension, publisher_with_uploads
 from reliamq.app.connect_hooks import connection_class_of_hook
-from reliamq.app.declarations import Declarations
-from reliamq.app.environment import Environment, create_databases
-from reliamq.app.extensions import Extension, listeners_of
-from reliamq.app.guards import Guards
-from reliamq.app.history_extension import HistoryExtension
+from reliamq.app.environment import Environment
+from reliamq.app.lifecycle import Lifecycle, databases_of, sessions_of
 from reliamq.app.lifespan import call_lifespan, check_lifespan
 from reliamq.app.recipients import Recipients
 from reliamq.app.relay import run_relays
-from reliamq.app.transactions import Sessions
 from reliamq.app.worker import Worker
 from reliamq.brokers import (
-    Brokers,
-    DeferredLocks,
-    DeferredPublisher,
-    TopicPublisher,
     brokers_of,
-    required_durability,
-    retry_until_available,
-    specs_for,
-    verify_durability,
-    with_external_topics,
 )
 from reliamq.consuming import DeadLetterDesk
 from reliamq.consuming.dead_letters import BeforeRemoval
-from reliamq.handlers import Handler
+from reliamq.extensions import Extension
 from reliamq.handlers.connections import ASYNC_CONNECTIONS, require_connection_name
-from reliamq.handlers.handler import HandlerFactory
-from reliamq.history.context import HistoryContext
-from reliamq.history.results import History, Reconciliation, ReconciliationStatus
+from reliamq.history import History, Reconciliation, ReconciliationStatus
 from reliamq.monitoring import (
     HealthMonitor,
     Status,
-    observe_publisher,
     open_status_reader,
     poll_gauges,
-    poll_saga_gauges,
 )
-from reliamq.runtime.tasks import background_tasks
 from reliamq.runtime.unprotected import (
     SECOND_TRANSACTION,
     warn_if_transactional,
@@ -72,44 +47,32 @@ from reliamq.settings import Settings
 from reliamq.spi import (
     Backend,
     ConfigurationError,
-    Confirmation,
-    DistributedLock,
-    Durability,
     EffectGuard,
     FencingToken,
-    Finding,
     IdempotencyStore,
-    Message,
     OutboxClaims,
     OutboxStore,
-    Publisher,
-    TopicSpec,
 )
-from reliamq.spi.arguments import check_time, need
+from reliamq.spi.arguments import need
 from reliamq.stores import Databases
-from reliamq.stores.leases import DEFAULT_LOCK_LEASE, check_lock_arguments, open_locks, require_lease_store
+from reliamq.stores.leases import DEFAULT_LOCK_LEASE, check_lock_arguments, require_lease_store
 from reliamq.stores.pauses import Paused, Pauses
-from reliamq.telemetry import otel
 from reliamq.telemetry.health import ComponentHealth, Health
-from reliamq.telemetry.logs import enable_loggers
 from reliamq.tenancy import Tenants, check_tenants
-from reliamq.topics import DEFAULT_DEADLINE, Topic
-from reliamq.topics.binding import TopicBinding
 
 if TYPE_CHECKING:  # an application without a database starts faster without SQLAlchemy
     from sqlalchemy.ext.asyncio import AsyncSession
 
-    from reliamq.app.saga_extension import SagaExtension
     from reliamq.sagas import Saga
     from reliamq.sagas.runner import CurrentTransaction
 
-__all__ = ["Reliamq", "broker_optional", "databases_of", "history_context", "sessions_of", "status_reader"]
+__all__ = ["Reliamq", "status_reader"]
 
 C = TypeVar("C")
 HookT = TypeVar("HookT", bound=Callable[[Any], object])
 
 
-class Reliamq(Declarations):
+class Reliamq(Lifecycle):
     """An application, which connects topics and handlers to a broker and a database.
 
     Args:
@@ -143,50 +106,22 @@ class Reliamq(Declarations):
         check_lifespan(lifespan)
         check_tenants(tenants, has_own_transactions=transactions is not None)
 
-        super().__init__(HandlerFactory(has_session=transactions is None))
-        self.tenants = tenants
-        self._environment = Environment(settings, backend)
-        self._lease_store = lease_store
-        self._transactions = transactions
-        self._lifespan = lifespan
-        self._connect_hooks: dict[str, list[Callable[[Any], object]]] = {}
-        self._health = HealthMonitor(self._poll_gauges)
-        self._is_broker_optional = False
-        self._is_relay_only = False
-
-        # Set while the application is open
-        self._stack: AsyncExitStack | None = None
-        self._brokers: Brokers | None = None
-        self._publisher: TopicPublisher | None = None
-        self._deferred: DeferredPublisher | None = None  # behind `_publisher`, if the broker may connect later
-        self._locks: DistributedLock | None = None
-        self._sessions: Sessions | None = None
-
-        self._history = HistoryExtension(
-            self._registry,
-            partial(databases_of, self),
-            partial(history_context, self),
-            has_inbox=transactions is None,
-            has_own_leases=lease_store is not None,
+        super().__init__(
+            Environment(settings, backend),
+            lease_store=lease_store,
+            transactions=transactions,
+            lifespan=nullcontext if lifespan is None else partial(call_lifespan, lifespan, self),
+            tenants=tenants,
         )
-
-        self._extensions: list[Extension] = []
-        self._add_extension(ScheduleExtension(self._registry.schedules))
-        self._add_extension(PauseExtension())
-        self._add_extension(PublishMetricsExtension())
-        self._add_extension(PacketLimitExtension(self._registry.topics))
-        self._add_extension(self._history)
-        if tenants is not None:
-            self._add_extension(TenantExtension())
+        self._health = HealthMonitor(self._poll_gauges)
 
     def __repr__(self) -> str:
         return f"<Reliamq on {self._environment} with topics {', '.join(self.topics) or '(none)'}>"
 
     def _add_extension(self, extension: Extension) -> None:
-        """Add an extension while the application is closed. See `reliamq.app.extensions`."""
+        """Add an extension while the application is closed. See `reliamq.extensions`."""
         self._require_closed()
-        self._extensions.append(extension)
-        self._handler_factory.parameters.update(extension.parameters())
+        self._features.add(extension)
 
     def on_connect(self, function: HookT) -> HookT:
         """Call the decorated function with each new database connection for handlers and for `transaction`.
@@ -222,272 +157,13 @@ class Reliamq(Declarations):
                 application is open or has `transactions=`.
         """
         self._require_closed()
-        self._sagas.add(saga, self._handler_factory, self.include)
-
-    @cached_property
-    def _sagas(self) -> SagaExtension:
-        from reliamq.app.saga_extension import SagaExtension
-
-        databases = partial(databases_of, self)
-        extension = SagaExtension(self._registry, databases, lambda: self._sessions, self._saga_transaction())
-        self._add_extension(extension)
-        return extension
+        self._features.include_saga(saga, self._saga_transaction())
 
     def _saga_transaction(self) -> CurrentTransaction | None:
         """Return how a saga reaches the transaction of its handler, or None if the handler gets a session."""
         if self._transactions is not None:
             raise ConfigurationError("a saga needs reliamq's own transactions or Django's; remove transactions=")
         return None
-
-    # --- environment -----------------------------------------------------------------------------------------------
-
-    @cached_property  # not a property, because programs assign and patch it
-    def settings(self) -> Settings:
-        """The settings. Unless they were passed in, they are read on first use, which is normally at startup.
-
-        Raises:
-            ConfigurationError: A setting is invalid.
-        """
-        return self._environment.settings
-
-    @property
-    def backend(self) -> Backend:
-        """The backend of the configured broker. It is created on first use, without connecting.
-
-        Raises:
-            ConfigurationError: No broker is configured. See also `reliamq.backends.open_backend`.
-        """
-        return self._environment.backend_for(self.settings, self._registry.topics, self.specs)
-
-    @contextmanager
-    def running_in(self, surroundings: Environment) -> Iterator[None]:
-        """Use other settings, another broker and another clock in the block, as `reliamq.testing.run` does.
-
-        Raises:
-            ConfigurationError: The application is open.
-        """
-        self._require_closed()
-        previous = self._environment
-        assigned_settings = vars(self).get("settings")
-
-        try:
-            self._use_environment(surroundings)
-            yield
-        finally:
-            self._use_environment(previous)
-            if assigned_settings is not None:
-                self.settings = assigned_settings
-
-    def _use_environment(self, environment: Environment) -> None:
-        self._environment = environment
-        vars(self).pop("settings", None)
-        for topic in self.topics.values():
-            self._bind(topic)
-
-    def _bind(self, topic: Topic[Any]) -> None:
-        binding = TopicBinding(
-            lambda: self.settings,
-            self._environment.clock,
-            has_tenants=self.tenants is not None,
-            get_backend=lambda: brokers_of(self.backend).backend_for(topic.name),
-            is_relay_only=lambda: self._is_relay_only,
-        )
-        topic.bind(self._publish, binding)
-
-    # --- lifecycle -------------------------------------------------------------------------------------------------
-
-    @property
-    def is_open(self) -> bool:
-        """True inside `async with app`, where the application can publish."""
-        return self._publisher is not None
-
-    async def __aenter__(self) -> Self:
-        """Connect, declare the topics, audit the broker, create missing tables and open the publisher.
-
-        This waits up to `start_deadline` for a networked broker that is unavailable or catching up after a restart.
-        With the setting `brokers`, the application opens without an unavailable broker, and connects to it later.
-        If the call is cancelled, everything is closed again.
-
-        Raises:
-            DurabilityError: The broker is less durable than required (S3).
-            BrokerUnavailable: The broker stayed unavailable.
-            OSError: The database is unreachable. This, or a SQLAlchemy error, is raised without waiting.
-            ConfigurationError: A setting is invalid, or the application is already open.
-        """
-        self._require_closed()
-        self._create_guards(self._registry.all_handlers(), databases_of(self)).check()
-        self._history.check_settings()
-
-        self._stack = AsyncExitStack()  # prevents a concurrent open
-        try:
-            self._stack = await self._open()
-        except BaseException:
-            self._mark_closed()
-            raise
-        return self
-
-    async def _open(self) -> AsyncExitStack:
-        """Open everything that the application needs, and return the stack that closes it."""
-        async with AsyncExitStack() as stack:
-            if self._lifespan is not None:
-                await stack.enter_async_context(call_lifespan(self._lifespan, self))
-
-            # After the lifespan, which may configure logging and the OpenTelemetry SDK
-            enable_loggers()
-            otel.find_metrics()
-
-            # Not `self.topics`: the Django admin's application lists another one's topics, and must not open them
-            own_topics = self._registry.topics
-            for topic in list(own_topics.values()):
-                await stack.enter_async_context(topic._opened())
-            if not self._is_relay_only:
-                await self._load_schema_ids()
-
-            self._sessions = await stack.enter_async_context(aclosing(Sessions(databases_of(self))))
-            retry = partial(retry_until_available, self.backend, max_wait=self.settings.start_deadline.total_seconds())
-            specs = self.specs()
-            self._brokers = self._brokers_for_publishing()
-
-            async def audit() -> None:
-                await verify_durability(self.backend, specs, self.required_durability)
-
-            with otel.quiet():
-                open_publisher = await self._brokers.prepare_publisher(
-                    self.settings, audit, self._instrument, deferred=self._is_broker_optional
-                )
-                async with databases_of(self) as databases:
-                    await databases.prepare(self.create_tables)
-
-                    self._locks = await retry(lambda: stack.enter_async_context(self._open_locks()))
-                    publisher = await retry(lambda: stack.enter_async_context(open_publisher()))
-                    self._deferred = publisher if isinstance(publisher, DeferredPublisher) else None
-                    self._publisher = await stack.enter_async_context(
-                        publisher_with_uploads(publisher, own_topics, self.settings)
-                    )
-
-                    for extension in self._extensions:
-                        await extension.opened(self._brokers, databases)
-
-            return stack.pop_all()
-
-    async def _load_schema_ids(self) -> None:
-        """Look up the schema ids for publishing. A topic with handlers may lack one, as it may only be consumed."""
-        consumed = {name for name, _ in self._registry.handlers}
-        for topic in list(self._registry.topics.values()):
-            await topic.reader.format.load_ids(self.settings, required=topic.name not in consumed)
-
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> bool | None:
-        """Wait up to `publisher.close_deadline` for outstanding confirmations (P7), and close everything."""
-        if self._stack is None:
-            return None
-
-        stack = self._stack
-        self._stack = AsyncExitStack()  # prevents reopening until everything is closed
-        try:
-            return await stack.__aexit__(kind, error, trace)
-        except BaseExceptionGroup as group:
-            _, other_errors = group.split(lambda member: member is error)
-            if other_errors is None:
-                return False  # propagate the block's own exception, without the group around it
-            raise
-        finally:
-            self._mark_closed()
-
-    def _require_closed(self) -> None:
-        if self._stack is not None:
-            raise ConfigurationError("the application is open already")
-
-    def _mark_closed(self) -> None:
-        self._stack = None
-        self._brokers = None
-        self._publisher = None
-        self._deferred = None
-        self._locks = None
-        self._sessions = None
-
-    # --- topics and tables -----------------------------------------------------------------------------------------
-
-    @property
-    def required_durability(self) -> Durability:
-        """The setting `durability`, or else the broker's default, which is usually replicated or its best (S3)."""
-        return required_durability(self.backend, self.settings)
-
-    def specs(self) -> Sequence[TopicSpec]:
-        """Return what the broker must have for each topic: its groups, its durability and its limits."""
-        self._environment.check_brokers(self.settings, self.topics)  # topics may have been added after the backend
-        backend = self.backend
-        brokers = brokers_of(backend)
-
-        specs: list[TopicSpec] = []
-        for name, topic in self.topics.items():
-            durability = required_durability(brokers.backend_for(name), self.settings)
-            spec = topic.spec(durability=durability, groups=self._registry.groups_of(name))
-            specs += specs_for(backend, topic, spec)
-        return specs
-
-    async def declare(self) -> Sequence[Finding]:
-        """Create missing topics and groups on the broker (S1), and report existing ones that differ."""
-        async with self.backend.storage() as storage:
-            return await storage.declare(self.specs())
-
-    async def audit(self) -> Sequence[Finding]:
-        """Report the broker's live settings that are unsafe, without changing anything (S2)."""
-        async with self.backend.storage() as storage:
-            return await storage.audit(self.specs())
-
-    async def create_tables(self, *, tenant: str | None = None) -> None:
-        """Create missing tables for the outbox, the inbox, leases and locks. Existing tables are not changed.
-
-        Args:
-            tenant: Create only this tenant's tables. By default, those of all tenants are created.
-
-        Raises:
-            ConfigurationError: An existing table lacks a column or an index, or no database is configured.
-            StoreUnavailable: Some tenants failed. The message names them.
-        """
-        async with databases_of(self) as databases:
-            await databases.create_tables(tenant)
-
-    # --- publishing ------------------------------------------------------------------------------------------------
-
-    async def publish(self, message: Message, *, deadline: timedelta = DEFAULT_DEADLINE) -> Confirmation:
-        """Publish a message from `Topic.message`. See `Topic.publish` for the deadline and the errors."""
-        topic = self._registry.topics.get(message.topic)
-        if topic is not None and topic._decrypting is not None:
-            topic._decrypting.check_encrypted(message)
-
-        return await self._publish_stored(message, deadline=deadline)
-
-    async def _publish_stored(self, message: Message, *, deadline: timedelta = DEFAULT_DEADLINE) -> Confirmation:
-        """Publish a message as it is. A dead letter or a sent row may be from before its topic was encrypted."""
-        # The trace goes into a copy, because the caller may publish the message again
-        return await self._publish(message if otel.spans is None else replace(message), deadline=deadline)
-
-    def _publish(self, message: Message, *, deadline: timedelta) -> Awaitable[Confirmation]:
-        # Not async, because topics call this for every message, and an extra coroutine has a measurable cost
-        if deadline is not DEFAULT_DEADLINE:
-            check_time(f"topic '{message.topic}': deadline", deadline)
-        if self._publisher is None:
-            raise ConfigurationError("the application is not open; publish inside 'async with app:'")
-        if (spans := otel.spans) is None:
-            return self._publisher.publish(message, deadline=deadline)
-
-        topic = self._registry.topics.get(message.topic)
-        brokers = self._brokers or brokers_of(self.backend)
-        system = brokers.backend_for(message.topic).name
-
-        max_bytes = 0 if topic is None else topic.max_message_bytes + topic._offloaded_bytes(message)
-        span = spans.begin("send", message, system, max_bytes)
-        sending = self._publisher.publish(message, deadline=deadline)
-        return sending if span is None else spans.end_after(span, sending)
-
-    def _brokers_for_publishing(self) -> Brokers:
-        return brokers_of(with_external_topics(self.backend, self.topics.values()))
-
-    def _instrument(self, publisher: Publisher, system: str) -> Publisher:
-        return observe_publisher(publisher, system, listeners_of(self._extensions))
 
     # --- the outbox ------------------------------------------------------------------------------------------------
 
@@ -550,19 +226,16 @@ class Reliamq(Declarations):
             return self.outbox_store() if store is None else nullcontext(store)
 
         brokers = self._brokers_for_publishing()
-        async with databases_of(self) as databases, AsyncExitStack() as stack:
-            with otel.quiet():
-                for extension in self._extensions:
-                    await stack.enter_async_context(extension.relaying(databases))
-
+        async with databases_of(self) as databases:
             await run_relays(
-                databases.relays(open_outbox),
-                self._registry,
-                brokers,
-                self.settings,
-                self._instrument,
-                self._health,
-                stop,
+                databases,
+                open_outbox,
+                registry=self._registry,
+                extensions=self._features.extensions,
+                brokers=brokers,
+                instrument=self._instrument,
+                health=self._health,
+                stop=stop,
             )
 
     # --- locks -----------------------------------------------------------------------------------------------------
@@ -590,12 +263,6 @@ class Reliamq(Declarations):
             raise ConfigurationError("the application is not open; use locks inside 'async with app:'")
 
         return self._locks.hold(name, lease=lease, wait=wait)
-
-    def _open_locks(self) -> AbstractAsyncContextManager[DistributedLock | None]:
-        connect = partial(open_locks, self.settings)
-        if self._is_broker_optional and self.settings.leases is not None:
-            return DeferredLocks(self.backend, self.settings, connect).open()
-        return connect()
 
     # --- consuming -------------------------------------------------------------------------------------------------
 
@@ -631,13 +298,10 @@ class Reliamq(Declarations):
             databases=databases,
             registry=registry,
             guards=self._create_guards(registry.all_handlers(), databases),
-            extensions=self._extensions,
+            features=self._features,
             stop=stop,
         )
         await worker.run(self._health)
-
-    def _create_guards(self, handlers: Sequence[Handler], databases: Databases) -> Guards:
-        return Guards(self.settings, handlers, databases, self._lease_store, self._transactions)
 
     @asynccontextmanager
     async def dead_letters(self) -> AsyncIterator[DeadLetterDesk]:
@@ -649,7 +313,7 @@ class Reliamq(Declarations):
         return Recipients(self.backend, self.topics, self.specs(), self.handlers)
 
     def _recording_removals(self) -> AbstractAsyncContextManager[BeforeRemoval]:
-        return self._history.recording_removals()
+        return self._features.history.recording_removals()
 
     # --- history ---------------------------------------------------------------------------------------------------
 
@@ -669,9 +333,7 @@ class Reliamq(Declarations):
             ConfigurationError: An argument is invalid, or the tenant is unknown.
             OSError: The application's database is unreachable. This may also be a SQLAlchemy error.
         """
-        from reliamq.history.lookup import look_up  # it loads SQLAlchemy
-
-        return await look_up(history_context(self), query, tenant=tenant, limit=limit)
+        return await self._features.history.look_up(query, tenant=tenant, limit=limit)
 
     async def reconcile(
         self,
@@ -697,9 +359,7 @@ class Reliamq(Declarations):
             ConfigurationError: An argument is invalid, or sent rows are not kept.
             OSError: The database is unreachable. This may also be a SQLAlchemy error.
         """
-        from reliamq.history.reconciliation import reconcile  # it loads SQLAlchemy
-
-        return await reconcile(history_context(self), since=since, until=until, tenant=tenant, repair=repair)
+        return await self._features.history.reconcile(since=since, until=until, tenant=tenant, repair=repair)
 
     # --- pausing ---------------------------------------------------------------------------------------------------
 
@@ -763,13 +423,7 @@ class Reliamq(Declarations):
             NotPermitted: The database user may not read `reliamq_history_progress`.
             OSError: A database is unreachable. This may also be a SQLAlchemy error.
         """
-        async with databases_of(self) as databases:
-            if not databases.has_outbox:
-                return None
-
-            from reliamq.history.status import read_status  # it loads SQLAlchemy
-
-            return await read_status(databases)
+        return await self._features.history.reconciliation_status()
 
     def health(self) -> Health:
         """Return the liveness and readiness of the worker and the relay in this process. Any thread may call this.
@@ -786,60 +440,14 @@ class Reliamq(Declarations):
         await self._health.watch()
 
     async def _poll_gauges(self, health: ComponentHealth) -> None:
-        databases = partial(databases_of, self)
-        sagas = self._registry.sagas.values()
-        async with background_tasks(self._history.poll_gauges(self.settings), poll_saga_gauges(sagas, databases)):
-            await poll_gauges(brokers_of(self.backend), self.specs(), databases, health)
-
-
-def databases_of(app: Reliamq) -> Databases:
-    """Return a new `Databases` for an application, to use with `async with`. The application need not be open."""
-    settings = app.settings
-    tenants = None if app.tenants is None else app._environment.tenants or app.tenants
-
-    has_database = tenants is not None or settings.database is not None  # otherwise SQLAlchemy is not loaded
-    extensions = app._extensions if has_database else ()
-    extra_tables = [table for extension in extensions for table in extension.tables(settings.tables)]
-    return create_databases(settings, tenants, extra_tables, app._connect_hooks)
-
-
-def history_context(app: Reliamq) -> HistoryContext:
-    """Return what message history and reconciliation need from an application. It need not be open."""
-    return HistoryContext(
-        settings=app.settings,
-        backend=app.backend,
-        brokers=brokers_of(app.backend),
-        specs=app.specs(),
-        topics=app.topics,
-        handlers=app.handlers,
-        has_tenants=app.tenants is not None,
-        databases=partial(databases_of, app),
-        opened=lambda: nullcontext() if app.is_open else app,
-        publish=app._publish_stored,
-    )
+        gauges = [gauge for extension in self._features.extensions for gauge in extension.gauges(self.settings)]
+        await poll_gauges(brokers_of(self.backend), self.specs(), partial(databases_of, self), health, gauges)
 
 
 def status_reader(app: Reliamq) -> AbstractAsyncContextManager[Callable[[], Awaitable[Status]]]:
     """Open a function that returns the status of an application, over connections that stay open between calls."""
-    sagas = app._registry.sagas.values()
-    return open_status_reader(brokers_of(app.backend), app.specs(), app.settings, databases_of(app), sagas)
-
-
-def sessions_of(app: Reliamq) -> Sessions:
-    """Return the sessions of an application. Raises ConfigurationError if it is closed."""
-    if app._sessions is None:
-        raise ConfigurationError("the application is not open; begin transactions inside 'async with app:'")
-    return app._sessions
-
-
-@contextmanager
-def broker_optional(app: Reliamq) -> Iterator[None]:
-    """Let `async with app` succeed in the block while the broker is down, if the application has an outbox."""
-    app._is_broker_optional = databases_of(app).has_outbox
-    try:
-        yield
-    finally:
-        app._is_broker_optional = False
+    hooks = [extension.status for extension in app._features.extensions]
+    return open_status_reader(brokers_of(app.backend), app.specs(), app.settings, databases_of(app), hooks)
 
 
 @asynccontextmanager

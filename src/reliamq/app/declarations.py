@@ -10,17 +10,18 @@ from datetime import timedelta
 from typing import Any, ParamSpec, TypeAlias, TypeVar, Unpack, overload
 from zoneinfo import ZoneInfo
 
-from reliamq.app.options import DEFAULT_CONCURRENCY, DEFAULT_TIMEOUT, explaining_missing_effects
+from reliamq.app.features import Features
+from reliamq.app.options import explaining_missing_effects
 from reliamq.app.registry import Registry
 from reliamq.app.router import Router
 from reliamq.consuming import Middleware
 from reliamq.consuming.callbacks import check_redactor
 from reliamq.consuming.dead_letter_hooks import DeadLetterHook
 from reliamq.handlers import Backoff, Batch, CircuitBreaker, Effects, Handler, RateLimit
-from reliamq.handlers.functions import label_of
 from reliamq.handlers.handler import HandlerFactory
-from reliamq.schedules import Missed, Schedule, Times, effects_for, taking_the_run
-from reliamq.spi import ConfigurationError, DeadLetterRecord, Durability, GroupSpec
+from reliamq.handlers.options import DEFAULT_CONCURRENCY, DEFAULT_TIMEOUT
+from reliamq.schedules import Missed, Schedule, Times
+from reliamq.spi import DeadLetterRecord, Durability, GroupSpec
 from reliamq.spi.arguments import need
 from reliamq.topics import DEFAULT_MAX_MESSAGE_BYTES, DEFAULT_RETENTION, CloudEvents, Plain, Topic, Unknown
 from reliamq.topics.codecs import ClaimCheckOption, EncryptionOption, Serializer, SerializerOption
@@ -40,6 +41,8 @@ Provided: TypeAlias = T | Entered[T] | Callable[[], T | Awaitable[T] | Entered[T
 
 class Declarations(ABC):
     """Registers the topics, handlers, schedules, provided values and middleware of a `reliamq.Reliamq`."""
+
+    _features: Features
 
     def __init__(self, handler_factory: HandlerFactory) -> None:
         self._handler_factory = handler_factory
@@ -133,6 +136,11 @@ class Declarations(ABC):
         self._registry.include(*topics)
         for topic in topics:
             self._bind(topic)
+            self._features.include_topic(topic)
+
+    def _add_handler(self, handler: Handler) -> None:
+        self.include(handler.topic)
+        self._registry.add(handler)
 
     def include_router(self, router: Router) -> None:
         """Add the handlers and schedules of a router, and their topics. Call `provide` first.
@@ -247,27 +255,17 @@ class Declarations(ABC):
         times = Times(expression, zone)
 
         def register(function: Callable[P, R]) -> Callable[P, R]:
-            label_of(function)  # rejects anything that is not a function, and so has no name
-            schedule = Schedule(function.__name__ if name is None else name, times, missed, broker)
-            topic = schedule.topic
-            chosen_effects = effects_for(function, list(self._registry.providers)) if effects is None else effects
-            if topic.name in self.topics:
-                raise ConfigurationError(f"there is a topic '{topic.name}' already; give the schedule another name=…")
-
-            handler = self._handler_factory.create(
-                taking_the_run(function, schedule),
-                topic=topic,
-                group=topic.name,
-                effects=chosen_effects,
-                concurrency=1,
+            self._features.schedules.add(
+                function,
+                times,
+                missed=missed,
+                name=name,
+                effects=effects,
                 timeout=timeout,
-                retry=Backoff() if retry is None else retry,
-                provided=list(self._registry.providers),
+                retry=retry,
+                broker=broker,
+                provided=self.provided,
             )
-
-            self.include(topic)
-            self._registry.add(handler)
-            self._registry.schedules[topic.name] = schedule
             return function
 
         return register

@@ -4,22 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from reliamq.app.registry import Registry
 from reliamq.brokers import check_broker_names, create_backend
 from reliamq.runtime.clock import Clock
 from reliamq.settings import Settings, masked
 from reliamq.spi import Backend, TopicSpec
-from reliamq.stores import Databases, SingleDatabase
-from reliamq.stores.contract import ConnectHooks
 from reliamq.tenancy import Tenants
 from reliamq.topics import Topic
 
-if TYPE_CHECKING:
-    from sqlalchemy import Table
-
-__all__ = ["Environment", "create_databases"]
+__all__ = ["Environment"]
 
 
 class Environment:
@@ -76,15 +71,3 @@ class Environment:
     def registry_for_worker(self, registry: Registry) -> Registry:
         """Return the registry for a worker. The test harness replaces provided values and adds middleware."""
         return registry
-
-
-def create_databases(
-    settings: Settings, tenants: Tenants | None, extra_tables: Sequence[Table], hooks: ConnectHooks
-) -> Databases:
-    """Return the databases of an application with or without tenants. This does not connect."""
-    if tenants is None:
-        return SingleDatabase(settings, extra_tables, hooks)
-
-    from reliamq.tenancy.databases import TenantDatabases  # it loads SQLAlchemy
-
-    return TenantDatabases(tenants, settings, extra_tables, hooks)

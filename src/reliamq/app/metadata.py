@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from sqlalchemy import MetaData
 
-from reliamq.history.tables import history_tables
+from reliamq.app.features import feature_metadata
 from reliamq.idempotency import tables as idempotency
 from reliamq.outbox.table import outbox_tables
-from reliamq.sagas.tables import saga_tables
 from reliamq.settings import TableSettings
 from reliamq.spi.arguments import need
 
@@ -27,13 +26,7 @@ def metadata_for(tables: TableSettings) -> MetaData:
 
     # Copy the tables, because some programs also pass the two original collections to Alembic, which rejects duplicates
     copies = MetaData()
-    parts = (
-        outbox_tables(tables).metadata,
-        idempotency.metadata_for(tables),
-        history_tables(tables).metadata,
-        saga_tables(tables).metadata,
-    )
-    for metadata in parts:
+    for metadata in (outbox_tables(tables).metadata, idempotency.metadata_for(tables), *feature_metadata(tables)):
         for table in metadata.sorted_tables:
             table.to_metadata(copies)
     return copies

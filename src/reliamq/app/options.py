@@ -1,19 +1,15 @@
-"""The defaults and checks that the decorators of an application and of a router share."""
+"""A check that the decorators of an application and of a router share."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from datetime import timedelta
 from functools import wraps
 from typing import ParamSpec, TypeVar
 
-__all__ = ["DEFAULT_CONCURRENCY", "DEFAULT_TIMEOUT", "explaining_missing_effects"]
+__all__ = ["explaining_missing_effects"]
 
 P = ParamSpec("P")
 R = TypeVar("R")
-
-DEFAULT_CONCURRENCY = 16
-DEFAULT_TIMEOUT = timedelta(seconds=60)
 
 
 def explaining_missing_effects(method: Callable[P, R]) -> Callable[P, R]:

@@ -1,4 +1,4 @@
-"""The registry of an application's topics, handlers, schedules, sagas, middleware and provided values.
+"""The registry of an application's topics, handlers, schedules, middleware and provided values.
 
 A declaration that conflicts with an earlier one raises an error immediately.
 """
@@ -9,7 +9,7 @@ import copy
 import inspect
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, AsyncExitStack, asynccontextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from reliamq.consuming import Middleware
 from reliamq.consuming.dead_letter_hooks import DeadLetterHook
@@ -19,9 +19,6 @@ from reliamq.spi import ConfigurationError, DuplicateHandler, GroupSpec
 from reliamq.spi.arguments import need
 from reliamq.telemetry.redaction import Redact
 from reliamq.topics import Topic
-
-if TYPE_CHECKING:
-    from reliamq.sagas import Saga
 
 __all__ = ["GroupKey", "Registry"]
 
@@ -36,8 +33,7 @@ class Registry:
         self.handlers: dict[GroupKey, list[Handler]] = {}
         self.middleware: list[Middleware] = []  # outermost first
         self.providers: dict[type, object] = {}
-        self.schedules: dict[str, Schedule] = {}  # by topic name
-        self.sagas: dict[str, Saga[Any]] = {}  # by name
+        self.schedules: dict[str, Schedule] = {}  # by topic name; the test harness reads them here
         self.dead_letter_hooks: list[DeadLetterHook] = []
         self.redactors: list[Redact] = []
 
@@ -47,11 +43,6 @@ class Registry:
             need(isinstance(topic, Topic), "topic", "a Topic, created with app.topic(…) or Topic(…)", topic)
             if self.topics.setdefault(topic.name, topic) is not topic:
                 raise ConfigurationError(f"there are two topics named '{topic.name}'")
-
-    @property
-    def internal_topics(self) -> set[str]:
-        """The names of the topics for scheduled runs and for the timeouts of sagas."""
-        return {*self.schedules, *(saga._definition.timeout_topic.name for saga in self.sagas.values())}
 
     def groups_of(self, topic: str) -> Sequence[GroupSpec]:
         """Return the groups that have handlers for a topic."""

@@ -7,8 +7,9 @@ from datetime import timedelta
 from typing import Any, ParamSpec, Protocol, TypeVar
 from zoneinfo import ZoneInfo
 
-from reliamq.app.options import DEFAULT_CONCURRENCY, DEFAULT_TIMEOUT, explaining_missing_effects
+from reliamq.app.options import explaining_missing_effects
 from reliamq.handlers import Backoff, Batch, CircuitBreaker, Effects, RateLimit
+from reliamq.handlers.options import DEFAULT_CONCURRENCY, DEFAULT_TIMEOUT
 from reliamq.schedules import Missed
 from reliamq.spi import ConfigurationError
 from reliamq.spi.arguments import need

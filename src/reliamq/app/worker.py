@@ -10,7 +10,7 @@ from functools import partial
 import anyio
 
 from reliamq.app.environment import Environment
-from reliamq.app.extensions import Extension, WorkerContext, listeners_of
+from reliamq.app.features import Features
 from reliamq.app.guards import Guards
 from reliamq.app.registry import GroupKey, Registry
 from reliamq.brokers import brokers_of, check_open_file_limit, is_external, open_when_available, with_external_topics
@@ -20,6 +20,7 @@ from reliamq.consuming.hung_threads import HungThreads
 from reliamq.consuming.observer import Observer
 from reliamq.consuming.pause_state import PauseState
 from reliamq.consuming.rate_limiter import RateLimitStore
+from reliamq.extensions import WorkerContext
 from reliamq.handlers.handler import call_of
 from reliamq.monitoring import (
     DatabaseMonitor,
@@ -32,6 +33,7 @@ from reliamq.monitoring import (
 from reliamq.settings import Settings
 from reliamq.spi import Backend, DeadLetters, EffectGuard, Subscription, return_topic
 from reliamq.stores import Databases
+from reliamq.stores.pauses import polling_pauses
 from reliamq.stores.rate_limits import open_rate_limit_store
 from reliamq.telemetry import otel
 from reliamq.telemetry.health import STALL_TIMEOUT, ComponentHealth
@@ -58,7 +60,7 @@ class Worker:
         databases: Databases,
         registry: Registry,
         guards: Guards,
-        extensions: Sequence[Extension],
+        features: Features,
         stop: anyio.Event,
     ) -> None:
         self._settings = settings
@@ -68,10 +70,10 @@ class Worker:
         self._databases = databases
         self._registry = registry
         self._guards = guards
-        self._extensions = extensions
+        self._extensions = features.extensions
         self._stop = stop
 
-        self._listeners = list(listeners_of(extensions))
+        self._listeners = features.listeners()
         self._crash_isolation = CrashIsolation()
         self._hung_threads = HungThreads()
         self._database_monitor = DatabaseMonitor()
@@ -94,7 +96,9 @@ class Worker:
             await self._databases.start_refreshing()
 
             # Before the guards, whose task group would wrap a ConfigurationError in an exception group
-            await self._start_extensions(stack)
+            with otel.quiet():
+                await self._start_polling_pauses(stack)
+                await self._start_extensions(stack)
 
             # Outside `quiet`, because SQLAlchemy's instrumentation skips engines that are created inside it
             opening_guards = open_when_available(self._backend, self._guards.open, stop=self._stop)
@@ -147,19 +151,27 @@ class Worker:
         timeout = max(handler.timeout * (2 if call_of(handler) else 1) for handler in self._registry.handlers[key])
         return ComponentHealth(f"topic '{topic}', group '{group}'", STALL_TIMEOUT + timeout.total_seconds())
 
+    async def _start_polling_pauses(self, stack: AsyncExitStack) -> None:
+        """Poll the database for paused groups (C16). The same poll shows whether the database is reachable."""
+        url = self._settings.database
+        if url is None or not self._environment.polls_pauses:
+            return
+
+        monitor = self._database_monitor
+        await stack.enter_async_context(polling_pauses(self._settings, self._pause_states, monitor.record_response))
+        if not url.startswith("sqlite"):  # a local file is equally reachable for every worker
+            await stack.enter_async_context(monitor.running(url))
+
     async def _start_extensions(self, stack: AsyncExitStack) -> None:
         context = WorkerContext(
             self._settings,
-            self._environment,
+            self._environment.clock,
             self._databases,
             self._registry.handlers.keys(),
-            self._pause_states,
-            self._database_monitor,
             self._listeners.append,
         )
-        with otel.quiet():
-            for extension in self._extensions:
-                await stack.enter_async_context(extension.running(context))
+        for extension in self._extensions:
+            await stack.enter_async_context(extension.running(context))
 
     @asynccontextmanager
     async def _open_dead_letters(self) -> AsyncIterator[DeadLetters]:

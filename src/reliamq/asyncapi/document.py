@@ -34,7 +34,7 @@ def document_of(app: Reliamq, *, title: str, version: str = "1") -> Json:
         title: The application's title, for the `info` section.
         version: The application's version, for the `info` section.
     """
-    topics = [app.topics[name] for name in sorted(app.topics.keys() - app._registry.internal_topics)]
+    topics = [app.topics[name] for name in sorted(app.topics.keys() - app._features.internal_topics())]
     json_models = {
         declared.model: declared.json.writes_aliases
         for topic in topics

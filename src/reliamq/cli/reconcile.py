@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from reliamq.app import history_context
 from reliamq.cli.application import load_shared_app
 from reliamq.cli.arguments import Json, Target, Yes
 from reliamq.cli.runner import run_async
@@ -56,7 +55,7 @@ def reconcile(
     app = load_shared_app(target)
 
     async def run() -> Reconciliation:
-        async with open_reconciler(history_context(app)) as reconciler:
+        async with open_reconciler(app._features.history.snapshot()) as reconciler:
             await reconciler.check(start, end, tenant)
             reconciler.explain_range()
             checked = reconciler.result()

@@ -106,7 +106,7 @@ def show(
 
 def _select_sagas(app: Reliamq, name: str | None) -> Sequence[Saga[Any]]:
     """Return the named saga, or all. Exit with code 2 if there is none."""
-    sagas = app._registry.sagas
+    sagas = app._features.sagas
     if not sagas:
         fail("the application has no sagas; add one with app.include_saga(…)")
     if name is not None and name not in sagas:

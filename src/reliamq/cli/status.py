@@ -19,10 +19,10 @@ from reliamq.cli.application import load_shared_app
 from reliamq.cli.arguments import Json, Target
 from reliamq.cli.runner import run_async
 from reliamq.cli.terminal import escape_controls, fail, print_notice
+from reliamq.monitoring import SagaStatus
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.polling import poll
 from reliamq.runtime.text import visible
-from reliamq.sagas.status import SagaStatus
 from reliamq.settings.durations import Duration
 from reliamq.spi import GroupStatus, OutboxStatus
 

@@ -47,11 +47,12 @@ class DjangoReliamq(Reliamq):
         modules: The modules that are imported from each installed app.
     """
 
+    _custom_guard_has_inbox = True
+
     def __init__(self, configuration: Configuration) -> None:
         self.alias = configuration.alias
         self.modules = configuration.modules
         super().__init__(configuration.settings, transactions=self._open_guard)
-        self._history.has_inbox = True  # Django's guard writes to reliamq's own table
         self._handler_factory.wrappers.append(_adapt_handler)
 
     @property
@@ -73,7 +74,7 @@ class DjangoReliamq(Reliamq):
             ConfigurationError: A required table is missing. Run `manage.py migrate`.
         """
         database = require_database(self.settings, "a table")
-        await check_migrated(database, self.settings.tables, self.alias, has_sagas=bool(self._registry.sagas))
+        await check_migrated(database, self.settings.tables, self.alias, self._features.tables(self.settings.tables))
         await super().create_tables(tenant=tenant)  # validates them, and creates newer tables if permitted
 
     async def audit(self) -> Sequence[Finding]:

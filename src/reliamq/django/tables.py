@@ -18,11 +18,11 @@ from reliamq.app.metadata import metadata_for
 from reliamq.database import has_table, open_engine, permanent_errors
 from reliamq.django.configuration import read_configuration
 from reliamq.django.statements import dialect_of
-from reliamq.history.tables import history_tables
+from reliamq.idempotency import tables as idempotency
 from reliamq.outbox.table import BUCKETS, KEY_LOCKS, outbox_tables
-from reliamq.sagas.tables import saga_tables
 from reliamq.settings import TableSettings
 from reliamq.spi import ConfigurationError
+from reliamq.stores.optional_tables import is_optional
 
 __all__ = [
     "CreateMissingTables",
@@ -83,23 +83,23 @@ def missing_tables(connection: Any, names: TableSettings) -> Sequence[Table]:
     return [table for table in tables if table.name not in existing]
 
 
-async def check_migrated(database: str, names: TableSettings, alias: str, *, has_sagas: bool = False) -> None:
+async def check_migrated(database: str, names: TableSettings, alias: str, feature_tables: Sequence[Table]) -> None:
     """Check that all required tables exist.
 
     Args:
         database: The URL of the database.
         names: The prefix and schema of the tables.
         alias: The database's alias, for the error message.
-        has_sagas: Whether the tables of sagas are required.
+        feature_tables: The tables of the features that the application uses.
 
     Raises:
         ConfigurationError: A required table is missing.
     """
-    # New code may start before the migration runs
-    optional = {table.name for table in (*outbox_tables(names).optional, *history_tables(names).metadata.sorted_tables)}
-    if not has_sagas:
-        optional |= {table.name for table in saga_tables(names).metadata.sorted_tables}
-    tables = [table for table in metadata_for(names).sorted_tables if table.name not in optional]
+    # Optional tables may be missing, because new code may start before the migration runs
+    outbox = outbox_tables(names)
+    tables = [table for table in outbox.metadata.sorted_tables if table not in outbox.optional]
+    tables += idempotency.metadata_for(names).sorted_tables
+    tables += [table for table in feature_tables if not is_optional(table)]
 
     async with open_engine(database) as engine:
         with permanent_errors(engine.url):

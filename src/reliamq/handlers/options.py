@@ -7,7 +7,19 @@ from datetime import timedelta
 
 from reliamq.spi.arguments import check_time, check_whole_number, need
 
-__all__ = ["Batch", "CircuitBreaker", "Outage", "Rate", "RateLimit", "effective_batch"]
+__all__ = [
+    "DEFAULT_CONCURRENCY",
+    "DEFAULT_TIMEOUT",
+    "Batch",
+    "CircuitBreaker",
+    "Outage",
+    "Rate",
+    "RateLimit",
+    "effective_batch",
+]
+
+DEFAULT_CONCURRENCY = 16
+DEFAULT_TIMEOUT = timedelta(seconds=60)
 
 MAX_BATCH_WAIT = timedelta(minutes=1)
 MAX_BREAKER_PAUSE = timedelta(days=1)

@@ -1,4 +1,4 @@
-"""What history and reconciliation need from an application. `reliamq.app.history_context` builds it."""
+"""What history and reconciliation need from an application. `HistoryExtension.snapshot` builds it."""
 
 from __future__ import annotations
 
@@ -28,7 +28,6 @@ class HistoryContext:
         specs: What the brokers have for its topics.
         topics: Its topics, by name.
         handlers: Its handlers.
-        has_tenants: Whether each tenant has its own tables.
         databases: Returns a new `Databases`, to use with `async with`.
         opened: Returns a context manager in which the application is open. It changes nothing if it is open already.
         publish: Publishes a message while the application is open.
@@ -40,7 +39,6 @@ class HistoryContext:
     specs: Sequence[TopicSpec]
     topics: Mapping[str, Topic[Any]]
     handlers: Sequence[Handler]
-    has_tenants: bool
     databases: Callable[[], Databases]
     opened: Callable[[], AbstractAsyncContextManager[object]]
     publish: Callable[[Message], Awaitable[Confirmation]]

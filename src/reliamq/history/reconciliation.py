@@ -119,7 +119,7 @@ class Reconciler:
         if not self._context.settings.outbox.keep:
             raise ConfigurationError(NOT_KEPT)
 
-        is_every_tenant = self._context.has_tenants and tenant is None
+        is_every_tenant = self._context.databases().has_tenants and tenant is None
         if not is_every_tenant:
             await self._tracker.sources.own(tenant)  # raises if there is no such outbox
 

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
-from contextlib import asynccontextmanager
+from collections.abc import Collection, Sequence
 from datetime import UTC, datetime
 from functools import partial
 
@@ -15,26 +14,25 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 from reliamq.database import READING, lacks_table, permanent_errors
 from reliamq.history.results import ReconciliationStatus
 from reliamq.history.tables import history_tables
-from reliamq.monitoring import poll_source
+from reliamq.monitoring import DatabaseGauges, Gauge
 from reliamq.settings import TableSettings
 from reliamq.stores import Databases
 from reliamq.telemetry import names
-from reliamq.telemetry.registry import Labels, metrics_registry
 
-__all__ = ["STATUS_ROW", "poll_status_gauges", "read_status"]
+__all__ = ["STATUS_ROW", "read_status", "status_gauges"]
 
 STATUS_ROW = "reconciliation/status"
 """The row of `reliamq_history_progress` with the result. Its state has `verified_until`, `missing` and `unknown`."""
 METRICS = (names.MISSING, names.UNKNOWN, names.VERIFIED_UNTIL, names.LAST_CHECK)
 DELAY_FACTOR = 2
-
-Statuses = Mapping[str | None, ReconciliationStatus | Exception | None]  # by tenant
+NEVER_CHECKED: Sequence[Gauge] = [(names.LAST_CHECK, (), 0)]
+"""Lets an alert notice that no check succeeds."""
 
 
 async def read_status(databases: Databases) -> ReconciliationStatus | None:
     """See `reliamq.Reliamq.reconciliation_status`."""
     found = []
-    statuses = await _read_all(databases)
+    statuses = await databases.for_each(partial(_read_one, databases.settings.tables))
     for status in statuses.values():
         if isinstance(status, Exception):  # a total without this tenant could hide a loss
             raise status
@@ -44,22 +42,10 @@ async def read_status(databases: Databases) -> ReconciliationStatus | None:
     return _combine(found, is_complete=len(found) == len(statuses)) if found else None
 
 
-async def poll_status_gauges(create_databases: Callable[[], Databases]) -> None:
-    """Keep the gauges of continuous reconciliation up to date until cancelled. Errors are logged."""
-
-    @asynccontextmanager
-    async def connect() -> AsyncIterator[Callable[[], Awaitable[Statuses]]]:
-        async with create_databases() as databases:
-            yield partial(_read_all, databases)
-
-    try:
-        await poll_source("the reconciliation table", connect, _set_gauges, DELAY_FACTOR)
-    finally:
-        metrics_registry.replace(METRICS, ())
-
-
-async def _read_all(databases: Databases) -> Statuses:
-    return await databases.for_each(partial(_read_one, databases.settings.tables))
+def status_gauges(tables: TableSettings) -> DatabaseGauges:
+    """Return the gauges of continuous reconciliation."""
+    read = partial(_read_gauges, tables)
+    return DatabaseGauges("the reconciliation table", METRICS, read, NEVER_CHECKED, DELAY_FACTOR)
 
 
 async def _read_one(tables: TableSettings, engine: AsyncEngine) -> ReconciliationStatus | None:
@@ -96,22 +82,16 @@ def _combine(statuses: Collection[ReconciliationStatus], *, is_complete: bool) -
     )
 
 
-def _set_gauges(result: Statuses | Exception) -> None:
-    gauges: list[tuple[names.Metric, Labels, float]] = []
+async def _read_gauges(tables: TableSettings, engine: AsyncEngine) -> Sequence[Gauge]:
+    status = await _read_one(tables, engine)
+    if status is None:
+        return NEVER_CHECKED
 
-    statuses: Statuses = {None: result} if isinstance(result, Exception) else result
-    for tenant, status in statuses.items():
-        labels: Labels = () if tenant is None else ((names.TENANT, tenant),)
-        if not isinstance(status, ReconciliationStatus):  # an alert must notice that no check succeeds
-            gauges.append((names.LAST_CHECK, labels, 0))
-            continue
-
-        gauges += [
-            (names.LAST_CHECK, labels, status.checked_at.timestamp()),
-            (names.MISSING, labels, status.missing),
-            (names.UNKNOWN, labels, status.unknown),
-        ]
-        if status.verified_until is not None:
-            gauges.append((names.VERIFIED_UNTIL, labels, status.verified_until.timestamp()))
-
-    metrics_registry.replace(METRICS, gauges)
+    gauges: list[Gauge] = [
+        (names.LAST_CHECK, (), status.checked_at.timestamp()),
+        (names.MISSING, (), status.missing),
+        (names.UNKNOWN, (), status.unknown),
+    ]
+    if status.verified_until is not None:
+        gauges.append((names.VERIFIED_UNTIL, (), status.verified_until.timestamp()))
+    return gauges

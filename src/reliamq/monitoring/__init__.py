@@ -3,6 +3,8 @@
 from reliamq.brokers import open_group_reader as open_group_reader
 from reliamq.monitoring.checkpoints import monitoring_checkpoints as monitoring_checkpoints
 from reliamq.monitoring.gauges import (
+    DatabaseGauges as DatabaseGauges,
+    Gauge as Gauge,
     outbox_delay_factor as outbox_delay_factor,
     poll_gauges as poll_gauges,
     poll_source as poll_source,
@@ -12,14 +14,15 @@ from reliamq.monitoring.listeners import (
     Listener as Listener,
     PublishedBatch as PublishedBatch,
     attempt_callback as attempt_callback,
+    metrics_listener as metrics_listener,
     observe_dead_letters as observe_dead_letters,
     observe_publisher as observe_publisher,
     observe_subscription as observe_subscription,
 )
 from reliamq.monitoring.reachability import DatabaseMonitor as DatabaseMonitor
-from reliamq.monitoring.sagas import poll_saga_gauges as poll_saga_gauges
 from reliamq.monitoring.status import (
     OutboxStatuses as OutboxStatuses,
+    SagaStatus as SagaStatus,
     Status as Status,
     open_outbox_reader as open_outbox_reader,
     open_status_reader as open_status_reader,

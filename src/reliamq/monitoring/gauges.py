@@ -1,4 +1,4 @@
-"""Polls the brokers and the outboxes for their backlog every ten seconds, and sets the gauges.
+"""Polls the brokers and the databases for their backlog every ten seconds, and sets the gauges.
 
 The gauges of an unavailable source are removed, because a stale value would hide a growing backlog.
 """
@@ -7,28 +7,34 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Awaitable, Callable, Iterable, Sequence
-from contextlib import AbstractAsyncContextManager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from dataclasses import dataclass
 from functools import partial
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 import anyio
 
 from reliamq.brokers import Brokers, open_group_reader
-from reliamq.monitoring.status import OutboxStatuses, open_outbox_reader
+from reliamq.monitoring.status import count_outbox
 from reliamq.runtime.polling import poll
-from reliamq.spi import GroupStatus, NotPermitted, OutboxStatus, TopicSpec
+from reliamq.settings import TableSettings
+from reliamq.spi import GroupStatus, NotPermitted, TopicSpec
 from reliamq.spi._open_files import EXHAUSTED, name_exhaustion
 from reliamq.stores import Databases
 from reliamq.telemetry import names
 from reliamq.telemetry.health import ComponentHealth
 from reliamq.telemetry.registry import Labels, metrics_registry
 
-__all__ = ["outbox_delay_factor", "poll_gauges", "poll_source"]
+if TYPE_CHECKING:
+    from sqlalchemy.ext.asyncio import AsyncEngine
+
+__all__ = ["DatabaseGauges", "Gauge", "outbox_delay_factor", "poll_gauges", "poll_source"]
 
 logger = logging.getLogger("reliamq.status")
 T = TypeVar("T")
 Gauge = tuple[names.Metric, Labels, float]
+Readings = Mapping[str | None, Sequence[Gauge] | Exception]  # by tenant
 
 POLL_INTERVAL_SECONDS = 10.0
 RETRY_SECONDS = 2.0
@@ -45,8 +51,31 @@ BROKER_METRICS = (names.BROKER_UP, names.UNFINISHED, names.GROUP_AGE, names.RETR
 OUTBOX_METRICS = (names.OUTBOX_UP, names.WAITING, names.OUTBOX_AGE, names.PARKED)
 
 
+@dataclass(frozen=True, slots=True)
+class DatabaseGauges:
+    """Gauges that are read from each of an application's databases. Those of a tenant get its name as a label.
+
+    Attributes:
+        source: Names the table in the log.
+        metrics: Every metric that `read` and `if_unavailable` may have.
+        read: Returns the values of one database.
+        if_unavailable: The values of a database that cannot be read.
+        delay_factor: See `poll_source`. The default is that of the outbox.
+    """
+
+    source: str
+    metrics: Sequence[names.Metric]
+    read: Callable[[AsyncEngine], Awaitable[Sequence[Gauge]]]
+    if_unavailable: Sequence[Gauge] = ()
+    delay_factor: float | None = None
+
+
 async def poll_gauges(
-    brokers: Brokers, specs: Sequence[TopicSpec], create_databases: Callable[[], Databases], health: ComponentHealth
+    brokers: Brokers,
+    specs: Sequence[TopicSpec],
+    create_databases: Callable[[], Databases],
+    health: ComponentHealth,
+    feature_gauges: Sequence[DatabaseGauges],
 ) -> None:
     """Keep the gauges up to date until cancelled. Errors are logged.
 
@@ -55,6 +84,7 @@ async def poll_gauges(
         specs: Its topics and groups.
         create_databases: Returns its databases. It is called again after each error.
         health: Records whether any broker responds.
+        feature_gauges: The gauges of its features.
     """
     try:
         async with anyio.create_task_group() as tasks:
@@ -65,10 +95,12 @@ async def poll_gauges(
                 connect = partial(open_group_reader, backend, broker_specs)
                 tasks.start_soon(poll_source, source, connect, partial(gauges.update, name), 0)
 
-            if metrics_registry.enabled:
-                tasks.start_soon(_poll_outboxes, create_databases)
+            if metrics_registry.enabled and (databases := create_databases()).has_outbox:  # this does not connect
+                for table in (_outbox_gauges(databases.settings.tables), *feature_gauges):
+                    factor = table.delay_factor or outbox_delay_factor(databases)
+                    tasks.start_soon(_poll_databases, table, create_databases, factor)
     finally:
-        metrics_registry.replace((*BROKER_METRICS, *OUTBOX_METRICS), ())
+        metrics_registry.replace(BROKER_METRICS, ())
 
 
 def outbox_delay_factor(databases: Databases) -> float:
@@ -169,29 +201,38 @@ def _group_gauges(status: GroupStatus) -> list[Gauge]:
     return [(metric, labels, value) for metric, value in values.items() if value is not None]
 
 
-async def _poll_outboxes(create_databases: Callable[[], Databases]) -> None:
-    databases = create_databases()  # it never connects
-    if databases.has_outbox:
-        factor = outbox_delay_factor(databases)
-        await poll_source("the outbox", lambda: open_outbox_reader(create_databases()), _set_outbox_gauges, factor)
+async def _poll_databases(gauges: DatabaseGauges, create_databases: Callable[[], Databases], factor: float) -> None:
+    @asynccontextmanager
+    async def connect() -> AsyncIterator[Callable[[], Awaitable[Readings]]]:
+        async with create_databases() as databases:
+            yield partial(databases.for_each, gauges.read)
+
+    try:
+        await poll_source(gauges.source, connect, partial(_set_database_gauges, gauges), factor)
+    finally:
+        metrics_registry.replace(gauges.metrics, ())
 
 
-def _set_outbox_gauges(result: OutboxStatuses | Exception) -> None:
-    outboxes: OutboxStatuses = {None: result} if isinstance(result, Exception) else result
+def _set_database_gauges(gauges: DatabaseGauges, result: Readings | Exception) -> None:
+    readings: Readings = {None: result} if isinstance(result, Exception) else result
 
-    gauges: list[Gauge] = []
-    for tenant, status in outboxes.items():
-        gauges += _outbox_gauges(status, () if tenant is None else ((names.TENANT, tenant),))
-    metrics_registry.replace(OUTBOX_METRICS, gauges)
+    labelled: list[Gauge] = []
+    for tenant, reading in readings.items():
+        tenant_labels: Labels = () if tenant is None else ((names.TENANT, tenant),)
+        values = gauges.if_unavailable if isinstance(reading, Exception) else reading
+        labelled += [(metric, (*labels, *tenant_labels), value) for metric, labels, value in values]
+
+    metrics_registry.replace(gauges.metrics, labelled)
 
 
-def _outbox_gauges(status: OutboxStatus | Exception, labels: Labels) -> list[Gauge]:
-    if isinstance(status, Exception):
-        return [(names.OUTBOX_UP, labels, 0)]
+def _outbox_gauges(tables: TableSettings) -> DatabaseGauges:
+    async def read(engine: AsyncEngine) -> Sequence[Gauge]:
+        status = await count_outbox(engine, tables)
+        return [
+            (names.OUTBOX_UP, (), 1),
+            (names.OUTBOX_AGE, (), status.oldest_seconds or 0),
+            (names.WAITING, (), status.waiting),
+            (names.PARKED, (), status.parked),
+        ]
 
-    return [
-        (names.OUTBOX_UP, labels, 1),
-        (names.OUTBOX_AGE, labels, status.oldest_seconds or 0),
-        (names.WAITING, labels, status.waiting),
-        (names.PARKED, labels, status.parked),
-    ]
+    return DatabaseGauges("the outbox", OUTBOX_METRICS, read, if_unavailable=[(names.OUTBOX_UP, (), 0)])

@@ -27,11 +27,14 @@ from reliamq.spi import (
     Subscription,
     TellsJoined,
 )
+from reliamq.telemetry.publishing import SendMetrics
+from reliamq.telemetry.registry import metrics_registry
 
 __all__ = [
     "Listener",
     "PublishedBatch",
     "attempt_callback",
+    "metrics_listener",
     "observe_dead_letters",
     "observe_publisher",
     "observe_subscription",
@@ -78,6 +81,19 @@ class Listener:
     settled: Callable[[Sequence[Settlement]], None] | None = None
     dead_lettered: Callable[[Sequence[DeadLetterRecord]], None] | None = None
     attempted: Callable[[FinishedAttempt], None] | None = None
+
+
+def metrics_listener() -> Listener:
+    """Return the listener that counts published messages. It has no callback unless metrics are being collected."""
+    if not metrics_registry.enabled:
+        return Listener()
+
+    metrics = SendMetrics()
+
+    def record(batch: PublishedBatch) -> None:
+        metrics.record(batch.system, batch.messages, batch.outcomes, batch.seconds)
+
+    return Listener(published=record)
 
 
 def attempt_callback(listeners: Iterable[Listener]) -> Callable[[FinishedAttempt], None] | None:

@@ -1,18 +1,16 @@
-"""Reads consumer lag from the brokers, and the backlog, paused groups and open sagas from the databases."""
+"""Reads consumer lag from the brokers, and the backlog and the paused groups from the databases."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from reliamq.brokers import Brokers
-from reliamq.sagas import Saga
-from reliamq.sagas.status import SagaStatus, total_saga_statuses
 from reliamq.settings import Settings, TableSettings
 from reliamq.spi import ConfigurationError, GroupStatus, NotPermitted, OutboxStatus, StoreUnavailable, TopicSpec
 from reliamq.stores import Databases
@@ -22,10 +20,11 @@ if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
 
 __all__ = [
+    "COUNT_TIMEOUT_SECONDS",
     "OutboxStatuses",
-    "SagaStatuses",
+    "SagaStatus",
     "Status",
-    "count_open_sagas",
+    "count_outbox",
     "open_outbox_reader",
     "open_status_reader",
     "total_status",
@@ -35,8 +34,23 @@ COUNT_TIMEOUT_SECONDS = 60.0
 
 OutboxStatuses = Mapping[str | None, OutboxStatus | Exception]
 """The status of each outbox, as `reliamq.stores.Databases.for_each` returns it."""
-SagaStatuses = Mapping[str | None, Mapping[str, SagaStatus] | Exception]
-"""The status of each saga in each database, by tenant and by name."""
+
+
+@dataclass(frozen=True, slots=True)
+class SagaStatus:
+    """The open instances of one saga.
+
+    Attributes:
+        open: How many instances have started and not completed.
+        oldest_id: The id of the one that started first, or None if none is open.
+        oldest_seconds: The time since its start, by the database's clock.
+        oldest_tenant: Its tenant, if the application has tenants.
+    """
+
+    open: int = 0
+    oldest_id: str | None = None
+    oldest_seconds: float | None = None
+    oldest_tenant: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,40 +85,32 @@ class Status:
 
 @asynccontextmanager
 async def open_status_reader(
-    brokers: Brokers, specs: Sequence[TopicSpec], settings: Settings, databases: Databases, sagas: Collection[Saga[Any]]
+    brokers: Brokers,
+    specs: Sequence[TopicSpec],
+    settings: Settings,
+    databases: Databases,
+    hooks: Sequence[Callable[[Status, Databases], Awaitable[Status]]],
 ) -> AsyncIterator[Callable[[], Awaitable[Status]]]:
     """Yield a function that returns the status of an application, and close `databases` afterwards.
 
-    Do not call the function again after it has raised.
+    Each of `hooks` adds the fields of a feature. Do not call the function again after it has raised.
     """
 
     async def read() -> Status:
         broker_status = await read_brokers()
         paused = await read_pauses()
         outboxes = await read_outboxes()
-        saga_statuses = await read_sagas()
 
         tenants = None
         if databases.has_tenants:
             tenants = {name: status for name, status in outboxes.items() if name is not None}
 
         outbox = total_status(outboxes) if databases.has_outbox else None
-        return Status(
-            broker_status.groups,
-            broker_status.undeclared,
-            outbox,
-            tenants,
-            broker_status.errors,
-            paused,
-            sagas=total_saga_statuses(saga_statuses),
-            saga_errors={name: error for name, error in saga_statuses.items() if isinstance(error, Exception)},
-        )
+        status = Status(broker_status.groups, broker_status.undeclared, outbox, tenants, broker_status.errors, paused)
 
-    async def read_sagas() -> SagaStatuses:
-        try:
-            return await count_open_sagas(databases, sagas) if sagas else {}
-        except (NotPermitted, ConfigurationError) as error:  # the rest of the status does not need this table
-            return {None: error}
+        for hook in hooks:
+            status = await hook(status, databases)
+        return status
 
     async with (
         brokers.open_status(specs) as read_brokers,
@@ -125,7 +131,7 @@ async def open_outbox_reader(databases: Databases) -> AsyncIterator[Callable[[],
     async def read() -> OutboxStatuses:
         if not databases.has_outbox:
             return {}
-        return await databases.for_each(partial(_count_rows, tables=databases.settings.tables))
+        return await databases.for_each(partial(count_outbox, tables=databases.settings.tables))
 
     async with databases:
         yield read
@@ -148,23 +154,8 @@ def total_status(outboxes: OutboxStatuses) -> OutboxStatus:
     )
 
 
-async def count_open_sagas(databases: Databases, sagas: Collection[Saga[Any]]) -> SagaStatuses:
-    """Count the open instances in each database. The error of a single database is raised."""
-    from reliamq.sagas.queries import SagaQueries  # it loads SQLAlchemy
-
-    queries = SagaQueries(sagas, databases.settings.tables)
-
-    async def count(engine: AsyncEngine) -> Mapping[str, SagaStatus]:
-        try:
-            async with asyncio.timeout(COUNT_TIMEOUT_SECONDS):
-                return await queries.count_open(engine)
-        except TimeoutError as error:
-            raise TimeoutError(f"the database did not count the sagas within {COUNT_TIMEOUT_SECONDS:g} s") from error
-
-    return await databases.for_each(count, feature="a saga")
-
-
-async def _count_rows(engine: AsyncEngine, tables: TableSettings) -> OutboxStatus:
+async def count_outbox(engine: AsyncEngine, tables: TableSettings) -> OutboxStatus:
+    """Return the status of one outbox, without its kept rows."""
     from reliamq.outbox import SqlOutboxStore  # it loads SQLAlchemy
 
     store = SqlOutboxStore(engine, keep=timedelta(0), tables=tables)  # kept rows are too many to count

@@ -1,4 +1,4 @@
-"""Audits everything that an application relies on: its brokers, its databases and its object store."""
+"""Audits everything that an application relies on: its brokers, its databases and the servers of its features."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ from collections.abc import Sequence
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.app import Reliamq, databases_of
-from reliamq.app.claim_checks import with_claim_check
 from reliamq.brokers import brokers_of
 from reliamq.database import open_engine
 from reliamq.durability.audit import audit_database, audit_durability
@@ -24,7 +23,12 @@ async def audit_all(app: Reliamq) -> Sequence[Finding]:
     for backend in brokers_of(app.backend).backends():
         findings += audit_durability(backend, app.settings.durability)
 
-    return [*findings, *await app.audit(), *await audit_databases(app), *await _audit_object_store(app)]
+    findings += await app.audit()
+    findings += await audit_databases(app)
+    for extension in app._features.extensions:
+        findings += await extension.audit(app.settings)
+
+    return findings
 
 
 async def audit_databases(app: Reliamq) -> Sequence[Finding]:
@@ -53,21 +57,8 @@ async def _audit_tenant_database(url: str, app: Reliamq) -> Sequence[Finding]:
 
 
 async def _audit_engine(engine: AsyncEngine, app: Reliamq) -> Sequence[Finding]:
-    findings = await audit_database(engine, tables=app.settings.tables)
-    if not with_claim_check(app.topics.values()):
-        return findings
+    findings = list(await audit_database(engine, tables=app.settings.tables))
+    for extension in app._features.extensions:
+        findings += await extension.audit_database(engine)
 
-    from reliamq.claim_check.packet_limit import audit_packet_limit  # the package needs an optional library
-    from reliamq.claim_check.transform import transforms_of
-
-    return [*findings, *await audit_packet_limit(engine, transforms_of(app.topics.values()))]
-
-
-async def _audit_object_store(app: Reliamq) -> Sequence[Finding]:
-    topics = with_claim_check(app.topics.values())
-    if not topics:
-        return []
-
-    from reliamq.claim_check.lifecycle import audit_lifecycle  # the package needs an optional library
-
-    return await audit_lifecycle(app.settings, topics)
+    return findings

@@ -18,7 +18,6 @@ from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
 from reliamq.app import Reliamq, databases_of
-from reliamq.app.claim_checks import with_claim_check
 from reliamq.parts.identity import qualified_id
 from reliamq.parts.paging import pages_of
 from reliamq.spi import DeadLetterRecord, Message, ParkedRow
@@ -160,7 +159,7 @@ class ParkedMessages:
         def is_wanted(parked: ParkedRow) -> bool:
             return not own_topics_only or parked.row.message.topic in self._app.topics
 
-        large_topics = [topic.name for topic in with_claim_check(self._app.topics.values())]
+        large_topics = [topic.name for topic in self._app.topics.values() if topic._offloading is not None]
         async with self._open_rows() as table:
             rows = await _fetch_enough(partial(table.oldest, large_topics=large_topics), is_wanted, limit)
 

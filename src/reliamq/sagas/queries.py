@@ -18,9 +18,9 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.database import READING, lacks_table, now_seconds, permanent_errors
+from reliamq.monitoring import SagaStatus
 from reliamq.sagas.records import load_timeouts, stored_id
 from reliamq.sagas.saga import Saga
-from reliamq.sagas.status import SagaStatus
 from reliamq.sagas.tables import saga_tables
 from reliamq.settings import TableSettings
 

@@ -1,28 +1,46 @@
-"""The number of open instances of a saga. Importing this module does not load SQLAlchemy."""
+"""Counts the open instances of sagas, for the status and the gauges."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass, replace
+import asyncio
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from functools import partial
 
-__all__ = ["SagaStatus", "total_saga_statuses"]
+from sqlalchemy.ext.asyncio import AsyncEngine
+
+from reliamq.monitoring import DatabaseGauges, Gauge, SagaStatus, Status
+from reliamq.monitoring.status import COUNT_TIMEOUT_SECONDS
+from reliamq.sagas.queries import SagaQueries
+from reliamq.spi import ConfigurationError, NotPermitted
+from reliamq.stores import Databases
+from reliamq.telemetry import names
+
+__all__ = ["add_saga_status", "saga_gauges", "total_saga_statuses"]
 
 
-@dataclass(frozen=True, slots=True)
-class SagaStatus:
-    """The open instances of one saga.
+async def add_saga_status(status: Status, queries: SagaQueries, databases: Databases) -> Status:
+    """Return a copy of `status` with the open instances of each saga."""
+    try:
+        by_tenant = await databases.for_each(partial(_count_open, queries), feature="a saga")
+    except (NotPermitted, ConfigurationError) as error:  # the rest of the status does not need this table
+        return replace(status, saga_errors={None: error})
 
-    Attributes:
-        open: How many instances have started and not completed.
-        oldest_id: The id of the one that started first, or None if none is open.
-        oldest_seconds: The time since its start, by the database's clock.
-        oldest_tenant: Its tenant, if the application has tenants.
-    """
+    errors = {tenant: result for tenant, result in by_tenant.items() if isinstance(result, Exception)}
+    return replace(status, sagas=total_saga_statuses(by_tenant), saga_errors=errors)
 
-    open: int = 0
-    oldest_id: str | None = None
-    oldest_seconds: float | None = None
-    oldest_tenant: str | None = None
+
+def saga_gauges(queries: SagaQueries) -> DatabaseGauges:
+    """Return the gauges for the number and the age of open instances."""
+
+    async def read(engine: AsyncEngine) -> Sequence[Gauge]:
+        gauges: list[Gauge] = []
+        for name, status in (await _count_open(queries, engine)).items():
+            labels = ((names.SAGA, name),)
+            gauges += [(names.OPEN_SAGAS, labels, status.open), (names.SAGA_AGE, labels, status.oldest_seconds or 0)]
+        return gauges
+
+    return DatabaseGauges("the saga table", (names.OPEN_SAGAS, names.SAGA_AGE), read)
 
 
 def total_saga_statuses(by_tenant: Mapping[str | None, Mapping[str, SagaStatus] | Exception]) -> dict[str, SagaStatus]:
@@ -41,3 +59,11 @@ def total_saga_statuses(by_tenant: Mapping[str | None, Mapping[str, SagaStatus] 
             totals[name] = replace(total, open=open_count)
 
     return totals
+
+
+async def _count_open(queries: SagaQueries, engine: AsyncEngine) -> Mapping[str, SagaStatus]:
+    try:
+        async with asyncio.timeout(COUNT_TIMEOUT_SECONDS):
+            return await queries.count_open(engine)
+    except TimeoutError as error:
+        raise TimeoutError(f"the database did not count the sagas within {COUNT_TIMEOUT_SECONDS:g} s") from error

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Protocol, Self, TypeAlias, Type
 import anyio
 
 from reliamq.settings import Settings
-from reliamq.spi import ConfigurationError, EffectGuard, OutboxClaims, Publisher
+from reliamq.spi import ConfigurationError, EffectGuard, Message, OutboxClaims, Publisher
 from reliamq.telemetry.health import ComponentHealth
 
 if TYPE_CHECKING:  # these load SQLAlchemy
@@ -132,12 +132,29 @@ class Databases(ABC):
     async def create_tables(self, tenant: str | None) -> None:
         """See `reliamq.Reliamq.create_tables`."""
 
+    @abstractmethod
+    async def startup_engines(self) -> Sequence[AsyncEngine]:
+        """Return the engines that startup may check. A tenant's is omitted, so that it cannot stop the others."""
+
     # --- outboxes --------------------------------------------------------------------------------------------------
 
     @property
     def has_outbox(self) -> bool:
         """False if the application has neither a database nor tenants."""
         return self.has_tenants or self.settings.database is not None
+
+    def require(self, feature: str) -> None:
+        """Raise a ConfigurationError which says that `feature` needs a database, unless there is one."""
+        if not self.has_outbox:
+            require_database(self.settings, feature)
+
+    @abstractmethod
+    def check_tenant(self, argument: str, tenant: str | None) -> None:
+        """Raise ConfigurationError if a `tenant=` argument is missing, or is given although there are no tenants."""
+
+    @abstractmethod
+    def owners_of(self, message: Message) -> Sequence[str | None]:
+        """Return the database that a message belongs to, keyed as in `for_each`, or nothing if it lacks its tenant."""
 
     @abstractmethod
     async def tenant_names(self) -> Sequence[str | None]:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, TypeVar, cast
 import anyio
 
 from reliamq.settings import Settings
-from reliamq.spi import ConfigurationError, EffectGuard, OutboxClaims, Publisher
+from reliamq.spi import ConfigurationError, EffectGuard, Message, OutboxClaims, Publisher
 from reliamq.spi.arguments import need
 from reliamq.stores.contract import (
     Databases,
@@ -53,6 +53,15 @@ class SingleDatabase(Databases):
         _reject_tenant(tenant)
         await create_tables_in(await self._engine_for("a table"), self.settings, self._extra_tables)
 
+    async def startup_engines(self) -> Sequence[AsyncEngine]:
+        return [await self.engine(None)] if self.has_outbox else []
+
+    def check_tenant(self, argument: str, tenant: str | None) -> None:
+        need(tenant is None, argument, "None, because the application has no tenants", tenant)
+
+    def owners_of(self, message: Message) -> Sequence[str | None]:
+        return [None]
+
     async def tenant_names(self) -> Sequence[str | None]:
         return [None] if self.has_outbox else []
 
@@ -81,7 +90,7 @@ class SingleDatabase(Databases):
         return _SingleRelay(open_outbox or self._open_outbox, self.settings)
 
     async def for_transaction(self, tenant: str | None) -> SessionSource:
-        need(tenant is None, "transaction: tenant", "None, because the application has no tenants", tenant)
+        self.check_tenant("transaction: tenant", tenant)
 
         if self._session_source is None:
             database = self._new_database("a transaction")

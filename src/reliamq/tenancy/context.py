@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
 from reliamq.handlers import DeadLetter
-from reliamq.handlers.parameters import Parameter
-from reliamq.settings import Tenant
 from reliamq.spi import ConfigurationError, Delivery, EffectBusy
 from reliamq.topics.tenant import TENANT_HEADER
 
@@ -17,7 +15,7 @@ if TYPE_CHECKING:  # they load SQLAlchemy
     from reliamq.tenancy.database import TenantDatabase
     from reliamq.tenancy.directory import TenantDirectory
 
-__all__ = ["CURRENT", "TENANT_PARAMETERS", "TenantScope", "current_tenant_db"]
+__all__ = ["CURRENT", "TenantScope", "current_tenant_db"]
 
 CURRENT: ContextVar[TenantDatabase | None] = ContextVar("tenant_db", default=None)
 """The tenant database of the message that this task or thread handles, or None if the message names no tenant."""
@@ -62,7 +60,3 @@ def current_tenant_db() -> TenantDatabase:
     if (tenant_db := CURRENT.get()) is None:
         raise DeadLetter("the message names no tenant, and its handler needs one; publish it with tenant=…")
     return tenant_db
-
-
-TENANT_PARAMETERS: Mapping[type, Parameter] = {Tenant: Parameter(lambda _: current_tenant_db().tenant)}
-"""Lets handlers take the tenant of their message as a parameter."""

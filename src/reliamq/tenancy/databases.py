@@ -20,7 +20,7 @@ from reliamq.outbox.table import outbox_tables
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.tasks import background_tasks
 from reliamq.settings import Settings
-from reliamq.spi import ConfigurationError, EffectGuard, StoreUnavailable
+from reliamq.spi import ConfigurationError, EffectGuard, Message, StoreUnavailable
 from reliamq.spi.arguments import need
 from reliamq.stores import Databases, Inbox, InboxFactory, OutboxOpener, Relays, SessionSource
 from reliamq.stores.contract import ConnectHooks
@@ -31,6 +31,7 @@ from reliamq.tenancy.directory import TenantDirectory, for_each_tenant
 from reliamq.tenancy.guards import TenantLeases, TenantNativeGuard, TenantTransactions
 from reliamq.tenancy.listing import Tenants
 from reliamq.tenancy.relay import TenantRelays
+from reliamq.topics.tenant import TENANT_HEADER
 
 __all__ = ["TenantDatabases"]
 
@@ -78,6 +79,16 @@ class TenantDatabases(Databases):
         if failures := _describe_failures(results):
             raise StoreUnavailable("tables were created for all tenants except", failures)
 
+    async def startup_engines(self) -> Sequence[AsyncEngine]:
+        return []
+
+    def check_tenant(self, argument: str, tenant: str | None) -> None:
+        need(isinstance(tenant, str), argument, "a name, because each tenant has its own tables", tenant)
+
+    def owners_of(self, message: Message) -> Sequence[str | None]:
+        tenant = message.headers.get(TENANT_HEADER)
+        return [] if tenant is None else [tenant]
+
     async def tenant_names(self) -> Sequence[str | None]:
         return [tenant_db.tenant.name for tenant_db in await self._list()]
 
@@ -105,7 +116,7 @@ class TenantDatabases(Databases):
         return TenantRelays(self._directory, self.settings, self.outbox)
 
     async def for_transaction(self, tenant: str | None) -> SessionSource:
-        need(isinstance(tenant, str), "transaction: tenant", "a name, because each tenant has its own tables", tenant)
+        self.check_tenant("transaction: tenant", tenant)
         name = str(tenant)
 
         await self.start_refreshing()

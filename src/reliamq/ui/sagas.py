@@ -10,6 +10,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 from starlette.exceptions import HTTPException
 
 from reliamq.app import Reliamq, databases_of
+from reliamq.monitoring import SagaStatus
 from reliamq.sagas.queries import (
     InstanceRow,
     Position,
@@ -18,7 +19,7 @@ from reliamq.sagas.queries import (
     SagaQueries,
     oldest_first,
 )
-from reliamq.sagas.status import SagaStatus, total_saga_statuses
+from reliamq.sagas.status import total_saga_statuses
 from reliamq.ui.access import User
 from reliamq.ui.background import with_timeout
 from reliamq.ui.params import Params
@@ -100,7 +101,7 @@ class OpenSagaInstances:
 
 async def list_sagas(app: Reliamq) -> SagaList:
     """Return every saga with its number of open instances."""
-    sagas = app._registry.sagas
+    sagas = app._features.sagas
     if not sagas:
         return SagaList([], [])
 
@@ -160,10 +161,10 @@ async def show_instance(app: Reliamq, params: InstanceParams, user: User) -> Sag
 
 async def find_instances(app: Reliamq, instance_id: str, tenant: str) -> tuple[list[SagaInstanceSummary], list[str]]:
     """Return the instances of all sagas with this id, and an error message for each database that is unavailable."""
-    if not app._registry.sagas:
+    if not app._features.sagas:
         return [], []
 
-    queries = SagaQueries(app._registry.sagas.values(), app.settings.tables)
+    queries = SagaQueries(app._features.sagas.values(), app.settings.tables)
     tenants = await select_tenants(app, tenant)
     by_tenant, troubles = await read_databases(
         app, tenants, lambda engine, _: queries.find(engine, instance_id), SUBJECT
@@ -172,9 +173,9 @@ async def find_instances(app: Reliamq, instance_id: str, tenant: str) -> tuple[l
 
 
 def _queries_for(app: Reliamq, name: str) -> SagaQueries:
-    if name not in app._registry.sagas:
+    if name not in app._features.sagas:
         raise HTTPException(404, f"The application has no saga '{name}'.")
-    return SagaQueries([app._registry.sagas[name]], app.settings.tables)
+    return SagaQueries([app._features.sagas[name]], app.settings.tables)
 
 
 def _parse_position(text: str) -> Position:

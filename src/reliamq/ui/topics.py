@@ -118,7 +118,7 @@ class TopicViews:
 
         rows = [
             TopicRow(name, self._types(name), activity.sent(name).per_second, _groups_of(overview.groups, name))
-            for name in sorted(self._app.topics.keys() - self._app._registry.internal_topics)
+            for name in sorted(self._app.topics.keys() - self._app._features.internal_topics())
         ]
         return TopicList(rows, overview.troubles + activity.troubles)
 

@@ -20,8 +20,8 @@ from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncSession
 
 from reliamq import DeadLetter, Delivery, Reliamq, Settings
-from reliamq.app.extensions import Extension, Listener
 from reliamq.claim_check import ClaimCheck
+from reliamq.extensions import Extension, Listener
 from tests.support.waiting import eventually
 
 

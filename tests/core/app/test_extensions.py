@@ -13,7 +13,7 @@ from sqlalchemy import Column, MetaData, String, Table, insert
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq import ConfigurationError, DeadLetter, Reliamq, Tenant, outbox
-from reliamq.app.extensions import Extension, Listener, Parameter, PublishedBatch, WorkerContext
+from reliamq.extensions import Extension, Listener, Parameter, PublishedBatch, WorkerContext
 from reliamq.monitoring import observe_dead_letters, observe_publisher, observe_subscription
 from reliamq.runtime.polling import poll
 from reliamq.runtime.tasks import background_tasks

@@ -13,7 +13,6 @@ import pytest
 from sqlalchemy import Engine, event
 
 from reliamq import Batch, CloudEvents, ConfigurationError, GroupSpec, Reliamq, Settings, Tenant, outbox
-from reliamq.app import history_context
 from reliamq.history import reconciliation
 from reliamq.history.backlog import BacklogReader
 from reliamq.history.outcomes import SentMessage, open_tracker
@@ -621,7 +620,7 @@ async def test_a_lookup_gets_the_details_of_each_state(tmp_path: Path) -> None:
         SentMessage("orders", "direct", "Order", None, None),
         SentMessage("orders", "lost", "Order", None, sent_at, only_group="mail"),
     ]
-    async with open_tracker(history_context(shop.app)) as tracker:
+    async with open_tracker(shop.app._features.history.snapshot()) as tracker:
         outcomes = [outcome for (outcome,) in await tracker.outcomes(messages)]
 
     handled, dead, _, retrying, direct, _ = outcomes

@@ -69,7 +69,7 @@ def create_app(
 
 async def check_out(app: Reliamq, *, unpaid: Sequence[str], paid: Sequence[str], tenant: str | None = None) -> None:
     """Run the saga with a worker and a relay, for one order after another."""
-    checkout = app._registry.sagas["checkout"]
+    checkout = app._features.sagas["checkout"]
 
     async def deliver(topic: str, model: OrderPlaced | Paid, message_id: str) -> None:
         async with app.transaction(tenant=tenant) as session:

@@ -9,7 +9,7 @@ from contextlib import suppress
 import typer
 
 from reliamq.app import Reliamq
-from reliamq.app.extensions import Extension, Listener, PublishedBatch
+from reliamq.extensions import Extension, Listener, PublishedBatch
 from reliamq.runtime.text import visible
 from reliamq.spi import (
     Ack,

@@ -17,8 +17,7 @@ from typing import Annotated
 import anyio
 import typer
 
-from reliamq.app import Reliamq
-from reliamq.app.application import databases_of
+from reliamq.app import Reliamq, databases_of
 from reliamq.brokers import brokers_of
 from reliamq.cli.application import load_app, log_to_stderr
 from reliamq.cli.arguments import LogLevelOption

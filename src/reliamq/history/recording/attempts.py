@@ -14,8 +14,8 @@ from reliamq.history.recording.descriptions import GroupDescriptions
 from reliamq.history.recording.events import EventRecord
 from reliamq.history.tables import Event, Evidence
 from reliamq.spi import Message, Undecodable, return_topic
+from reliamq.stores import Databases
 from reliamq.topics import Topic
-from reliamq.topics.tenant import TENANT_HEADER
 
 __all__ = ["AttemptRecorder"]
 
@@ -28,7 +28,7 @@ class AttemptRecorder:
         topics: The application's topics by name.
         groups: Its groups.
         keep: How long the events are retained.
-        has_tenants: Whether each tenant has its own tables.
+        databases: The databases that store them.
     """
 
     def __init__(
@@ -37,12 +37,11 @@ class AttemptRecorder:
         topics: Mapping[str, Topic[Any]],
         groups: GroupDescriptions,
         keep: timedelta,
-        *,
-        has_tenants: bool,
+        databases: Databases,
     ) -> None:
         self._buffer = buffer
         self._keep = keep
-        self._has_tenants = has_tenants
+        self._databases = databases
         self._external = {
             source: topic
             for topic in topics.values()
@@ -63,16 +62,14 @@ class AttemptRecorder:
         if attempt.error is None and (message.topic, delivery.group, message.type) in self._with_evidence:
             return
 
-        tenant = message.headers.get(TENANT_HEADER) if self._has_tenants else None
-        if self._has_tenants and tenant is None:  # there is no table for it
-            return
-
         kind = Event.HANDLED if attempt.error is None else Event.FAILED
         event = EventRecord.from_message(kind, self._identify(message), delivery.group, self._keep)
         event.attempt = attempt.number
         event.retry_delay = attempt.retry_delay
         event.detail = attempt.error
-        self._buffer.add(tenant, event)
+
+        for tenant in self._databases.owners_of(message):
+            self._buffer.add(tenant, event)
 
     def _identify(self, message: Message) -> Message:
         """Return a message with the topic, the id and the type that its handler and its dead letter have."""

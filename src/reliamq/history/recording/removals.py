@@ -13,7 +13,6 @@ from reliamq.runtime.errors import summarize_error
 from reliamq.spi import DeadLetterRecord, StoreUnavailable
 from reliamq.stores import Databases
 from reliamq.stores.optional_tables import log_unavailable
-from reliamq.topics.tenant import TENANT_HEADER
 
 __all__ = ["RemovalRecorder"]
 
@@ -50,9 +49,9 @@ class RemovalRecorder:
 
         by_tenant: dict[str | None, list[EventRecord]] = {}
         for record in records:
-            tenant = record.message.headers.get(TENANT_HEADER) if self._databases.has_tenants else None
-            events = by_tenant.setdefault(tenant, [])
-            events.append(EventRecord.from_message(event, record.message, record.group, self._keep))
+            for tenant in self._databases.owners_of(record.message):
+                events = by_tenant.setdefault(tenant, [])
+                events.append(EventRecord.from_message(event, record.message, record.group, self._keep))
 
         for tenant, events in by_tenant.items():
             if tenant not in self._failed and not self._has_timed_out:

@@ -16,7 +16,6 @@ import pytest
 from sqlalchemy import MetaData
 
 from reliamq.app import Reliamq, databases_of
-from reliamq.app.claim_checks import relay_publisher_with_uploads
 from reliamq.backends import open_backend
 from reliamq.settings import ObjectStoreSettings, ReconcileSettings, Settings
 from reliamq.spi import Durability, Publisher, StoreUnavailable
@@ -218,4 +217,6 @@ class Plan:
         """Open the relay's publisher, which reports to the application's metrics and listeners."""
         backend = self.app.backend
         publisher = self.app._instrument(await stack.enter_async_context(backend.publisher()), backend.name)
-        return await stack.enter_async_context(relay_publisher_with_uploads(publisher, self.app.topics, waits=True))
+        for extension in self.app._features.extensions:
+            publisher = await stack.enter_async_context(extension.wrap_relay_publisher(publisher, waits=True))
+        return publisher

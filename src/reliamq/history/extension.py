@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import TYPE_CHECKING
 
-from reliamq.app.extensions import Extension, Listener, WorkerContext
-from reliamq.app.registry import Registry
-from reliamq.brokers import Brokers
+from reliamq.brokers import Brokers, brokers_of
 from reliamq.consuming.dead_letters import BeforeRemoval
+from reliamq.extensions import AppContext, DatabaseGauges, Extension, Listener, WorkerContext
 from reliamq.history.context import HistoryContext
+from reliamq.history.results import History, Reconciliation, ReconciliationStatus
 from reliamq.settings import Settings, TableSettings
 from reliamq.spi import ConfigurationError, DeadLetterRecord
-from reliamq.stores import Databases, require_database
-from reliamq.telemetry.registry import metrics_registry
+from reliamq.stores import Databases
 
 if TYPE_CHECKING:
     from sqlalchemy import Table
@@ -31,47 +30,66 @@ MIN_KEEP_MARGIN = timedelta(minutes=1)
 
 
 class HistoryExtension(Extension):
-    """Records what history lookups and reconciliation need to know about an application that has a database.
+    """Records what history lookups and reconciliation need to know about an application that has a database."""
 
-    Args:
-        registry: The application's topics and handlers.
-        create_databases: Returns a new `Databases` of the application.
-        create_context: Returns what reconciliation needs from the application.
-        has_own_leases: Whether the user has replaced the lease store.
-
-    Attributes:
-        has_inbox: Whether transactional handlers write to `reliamq_processed`. A user's own guard may not.
-    """
-
-    def __init__(
-        self,
-        registry: Registry,
-        create_databases: Callable[[], Databases],
-        create_context: Callable[[], HistoryContext],
-        *,
-        has_inbox: bool,
-        has_own_leases: bool,
-    ) -> None:
-        self.has_inbox = has_inbox
-        self._registry = registry
-        self._create_databases = create_databases
-        self._create_context = create_context
-        self._has_own_leases = has_own_leases
+    def __init__(self, app: AppContext) -> None:
+        self._app = app
         self._brokers: Brokers | None = None
+
+    # --- queries ---------------------------------------------------------------------------------------------------
+
+    def snapshot(self) -> HistoryContext:
+        """Return the application's current settings and declarations. It need not be open."""
+        app = self._app
+        backend = app.get_backend()
+        return HistoryContext(
+            settings=app.get_settings(),
+            backend=backend,
+            brokers=brokers_of(backend),
+            specs=app.get_specs(),
+            topics=app.topics,
+            handlers=app.get_handlers(),
+            databases=app.create_databases,
+            opened=app.opened,
+            publish=app.publish,
+        )
+
+    async def look_up(self, query: str, *, tenant: str | None, limit: int) -> History:
+        """See `reliamq.Reliamq.history`."""
+        from reliamq.history.lookup import look_up
+
+        return await look_up(self.snapshot(), query, tenant=tenant, limit=limit)
+
+    async def reconcile(
+        self, *, since: datetime | timedelta, until: datetime | timedelta | None, tenant: str | None, repair: bool
+    ) -> Reconciliation:
+        """See `reliamq.Reliamq.reconcile`."""
+        from reliamq.history.reconciliation import reconcile
+
+        return await reconcile(self.snapshot(), since=since, until=until, tenant=tenant, repair=repair)
+
+    async def reconciliation_status(self) -> ReconciliationStatus | None:
+        """See `reliamq.Reliamq.reconciliation_status`."""
+        async with self._app.create_databases() as databases:
+            if not databases.has_outbox:
+                return None
+
+            from reliamq.history.status import read_status
+
+            return await read_status(databases)
+
+    # --- hooks -----------------------------------------------------------------------------------------------------
 
     def tables(self, settings: TableSettings) -> Sequence[Table]:
         from reliamq.history.tables import history_tables
 
         return history_tables(settings).metadata.sorted_tables
 
-    def check_settings(self) -> None:
-        """Raise ConfigurationError if a setting of history or reconciliation cannot work."""
-        databases = self._create_databases()  # it does not connect
-        settings = databases.settings
+    def check_settings(self, settings: Settings) -> None:
         every = settings.reconcile.every
 
-        if not databases.has_outbox and (every or settings.history.keep):
-            require_database(settings, "reconcile.every" if every else "history.keep")
+        if every or settings.history.keep:
+            self._app.create_databases().require("reconcile.every" if every else "history.keep")
         if every and not settings.outbox.keep:
             raise ConfigurationError(
                 "reconcile.every is set, but sent rows are not kept, so there is nothing to reconcile; "
@@ -112,6 +130,16 @@ class HistoryExtension(Extension):
                 await stack.enter_async_context(self._reconciling())
             yield
 
+    def gauges(self, settings: Settings) -> Sequence[DatabaseGauges]:
+        if not settings.reconcile.every:
+            return ()
+
+        from reliamq.history.status import status_gauges
+
+        return [status_gauges(settings.tables)]
+
+    # --- recording -------------------------------------------------------------------------------------------------
+
     @asynccontextmanager
     async def recording_removals(self) -> AsyncIterator[BeforeRemoval]:
         """Yield the function that records dropped and replayed dead letters. It connects on first use."""
@@ -120,7 +148,7 @@ class HistoryExtension(Extension):
         async def record(records: Sequence[DeadLetterRecord], *, is_replayed: bool) -> None:
             nonlocal recorder
             if recorder is None:
-                databases = await stack.enter_async_context(self._create_databases())
+                databases = await stack.enter_async_context(self._app.create_databases())
                 if not databases.has_outbox:
                     return
 
@@ -132,17 +160,10 @@ class HistoryExtension(Extension):
         async with AsyncExitStack() as stack:
             yield record
 
-    async def poll_gauges(self, settings: Settings) -> None:
-        """Export the result of continuous reconciliation until cancelled, if metrics are being collected."""
-        if settings.reconcile.every and metrics_registry.enabled:
-            from reliamq.history.status import poll_status_gauges
-
-            await poll_status_gauges(self._create_databases)
-
     def _reconciling(self) -> AbstractAsyncContextManager[None]:
         from reliamq.history.continuous.runner import reconciling
 
-        return reconciling(self._create_context())
+        return reconciling(self.snapshot())
 
     def _recording_attempts(self, worker: WorkerContext) -> AbstractAsyncContextManager[None]:
         from reliamq.history.recording.attempts import AttemptRecorder
@@ -153,7 +174,7 @@ class HistoryExtension(Extension):
         groups = self._describe_groups(databases)
         keep = worker.settings.history.keep
 
-        recorder = AttemptRecorder(buffer, self._registry.topics, groups, keep, has_tenants=databases.has_tenants)
+        recorder = AttemptRecorder(buffer, self._app.topics, groups, keep, databases)
         worker.add_listener(Listener(attempted=recorder.record))
         return buffer.writing()
 
@@ -163,22 +184,21 @@ class HistoryExtension(Extension):
 
         from reliamq.history.recording.upkeep import Upkeep
 
-        return Upkeep(self._describe_groups(databases), self._brokers, self._create_databases)
+        return Upkeep(self._describe_groups(databases), self._brokers, self._app.create_databases)
 
     def _describe_groups(self, databases: Databases) -> GroupDescriptions:
         from reliamq.history.recording.descriptions import describe_groups
 
-        registry = self._registry
-        evidence = self._evidence_by_effects(databases.settings, has_tenants=databases.has_tenants)
-        return describe_groups(registry.topics.values(), registry.all_handlers(), evidence, databases.settings)
+        evidence = self._evidence_by_effects(databases)
+        return describe_groups(self._app.topics.values(), self._app.get_handlers(), evidence, databases.settings)
 
-    def _evidence_by_effects(self, settings: Settings, *, has_tenants: bool) -> Mapping[str, Evidence]:
+    def _evidence_by_effects(self, databases: Databases) -> Mapping[str, Evidence]:
         from reliamq.history.tables import Evidence
 
         # The leases of all tenants are in the main database, and not next to their inboxes
-        has_leases = not (self._has_own_leases or settings.leases is not None or has_tenants)
+        has_leases = not (self._app.has_own_leases or databases.settings.leases is not None or databases.has_tenants)
         return {
-            "transaction": Evidence.INBOX if self.has_inbox else Evidence.NONE,
+            "transaction": Evidence.INBOX if self._app.has_inbox else Evidence.NONE,
             "lease": Evidence.LEASE if has_leases else Evidence.NONE,
             "repeatable": Evidence.NONE,
         }

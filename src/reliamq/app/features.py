@@ -1,0 +1,112 @@
+"""Lists the built-in features. Other modules of this package import a feature only for the arguments of a method.
+
+Serializers and encryption are not listed, because they attach themselves to the codec of a topic.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+from reliamq.extensions import AppContext, Extension, Listener
+from reliamq.history.extension import HistoryExtension
+from reliamq.schedules import Schedule
+from reliamq.schedules.extension import ScheduleExtension
+from reliamq.settings import Settings, TableSettings
+from reliamq.stores import Databases, SingleDatabase
+from reliamq.stores.contract import ConnectHooks
+from reliamq.tenancy import Tenants
+from reliamq.tenancy.extension import TenantExtension
+from reliamq.topics import Topic
+
+if TYPE_CHECKING:
+    from sqlalchemy import MetaData, Table
+
+    from reliamq.sagas import Saga
+    from reliamq.sagas.extension import SagaExtension
+    from reliamq.sagas.runner import CurrentTransaction
+
+__all__ = ["Features", "feature_metadata"]
+
+
+class Features:
+    """The features of one application. Sagas and claim checks are imported when it first uses them.
+
+    Attributes:
+        extensions: All extensions, in the order in which their hooks are called.
+        schedules: The extension for schedules.
+        history: The extension for message history and reconciliation.
+    """
+
+    def __init__(self, app: AppContext, schedules: dict[str, Schedule], tenants: Tenants | None) -> None:
+        self._app = app
+        self._sagas: SagaExtension | None = None
+        self._has_claim_checks = False
+
+        self.extensions: list[Extension] = []
+        self.schedules = ScheduleExtension(app, schedules)
+        self.history = HistoryExtension(app)
+
+        self.add(self.schedules)
+        self.add(self.history)
+        if tenants is not None:
+            self.add(TenantExtension())
+
+    def add(self, extension: Extension) -> None:
+        """Add an extension, before any handler that takes its parameters."""
+        self.extensions.append(extension)
+        self._app.handler_factory.parameters.update(extension.parameters())
+
+    def include_topic(self, topic: Topic[Any]) -> None:
+        """Add the extensions that a topic needs."""
+        if topic._offloading is not None and not self._has_claim_checks:
+            from reliamq.claim_check.extension import ClaimCheckExtension
+
+            self._has_claim_checks = True
+            self.add(ClaimCheckExtension(self._app))
+
+    def include_saga(self, saga: Saga[Any], current_transaction: CurrentTransaction | None) -> None:
+        """Register a saga. `current_transaction` is None if handlers get a SQLAlchemy session."""
+        from reliamq.sagas.extension import SagaExtension
+
+        extension = self._sagas or SagaExtension(self._app, current_transaction)
+        extension.add(saga)
+
+        if self._sagas is None:  # only now, because a rejected saga needs no tables
+            self._sagas = extension
+            self.add(extension)
+
+    @property
+    def sagas(self) -> Mapping[str, Saga[Any]]:
+        """The application's sagas by name."""
+        return {} if self._sagas is None else self._sagas.by_name
+
+    def create_databases(self, settings: Settings, tenants: Tenants | None, hooks: ConnectHooks) -> Databases:
+        """Return the application's databases, with the tables of its features. This does not connect."""
+        if tenants is not None:
+            from reliamq.tenancy.databases import TenantDatabases  # it loads SQLAlchemy
+
+            return TenantDatabases(tenants, settings, self.tables(settings.tables), hooks)
+
+        tables = () if settings.database is None else self.tables(settings.tables)  # tables load SQLAlchemy too
+        return SingleDatabase(settings, tables, hooks)
+
+    def tables(self, settings: TableSettings) -> Sequence[Table]:
+        """Return the tables of the features that the application uses."""
+        return [table for extension in self.extensions for table in extension.tables(settings)]
+
+    def internal_topics(self) -> set[str]:
+        """Return the names of the features' own topics."""
+        return {name for extension in self.extensions for name in extension.internal_topics()}
+
+    def listeners(self) -> list[Listener]:
+        """Return the listeners of those extensions that have one now."""
+        return [listener for extension in self.extensions if (listener := extension.listener()) is not None]
+
+
+def feature_metadata(settings: TableSettings) -> Sequence[MetaData]:
+    """Return the tables of all built-in features, for migrations, which do not know the application."""
+    from reliamq.history.tables import history_tables
+    from reliamq.sagas.tables import saga_tables
+
+    return [history_tables(settings).metadata, saga_tables(settings).metadata]

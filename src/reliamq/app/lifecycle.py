@@ -1,0 +1,413 @@
+"""The part of an application that reads the settings and owns the connections.
+
+`async with app` connects to the broker, declares the topics, audits the broker and opens the publisher. A broker
+without the required durability is rejected before it receives a message (S3). Leaving the block closes everything.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import (
+    AbstractAsyncContextManager,
+    AsyncExitStack,
+    aclosing,
+    contextmanager,
+    nullcontext,
+)
+from dataclasses import replace
+from datetime import timedelta
+from functools import cached_property, partial
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, Self
+
+from reliamq.app.declarations import Declarations
+from reliamq.app.environment import Environment
+from reliamq.app.features import Features
+from reliamq.app.guards import Guards
+from reliamq.app.transactions import Sessions
+from reliamq.brokers import (
+    Brokers,
+    DeferredLocks,
+    DeferredPublisher,
+    TopicPublisher,
+    brokers_of,
+    required_durability,
+    retry_until_available,
+    specs_for,
+    verify_durability,
+    with_external_topics,
+)
+from reliamq.extensions import AppContext
+from reliamq.handlers import Handler
+from reliamq.handlers.handler import HandlerFactory
+from reliamq.monitoring import (
+    metrics_listener,
+    observe_publisher,
+)
+from reliamq.settings import Settings
+from reliamq.spi import (
+    Backend,
+    ConfigurationError,
+    Confirmation,
+    DistributedLock,
+    Durability,
+    EffectGuard,
+    Finding,
+    IdempotencyStore,
+    Message,
+    Publisher,
+    TopicSpec,
+)
+from reliamq.spi.arguments import check_time
+from reliamq.stores import Databases
+from reliamq.stores.leases import open_locks
+from reliamq.telemetry import otel
+from reliamq.telemetry.logs import enable_loggers
+from reliamq.tenancy import Tenants
+from reliamq.topics import DEFAULT_DEADLINE, Topic
+from reliamq.topics.binding import TopicBinding
+
+if TYPE_CHECKING:  # an application without a database starts faster without SQLAlchemy
+    pass
+
+__all__ = ["Lifecycle", "broker_optional", "databases_of", "sessions_of"]
+
+
+class Lifecycle(Declarations):
+    """Opens and closes a `reliamq.Reliamq`, and publishes while it is open. See that class for the arguments."""
+
+    _custom_guard_has_inbox = False
+    """Whether the guard that `transactions=` opens is known to write to `reliamq_processed`, as Django's does."""
+
+    def __init__(
+        self,
+        environment: Environment,
+        *,
+        lease_store: IdempotencyStore | None,
+        transactions: Callable[[], AbstractAsyncContextManager[EffectGuard]] | None,
+        lifespan: Callable[[], AbstractAsyncContextManager[object]],
+        tenants: Tenants | None,
+    ) -> None:
+        super().__init__(HandlerFactory(has_session=transactions is None))
+        self.tenants = tenants
+        self._environment = environment
+        self._lease_store = lease_store
+        self._transactions = transactions
+        self._lifespan = lifespan
+        self._features = Features(self._create_context(), self._registry.schedules, tenants)
+        self._connect_hooks: dict[str, list[Callable[[Any], object]]] = {}
+        self._is_broker_optional = False
+        self._is_relay_only = False
+
+        # Set while the application is open
+        self._stack: AsyncExitStack | None = None
+        self._brokers: Brokers | None = None
+        self._publisher: TopicPublisher | None = None
+        self._deferred: DeferredPublisher | None = None  # behind `_publisher`, if the broker may connect later
+        self._locks: DistributedLock | None = None
+        self._sessions: Sessions | None = None
+
+    def _create_context(self) -> AppContext:
+        return AppContext(
+            topics=self._registry.topics,
+            get_handlers=self._registry.all_handlers,
+            handler_factory=self._handler_factory,
+            add_handler=self._add_handler,
+            has_inbox=self._transactions is None or self._custom_guard_has_inbox,
+            has_own_leases=self._lease_store is not None,
+            get_settings=lambda: self.settings,
+            get_backend=lambda: self.backend,
+            get_specs=self.specs,
+            create_databases=partial(databases_of, self),
+            borrow_databases=self._borrow_databases,
+            opened=lambda: nullcontext() if self.is_open else self,
+            publish=self._publish_stored,
+        )
+
+    def _borrow_databases(self) -> AbstractAsyncContextManager[Databases]:
+        sessions = self._sessions
+        if sessions is not None and sessions.loop is asyncio.get_running_loop():
+            return nullcontext(sessions.databases)
+        return databases_of(self)
+
+    # --- environment -----------------------------------------------------------------------------------------------
+
+    @cached_property  # not a property, because programs assign and patch it
+    def settings(self) -> Settings:
+        """The settings. Unless they were passed in, they are read on first use, which is normally at startup.
+
+        Raises:
+            ConfigurationError: A setting is invalid.
+        """
+        return self._environment.settings
+
+    @property
+    def backend(self) -> Backend:
+        """The backend of the configured broker. It is created on first use, without connecting.
+
+        Raises:
+            ConfigurationError: No broker is configured. See also `reliamq.backends.open_backend`.
+        """
+        return self._environment.backend_for(self.settings, self._registry.topics, self.specs)
+
+    @contextmanager
+    def running_in(self, surroundings: Environment) -> Iterator[None]:
+        """Use other settings, another broker and another clock in the block, as `reliamq.testing.run` does.
+
+        Raises:
+            ConfigurationError: The application is open.
+        """
+        self._require_closed()
+        previous = self._environment
+        assigned_settings = vars(self).get("settings")
+
+        try:
+            self._use_environment(surroundings)
+            yield
+        finally:
+            self._use_environment(previous)
+            if assigned_settings is not None:
+                self.settings = assigned_settings
+
+    def _use_environment(self, environment: Environment) -> None:
+        self._environment = environment
+        vars(self).pop("settings", None)
+        for topic in self.topics.values():
+            self._bind(topic)
+
+    def _bind(self, topic: Topic[Any]) -> None:
+        binding = TopicBinding(
+            lambda: self.settings,
+            self._environment.clock,
+            has_tenants=self.tenants is not None,
+            get_backend=lambda: brokers_of(self.backend).backend_for(topic.name),
+            is_relay_only=lambda: self._is_relay_only,
+        )
+        topic.bind(self._publish, binding)
+
+    # --- opening and closing ---------------------------------------------------------------------------------------
+
+    @property
+    def is_open(self) -> bool:
+        """True inside `async with app`, where the application can publish."""
+        return self._publisher is not None
+
+    async def __aenter__(self) -> Self:
+        """Connect, declare the topics, audit the broker, create missing tables and open the publisher.
+
+        This waits up to `start_deadline` for a networked broker that is unavailable or catching up after a restart.
+        With the setting `brokers`, the application opens without an unavailable broker, and connects to it later.
+        If the call is cancelled, everything is closed again.
+
+        Raises:
+            DurabilityError: The broker is less durable than required (S3).
+            BrokerUnavailable: The broker stayed unavailable.
+            OSError: The database is unreachable. This, or a SQLAlchemy error, is raised without waiting.
+            ConfigurationError: A setting is invalid, or the application is already open.
+        """
+        self._require_closed()
+        self._create_guards(self._registry.all_handlers(), databases_of(self)).check()
+        for extension in self._features.extensions:
+            extension.check_settings(self.settings)
+
+        self._stack = AsyncExitStack()  # prevents a concurrent open
+        try:
+            self._stack = await self._open()
+        except BaseException:
+            self._mark_closed()
+            raise
+        return self
+
+    async def _open(self) -> AsyncExitStack:
+        """Open everything that the application needs, and return the stack that closes it."""
+        async with AsyncExitStack() as stack:
+            await stack.enter_async_context(self._lifespan())
+
+            # After the lifespan, which may configure logging and the OpenTelemetry SDK
+            enable_loggers()
+            otel.find_metrics()
+
+            # Not `self.topics`: the Django admin's application lists another one's topics, and must not open them
+            for topic in list(self._registry.topics.values()):
+                await stack.enter_async_context(topic._opened())
+            if not self._is_relay_only:
+                await self._load_schema_ids()
+
+            self._sessions = await stack.enter_async_context(aclosing(Sessions(databases_of(self))))
+            retry = partial(retry_until_available, self.backend, max_wait=self.settings.start_deadline.total_seconds())
+            specs = self.specs()
+            self._brokers = self._brokers_for_publishing()
+
+            async def audit() -> None:
+                await verify_durability(self.backend, specs, self.required_durability)
+
+            with otel.quiet():
+                open_publisher = await self._brokers.prepare_publisher(
+                    self.settings, audit, self._instrument, deferred=self._is_broker_optional
+                )
+                async with databases_of(self) as databases:
+                    await databases.prepare(self.create_tables)
+
+                    self._locks = await retry(lambda: stack.enter_async_context(self._open_locks()))
+                    publisher = await retry(lambda: stack.enter_async_context(open_publisher()))
+                    self._deferred = publisher if isinstance(publisher, DeferredPublisher) else None
+                    for extension in self._features.extensions:
+                        publisher = await stack.enter_async_context(extension.wrap_publisher(publisher))
+                    self._publisher = publisher
+
+                    for extension in self._features.extensions:
+                        await extension.opened(self._brokers, databases)
+
+            return stack.pop_all()
+
+    def _create_guards(self, handlers: Sequence[Handler], databases: Databases) -> Guards:
+        return Guards(self.settings, handlers, databases, self._lease_store, self._transactions)
+
+    def _open_locks(self) -> AbstractAsyncContextManager[DistributedLock | None]:
+        connect = partial(open_locks, self.settings)
+        if self._is_broker_optional and self.settings.leases is not None:
+            return DeferredLocks(self.backend, self.settings, connect).open()
+        return connect()
+
+    async def _load_schema_ids(self) -> None:
+        """Look up the schema ids for publishing. A topic with handlers may lack one, as it may only be consumed."""
+        consumed = {name for name, _ in self._registry.handlers}
+        for topic in list(self._registry.topics.values()):
+            await topic.reader.format.load_ids(self.settings, required=topic.name not in consumed)
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> bool | None:
+        """Wait up to `publisher.close_deadline` for outstanding confirmations (P7), and close everything."""
+        if self._stack is None:
+            return None
+
+        stack = self._stack
+        self._stack = AsyncExitStack()  # prevents reopening until everything is closed
+        try:
+            return await stack.__aexit__(kind, error, trace)
+        except BaseExceptionGroup as group:
+            _, other_errors = group.split(lambda member: member is error)
+            if other_errors is None:
+                return False  # propagate the block's own exception, without the group around it
+            raise
+        finally:
+            self._mark_closed()
+
+    def _require_closed(self) -> None:
+        if self._stack is not None:
+            raise ConfigurationError("the application is open already")
+
+    def _mark_closed(self) -> None:
+        self._stack = None
+        self._brokers = None
+        self._publisher = None
+        self._deferred = None
+        self._locks = None
+        self._sessions = None
+
+    # --- topics and tables -----------------------------------------------------------------------------------------
+
+    @property
+    def required_durability(self) -> Durability:
+        """The setting `durability`, or else the broker's default, which is usually replicated or its best (S3)."""
+        return required_durability(self.backend, self.settings)
+
+    def specs(self) -> Sequence[TopicSpec]:
+        """Return what the broker must have for each topic: its groups, its durability and its limits."""
+        self._environment.check_brokers(self.settings, self.topics)  # topics may have been added after the backend
+        backend = self.backend
+        brokers = brokers_of(backend)
+
+        specs: list[TopicSpec] = []
+        for name, topic in self.topics.items():
+            durability = required_durability(brokers.backend_for(name), self.settings)
+            spec = topic.spec(durability=durability, groups=self._registry.groups_of(name))
+            specs += specs_for(backend, topic, spec)
+        return specs
+
+    async def declare(self) -> Sequence[Finding]:
+        """Create missing topics and groups on the broker (S1), and report existing ones that differ."""
+        async with self.backend.storage() as storage:
+            return await storage.declare(self.specs())
+
+    async def audit(self) -> Sequence[Finding]:
+        """Report the broker's live settings that are unsafe, without changing anything (S2)."""
+        async with self.backend.storage() as storage:
+            return await storage.audit(self.specs())
+
+    async def create_tables(self, *, tenant: str | None = None) -> None:
+        """Create missing tables for the outbox, the inbox, leases and locks. Existing tables are not changed.
+
+        Args:
+            tenant: Create only this tenant's tables. By default, those of all tenants are created.
+
+        Raises:
+            ConfigurationError: An existing table lacks a column or an index, or no database is configured.
+            StoreUnavailable: Some tenants failed. The message names them.
+        """
+        async with databases_of(self) as databases:
+            await databases.create_tables(tenant)
+
+    # --- publishing ------------------------------------------------------------------------------------------------
+
+    async def publish(self, message: Message, *, deadline: timedelta = DEFAULT_DEADLINE) -> Confirmation:
+        """Publish a message from `Topic.message`. See `Topic.publish` for the deadline and the errors."""
+        topic = self._registry.topics.get(message.topic)
+        if topic is not None and topic._decrypting is not None:
+            topic._decrypting.check_encrypted(message)
+
+        return await self._publish_stored(message, deadline=deadline)
+
+    async def _publish_stored(self, message: Message, *, deadline: timedelta = DEFAULT_DEADLINE) -> Confirmation:
+        """Publish a message as it is. A dead letter or a sent row may be from before its topic was encrypted."""
+        # The trace goes into a copy, because the caller may publish the message again
+        return await self._publish(message if otel.spans is None else replace(message), deadline=deadline)
+
+    def _publish(self, message: Message, *, deadline: timedelta) -> Awaitable[Confirmation]:
+        # Not async, because topics call this for every message, and an extra coroutine has a measurable cost
+        if deadline is not DEFAULT_DEADLINE:
+            check_time(f"topic '{message.topic}': deadline", deadline)
+        if self._publisher is None:
+            raise ConfigurationError("the application is not open; publish inside 'async with app:'")
+        if (spans := otel.spans) is None:
+            return self._publisher.publish(message, deadline=deadline)
+
+        topic = self._registry.topics.get(message.topic)
+        brokers = self._brokers or brokers_of(self.backend)
+        system = brokers.backend_for(message.topic).name
+
+        max_bytes = 0 if topic is None else topic.max_message_bytes + topic._offloaded_bytes(message)
+        span = spans.begin("send", message, system, max_bytes)
+        sending = self._publisher.publish(message, deadline=deadline)
+        return sending if span is None else spans.end_after(span, sending)
+
+    def _brokers_for_publishing(self) -> Brokers:
+        return brokers_of(with_external_topics(self.backend, self.topics.values()))
+
+    def _instrument(self, publisher: Publisher, system: str) -> Publisher:
+        return observe_publisher(publisher, system, [metrics_listener(), *self._features.listeners()])
+
+
+def databases_of(app: Lifecycle) -> Databases:
+    """Return a new `Databases` for an application, to use with `async with`. The application need not be open."""
+    tenants = None if app.tenants is None else app._environment.tenants or app.tenants
+    return app._features.create_databases(app.settings, tenants, app._connect_hooks)
+
+
+def sessions_of(app: Lifecycle) -> Sessions:
+    """Return the sessions of an application. Raises ConfigurationError if it is closed."""
+    if app._sessions is None:
+        raise ConfigurationError("the application is not open; begin transactions inside 'async with app:'")
+    return app._sessions
+
+
+@contextmanager
+def broker_optional(app: Lifecycle) -> Iterator[None]:
+    """Let `async with app` succeed in the block while the broker is down, if the application has an outbox."""
+    app._is_broker_optional = databases_of(app).has_outbox
+    try:
+        yield
+    finally:
+        app._is_broker_optional = False

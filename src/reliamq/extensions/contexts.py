@@ -1,0 +1,78 @@
+"""The parts of an application and of a worker that extensions may use."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
+from dataclasses import dataclass
+from typing import Any
+
+from reliamq.handlers import Handler
+from reliamq.handlers.handler import HandlerFactory
+from reliamq.monitoring import Listener
+from reliamq.runtime.clock import Clock
+from reliamq.settings import Settings
+from reliamq.spi import Backend, Confirmation, Message, TopicSpec
+from reliamq.stores import Databases
+from reliamq.topics import Topic
+
+__all__ = ["AppContext", "WorkerContext"]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AppContext:
+    """The parts of an application. Most are functions, because settings are read late, and tests replace them.
+
+    Attributes:
+        topics: A live view of its topics, by name.
+        get_handlers: Returns its handlers.
+        handler_factory: Creates a handler.
+        add_handler: Registers a handler and its topic.
+        has_inbox: Whether transactional handlers write to `reliamq_processed`. A user's own guard may not.
+        has_own_leases: Whether the user has replaced the lease store.
+        get_settings: Returns its settings.
+        get_backend: Returns its backend, without connecting.
+        get_specs: Returns what the brokers must have for its topics.
+        create_databases: Returns a new `Databases`, to use with `async with`. This does not connect.
+        borrow_databases: Yields the pools of `reliamq.Reliamq.transaction` if they are open in this event loop, and
+            otherwise new ones.
+        opened: Returns a context manager in which the application is open. It changes nothing if it is open already.
+        publish: Publishes a message in its stored form, while the application is open.
+    """
+
+    topics: Mapping[str, Topic[Any]]
+    get_handlers: Callable[[], Sequence[Handler]]
+    handler_factory: HandlerFactory
+    add_handler: Callable[[Handler], None]
+    has_inbox: bool
+    has_own_leases: bool
+    get_settings: Callable[[], Settings]
+    get_backend: Callable[[], Backend]
+    get_specs: Callable[[], Sequence[TopicSpec]]
+    create_databases: Callable[[], Databases]
+    borrow_databases: Callable[[], AbstractAsyncContextManager[Databases]]
+    opened: Callable[[], AbstractAsyncContextManager[object]]
+    publish: Callable[[Message], Awaitable[Confirmation]]
+
+
+@dataclass(frozen=True, slots=True)
+class WorkerContext:
+    """The parts of a running worker.
+
+    Attributes:
+        settings: The application's settings.
+        clock: The application's clock, which tests can control.
+        databases: The application's database, or those of its tenants. `for_each` works with both.
+        groups: The topic and the name of each group that the worker runs.
+        add_listener: Adds a listener for this worker only. Call it while entering `Extension.running`.
+    """
+
+    settings: Settings
+    clock: Clock
+    databases: Databases
+    groups: Collection[tuple[str, str]]
+    add_listener: Callable[[Listener], None]
+
+    def runs_group(self, name: str) -> bool:
+        """Return whether the worker runs a consumer group on any topic."""
+        return any(group == name for _, group in self.groups)

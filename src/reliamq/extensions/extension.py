@@ -1,0 +1,99 @@
+"""The hooks through which an application calls its features."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, nullcontext
+from typing import TYPE_CHECKING
+
+from reliamq.brokers import Brokers, TopicPublisher
+from reliamq.extensions.contexts import WorkerContext
+from reliamq.handlers.parameters import Parameter
+from reliamq.monitoring import DatabaseGauges, Listener, Status
+from reliamq.settings import Settings, TableSettings
+from reliamq.spi import Finding, Publisher
+from reliamq.stores import Databases
+
+if TYPE_CHECKING:
+    from sqlalchemy import Table
+    from sqlalchemy.ext.asyncio import AsyncEngine
+
+__all__ = ["Extension"]
+
+
+class Extension:
+    """A feature that plugs into an application. Every hook is optional."""
+
+    # --- declarations ----------------------------------------------------------------------------------------------
+
+    def tables(self, settings: TableSettings) -> Sequence[Table]:
+        """Return the tables to create next to each outbox, with the prefix and the schema in `settings`.
+
+        They are created in this order, at startup and for each new tenant. A table is optional if its `info` has
+        `reliamq.stores.optional_tables.OPTIONAL_FOR`. This hook is not called for an application without a database.
+        """
+        return ()
+
+    def parameters(self) -> Mapping[type, Parameter]:
+        """Return the types that handlers can take as parameters. See `reliamq.handlers.parameters`."""
+        return {}
+
+    def internal_topics(self) -> Collection[str]:
+        """Return the names of the feature's own topics, which AsyncAPI and the dashboard's list of topics omit."""
+        return ()
+
+    # --- lifecycle -------------------------------------------------------------------------------------------------
+
+    def check_settings(self, settings: Settings) -> None:
+        """Raise ConfigurationError if the feature cannot work. `async with app` calls this before it connects."""
+
+    def wrap_publisher(self, publisher: TopicPublisher) -> AbstractAsyncContextManager[TopicPublisher]:
+        """Open the publisher through which the application publishes directly. Its topics are open."""
+        return nullcontext(publisher)
+
+    async def opened(self, brokers: Brokers, databases: Databases) -> None:
+        """Run the last step of `async with app`. An error fails the startup. `databases` is closed afterwards."""
+
+    def wrap_relay_publisher(self, publisher: Publisher, *, waits: bool) -> AbstractAsyncContextManager[Publisher]:
+        """Open the publisher through which a relay sends. The application may be closed.
+
+        Args:
+            publisher: The publisher to wrap.
+            waits: Whether `send` must wait for slow work, instead of leaving the message to a later batch. The relay of
+                the test harness does not retry.
+        """
+        return nullcontext(publisher)
+
+    def relaying(self, databases: Databases) -> AbstractAsyncContextManager[object]:
+        """Return a context manager that stays entered while a relay runs on `databases`."""
+        return nullcontext()
+
+    def running(self, worker: WorkerContext) -> AbstractAsyncContextManager[object]:
+        """Return a context manager that stays entered while a worker runs, usually to run a background task.
+
+        It is entered before the worker subscribes, and exited after the consumers have stopped. An error while entering
+        it stops the worker. For a periodic task, return `background_tasks(poll(step, every, on_error))`.
+        """
+        return nullcontext()
+
+    # --- monitoring ------------------------------------------------------------------------------------------------
+
+    def listener(self) -> Listener | None:
+        """Return the callbacks for events, if any. This is called whenever a publisher, a relay or a worker starts."""
+        return None
+
+    async def status(self, status: Status, databases: Databases) -> Status:
+        """Return a copy of `status` with the feature's fields. An error reaches the caller of `Reliamq.status`."""
+        return status
+
+    def gauges(self, settings: Settings) -> Sequence[DatabaseGauges]:
+        """Return the gauges to poll from each database while metrics are being collected."""
+        return ()
+
+    async def audit(self, settings: Settings) -> Sequence[Finding]:
+        """Check the feature's own servers for `reliamq audit`, without changing anything."""
+        return ()
+
+    async def audit_database(self, engine: AsyncEngine) -> Sequence[Finding]:
+        """Check what the feature needs from one of the application's databases, for `reliamq audit`."""
+        return ()

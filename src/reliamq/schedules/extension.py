@@ -1,0 +1,74 @@
+"""Connects schedules to the application."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from contextlib import AbstractAsyncContextManager
+from datetime import timedelta
+from typing import Any
+
+from reliamq.extensions import AppContext, Extension, WorkerContext
+from reliamq.handlers import Backoff, Effects
+from reliamq.handlers.functions import label_of
+from reliamq.schedules.functions import effects_for, taking_the_run
+from reliamq.schedules.runner import running_schedules
+from reliamq.schedules.schedule import Missed, Schedule
+from reliamq.schedules.times import Times
+from reliamq.spi import ConfigurationError
+
+__all__ = ["ScheduleExtension"]
+
+
+class ScheduleExtension(Extension):
+    """Registers scheduled functions as handlers, and adds their due runs to the outbox.
+
+    Args:
+        app: The application.
+        schedules: Receives its schedules, by the name that the topic and the consumer group of each have.
+    """
+
+    def __init__(self, app: AppContext, schedules: dict[str, Schedule]) -> None:
+        self._app = app
+        self._schedules = schedules
+
+    def add(
+        self,
+        function: Callable[..., Any],
+        times: Times,
+        *,
+        missed: Missed,
+        name: str | None,
+        effects: Effects | None,
+        timeout: timedelta,
+        retry: Backoff | None,
+        broker: str | None,
+        provided: Sequence[type],
+    ) -> None:
+        """Register a scheduled function. See `reliamq.Reliamq.every`."""
+        label_of(function)  # rejects anything that is not a function, and so has no name
+        schedule = Schedule(function.__name__ if name is None else name, times, missed, broker)
+        topic = schedule.topic
+        if topic.name in self._app.topics:
+            raise ConfigurationError(f"there is a topic '{topic.name}' already; give the schedule another name=…")
+
+        handler = self._app.handler_factory.create(
+            taking_the_run(function, schedule),
+            topic=topic,
+            group=topic.name,
+            effects=effects_for(function, provided) if effects is None else effects,
+            concurrency=1,
+            timeout=timeout,
+            retry=Backoff() if retry is None else retry,
+            provided=provided,
+        )
+
+        self._app.add_handler(handler)
+        self._schedules[topic.name] = schedule
+
+    def internal_topics(self) -> Collection[str]:
+        return self._schedules.keys()
+
+    def running(self, worker: WorkerContext) -> AbstractAsyncContextManager[object]:
+        # Only the workers that handle a schedule add its runs. Otherwise, missed runs would pile up on the broker
+        schedules = [schedule for name, schedule in self._schedules.items() if worker.runs_group(name)]
+        return running_schedules(schedules, worker.databases, worker.settings, worker.clock)
