@@ -2,23 +2,21 @@
 
 import asyncio
 import logging
-import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import datetime
-from math import inf
 from typing import Any
 
 import asyncpg
 
 from reliamq.parts.closing import start_whole
 from reliamq.parts.credentials import Credentials, CredentialSource, reporting_login
+from reliamq.runtime.log_throttle import LogThrottle
 from reliamq.spi import BrokerUnavailable, ConfigurationError, NotPermitted
 
 logger = logging.getLogger("reliamq.postgresql")
 
-WARNING_INTERVAL_SECONDS = 60.0
 CONNECT_SECONDS = 5.0
 STATEMENT_SECONDS = 10.0
 CLOSE_SECONDS = 2.0
@@ -205,14 +203,12 @@ class Pool:
         self._closing: set[asyncio.Task[None]] = set()
         self._replication = replication
         self._listener: Session | None = None
-        self._warned_at = -inf
+        self._warning_throttle = LogThrottle()
         self.connects = 0
 
     def _log_warning(self, message: str) -> None:
         """Log a warning of the server. Some come with every transaction, so they are rate limited."""
-        now = time.monotonic()
-        if now - self._warned_at >= WARNING_INTERVAL_SECONDS:
-            self._warned_at = now
+        if self._warning_throttle.admit():
             logger.warning("%s: the server warns: %s", self.url, message)
 
     @contextmanager

@@ -13,7 +13,7 @@ from typing import TypeVar
 
 import anyio
 
-from reliamq.runtime.backoff import RetryDelay
+from reliamq.runtime.retrying import retry
 from reliamq.spi import Backend, BrokerUnavailable, DurabilityError
 
 __all__ = ["is_transient", "open_when_available", "retry_until_available"]
@@ -46,20 +46,13 @@ async def retry_until_available(
         BrokerUnavailable: The last attempt could not reach the broker.
         DurabilityError: The last attempt failed the audit. A permanent failure is raised at once.
     """
-    stop = stop or anyio.Event()
-    deadline = anyio.current_time() + (max_wait if backend.capabilities.networked else 0)
-    delay = RetryDelay(first=0.2, ceiling=5.0)
-
-    while True:
-        try:
-            return await operation()
-        except (BrokerUnavailable, DurabilityError) as error:
-            if not is_transient(error) or anyio.current_time() >= deadline or stop.is_set():
-                raise
-            logger.warning("waiting for the broker, trying again: %s", error)
-
-        with anyio.move_on_after(delay.longer()):
-            await stop.wait()
+    return await retry(
+        operation,
+        when=is_transient,
+        on_retry=lambda error: logger.warning("waiting for the broker, trying again: %s", error),
+        max_wait=max_wait if backend.capabilities.networked else 0,
+        stop=stop,
+    )
 
 
 @asynccontextmanager

@@ -21,6 +21,7 @@ from math import inf
 from reliamq.consuming.postponed import Postponed
 from reliamq.consuming.retry import describe
 from reliamq.handlers import Backoff, CircuitBreaker, DeadLetter, RetryAfter
+from reliamq.runtime.backoff import exponential_delay
 from reliamq.runtime.clock import Clock
 from reliamq.spi import EffectBusy, Undecodable
 
@@ -275,5 +276,5 @@ class BreakerStateMachine:
             self._period = _OpenPeriod(now, self._min_pause, now + self._min_pause)
             logger.warning(OPENED, self._label, self._streak, self._min_pause, describe(error))
         elif self._period is not None and self._period.trial is call:
-            seconds = min(2 * self._period.seconds, self._max_pause)
+            seconds = exponential_delay(self._period.seconds, steps=1, ceiling=self._max_pause)
             self._period = _OpenPeriod(self._period.opened_at, seconds, now + seconds)

@@ -7,13 +7,12 @@ While a store is unavailable, every message fails every few seconds with `Effect
 from __future__ import annotations
 
 import logging
-import time
 from collections import Counter
-from functools import lru_cache
 from types import TracebackType
 
 from reliamq.consuming.retry import DeadLettered, Disposition, describe
 from reliamq.handlers import DeadLetter, RetryAfter
+from reliamq.runtime.log_throttle import LogThrottle
 from reliamq.runtime.outage_log import OutageLog
 from reliamq.spi import DeadLetterRecord, Delivery, EffectBusy, ReliamqError, Retry, Undecodable
 from reliamq.telemetry.error_reports import as_raised, exc_info_of, report_error
@@ -24,7 +23,6 @@ __all__ = ["FailureLog", "fields_of", "report_dead_letter"]
 logger = logging.getLogger("reliamq.consuming")
 TRACEBACK_INTERVAL_SECONDS = 60.0
 """A traceback is repeated after this time, so that a reader finds one nearby in any part of the log."""
-MAX_OUTAGE_CAUSES = 256
 CALLER_MODULES = ("reliamq.consuming.pipeline", "reliamq.consuming.invoker")
 DEAD_LETTERED = "message %s (%s), topic %s, group %s: dead-lettered after attempt %d: %s"
 
@@ -34,8 +32,8 @@ class FailureLog:
 
     def __init__(self) -> None:
         self._counts: Counter[object] = Counter()
-        self._next_traceback_at: dict[object, float] = {}
-        self._outage_log = lru_cache(MAX_OUTAGE_CAUSES)(lambda cause: OutageLog(logger))
+        self._traceback_throttle = LogThrottle(TRACEBACK_INTERVAL_SECONDS)
+        self._outage_log = OutageLog(logger)
 
     def write(self, delivery: Delivery, error: Exception, disposition: Disposition) -> None:
         """Log the error that ended an attempt, and the disposition of the message."""
@@ -51,7 +49,7 @@ class FailureLog:
             _describe_disposition(disposition),
         )
         if isinstance(error, EffectBusy):
-            self._outage_log(_cause_of(error)).warning(text, *arguments)
+            self._outage_log.warning(text, *arguments, key=_cause_of(error))
             return
 
         is_deliberate = isinstance(error, DeadLetter | RetryAfter | Undecodable)
@@ -70,17 +68,15 @@ class FailureLog:
 
     def write_batch(self, group: str, size: int, error: BaseException) -> None:
         """Log the error that ended the attempt of a batch."""
-        log = self._outage_log(f"batch: {_cause_of(error)}") if isinstance(error, EffectBusy) else logger
+        text = "group %s: a batch of %d messages failed; handling them one at a time: %s"
         reason = describe(error).partition("\n")[0]
-        log.warning("group %s: a batch of %d messages failed; handling them one at a time: %s", group, size, reason)
+        if isinstance(error, EffectBusy):
+            self._outage_log.warning(text, group, size, reason, key=("batch", _cause_of(error)))
+        else:
+            logger.warning(text, group, size, reason)
 
     def _is_traceback_due(self, kind: object) -> bool:
-        now = time.monotonic()
-        if now < self._next_traceback_at.get(kind, 0) and not logger.isEnabledFor(logging.DEBUG):
-            return False
-
-        self._next_traceback_at[kind] = now + TRACEBACK_INTERVAL_SECONDS
-        return True
+        return self._traceback_throttle.admit(kind) > 0 or logger.isEnabledFor(logging.DEBUG)
 
 
 def report_dead_letter(dead: DeadLettered) -> None:

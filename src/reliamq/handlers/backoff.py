@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import random
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import timedelta
 from math import inf
 
+from reliamq.runtime.backoff import exponential_delay, with_jitter
 from reliamq.spi.arguments import check_time, check_whole_number, need
 
 __all__ = ["Backoff"]
@@ -74,8 +74,7 @@ class Backoff:
 
     def delay(self, failures: int) -> timedelta:
         """Return the delay after this number of failed attempts, with jitter applied."""
-        seconds = self._seconds(failures)
-        return timedelta(seconds=seconds * random.uniform(1 - self.jitter, 1))  # noqa: S311  # spreads load, no secret
+        return timedelta(seconds=with_jitter(self._seconds(failures), self.jitter))
 
     def keeps_order(self, delay: timedelta) -> bool:
         """Return whether a retry with this delay is blocking, so that later messages with the same key wait."""
@@ -102,10 +101,7 @@ class Backoff:
 
     def _seconds(self, failures: int) -> float:
         ceiling = self.ceiling.total_seconds()
-        try:
-            return min(self.first.total_seconds() * float(self.factor) ** (failures - 1), ceiling)
-        except OverflowError:  # too large for a float, and therefore above any ceiling
-            return ceiling if self.first else 0.0
+        return exponential_delay(self.first.total_seconds(), steps=failures - 1, ceiling=ceiling, factor=self.factor)
 
 
 def _is_number(value: object) -> bool:

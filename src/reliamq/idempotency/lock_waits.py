@@ -13,12 +13,12 @@ import random
 import time
 from collections.abc import Awaitable, Callable
 from datetime import timedelta
-from math import inf
 from typing import Any, NamedTuple, TypeVar
 
 from reliamq.database.faults import LOCK_TIMEOUT_CODES, has_code
 from reliamq.handlers import DeadLetter
 from reliamq.idempotency.late_threads import OUTAGE_PAUSE
+from reliamq.runtime.log_throttle import LogThrottle
 from reliamq.spi import EffectBusy, ProcessedId
 
 __all__ = ["LockTimeouts", "LockWait", "LockWaits"]
@@ -92,7 +92,7 @@ class LockWaits:
 
     def __init__(self, report: Callable[[ProcessedId], Awaitable[None]]) -> None:
         self._report = report
-        self._reported_at = -inf
+        self._report_throttle = LogThrottle(REPORT_SECONDS)
         self._locked_ids: dict[ProcessedId, float] = {}  # with the time of the last timeout
         self._locked_rows: dict[ProcessedId, float] = {}  # the messages whose handlers were blocked
         self._is_retrying = False
@@ -152,8 +152,7 @@ class LockWaits:
         blocked.pop(identity, None)
         blocked[identity] = now  # at the end, so that the oldest entry comes first
 
-        if now - self._reported_at >= REPORT_SECONDS:
-            self._reported_at = now
+        if self._report_throttle.admit():
             await self._report(identity)
 
     def _note_release(self, identity: ProcessedId) -> None:

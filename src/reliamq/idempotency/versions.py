@@ -6,7 +6,6 @@ that a migration has outdated. Any other error is a failure of the handler.
 
 from __future__ import annotations
 
-import random
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
@@ -15,6 +14,7 @@ from sqlalchemy.orm.exc import StaleDataError
 
 from reliamq.database import is_retriable
 from reliamq.database.stale_plans import is_stale_plan
+from reliamq.runtime.backoff import exponential_delay, with_jitter
 
 __all__ = ["MAX_ATTEMPTS", "backoff_seconds", "is_conflict", "retry_if", "retry_on_conflict"]
 
@@ -29,7 +29,7 @@ def is_conflict(error: BaseException) -> bool:
 
 def backoff_seconds(attempt: int) -> float:
     """Return a random delay that grows with `attempt` (counted from 1), so that transactions stop colliding."""
-    return random.uniform(0, 0.005 * min(2**attempt, 32))  # noqa: S311  # spreads load, no secret
+    return with_jitter(exponential_delay(0.005, steps=attempt, ceiling=0.16), 1.0)
 
 
 async def retry_on_conflict(transaction: Callable[[], Awaitable[T]], *, attempts: int = MAX_ATTEMPTS) -> T:

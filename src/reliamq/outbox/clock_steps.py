@@ -16,13 +16,14 @@ from reliamq.database import READING, now_seconds
 from reliamq.outbox.autocommit import reader_of
 from reliamq.outbox.table import BUCKETS, OutboxTables
 from reliamq.outbox.transaction_settings import set_idle_timeout
+from reliamq.runtime.backoff import exponential_delay
 
 __all__ = ["ClockSteps", "retry_seconds"]
 
 logger = logging.getLogger("reliamq.outbox")
 
 MAX_RETRY_SECONDS = 300.0
-DOUBLINGS = 9
+DOUBLINGS = 9  # until the delay reaches its maximum
 CHECK_SECONDS = 5.0
 TOLERANCE_SECONDS = 2.0
 LEASE_MARGIN_SECONDS = 60.0
@@ -31,7 +32,7 @@ LEASE_MARGIN_SECONDS = 60.0
 
 def retry_seconds(attempts: int) -> float:
     """Return the retry delay for a row that the broker has rejected `attempts` times."""
-    return min(float(2 ** min(attempts, DOUBLINGS)), MAX_RETRY_SECONDS)
+    return exponential_delay(1.0, steps=attempts, ceiling=MAX_RETRY_SECONDS)
 
 
 class ClockSteps:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import random
 import time
 from collections.abc import Callable, MutableMapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
@@ -13,6 +12,7 @@ from typing import Any
 
 from reliamq.outbox.relay import Relay
 from reliamq.outbox.wakeup import Wakeup
+from reliamq.runtime.backoff import with_jitter
 from reliamq.spi import Message, OutboxClaims, Outcome, Publisher
 from reliamq.topics.tenant import of_tenant
 
@@ -69,7 +69,7 @@ class TenantRelay(Relay):
     def _idle_seconds(self) -> float:
         # Together, the idle tenants of a database then poll about as often as a single relay without tenants
         maximum = self._poll * max(MIN_IDLE_FACTOR, self._shared.tenant_count())
-        seconds = min(time.monotonic() - self._busy_at, maximum) * random.uniform(0.75, 1)  # noqa: S311  # jitter
+        seconds = with_jitter(min(time.monotonic() - self._busy_at, maximum), 0.25)
         return max(self._poll, seconds)
 
     async def _claim_and_send(self, owner: str) -> int | None:

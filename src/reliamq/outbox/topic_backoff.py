@@ -13,6 +13,8 @@ from __future__ import annotations
 import time
 from collections.abc import Collection, Sequence
 
+from reliamq.runtime.backoff import exponential_delay
+
 __all__ = ["TopicBackoff"]
 
 FIRST_BACKOFF_SECONDS = 0.1
@@ -76,7 +78,8 @@ class TopicBackoff:
             self._backoffs.pop(topic, None)
 
         for topic in set(tried).difference(available):
-            previous = self._backoffs.get(topic)
-            seconds = FIRST_BACKOFF_SECONDS if previous is None else min(2 * previous[1], MAX_BACKOFF_SECONDS)
+            seconds = FIRST_BACKOFF_SECONDS
+            if previous := self._backoffs.get(topic):
+                seconds = exponential_delay(previous[1], steps=1, ceiling=MAX_BACKOFF_SECONDS)
             seconds = max(seconds, minimum)
             self._backoffs[topic] = (time.monotonic() + seconds, seconds)

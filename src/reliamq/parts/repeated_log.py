@@ -4,20 +4,11 @@ from __future__ import annotations
 
 import logging
 import threading
-import time
 from collections.abc import Iterable
-from dataclasses import dataclass
+
+from reliamq.runtime.log_throttle import LogThrottle
 
 __all__ = ["limit_repeats"]
-
-REPEAT_SECONDS = 60.0
-REMEMBERED_TEMPLATES = 200
-
-
-@dataclass(slots=True)
-class _Repeats:
-    logged_at: float
-    suppressed: int = 0
 
 
 class _RepeatFilter(logging.Filter):
@@ -25,28 +16,19 @@ class _RepeatFilter(logging.Filter):
 
     def __init__(self) -> None:
         super().__init__()
-        self._repeats: dict[tuple[str, str], _Repeats] = {}
+        self._throttle = LogThrottle()
         self._lock = threading.Lock()
 
     def filter(self, record: logging.LogRecord) -> bool:
         if record.levelno < logging.WARNING or logging.getLogger(record.name).isEnabledFor(logging.DEBUG):
             return True
 
-        key = record.name, str(record.msg)
-        now = time.monotonic()
         with self._lock:
-            previous = self._repeats.get(key)
-            if previous is not None and now - previous.logged_at < REPEAT_SECONDS:
-                previous.suppressed += 1
-                return False
+            events = self._throttle.admit((record.name, str(record.msg)))
 
-            if len(self._repeats) >= REMEMBERED_TEMPLATES:
-                self._repeats.clear()
-            self._repeats[key] = _Repeats(now)
-
-        if previous is not None and previous.suppressed:
-            record.msg = f"{record.msg} ({previous.suppressed} similar lines were suppressed)"
-        return True
+        if events > 1:
+            record.msg = f"{record.msg} ({events - 1} similar lines were suppressed)"
+        return events > 0
 
 
 _FILTER = _RepeatFilter()

@@ -1,8 +1,9 @@
 """Keeps an operation that is retried throughout an outage from flooding the log."""
 
 import logging
-import time
-from math import inf
+from collections.abc import Hashable
+
+from reliamq.runtime.log_throttle import LogThrottle
 
 __all__ = ["OutageLog"]
 
@@ -14,13 +15,9 @@ class OutageLog:
 
     def __init__(self, logger: logging.Logger | logging.LoggerAdapter[logging.Logger]) -> None:
         self._logger = logger
-        self._warned_at = -inf
+        self._throttle = LogThrottle(INTERVAL_SECONDS)
 
-    def warning(self, message: str, *arguments: object) -> None:
-        now = time.monotonic()
-        level = logging.DEBUG
-        if now - self._warned_at >= INTERVAL_SECONDS:
-            self._warned_at = now
-            level = logging.WARNING
-
+    def warning(self, message: str, *arguments: object, key: Hashable = None) -> None:
+        """Log a failure. Failures with different keys, such as their causes, do not suppress each other."""
+        level = logging.WARNING if self._throttle.admit(key) else logging.DEBUG
         self._logger.log(level, message, *arguments, stacklevel=2)

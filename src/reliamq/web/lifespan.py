@@ -16,7 +16,7 @@ from typing import Any, Literal, TypeVar
 import anyio
 
 from reliamq.app import Reliamq, broker_optional, databases_of
-from reliamq.runtime.backoff import RetryDelay
+from reliamq.runtime.backoff import RestartDelay
 from reliamq.runtime.tasks import end_tasks
 from reliamq.spi import ConfigurationError
 from reliamq.spi.arguments import need
@@ -32,8 +32,6 @@ Where = Literal["here", "apart"]
 Service = Callable[[anyio.Event], Awaitable[None]]
 """The worker or the relay. It runs until the event is set."""
 
-BACKOFF_RESET_SECONDS = 10.0
-"""The restart backoff is reset if a service ran for longer than this."""
 WORKER_NOT_CONFIGURED = (
     'the application has handlers, but this process does not run them; pass worker="here", or pass worker="apart" and '
     "start 'reliamq run'"
@@ -142,7 +140,7 @@ async def _run_in_background(name: str, service: Service) -> AsyncIterator[None]
 
 async def _supervise(name: str, service: Service, stop: anyio.Event) -> None:
     """Restart a service whenever it exits, as `reliamq run` does with a process, until `stop` is set."""
-    backoff = RetryDelay(first=1.0, ceiling=30.0)
+    backoff = RestartDelay()
     while not stop.is_set():
         started = time.monotonic()
         try:
@@ -150,7 +148,5 @@ async def _supervise(name: str, service: Service, stop: anyio.Event) -> None:
         except Exception:
             logger.exception("the %s crashed; restarting it after a delay, unless the server is shutting down", name)
 
-        if time.monotonic() - started > BACKOFF_RESET_SECONDS:
-            backoff.reset()
-        with anyio.move_on_after(backoff.longer()):
+        with anyio.move_on_after(backoff.after(time.monotonic() - started)):
             await stop.wait()

@@ -17,6 +17,7 @@ from aiokafka.errors import KafkaConnectionError
 
 from reliamq.parts.credentials import Credentials, CredentialSource, CredentialsUnavailable
 from reliamq.runtime.backoff import RetryDelay
+from reliamq.runtime.log_throttle import LogThrottle
 from reliamq.spi import ConfigurationError
 
 __all__ = ["OAUTHBEARER", "AuthenticationError", "Login", "Secret", "quoted", "secret_of"]
@@ -93,7 +94,7 @@ class Login:
         self._failures: dict[str | None, _Failure] = {}  # by broker address, or None for the source
         self._refresh_delay = RetryDelay(first=PAUSE_SECONDS, ceiling=MAX_REFRESH_SECONDS)
         self._refresh_at = -math.inf
-        self._logged_at: dict[bool, float] = {}  # by whether a broker or the source failed
+        self._log_throttle = LogThrottle(LOG_SECONDS)  # by whether a broker or the source failed
         self._must_log_recovery = False
 
     async def secret(self) -> Secret:
@@ -146,8 +147,7 @@ class Login:
 
         # Before the first success, the caller that opens a client reports the error.
         is_rejection = broker is not None
-        if self._has_succeeded and now >= self._logged_at.get(is_rejection, -math.inf) + LOG_SECONDS:
-            self._logged_at[is_rejection] = now
+        if self._has_succeeded and self._log_throttle.admit(is_rejection):
             self._must_log_recovery = True
             logger.error("%s: %s; retrying", self._url, reason)
         return AuthenticationError(reason, is_permanent)

@@ -10,6 +10,7 @@ import logging
 import time
 from collections.abc import Collection
 
+from reliamq.runtime.log_throttle import LogThrottle
 from reliamq_redis.catalog.names import stream_of
 from reliamq_redis.catalog.topics import TopicConfig
 from reliamq_redis.scripts import script
@@ -36,7 +37,7 @@ class Trimmer:
         self._retention = config.retention_seconds
         self._interval = settings.trim_interval_seconds
         self._next_run = time.monotonic() + self._interval
-        self._warned_at: dict[str, float] = {}
+        self._stall_throttle = LogThrottle(STALL_SECONDS)
 
     async def run(self, partition_numbers: Collection[int], groups: Collection[str]) -> None:
         """Trim partitions if the interval has elapsed. Raises the errors of `Servers.call`.
@@ -68,11 +69,9 @@ class Trimmer:
 
     def _warn_if_stalled(self, group: str, oldest: float) -> None:
         """Warn at most once a day. `oldest` is the Unix time of the group's oldest unacknowledged entry."""
-        now = time.time()
-        if oldest + self._retention + STALL_SECONDS > now or self._warned_at.get(group, 0.0) > now - STALL_SECONDS:
+        if oldest + self._retention + STALL_SECONDS > time.time() or not self._stall_throttle.admit(group):
             return
 
-        self._warned_at[group] = now
         logger.warning(
             "topic '%s': group '%s' has not acknowledged an entry from %s, so no later entry can be trimmed",
             self._topic,

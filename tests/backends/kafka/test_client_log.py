@@ -33,8 +33,8 @@ async def test_a_repeated_error_is_logged_once_a_minute_with_the_number_of_suppr
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now = 0.0
-    monkeypatch.setattr(repeated_log, "time", SimpleNamespace(monotonic=lambda: now))
-    monkeypatch.setattr(repeated_log._FILTER, "_repeats", {})
+    monkeypatch.setattr(repeated_log._FILTER._throttle, "_clock", SimpleNamespace(monotonic=lambda: now))
+    monkeypatch.setattr(repeated_log._FILTER._throttle, "_keys", {})
 
     await fail_to_connect(1)
     now = 59.0

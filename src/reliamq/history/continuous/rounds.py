@@ -22,6 +22,7 @@ from reliamq.history.reconciliation import Reconciler
 from reliamq.history.results import Reconciliation
 from reliamq.history.sources import Source
 from reliamq.outbox.table import outbox_tables
+from reliamq.runtime.backoff import exponential_delay
 from reliamq.settings import Settings
 
 __all__ = ["Round"]
@@ -233,7 +234,7 @@ class Round:
         if not result.is_complete:  # an unreachable server makes missing messages unknown, but does not bring them back
             new = replace(new, missing=max(new.missing, old.missing) if end >= old.end else new.missing)
         if repair and result.missing:
-            delay = min(self._every * 2 ** min(old.repairs + 1, 30), MAX_REPAIR_DELAY_SECONDS)
+            delay = exponential_delay(self._every, steps=old.repairs + 1, ceiling=MAX_REPAIR_DELAY_SECONDS)
             return replace(new, repairs=old.repairs + 1, repair_after=self._now + delay)
         return replace(new, repairs=old.repairs, repair_after=old.repair_after)
 

@@ -11,8 +11,8 @@ from typing import Any, TypeVar
 import anyio
 from pydantic import BaseModel
 
-from reliamq.runtime.backoff import RetryDelay
 from reliamq.runtime.outage_log import OutageLog
+from reliamq.runtime.retrying import retry
 from reliamq.serializers.schema_registry.api import (
     MAX_ID,
     Id,
@@ -86,22 +86,19 @@ class RegistryClient:
 
     async def _retry(self, operation: Callable[[], Awaitable[T]]) -> T:
         """Repeat an operation of a startup or a command during an outage. Consumers postpone messages instead."""
-        deadline = anyio.current_time() + self._max_wait
-        delay = RetryDelay(first=0.2, ceiling=5.0)
         log = OutageLog(logger)
-
-        while True:
-            try:
-                return await operation()
-            except Misconfigured:
-                raise
-            except RegistryUnavailable as error:
-                if anyio.current_time() >= deadline:
-                    detail = f"{error.detail}; check registry.url, and that the registry is running"
-                    raise RegistryUnavailable(error.url, detail) from error
-                log.warning("waiting for the schema registry: %s", error)
-
-            await anyio.sleep(min(delay.longer(), deadline - anyio.current_time()))
+        try:
+            return await retry(
+                operation,
+                when=lambda error: isinstance(error, RegistryUnavailable) and not isinstance(error, Misconfigured),
+                on_retry=lambda error: log.warning("waiting for the schema registry: %s", error),
+                max_wait=self._max_wait,
+            )
+        except Misconfigured:
+            raise
+        except RegistryUnavailable as error:
+            detail = f"{error.detail}; check registry.url, and that the registry is running"
+            raise RegistryUnavailable(error.url, detail) from error
 
     async def _probe(self) -> None:
         response = await self._transport.request("GET", "schemas/types")
