@@ -66,7 +66,7 @@ def build_chart(series: Sequence[Series], unit: Literal["count", "rate", "second
             for (label, _, _), line in zip(series, points, strict=True)
         ],
         y_labels=[_format_tick(2 * step) + suffix, _format_tick(step) + suffix, "0"],
-        x_labels=[(start + span * share).astimezone(UTC).strftime(time_format) for share in (0, 0.5, 1)],
+        x_labels=[(start + span * part).astimezone(UTC).strftime(time_format) for part in (0, 0.5, 1)],
     )
 
 

@@ -1,29 +1,36 @@
-"""Extensions. This file adds a toy extension that uses every hook, without changing any other file."""
+"""Extensions. This file adds toy extensions, without changing any other file."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
 import anyio
 import pytest
-from sqlalchemy import Column, MetaData, String, Table, insert
+from sqlalchemy import Column, MetaData, String, Table, insert, text
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq import ConfigurationError, DeadLetter, Reliamq, Tenant, outbox
-from reliamq.extensions import Extension, Listener, Parameter, PublishedBatch, WorkerContext
-from reliamq.monitoring import observe_dead_letters, observe_publisher, observe_subscription
+from reliamq.extensions import DatabaseGauges, Extension, Listener, Parameter, PublishedBatch, WorkerContext
+from reliamq.monitoring import Gauge, Status, observe_dead_letters, observe_publisher, observe_subscription
+from reliamq.operations.audit import audit_all
 from reliamq.runtime.polling import poll
 from reliamq.runtime.tasks import background_tasks
-from reliamq.settings import TableSettings
-from reliamq.spi import Confirmation, DeadLetterRecord, Settlement
+from reliamq.settings import Settings, TableSettings
+from reliamq.spi import Confirmation, DeadLetterRecord, Finding, Settlement, Severity
+from reliamq.stores import Databases
+from reliamq.telemetry.names import TENANT, Metric
+from reliamq.telemetry.registry import metrics_registry
 from tests.support.local_app import Order, app as app, broker as broker, settings, working
 from tests.support.tenants import sql
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
+
+QUOTA = Metric("quota", "gauge", "{message}", "The remaining quota")
 
 
 class MessageId(str):
@@ -149,3 +156,74 @@ def test_an_event_without_a_callback_adds_no_wrapper() -> None:
     assert observe_publisher(client, "embedded", [Listener(settled=print)]) is client
     assert observe_subscription(client, [Listener(published=print)]) is client
     assert observe_dead_letters(client, [Listener(published=print)]) is client
+
+
+class Quota(Extension):
+    """Needs kept rows, and reports on each database."""
+
+    def check_settings(self, settings: Settings) -> None:
+        if not settings.outbox.keep:
+            raise ConfigurationError("the quota needs outbox.keep")
+
+    async def status(self, status: Status, databases: Databases) -> Status:
+        return replace(status, undeclared=[("quota", str(tenant)) for tenant in await databases.tenant_names()])
+
+    def gauges(self, settings: Settings) -> Sequence[DatabaseGauges]:
+        async def read(engine: AsyncEngine) -> Sequence[Gauge]:
+            async with engine.connect() as connection:
+                return [(QUOTA, (), await connection.scalar(text("SELECT remaining FROM quota")))]
+
+        return [DatabaseGauges("the quota", [QUOTA], read, if_unavailable=[(QUOTA, (), -1)])]
+
+    async def audit(self, settings: Settings) -> Sequence[Finding]:
+        return [quota_finding("billing service")]
+
+    async def audit_database(self, engine: AsyncEngine) -> Sequence[Finding]:
+        return [quota_finding(Path(str(engine.url.database)).name)]
+
+
+def quota_finding(subject: str) -> Finding:
+    return Finding(Severity.NOTE, subject, "quota", "0", "1", "It is used up.", "Raise it.")
+
+
+@pytest.fixture
+async def with_quota(broker: str, tmp_path: Path) -> Reliamq:
+    tenants = [Tenant(name, database=f"sqlite:///{tmp_path}/{name}.db") for name in ("acme", "globex")]
+    app = Reliamq(settings(broker, tmp_path), tenants=lambda: tenants)
+    app._add_extension(Quota())
+    await app.create_tables()
+    return app
+
+
+async def test_an_extension_refuses_its_settings_before_anything_is_created(app: Reliamq, tmp_path: Path) -> None:
+    app._add_extension(Quota())
+
+    with pytest.raises(ConfigurationError, match="the quota needs"):
+        async with app:
+            pass
+
+    assert list(tmp_path.glob("*.db")) == []
+
+
+async def test_an_extension_adds_to_the_status_and_the_audit(with_quota: Reliamq) -> None:
+    status = await with_quota.status()
+    subjects = [finding.subject for finding in await audit_all(with_quota) if finding.setting == "quota"]
+
+    assert status.undeclared == [("quota", "acme"), ("quota", "globex")]
+    assert subjects == ["database.db", "acme.db", "globex.db", "billing service"]
+
+
+async def test_the_gauges_of_an_extension_are_labelled_by_tenant_and_removed_when_polling_ends(
+    with_quota: Reliamq, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def series() -> dict[object, float]:
+        return {labels: values[0] for (name, labels), values in metrics_registry.read().items() if name == QUOTA.name}
+
+    monkeypatch.setattr(metrics_registry, "enabled", True)
+    await sql(f"sqlite:///{tmp_path}/acme.db", "CREATE TABLE quota AS SELECT 7 AS remaining")
+
+    async with background_tasks(with_quota.watch()):
+        await eventually(series)
+        assert series() == {((TENANT, "acme"),): 7, ((TENANT, "globex"),): -1}
+
+    assert series() == {}

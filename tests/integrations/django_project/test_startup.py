@@ -123,3 +123,15 @@ def test_the_outbox_needs_no_broker(project: Project) -> None:
     project.manage("shell", "-c", ADD)
 
     assert project.rows("SELECT topic FROM reliamq_outbox") == [("orders",)]
+
+
+@pytest.mark.full
+def test_the_worker_of_a_project_without_sagas_imports_no_saga_module(project: Project) -> None:
+    project.configure('INSTALLED_APPS.remove("testapp")')
+    project.manage("migrate")
+    edit_manage_py(project, "    execute_from", '    sys.modules["reliamq.sagas"] = None\n    execute_from')
+
+    with project.running("reliamq", "run") as run:
+        wait_until(lambda: "consuming from" in run.log.read_text())
+
+        assert run.stop() == 0

@@ -21,6 +21,7 @@ Rules = Mapping[str, Sequence[Rule]]
 _rule = partial(Rule, needed_for=Durability.DEVELOPMENT)
 """Create a rule that applies at every durability level, because a committed transaction must never be lost."""
 NONE = "none"
+# These include the tables of features, because `reliamq audit --database` runs without an application
 TABLES = (
     "history_event",
     "history_group",
