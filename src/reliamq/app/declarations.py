@@ -24,7 +24,8 @@ from reliamq.schedules import Missed, Schedule, Times
 from reliamq.spi import DeadLetterRecord, Durability, GroupSpec
 from reliamq.spi.arguments import need
 from reliamq.topics import DEFAULT_MAX_MESSAGE_BYTES, DEFAULT_RETENTION, CloudEvents, Plain, Topic, Unknown
-from reliamq.topics.codecs import ClaimCheckOption, EncryptionOption, Serializer, SerializerOption
+from reliamq.topics.options import ClaimCheckOption, EncryptionOption, SerializerOption
+from reliamq.topics.serializer import Serializer
 from reliamq.topics.typed import A, B, C, D, E, Key, TopicOptions
 
 __all__ = ["Declarations"]

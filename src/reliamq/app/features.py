@@ -17,7 +17,9 @@ from reliamq.stores import Databases, SingleDatabase
 from reliamq.stores.contract import ConnectHooks
 from reliamq.tenancy import Tenants
 from reliamq.tenancy.extension import TenantExtension
+from reliamq.tenancy.namespaces import TenantNamespaces
 from reliamq.topics import Topic
+from reliamq.topics.namespaces import SINGLE_NAMESPACE, Namespaces
 
 if TYPE_CHECKING:
     from sqlalchemy import MetaData, Table
@@ -59,7 +61,7 @@ class Features:
 
     def include_topic(self, topic: Topic[Any]) -> None:
         """Add the extensions that a topic needs."""
-        if topic._offloading is not None and not self._has_claim_checks:
+        if topic.codec.has_downloads and not self._has_claim_checks:
             from reliamq.claim_check.extension import ClaimCheckExtension
 
             self._has_claim_checks = True
@@ -90,6 +92,10 @@ class Features:
 
         tables = () if settings.database is None else self.tables(settings.tables)  # tables load SQLAlchemy too
         return SingleDatabase(settings, tables, hooks)
+
+    def create_namespaces(self, tenants: Tenants | None) -> Namespaces:
+        """Return how the application's messages and outboxes are divided."""
+        return SINGLE_NAMESPACE if tenants is None else TenantNamespaces()
 
     def tables(self, settings: TableSettings) -> Sequence[Table]:
         """Return the tables of the features that the application uses."""

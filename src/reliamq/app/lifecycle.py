@@ -180,7 +180,7 @@ class Lifecycle(Declarations):
         binding = TopicBinding(
             lambda: self.settings,
             self._environment.clock,
-            has_tenants=self.tenants is not None,
+            namespaces=self._features.create_namespaces(self.tenants),
             get_backend=lambda: brokers_of(self.backend).backend_for(topic.name),
             is_relay_only=lambda: self._is_relay_only,
         )
@@ -230,7 +230,7 @@ class Lifecycle(Declarations):
 
             # Not `self.topics`: the Django admin's application lists another one's topics, and must not open them
             for topic in list(self._registry.topics.values()):
-                await stack.enter_async_context(topic._opened())
+                await stack.enter_async_context(topic.codec.opened())
             if not self._is_relay_only:
                 await self._load_schema_ids()
 
@@ -355,8 +355,8 @@ class Lifecycle(Declarations):
     async def publish(self, message: Message, *, deadline: timedelta = DEFAULT_DEADLINE) -> Confirmation:
         """Publish a message from `Topic.message`. See `Topic.publish` for the deadline and the errors."""
         topic = self._registry.topics.get(message.topic)
-        if topic is not None and topic._decrypting is not None:
-            topic._decrypting.check_encrypted(message)
+        if topic is not None:
+            topic.codec.check_wrapped(message)
 
         return await self._publish_stored(message, deadline=deadline)
 
@@ -378,7 +378,7 @@ class Lifecycle(Declarations):
         brokers = self._brokers or brokers_of(self.backend)
         system = brokers.backend_for(message.topic).name
 
-        max_bytes = 0 if topic is None else topic.max_message_bytes + topic._offloaded_bytes(message)
+        max_bytes = 0 if topic is None else topic.max_message_bytes + topic.codec.exempt_bytes(message)
         span = spans.begin("send", message, system, max_bytes)
         sending = self._publisher.publish(message, deadline=deadline)
         return sending if span is None else spans.end_after(span, sending)

@@ -132,12 +132,11 @@ class Worker:
                     tasks.start_soon(consumer.run, self._stop)
 
     async def _open_topics(self, stack: AsyncExitStack) -> None:
-        """Load the keys of the consumed topics, and open their resources unless the application already has."""
+        """Start the codecs of the consumed topics, and open their resources unless the application already has."""
         for name in dict.fromkeys(name for name, _ in self._registry.handlers):
             topic = self._registry.topics[name]
-            if topic._decrypting is not None:
-                await topic._decrypting.load_keys(self._settings.start_deadline.total_seconds(), self._stop)
-            await stack.enter_async_context(topic._opened())
+            await topic.codec.start_consuming(self._settings.start_deadline.total_seconds(), self._stop)
+            await stack.enter_async_context(topic.codec.opened())
 
     def _sources_of(self, key: GroupKey) -> Sequence[GroupKey]:
         topic, group = key

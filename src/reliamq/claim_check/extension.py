@@ -44,7 +44,7 @@ class ClaimCheckExtension(Extension):
     async def wrap_relay_publisher(self, publisher: Publisher, *, waits: bool) -> AsyncIterator[Publisher]:
         async with AsyncExitStack() as stack:
             for topic in self._topics():
-                await stack.enter_async_context(topic._opened())
+                await stack.enter_async_context(topic.codec.opened())
             yield await stack.enter_async_context(uploading_batches(publisher, self._transforms(), waits=waits))
 
     async def audit(self, settings: Settings) -> Sequence[Finding]:

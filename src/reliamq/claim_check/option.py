@@ -52,5 +52,5 @@ class ClaimCheck:
             )
 
         transform = ClaimCheckTransform(topic.name, self.threshold_bytes, self.max_body_bytes)
-        topic._add_transform(transform)
-        topic._add_resource(transform.opened)
+        topic.codec.add_transform(transform)
+        topic.codec.add_resource(transform.opened)

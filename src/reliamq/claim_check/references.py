@@ -12,8 +12,8 @@ from hashlib import sha256
 
 from reliamq.settings.tenant import is_tenant_name
 from reliamq.spi import Message
-from reliamq.topics.codecs import CLAIM_CHECK_TYPE
 from reliamq.topics.tenant import TENANT_HEADER
+from reliamq.topics.transforms import CLAIM_CHECK_TYPE
 
 __all__ = ["Reference", "object_name", "topic_folder"]
 

@@ -16,7 +16,7 @@ from reliamq.runtime.clock import Clock
 from reliamq.settings import Settings
 from reliamq.spi import EffectBusy, Message, StoreUnavailable, TooLarge, Undecodable
 from reliamq.topics import Topic
-from reliamq.topics.codecs import CLAIM_CHECK_TYPE
+from reliamq.topics.transforms import CLAIM_CHECK_TYPE, Transform
 
 __all__ = ["ClaimCheckTransform", "Transforms", "transforms_of"]
 
@@ -24,8 +24,12 @@ OUTAGE_PAUSE = timedelta(seconds=2)
 PLACEHOLDER_DIGEST = "0" * 64
 
 
-class ClaimCheckTransform:
-    """Implements `Transform` and `Offloading` of `reliamq.topics.codecs`. See `ClaimCheck` for the limits."""
+class ClaimCheckTransform(Transform):
+    """The claim check of one topic. The publisher or the relay calls `offload`. See `ClaimCheck` for the limits."""
+
+    name = "a claim check"
+    content_type = CLAIM_CHECK_TYPE
+    has_downloads = True
 
     def __init__(self, topic: str, threshold_bytes: int, max_body_bytes: int) -> None:
         self.topic = topic
@@ -123,7 +127,12 @@ Transforms = Mapping[str, ClaimCheckTransform]
 
 def transforms_of(topics: Iterable[Topic[Any]]) -> Transforms:
     """Return the claim checks of those topics that have one."""
-    return {topic.name: topic._offloading for topic in topics if isinstance(topic._offloading, ClaimCheckTransform)}
+    return {
+        topic.name: transform
+        for topic in topics
+        for transform in topic.codec.transforms
+        if isinstance(transform, ClaimCheckTransform)
+    }
 
 
 async def _digest(body: bytes) -> str:

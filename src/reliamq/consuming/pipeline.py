@@ -39,11 +39,10 @@ from reliamq.spi.messages import JSON
 from reliamq.telemetry.errors import mark_safe
 from reliamq.telemetry.logs import handling
 from reliamq.telemetry.redaction import Redact
-from reliamq.topics import Topic
-from reliamq.topics.codecs import CLAIM_CHECK_TYPE, ENCRYPTED_TYPE, WRAPPED_TYPES, UnknownKey
+from reliamq.topics import Plain, Topic
 from reliamq.topics.correlation import Cause, current_cause
 from reliamq.topics.delay import DUE_HEADER, delay_left
-from reliamq.topics.tenant import TENANT_HEADER
+from reliamq.topics.transforms import NotDeployed, Wrapper
 
 __all__ = ["Middleware", "Pipeline"]
 
@@ -55,7 +54,6 @@ DEFAULT_RETRY = Backoff()
 """The retry policy of a message that failed before a handler was chosen."""
 OUTAGE_PAUSE = timedelta(seconds=2)
 NOT_DUE = "it was published with a delay"
-OPTION_EXAMPLES = {"claim_check": "claim_check=ClaimCheck()", "encryption": "encryption=Keyring(…)"}
 NO_BATCHES = "handler %s commits each message alone in spite of batch=, because middleware runs around each commit"
 
 
@@ -99,6 +97,7 @@ class Pipeline:
     ) -> None:
         self._topic = topic
         self._reader = topic.reader
+        self._codec = topic.codec
         self._group = group
         self._middleware = tuple(middleware)
         self._scope = scope
@@ -112,11 +111,10 @@ class Pipeline:
         self._log = FailureLog()
         self._overflow = Overflow(self._clock)
         self._unknown = UnknownTypes(unknown_timeout, self._clock, keep_order=topic.unknown == "wait")
-        self._unknown_keys = UnknownTypes(unknown_timeout, self._clock, keep_order=True, kind="encryption key")
-        self._unknown_formats = UnknownTypes(unknown_timeout, self._clock, keep_order=True, kind="the option")
-        self._unwrapper = Unwrapper(topic, group) if topic._needs_unwrap else None
+        self._unknown_formats = UnknownTypes(unknown_timeout, self._clock, keep_order=True)
+        self._unwrapper = Unwrapper(topic, group) if topic.codec.needs_unwrap else None
         self._last_upcast_types: dict[str, str] = {}  # by stored type; predicts the handler of a wrapped message
-        self._decoders = {handler.message_type: topic._decoder_for(handler.model) for handler in handlers}
+        self._decoders = {handler.message_type: _decoder_for(topic, handler.model) for handler in handlers}
 
         self._invokers: dict[str, HandlerInvoker] = {}
         self._batches: dict[str, Batch] = {}
@@ -135,7 +133,7 @@ class Pipeline:
         self.has_batches = bool(self._batches)
         self.largest_batch = max((batch.size for batch in self._batches.values()), default=1)
         self.is_sensitive = topic.sensitive or any(handler._is_sensitive for handler in handlers)
-        self.has_downloads = topic._offloading is not None
+        self.has_downloads = topic.codec.has_downloads
 
     def _batch_of(self, handler: Handler) -> Batch | None:
         """Return how a handler's messages are batched, or None if they run one at a time."""
@@ -162,7 +160,7 @@ class Pipeline:
         """Return how many bytes `run` would download for a message."""
         message = delivery.message
         is_skipped = message.only_group not in (None, self._group) or self._delay_left(message)
-        return 0 if is_skipped or not self._may_have_handler(message) else self._topic._download_size(message)
+        return 0 if is_skipped or not self._may_have_handler(message) else self._codec.download_size(message)
 
     def check_crashes(self, delivery: Delivery) -> Disposition | None:
         """Dead-letter a message that has crashed its process too often, or return None if it may be retried (C4)."""
@@ -183,27 +181,27 @@ class Pipeline:
         current_cause.set(cause)
 
         try:
-            if self._unwrapper is not None and not message.type and self._topic._plain is not None:
+            if self._unwrapper is not None and not message.type and isinstance(self._topic.foreign, Plain):
                 await self._unwrapper.unwrap(delivery)  # a replay whose schema was unknown, which its type needs
 
             seen = self._as_seen(delivery)
             if seen is not delivery:  # the id and the headers of a structured CloudEvent are in its body
                 cause.message = seen.message
                 handling.set(seen)
-            if message.content_type == CLAIM_CHECK_TYPE and not self.has_downloads and self._may_have_handler(message):
-                return self._on_missing_option(delivery, "claim_check", "in an object store")
             if self._unwrapper is not None and self._may_have_handler(seen.message):
                 try:
                     seen = await self._unwrapper.unwrap(seen)
-                except UnknownKey as error:
-                    if (retry := self._unknown_keys.wait(delivery, error.key_id)) is None:
+                except NotDeployed as error:
+                    if (retry := self._unknown_formats.wait(delivery, error.missing)) is None:
                         raise
                     return retry
                 limit.enter()
 
             current = seen.message
-            if current.content_type != JSON and self._is_still_encrypted(current):
-                return self._on_missing_option(delivery, "encryption", "encrypted")
+            if current.content_type != JSON:
+                wrapper = self._codec.missing_wrapper(current)
+                if wrapper is not None and self._may_have_handler(current):
+                    return self._on_missing_wrapper(delivery, wrapper)
             if current.type in self._reader.upcasts:
                 current = self._upcast(current)
                 limit.upcast_type = current.type
@@ -239,7 +237,7 @@ class Pipeline:
             seen = self._as_seen(delivery)
             if self._unwrapper is not None:
                 return self._to_wrapped_item(seen)
-            if seen.message.content_type.startswith(WRAPPED_TYPES):  # the topic lacks an option
+            if seen.message.content_type != JSON and self._codec.missing_wrapper(seen.message):
                 return None
 
             current = self._reader.update(seen.message)
@@ -253,13 +251,13 @@ class Pipeline:
         message_type = self._predict_type(seen.message)
         if (batch := self._batches.get(message_type)) is None:
             return None
-        return BatchItem(self._invokers[message_type], batch, seen, None, self._topic._download_size(seen.message))
+        return BatchItem(self._invokers[message_type], batch, seen, None, self._codec.download_size(seen.message))
 
     async def _decode_batch(self, unwrapper: Unwrapper, batch: Sequence[BatchItem]) -> list[BatchItem] | None:
         """Unwrap and decode the messages of a batch. Return None if one of them is not for the batch's handler."""
         decoded = []
         for item, seen in zip(batch, await unwrapper.unwrap_all([item.delivery for item in batch]), strict=True):
-            if seen.message.content_type.startswith(WRAPPED_TYPES):  # the topic lacks an option
+            if seen.message.content_type != JSON and self._codec.missing_wrapper(seen.message):
                 return None
 
             current = self._upcast(seen.message) if seen.message.type in self._reader.upcasts else seen.message
@@ -289,7 +287,7 @@ class Pipeline:
                 limit.enter()
 
             await self._run_wrapped(invoker, None, run, batch[0].delivery, limit)
-        except (Postponed, UnknownKey):  # the delay is then decided for each message separately
+        except (Postponed, NotDeployed):  # the delay is then decided for each message separately
             return False
         except (asyncio.CancelledError, KeyboardInterrupt, GeneratorExit):
             raise
@@ -320,8 +318,8 @@ class Pipeline:
             secondary.__cause__ = error
             disposition = after_failure(seen, secondary, policy, handler=name, redact=self._redact)
 
-        if isinstance(error, EffectBusy) and isinstance(disposition, Retry) and TENANT_HEADER in seen.message.headers:
-            disposition = self._overflow.place(disposition)  # the databases of other tenants may be available
+        if isinstance(error, EffectBusy) and isinstance(disposition, Retry) and self.scope_of(seen) is not None:
+            disposition = self._overflow.place(disposition)  # the databases of other scopes may be available
 
         self._log.write(seen, error, disposition)
         self._record_error(seen.message, error)
@@ -399,19 +397,16 @@ class Pipeline:
         self._last_upcast_types[message.type] = current.type
         return current
 
-    def _is_still_encrypted(self, message: Message) -> bool:
-        return message.content_type.startswith(ENCRYPTED_TYPE) and self._may_have_handler(message)
-
-    def _on_missing_option(self, delivery: Delivery, option: str, state: str) -> Retry:
+    def _on_missing_wrapper(self, delivery: Delivery, wrapper: Wrapper) -> Retry:
         """Postpone a message until a worker is deployed whose topic has the option that can read its body.
 
         Raises:
             Undecodable: No such worker came in time.
         """
-        if (retry := self._unknown_formats.wait(delivery, option)) is not None:
+        if (retry := self._unknown_formats.wait(delivery, f"the option '{wrapper.option}'")) is not None:
             return retry
 
-        reason = f"its body is {state}; add {OPTION_EXAMPLES[option]} to the topic, then replay the message"
+        reason = f"{wrapper.advice}, then replay the message"
         error = Undecodable(self._group, delivery.message.id, reason)
         mark_safe(error)
         raise error
@@ -432,7 +427,7 @@ class Pipeline:
 
             limit.has_no_handler = True
             return Ack(delivery)
-        if (retry := self._unknown.wait(delivery, message_type)) is not None:
+        if (retry := self._unknown.wait(delivery, f"type '{message_type}'")) is not None:
             return retry
 
         reason = f"the topic does not know type '{message_type}', and no newer worker came in {self._unknown.timeout}"
@@ -473,6 +468,14 @@ class Pipeline:
             raise ReliamqError("a middleware returned without awaiting call_next(), so the handler did not run")
         if results[0] is not None:
             raise results[0]  # a middleware swallowed it
+
+
+def _decoder_for(topic: Topic[Any], model: type[Any]) -> Callable[[Message], Any]:
+    """Return the function that reads `model` from an identified message whose upcasts have been applied."""
+    message_type = topic.reader.by_model[model]
+    if topic.reader.by_type[message_type.name] is message_type and message_type.name not in topic.reader.upcasts:
+        return topic.decode  # a subclass may override it
+    return partial(topic.reader.read, model=model)
 
 
 def _is_transactional(handler: Handler) -> bool:

@@ -14,7 +14,7 @@ class Scope(Protocol):
     """Runs around admission, middleware and guard. Unlike middleware, it does not prevent a shared commit."""
 
     def key_of(self, delivery: Delivery) -> Hashable:
-        """Return the scope of a message. Only messages with equal keys share a batch. This must not raise."""
+        """Return the scope of a message, or None. Only messages with equal keys share a batch. This must not raise."""
         ...
 
     async def run(self, delivery: Delivery, call_next: Callable[[], Awaitable[None]]) -> None:

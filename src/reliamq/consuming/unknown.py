@@ -1,4 +1,4 @@
-"""Postpones messages with an unknown type or encryption key, until a newer worker can handle them (C14)."""
+"""Postpones messages whose type or stored form is unknown, until a newer worker can handle them (C14)."""
 
 from __future__ import annotations
 
@@ -39,26 +39,29 @@ class UnknownTypes:
         timeout: After how long the messages are dead-lettered.
         clock: The application's clock.
         keep_order: Whether later messages with the same keys wait too.
-        kind: What is unknown, for the log. Encryption keys are treated like types.
     """
 
-    def __init__(self, timeout: timedelta, clock: Clock, *, keep_order: bool, kind: str = "type") -> None:
-        self._kind = kind
+    def __init__(self, timeout: timedelta, clock: Clock, *, keep_order: bool) -> None:
         self.timeout = timeout
         self._clock = clock
         self._keep_order = keep_order
         self._timers: dict[str, _Timer] = {}
 
-    def wait(self, delivery: Delivery, message_type: str) -> Retry | None:
-        """Return the retry for a message of an unknown type, or None if its type has waited long enough."""
+    def wait(self, delivery: Delivery, unknown: str) -> Retry | None:
+        """Return the retry for a message, or None if messages of its kind have waited long enough.
+
+        Args:
+            delivery: The message.
+            unknown: What the worker does not know, such as `type 'Order'`. Each value counts as one type.
+        """
         now = self._clock.monotonic()
         message = delivery.message
-        timer = self._timer_of(message_type, now)
+        timer = self._timer_of(unknown, now)
         remaining = timer.began + self.timeout.total_seconds() - now
         if remaining <= 0:
             return None
 
-        reason = f"topic '{message.topic}' does not know {self._kind} '{message_type}'"
+        reason = f"topic '{message.topic}' does not know {unknown}"
         if now >= timer.next_log_at:
             timer.next_log_at = now + LOG_INTERVAL_SECONDS
             logger.warning(WAITING, delivery.group, reason, remaining)
@@ -72,15 +75,15 @@ class UnknownTypes:
         delay = timedelta(seconds=min(seconds, remaining))
         return Retry(delivery, delay, keep_order=is_blocking, counts=False, reason=reason)
 
-    def _timer_of(self, message_type: str, now: float) -> _Timer:
+    def _timer_of(self, unknown: str, now: float) -> _Timer:
         """Return the timer of a type. It restarts if no such message has arrived for a long time."""
-        if message_type not in self._timers and len(self._timers) >= MAX_TYPES:
-            message_type = ""
+        if unknown not in self._timers and len(self._timers) >= MAX_TYPES:
+            unknown = ""
 
-        timer = self._timers.get(message_type)
+        timer = self._timers.get(unknown)
         if timer is None or now - timer.last_seen > self.timeout.total_seconds() + 2 * NON_BLOCKING_SECONDS:
             timer = _Timer(now, now, now)
-            self._timers[message_type] = timer
+            self._timers[unknown] = timer
 
         timer.last_seen = now
         return timer

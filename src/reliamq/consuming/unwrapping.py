@@ -1,4 +1,4 @@
-"""Downloads and decrypts messages before they are decoded, and postpones them while that is not possible."""
+"""Unwraps messages before they are decoded, and postpones them while that is not possible."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ UNAVAILABLE = "topic '%s', group '%s': messages such as %s cannot be read now; t
 
 
 class Unwrapper:
-    """Runs the asynchronous step of decoding for one consumer. See `reliamq.topics.codecs`."""
+    """Runs the asynchronous step of decoding for one consumer. See `reliamq.topics.codec`."""
 
     def __init__(self, topic: Topic[Any], group: str) -> None:
         self._topic = topic
@@ -34,11 +34,11 @@ class Unwrapper:
         """Return a delivery whose message is ready to be decoded.
 
         Raises:
-            Postponed: An object store, a schema registry or the keys are unavailable.
+            Postponed: A dependency of the codec is unavailable.
             Undecodable: The message is invalid.
         """
         try:
-            message = await self._topic._unwrap(seen.message)
+            message = await self._topic.codec.unwrap(seen.message)
         except EffectBusy as error:
             self._outage_log.warning(UNAVAILABLE, self._topic.name, self._group, seen.message.id, str(error))
             raise Postponed(error.retry_after.total_seconds(), str(error)) from error
@@ -46,7 +46,7 @@ class Unwrapper:
 
     async def unwrap_all(self, deliveries: Sequence[Delivery]) -> list[Delivery]:
         """Unwrap the deliveries of a batch. Raise the first error."""
-        if not any(self._topic._download_size(seen.message) for seen in deliveries):
+        if not any(self._topic.codec.download_size(seen.message) for seen in deliveries):
             return [await self.unwrap(seen) for seen in deliveries]
 
         unwrapped = list(deliveries)

@@ -105,5 +105,5 @@ class Keyring:
         self._keys.load()
 
     def _attach_encryption(self, topic: Topic[Any]) -> None:
-        topic._add_transform(Encryption(topic.name, self._keys, self._plaintext))
+        topic.codec.add_transform(Encryption(topic.name, self._keys, self._plaintext))
         topic.sensitive = True

@@ -1,8 +1,9 @@
-"""The transform that encrypts the bodies of one topic. See `reliamq.topics.codecs`."""
+"""The transform that encrypts the bodies of one topic. See `reliamq.topics.transforms`."""
 
 from __future__ import annotations
 
 import logging
+import re
 from dataclasses import replace
 from datetime import timedelta
 from typing import Literal
@@ -14,8 +15,8 @@ from reliamq.encryption.keys import KEY_ID, KeyCache, KeysUnavailable
 from reliamq.runtime.backoff import RetryDelay
 from reliamq.runtime.outage_log import OutageLog
 from reliamq.spi import EffectBusy, InvalidMessage, Message, Undecodable
-from reliamq.topics.codecs import ENCRYPTED_TYPE, WRAPPED_TYPES, UnknownKey
 from reliamq.topics.tenant import TENANT_HEADER, id_of_tenant
+from reliamq.topics.transforms import ENCRYPTED_TYPE, WRAPPED_TYPES, NotDeployed, Transform
 
 __all__ = ["Encryption", "Plaintext"]
 
@@ -26,7 +27,13 @@ BEFORE_KEY_ID = f"{ENCRYPTED_TYPE}; key="
 """The key id is in the content type and not in a header, because handlers may copy headers to new messages."""
 
 
-class Encryption:
+class UnknownKey(NotDeployed):
+    """A message is encrypted with a key that this process lacks."""
+
+    key_id = ""
+
+
+class Encryption(Transform):
     """Encrypts and decrypts the messages of one topic.
 
     Args:
@@ -35,13 +42,16 @@ class Encryption:
         plaintext: See `Keyring`.
     """
 
+    name = "encryption"
+    content_type = ENCRYPTED_TYPE
+
     def __init__(self, topic: str, keys: KeyCache, plaintext: Plaintext) -> None:
         self._topic = topic
         self._keys = keys
         self._plaintext = plaintext
 
-    async def load_keys(self, max_wait: float, stop: anyio.Event) -> None:
-        """See `Decrypting.load_keys`."""
+    async def start_consuming(self, max_wait: float, stop: anyio.Event) -> None:
+        """Read the keys. Raises ConfigurationError if they are missing or invalid."""
         deadline = anyio.current_time() + max_wait
         delay = RetryDelay(first=0.2, ceiling=5.0)
         log = OutageLog(logger)
@@ -68,11 +78,18 @@ class Encryption:
         body = seal_envelope(key, self._topic, message.type, Content(message.id, message.content_type, message.body))
         return replace(message, body=body, content_type=BEFORE_KEY_ID + key.id)
 
-    def check_encrypted(self, message: Message) -> None:
-        """See `Decrypting.check_encrypted`."""
+    def check_wrapped(self, message: Message) -> None:
+        """Raise InvalidMessage if publishing a message would store plaintext, as with one that a handler received."""
         if self._plaintext != "publish" and not message.content_type.startswith(WRAPPED_TYPES):
             reason = "the topic is encrypted, but this message is not; create it with the topic's message() method"
             raise InvalidMessage(self._topic, message.id, reason)
+
+    def conceal_error(self, reason: str, model: object, error: Exception) -> str:
+        """Take only the name of a field from the error."""
+        text = str(error)
+        fields = [name for name in getattr(type(model), "model_fields", ()) if re.search(f"'{name}['.]", text)]
+        where = f", at field '{fields[0]}'" if fields else ""
+        return f"{reason}{where}; the details are omitted because the topic is encrypted"
 
     async def unwrap(self, message: Message) -> Message:
         """Decrypt a message. If its key is unknown, check whether the source of the keys has gained it."""
@@ -81,21 +98,21 @@ class Encryption:
             raise Undecodable("", message.id, reason)
 
         try:
-            return self.decrypt(message)
+            return self.unwrap_offline(message)
         except UnknownKey:
             if self._keys.claim_reload():
                 await anyio.to_thread.run_sync(self._keys.reload, abandon_on_cancel=True)
 
         outage = self._keys.outage  # read first, because a reload in another thread may finish at any time
         try:
-            return self.decrypt(message)
+            return self.unwrap_offline(message)
         except UnknownKey as error:
             if outage is None:
                 raise
             raise EffectBusy(OUTAGE_PAUSE, f"key '{error.key_id}' cannot be looked up: {outage}") from error
 
-    def decrypt(self, message: Message) -> Message:
-        """See `Decrypting.decrypt`."""
+    def unwrap_offline(self, message: Message) -> Message:
+        """Decrypt an encrypted message with the keys that are loaded, and return any other message unchanged."""
         if not message.content_type.startswith(ENCRYPTED_TYPE):
             return message
 
@@ -123,6 +140,7 @@ class Encryption:
         reason = f"it is encrypted with key '{key_id}', which is not in {self._keys.source}; add it, then replay"
         error = UnknownKey("", message.id, reason)
         error.key_id = key_id
+        error.missing = f"encryption key '{key_id}'"
         return error
 
 

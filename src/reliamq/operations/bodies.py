@@ -14,9 +14,10 @@ from pydantic import BaseModel
 from reliamq.runtime.errors import summarize_error
 from reliamq.spi import EffectBusy, Message, Undecodable
 from reliamq.topics import Topic
-from reliamq.topics.codecs import CLAIM_CHECK_TYPE, OmittedBody
+from reliamq.topics.bodies import OmittedBody
 from reliamq.topics.exact_json import dump_exact
 from reliamq.topics.formats import JSON_FORMAT
+from reliamq.topics.transforms import CLAIM_CHECK_TYPE
 
 __all__ = ["MAX_SHOWN_BYTES", "ShownBody", "has_codec", "show_body", "show_body_offline"]
 
@@ -37,7 +38,7 @@ class ShownBody:
 
 def has_codec(topic: Topic[Any] | None) -> bool:
     """Return whether the topic is known, and stores something other than plain JSON."""
-    return topic is not None and (topic.reader.format is not JSON_FORMAT or topic._needs_unwrap)
+    return topic is not None and (topic.reader.format is not JSON_FORMAT or topic.codec.needs_unwrap)
 
 
 async def show_body(message: Message, topic: Topic[Any] | None) -> ShownBody:
@@ -45,16 +46,16 @@ async def show_body(message: Message, topic: Topic[Any] | None) -> ShownBody:
     if topic is None or not has_codec(topic):
         return _as_it_is(message)
 
-    size = topic._download_size(message)
+    size = topic.codec.download_size(message)
     if size > MAX_DECODED_BYTES:
         return _as_stored(message, f"its {size:,} bytes in the object store are more than {MAX_DECODED_BYTES:,}")
-    if message.content_type != CLAIM_CHECK_TYPE and not topic._preparing:
+    if message.content_type != CLAIM_CHECK_TYPE and not topic.reader.format.needs_prepare:
         return show_body_offline(message, topic)
 
     try:
         with anyio.fail_after(TIMEOUT_SECONDS):
-            async with topic._opened():
-                return _decode(await topic._unwrap(message), topic)
+            async with topic.codec.opened():
+                return _decode(await topic.codec.unwrap(message), topic)
     except Exception as error:  # shown to the operator
         return _as_stored(message, _describe(error))
 
@@ -69,7 +70,7 @@ def show_body_offline(message: Message, topic: Topic[Any] | None) -> ShownBody:
         return _as_stored(message, f"it is in the object store; {USE_COMMAND}")
 
     try:
-        decrypted = message if topic._decrypting is None else topic._decrypting.decrypt(message)
+        decrypted = topic.codec.unwrap_offline(message)
         if not topic.reader.format.is_prepared(decrypted):
             return _as_stored(message, f"its schema is in the registry; {USE_COMMAND}")
         return _decode(decrypted, topic)

@@ -159,7 +159,7 @@ class ParkedMessages:
         def is_wanted(parked: ParkedRow) -> bool:
             return not own_topics_only or parked.row.message.topic in self._app.topics
 
-        large_topics = [topic.name for topic in self._app.topics.values() if topic._offloading is not None]
+        large_topics = [topic.name for topic in self._app.topics.values() if topic.codec.has_downloads]
         async with self._open_rows() as table:
             rows = await _fetch_enough(partial(table.oldest, large_topics=large_topics), is_wanted, limit)
 

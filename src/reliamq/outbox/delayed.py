@@ -62,17 +62,17 @@ class LaterRows:
     Args:
         engine: The database.
         tables: The prefix and schema of the outbox.
-        has_tenants: Whether the outbox belongs to a tenant, whose keys use separate locks.
+        has_own_locks: Whether its key locks are separate even with the default `tables`, as its producers assume.
     """
 
-    def __init__(self, engine: AsyncEngine, tables: TableSettings, *, has_tenants: bool = False) -> None:
+    def __init__(self, engine: AsyncEngine, tables: TableSettings, *, has_own_locks: bool = False) -> None:
         if engine.dialect.name != "sqlite":
             engine = engine.execution_options(isolation_level="READ COMMITTED")
         self._engine = engine
         self._reading = engine.execution_options(**{READING: True})
         self._open_reader = reader_of(engine)
 
-        self._target = target_for(tables.prefix, tables.schema, has_tenants)
+        self._target = target_for(tables.prefix, tables.schema, has_own_locks)
         self._table = self._target.tables.later
         self._outbox = self._target.tables.message
         self._row = self._table.c

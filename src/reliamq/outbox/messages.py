@@ -13,13 +13,11 @@ from reliamq.telemetry.otel import with_trace
 from reliamq.topics import Topic
 from reliamq.topics.binding import configured_limits
 from reliamq.topics.correlation import with_correlation_id
-from reliamq.topics.tenant import of_tenant
+from reliamq.topics.encoding import add_header_if_room
 
 __all__ = ["create_message"]
 
 M = TypeVar("M")
-
-LONGEST_TENANT_NAME = "x" * 63
 
 
 def create_message(
@@ -41,10 +39,10 @@ def create_message(
         headers = with_correlation_id(topic.name, id, headers, correlation_id)
 
     message = topic.message(model, id=id, headers=headers)
-    room = topic.room + topic._offloaded_bytes(message)
+    room = topic.room + topic.codec.exempt_bytes(message)
     if due is not None and topic.foreign is None:
         due_at = due.seconds + message.time.timestamp() if due.is_delay else due.seconds
-        topic._add_header_if_room(message, WAS_DUE_HEADER, f"{due_at:.3f}", room)
+        add_header_if_room(topic, message, WAS_DUE_HEADER, f"{due_at:.3f}", room)
 
     limits = configured_limits(topic.broker) if topic.home is None else topic.home.limits
     if limits is None:
@@ -64,9 +62,6 @@ def create_message(
 
 
 def _check(limits: KnowsLimits, topic: Topic[Any], message: Message) -> Rejection | None:
-    """Check the message as a relay sends it: with a sequence number, the tenant name and no large body."""
-    relayed = replace(topic._as_sent(message), sequence=0)
-    if topic.has_tenants:
-        relayed = replace(of_tenant(LONGEST_TENANT_NAME, relayed), id=message.id)
-
+    """Check the message in the form in which a relay sends it."""
+    relayed = topic.namespaces.preview(replace(topic.codec.preview(message), sequence=0))
     return limits.check_limits(relayed, max_message_bytes=topic.max_message_bytes, foreign=topic.reader.for_backend())

@@ -18,7 +18,7 @@ from reliamq.outbox.table import outbox_tables
 from reliamq.outbox.transaction_settings import set_idle_timeout
 from reliamq.settings import TableSettings
 from reliamq.spi import ParkedRow
-from reliamq.topics.codecs import OmittedBody
+from reliamq.topics.bodies import OmittedBody
 
 __all__ = ["ParkedRows", "Selection"]
 

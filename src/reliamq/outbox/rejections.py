@@ -15,7 +15,7 @@ from reliamq.telemetry.error_reports import as_raised, report_error
 from reliamq.telemetry.redaction import Redactor
 from reliamq.telemetry.stripped_errors import strip_error
 
-__all__ = ["error_privacy", "loggable_detail", "redact_rejection", "report_parked"]
+__all__ = ["OutboxLabel", "error_privacy", "loggable_detail", "redact_rejection", "report_parked"]
 
 logger = logging.getLogger("reliamq.outbox")
 PARKED = "%smessage %s (%s), topic %s: outbox row %d parked after attempt %d: %s"
@@ -40,18 +40,26 @@ def error_privacy(redact: Redactor, sensitive_topics: Collection[str]) -> Iterat
         _privacy.reset(token)
 
 
+@dataclass(frozen=True, slots=True)
+class OutboxLabel:
+    """Identifies an outbox in reports: by the start of the log line, and by the field `tenant`."""
+
+    prefix: str = ""
+    tenant: str | None = None
+
+
 @value
 class _RedactedRejection(Rejection):
     """A rejection whose `detail` may be stored. Only the store knows whether it parks the row, and then reports it."""
 
     original_detail: str = field(default="", repr=False)
-    tenant: str | None = None
+    label: OutboxLabel = field(default_factory=OutboxLabel)
 
 
-def redact_rejection(rejection: Rejection, tenant: str | None) -> Rejection:
-    """Return the rejection to pass to the outbox store of `tenant`."""
+def redact_rejection(rejection: Rejection, label: OutboxLabel) -> Rejection:
+    """Return the rejection to pass to the store of the outbox with this label."""
     detail = _privacy.get().redact(rejection.detail)
-    return _RedactedRejection(rejection.message_id, rejection.reason, detail, rejection.cause, rejection.detail, tenant)
+    return _RedactedRejection(rejection.message_id, rejection.reason, detail, rejection.cause, rejection.detail, label)
 
 
 def loggable_detail(row: OutboxRow, rejection: Rejection) -> str:
@@ -66,16 +74,15 @@ def report_parked(row: OutboxRow, rejection: Rejection) -> None:
     message = row.message
     attempt = row.attempts + 1
     detail = loggable_detail(row, rejection)
-    tenant = rejection.tenant if isinstance(rejection, _RedactedRejection) else None
+    label = rejection.label if isinstance(rejection, _RedactedRejection) else OutboxLabel()
 
     error = publish_error(message.topic, Rejection(message.id, rejection.reason, detail))
     if (cause := rejection.cause) is not None:
         # Copied on every topic, because the client library's frames hold the whole batch, which may mix topics
         error.__cause__ = strip_error(cause, cause.__traceback__, keep_text=not _is_sensitive(row))
 
-    prefix = "" if tenant is None else f"tenant '{tenant}': "
-    arguments = (prefix, message.id, message.type, message.topic, row.position, attempt, detail)
-    fields = {"topic": message.topic, "message_id": message.id, "attempt": attempt, "tenant": tenant}
+    arguments = (label.prefix, message.id, message.type, message.topic, row.position, attempt, detail)
+    fields = {"topic": message.topic, "message_id": message.id, "attempt": attempt, "tenant": label.tenant}
     report_error(logger, PARKED, *arguments, exc_info=as_raised(error), fields=fields)
 
 

@@ -22,7 +22,7 @@ from typing import TypeVar
 import anyio
 from sqlalchemy.exc import SQLAlchemyError
 
-from reliamq.outbox.rejections import loggable_detail, redact_rejection
+from reliamq.outbox.rejections import OutboxLabel, loggable_detail, redact_rejection
 from reliamq.outbox.topic_backoff import TopicBackoff
 from reliamq.outbox.wakeup import Wakeup, register_wakeup
 from reliamq.runtime.backoff import RetryDelay
@@ -85,7 +85,7 @@ class Relay:
     """
 
     _log: logging.Logger | logging.LoggerAdapter[logging.Logger] = logger
-    _tenant: str | None = None
+    _label = OutboxLabel()
 
     def __init__(
         self,
@@ -307,7 +307,7 @@ class Relay:
                 if isinstance(outcome, Confirmation):
                     confirmed.append(row)
                 elif isinstance(outcome, Rejection) and _is_caused_by_message(outcome):
-                    rejected.append((row, redact_rejection(outcome, self._tenant)))
+                    rejected.append((row, redact_rejection(outcome, self._label)))
                     detail = loggable_detail(row, outcome)
                     self._log.warning("row %d (%s) rejected: %s", row.position, row.message.id, detail)
                 else:  # an outage is not the row's fault, so it counts no attempt, and one log line covers all rows

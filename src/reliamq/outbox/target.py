@@ -30,7 +30,7 @@ class Target:
 def target_of(topic: Topic[Any]) -> Target:
     """Return the outbox of the topic's application, or the configured outbox if the topic has no application."""
     tables = configured_tables() if topic.home is None else topic.home.settings.tables
-    return target_for(tables.prefix, tables.schema, topic.has_tenants)
+    return target_for(tables.prefix, tables.schema, topic.namespaces.has_own_locks)
 
 
 @cache
@@ -40,7 +40,7 @@ def configured_tables() -> TableSettings:
 
 
 @cache  # keyed by strings, because comparing settings objects would cost a third as much as an INSERT
-def target_for(prefix: str, schema: str | None, has_tenants: bool) -> Target:
-    """Return the outbox with this prefix and schema."""
+def target_for(prefix: str, schema: str | None, has_own_locks: bool) -> Target:
+    """Return the outbox with this prefix and schema. Unless they are the defaults, it always has its own locks."""
     tables = TableSettings(prefix=prefix, schema=schema)
-    return Target(outbox_tables(tables), has_own_locks=has_tenants or tables != DEFAULT_TABLES)
+    return Target(outbox_tables(tables), has_own_locks=has_own_locks or tables != DEFAULT_TABLES)

@@ -140,7 +140,7 @@ class Raw:
     def _attach_serializer(self, topic: Topic[Any], /) -> None:
         _check_models(topic, bytes, "Raw needs bytes, or subclasses of it")
         body_format = Format("Raw", self._content_type)
-        topic._set_serializer(lambda model: _RawSerializer(model, self._content_type), body_format)
+        topic.codec.set_serializer(lambda model: _RawSerializer(model, self._content_type), body_format)
 
 
 class _RawSerializer:

@@ -140,8 +140,6 @@ class _JsonSchemaSerializer:
     def __init__(self, body_format: JsonSchemaFormat, model: type[BaseModel]) -> None:
         self._format = body_format
         self._json = JsonSerializer(model, checks_unions=True)
-        if body_format.checks_writers:
-            self.prepare = body_format.prepare
 
     def serialize(self, model: BaseModel) -> bytes:
         return self._format.header_of(self._json.model) + self._json.serialize(model)

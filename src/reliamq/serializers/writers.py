@@ -23,8 +23,8 @@ from reliamq.serializers.schema_registry.contract import AccessDenied
 from reliamq.serializers.subjects import RegisteredFormat, Strategy
 from reliamq.settings import Settings
 from reliamq.spi import ConfigurationError, EffectBusy, Message, Undecodable
-from reliamq.topics import Topic
-from reliamq.topics.codecs import SerializerFactory
+from reliamq.topics import Plain, Topic
+from reliamq.topics.serializer import SerializerFactory
 
 __all__ = ["NO_REGISTRY", "UNCHECKED", "FetchingFormat", "shortened"]
 
@@ -58,7 +58,7 @@ class FetchingFormat(RegisteredFormat, Generic[W]):
 
     def __init__(self, name: str, content_type: str, topic: Topic[Any], strategy: Strategy | None) -> None:
         super().__init__(name, content_type, topic, strategy)
-        self.has_untyped_messages = topic._plain is not None and topic._plain.type is None
+        self.has_untyped_messages = isinstance(topic.foreign, Plain) and topic.foreign.type is None
         self.registry: Registry | None = None
         self._writers: dict[int, W] = {}
         self._failures: dict[int, str] = {}  # why an id was unusable when it was last requested
@@ -79,17 +79,15 @@ class FetchingFormat(RegisteredFormat, Generic[W]):
         self._failures = {}
         self._unchecked = set()
 
-    @property
-    def checks_writers(self) -> bool:
-        """Whether bodies go through `prepare`. reliamq's own messages name their type, and have no encryption rule."""
-        return self.needs_registry or (self.topic.foreign is not None and self._strategy is not None)
-
     def attach_serializers(self, factory: SerializerFactory) -> None:
         """Make this the format of its topic."""
         self.check_subjects()
-        self.topic._set_serializer(factory, self)
-        if self.checks_writers:
-            self.topic._add_resource(self._open)
+
+        # reliamq's own messages name their type, and have no encryption rule
+        self.needs_prepare = self.needs_registry or (self.topic.foreign is not None and self._strategy is not None)
+        self.topic.codec.set_serializer(factory, self)
+        if self.needs_prepare:
+            self.topic.codec.add_resource(self._open)
 
     @asynccontextmanager
     async def _open(self, settings: Settings, clock: Clock) -> AsyncIterator[None]:

@@ -14,8 +14,6 @@ from anyio.abc import TaskGroup
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.outbox import SqlOutboxStore
-from reliamq.outbox.news import watch_schemas
-from reliamq.outbox.tenant_relay import Shared, TenantRelay
 from reliamq.runtime.backoff import RetryDelay
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.tasks import background_tasks, end_tasks
@@ -27,6 +25,8 @@ from reliamq.tenancy.database import TenantDatabase
 from reliamq.tenancy.directory import TenantDirectory
 from reliamq.tenancy.listing import location_of
 from reliamq.tenancy.pools import DatabasePools
+from reliamq.tenancy.schema_watcher import watch_schemas
+from reliamq.tenancy.tenant_relay import Shared, TenantRelay
 
 __all__ = ["TenantRelays"]
 

@@ -12,6 +12,7 @@ from reliamq.runtime.clock import Clock
 from reliamq.settings import Settings
 from reliamq.settings.brokers import DEFAULT_BROKER
 from reliamq.spi import ConfigurationError, KnowsLimits
+from reliamq.topics.namespaces import SINGLE_NAMESPACE, Namespaces
 
 __all__ = ["TopicBinding", "configured_limits"]
 
@@ -25,14 +26,14 @@ class TopicBinding:
     Attributes:
         read_settings: Not called until the first message is created, because topics are declared at import time.
         clock: The application's clock.
-        has_tenants: Whether the application has an outbox per tenant.
+        namespaces: How the application's messages and outboxes are divided.
         get_backend: Returns the backend of the topic's broker, without connecting.
         is_relay_only: Returns whether the process only relays, and so neither creates nor decodes messages.
     """
 
     read_settings: Callable[[], Settings]
     clock: Clock
-    has_tenants: bool = False
+    namespaces: Namespaces = SINGLE_NAMESPACE
     get_backend: Callable[[], object] | None = None
     is_relay_only: Callable[[], bool] = bool
 

@@ -13,11 +13,17 @@ from reliamq.spi import Message, message_from_attributes
 from reliamq.spi.messages import JSON, is_structured, structured_content_type, why_unreadable
 from reliamq.topics.exact_json import dump_exact, load_exact
 
-__all__ = ["as_utf8", "parse_body", "parse_structured_event"]
+__all__ = ["OmittedBody", "as_utf8", "parse_body", "parse_structured_event"]
 
 MAX_NAME_BYTES = 200  # RabbitMQ limits header names to 255 bytes, including their prefix
 ENVELOPE = frozenset({"specversion", "id", "type", "source", "time", "datacontenttype", "sequence", "partitionkey"})
 """The attributes that become fields of a message. All others become headers."""
+
+
+class OmittedBody(bytes):
+    """An empty value in place of a large body that was not loaded from the outbox. It must never be published."""
+
+    __slots__ = ()
 
 
 def as_utf8(body: bytes) -> bytes:

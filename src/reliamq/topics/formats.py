@@ -37,6 +37,7 @@ class Format:
         has_upcasts: Whether `with_fields` works too, which upcasts need.
         resolves_fields: Whether schemas decide which fields a model gets, so that a change is not a guess.
         finds_types: Whether `find_type` works, so that a plain message needs no other type.
+        needs_prepare: Whether a worker awaits `prepare` for each message.
         fetches_schemas: Whether a body can only be read after `prepare`.
         guesses_types: Whether `guess_type` works, so that a backend need not wait for `prepare`.
         misread_content_types: The other formats whose bodies this one might accept, with wrong values.
@@ -47,6 +48,7 @@ class Format:
     has_upcasts = False
     resolves_fields = False
     finds_types = False
+    needs_prepare = False
     fetches_schemas = False
     guesses_types = False
     misread_content_types: tuple[str, ...] = ()
@@ -92,7 +94,7 @@ class Format:
         return True
 
     async def prepare(self, message: Message) -> None:
-        """See `reliamq.topics.codecs.Preparing.prepare`."""
+        """Fetch and cache the writer's schema of an unwrapped message. The errors are those of `Transform.unwrap`."""
 
     async def load_ids(self, settings: Settings, *, required: bool) -> None:
         """Look up the schema ids that publishing needs. They remain valid after the application has closed.

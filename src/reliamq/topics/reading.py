@@ -18,12 +18,12 @@ from reliamq.spi.arguments import need, shown
 from reliamq.spi.messages import JSON, is_structured, with_source
 from reliamq.topics.aliases import find_aliased
 from reliamq.topics.bodies import as_utf8, parse_structured_event
-from reliamq.topics.codecs import ModelSerializer
 from reliamq.topics.external import CloudEvents, InBody, Plain, encode_key
 from reliamq.topics.formats import JSON_FORMAT, Format
 from reliamq.topics.guesses import GuessCheck
 from reliamq.topics.json import JsonSerializer, check_type, type_name
 from reliamq.topics.schema_lookup import Position
+from reliamq.topics.serializer import ModelSerializer
 from reliamq.topics.versions import Upcasts
 
 __all__ = ["MessageType", "Reader"]
@@ -260,6 +260,18 @@ class Reader:
                 with suppress(ValueError):  # only a part that the model does not read can be invalid by now
                     guesses.check(self.format.fields_of(message.body, message.type))
         return result
+
+    def parse(self, body: bytes, message_type: str | None) -> Any:
+        """See `reliamq.Topic.parse`."""
+        if message_type is None and len(self.by_type) > 1:
+            raise ValueError(f"topic '{self._topic}' has several types, name one of {list(self.by_type)}")
+
+        declared = self.by_type.get(message_type or next(iter(self.by_type)))
+        if declared is None:
+            raise ValueError(f"type '{message_type}' is not one of {list(self.by_type)}")
+        if declared.json is None:
+            return self.format.parse_json(body, declared.model)
+        return declared.json.deserialize(body)
 
     def _with_data(self, message: Message) -> Message:
         """Give a CloudEvent without data an empty object as its body. An empty plain message may be a tombstone."""

@@ -13,10 +13,7 @@ from reliamq.parts.identity import TENANT_HEADER
 from reliamq.spi import Message
 from reliamq.spi.messages import MAX_ID_CHARACTERS
 
-__all__ = ["TENANT_BYTES", "TENANT_HEADER", "id_of_tenant", "of_tenant"]
-
-TENANT_BYTES = len(TENANT_HEADER) + 63 + 64
-"""The maximum number of bytes that a tenant's name adds to the headers and the key of a message."""
+__all__ = ["TENANT_HEADER", "id_of_tenant", "of_tenant"]
 
 
 def of_tenant(tenant: str, message: Message) -> Message:

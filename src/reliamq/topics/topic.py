@@ -1,62 +1,45 @@
-"""The `Topic` class, which converts between models and messages and publishes through its application."""
+"""The `Topic` class, which declares a stream of messages and publishes through its application."""
 
 from __future__ import annotations
 
 import builtins
 import inspect
-import re
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, nullcontext
-from dataclasses import replace
-from datetime import UTC, datetime, timedelta
-from decimal import Decimal
-from functools import partial
-from typing import Any, Generic, NoReturn, Protocol, TypeVar, Unpack, get_args, overload
-from uuid import UUID
-
-import uuid_utils
+from datetime import timedelta
+from typing import Any, Generic, Protocol, TypeVar, Unpack, get_args, overload
 
 from reliamq.runtime.unprotected import DIRECT_PUBLISH, warn_if_transactional
-from reliamq.settings.tenant import check_tenant_name
 from reliamq.spi import (
     ConfigurationError,
     Confirmation,
     Durability,
     GroupSpec,
-    InvalidMessage,
     Message,
     NotSupported,
-    TooLarge,
     TopicSpec,
-    Undecodable,
 )
-from reliamq.spi.arguments import check_name, check_time, check_whole_number, need, shown
-from reliamq.spi.messages import JSON, MAX_ID_CHARACTERS, NO_HEADERS, is_structured
-from reliamq.telemetry.errors import mark_safe
-from reliamq.topics.binding import TopicBinding, configured_limits
-from reliamq.topics.codecs import (
-    CLAIM_CHECK_TYPE,
-    ClaimCheckOption,
-    Decrypting,
-    EncryptionOption,
-    Offloading,
-    Preparing,
-    Serializer,
-    SerializerFactory,
-    SerializerOption,
-    Transform,
-    with_payload,
-)
-from reliamq.topics.correlation import current_cause, inherit_ids, with_correlation_id
-from reliamq.topics.custom import CustomSerializer
+from reliamq.spi.arguments import check_name, check_time, check_whole_number, need
+from reliamq.spi.messages import JSON, NO_HEADERS
+from reliamq.topics.binding import TopicBinding
+from reliamq.topics.codec import Codec
+from reliamq.topics.correlation import with_correlation_id
 from reliamq.topics.delay import due_header
-from reliamq.topics.external import CloudEvents, Plain, encode_key
-from reliamq.topics.formats import Format
+from reliamq.topics.encoding import encode, new_message_id
+from reliamq.topics.external import CloudEvents, Plain
 from reliamq.topics.json import check_type, type_name
+from reliamq.topics.namespaces import SINGLE_NAMESPACE
+from reliamq.topics.options import (
+    ClaimCheckOption,
+    EncryptionOption,
+    SerializerOption,
+    attach_options,
+    check_key,
+    checked_groups,
+    checked_source,
+)
 from reliamq.topics.reading import Reader
-from reliamq.topics.resources import Resource, Resources
-from reliamq.topics.tenant import TENANT_BYTES, TENANT_HEADER, of_tenant
+from reliamq.topics.serializer import Serializer
 from reliamq.topics.typed import A, B, C, D, E, Key, Unknown as Unknown, WithSource
 from reliamq.topics.versions import Upcast
 
@@ -67,12 +50,6 @@ U = TypeVar("U", bound=Upcast)
 DEFAULT_DEADLINE = timedelta(seconds=30)
 DEFAULT_MAX_MESSAGE_BYTES = 1_048_576
 DEFAULT_RETENTION = timedelta(days=7)
-MAX_SOURCE_CHARACTERS = 255  # the width of the outbox column
-SMALL_MESSAGE_BYTES = 2048
-"""No broker's own limits reject a message of this size."""
-RESERVED_HEADER = {"reliamq-reserved": " " * 1024}
-"""Stands for what is added to a message later: a trace context, a sequence number and a tenant's name."""
-NO_UPCASTS = "topic '{}': upcasts cannot be combined with {}, because they need the body as a dict"
 
 
 class _UnsetSource(str):
@@ -82,10 +59,6 @@ class _UnsetSource(str):
 
 
 _UNSET_SOURCE = _UnsetSource("reliamq")
-
-
-def new_message_id() -> str:
-    return str(uuid_utils.uuid7())  # time-ordered, which keeps database indexes compact
 
 
 class PublishCall(Protocol):
@@ -174,17 +147,19 @@ class Topic(Generic[M]):
         self.name = name
         self.broker = broker
         self.models: tuple[type[M], ...] = models
-        self._own_source = None if source is None or source is _UNSET_SOURCE else self._checked_source(source)
+        self._own_source = None if source is None or source is _UNSET_SOURCE else checked_source(name, source)
         self._source = self._own_source
-        self.key = self._checked_key(key)
-        self.groups = self._checked_groups(groups)
+        self.key: Key[M] | None = key
+        self.groups = checked_groups(name, groups)
         self.durability = None if durability is None else Durability.named(f"topic '{name}': durability", durability)
         self.retention = retention
         self.max_message_bytes = max_message_bytes
         self.unknown = unknown
         self.sensitive = sensitive
 
-        self._check_limits()
+        check_key(name, key)
+        check_time(f"topic '{name}': retention", retention, may_be_zero=True)
+        check_whole_number(f"topic '{name}': max_message_bytes", max_message_bytes, least=1)
         need(unknown in get_args(Unknown), f"topic '{name}': unknown", f"one of {get_args(Unknown)}", unknown)
         need(isinstance(sensitive, bool), f"topic '{name}': sensitive", "True or False", sensitive)
         if foreign is not None and external is not None:
@@ -194,53 +169,16 @@ class Topic(Generic[M]):
         self.reader = Reader(
             name, models, self.foreign, key, has_serializer=serializer is not None, skips_unknown=unknown == "pass"
         )
-        self._by_model = self.reader.by_model
-        self._by_name = self.reader.by_type
-        self._plain = self.foreign if isinstance(self.foreign, Plain) else None
-        self._transforms: tuple[Transform, ...] = ()
-        self._preparing: dict[str, Preparing] = {}  # by message type
-        self._offloading: Offloading | None = None
-        self._decrypting: Decrypting | None = None
-        self._resources = Resources()
+        self.codec = Codec(name, self.reader, self.foreign)
 
         self._publish: PublishCall | None = None
         self.home: TopicBinding | None = None
-        self.has_tenants = False
+        self.namespaces = SINGLE_NAMESPACE
 
-        self._attach_options(serializer, encryption, claim_check)
+        attach_options(self, serializer, encryption, claim_check)
 
     def __repr__(self) -> str:
-        return f"<Topic '{self.name}' of {', '.join(self._by_name)}>"
-
-    # --- argument validation ---------------------------------------------------------------------------------------
-
-    def _checked_key(self, key: Any) -> Key[M] | None:
-        is_valid = key is None or (callable(key) and not inspect.iscoroutinefunction(key))
-        expected = "a plain function of the model, such as lambda order: order.account"
-        need(is_valid, f"topic '{self.name}': key", expected, key)
-        return key  # type: ignore[no-any-return]  # the signature is unknown until the first call
-
-    def _checked_groups(self, groups: Any) -> tuple[GroupSpec, ...]:
-        what = f"topic '{self.name}': groups"
-        is_list = isinstance(groups, Sequence | set | frozenset) and not isinstance(groups, str | bytes)
-        need(is_list, what, f"a list of names, such as [{groups!r}]" if isinstance(groups, str) else "a list", groups)
-
-        specs = tuple(group if isinstance(group, GroupSpec) else self._checked_group(group) for group in groups)
-        need(len({spec.name for spec in specs}) == len(specs), what, "a list without duplicates", groups)
-        return specs
-
-    def _checked_group(self, name: Any) -> GroupSpec:
-        check_name(f"topic '{self.name}': group name", name)
-        return GroupSpec(name)
-
-    def _check_limits(self) -> None:
-        check_time(f"topic '{self.name}': retention", self.retention, may_be_zero=True)
-        check_whole_number(f"topic '{self.name}': max_message_bytes", self.max_message_bytes, least=1)
-
-    def _checked_source(self, source: Any) -> str:
-        is_valid = isinstance(source, str) and source.isprintable() and 0 < len(source) <= MAX_SOURCE_CHARACTERS
-        need(is_valid, f"topic '{self.name}': source", f"1 to {MAX_SOURCE_CHARACTERS} printable characters", source)
-        return str(source)
+        return f"<Topic '{self.name}' of {', '.join(self.reader.by_type)}>"
 
     @property
     def source(self) -> str:
@@ -250,145 +188,13 @@ class Topic(Generic[M]):
             ConfigurationError: The application's `source` setting is invalid.
         """
         if self._source is None:
-            self._source = self._checked_source("reliamq" if self.home is None else self.home.settings.source)
+            self._source = checked_source(self.name, "reliamq" if self.home is None else self.home.settings.source)
         return self._source
 
     @source.setter
     def source(self, source: str) -> None:
         self._own_source = source
         self._source = source
-
-    # --- wire format (see reliamq.topics.codecs) -------------------------------------------------------------------
-
-    def _attach_options(self, serializer: object, encryption: object, claim_check: object) -> None:
-        if serializer is not None:
-            self._attach_serializer(serializer)
-
-        if encryption is not None:
-            if not isinstance(encryption, EncryptionOption):
-                raise self._wrong_option("encryption", "a reliamq.encryption.Keyring", encryption)
-            encryption._attach_encryption(self)
-
-        if claim_check is not None:
-            if not isinstance(claim_check, ClaimCheckOption):
-                raise self._wrong_option("claim_check", "a reliamq.claim_check.ClaimCheck", claim_check)
-            claim_check._attach_claim_check(self)
-
-    def _attach_serializer(self, serializer: object) -> None:
-        if isinstance(serializer, type):
-            raise self._wrong_option("serializer", f"an instance, such as {serializer.__name__}()", serializer)
-
-        if isinstance(serializer, SerializerOption):
-            serializer._attach_serializer(self)
-        elif isinstance(serializer, Serializer):
-            self._set_serializer(partial(CustomSerializer, serializer))
-        else:
-            expected = "a serializer from reliamq.serializers, or have content_type, serialize and deserialize"
-            raise self._wrong_option("serializer", expected, serializer)
-
-    def _wrong_option(self, name: str, expected: str, value: object) -> ConfigurationError:
-        # Only the class is named, because the value may be a key
-        return ConfigurationError(f"topic '{self.name}': {name} must be {expected}, not {type(value).__name__}")
-
-    def _set_serializer(self, factory: SerializerFactory, body_format: Format | None = None) -> None:
-        """Replace JSON with another format for all models of the topic. Without `body_format`, bodies are opaque.
-
-        Raises:
-            ConfigurationError: The format does not support the topic's options, or the content type is invalid.
-        """
-        serializers = {model: factory(model) for model in self._by_model}
-        what = f"topic '{self.name}': the serializer's content_type"
-        for serializer in serializers.values():
-            check_type(what, serializer.content_type)
-            is_envelope = is_structured(serializer.content_type)
-            need(not is_envelope, what, "the media type of the data, not of a CloudEvent", serializer.content_type)
-
-        body_format = body_format or Format("a custom serializer", serializers[self.models[0]].content_type)
-        if self.reader.upcasts and not body_format.has_upcasts:
-            raise ConfigurationError(NO_UPCASTS.format(self.name, body_format.name))
-
-        self.reader.use_format(body_format)
-        for model, serializer in serializers.items():
-            self._by_model[model].serializer = serializer
-        self._preparing = {
-            name: declared.serializer
-            for name, declared in self._by_name.items()
-            if isinstance(declared.serializer, Preparing)
-        }
-
-    def _add_transform(self, transform: Transform) -> None:
-        """Apply a transform to every message, after the transforms that were added earlier.
-
-        Raises:
-            ConfigurationError: The topic is external.
-        """
-        self._check_not_external("encryption or a claim check")
-
-        self._transforms += (transform,)
-        if isinstance(transform, Offloading):
-            self._offloading = transform
-        if isinstance(transform, Decrypting):
-            self._decrypting = transform
-
-    def _add_resource(self, resource: Resource) -> None:
-        """Enter a context manager whenever the topic is in use. See `reliamq.topics.resources`."""
-        self._resources.add(resource)
-
-    def _opened(self) -> AbstractAsyncContextManager[None]:
-        """Keep the topic's resources open during the block. `_unwrap` needs them. Blocks may nest and overlap."""
-        if not self._resources or self.home is None:
-            return nullcontext()
-        return self._resources.opened(self.home)
-
-    def _check_not_external(self, feature: str) -> None:
-        if self.foreign is not None:
-            raise ConfigurationError(
-                f"topic '{self.name}' is external, so it cannot have {feature}: another application defines its format"
-            )
-
-    def _wrap(self, message: Message) -> Message:
-        for transform in self._transforms:
-            try:
-                message = with_payload(message, transform.wrap(message))
-            except ValueError as error:
-                raise InvalidMessage(self.name, message.id, f"{type(transform).__name__} failed: {error}") from error
-        return message
-
-    @property
-    def _needs_unwrap(self) -> bool:
-        """Whether a stored message must go through `_unwrap` before it is decoded."""
-        return bool(self._transforms or self._preparing)
-
-    def _as_sent(self, message: Message) -> Message:
-        """Return a message as large as the one that the broker gets, which has a reference in place of a large body."""
-        return message if self._offloading is None else self._offloading.preview(message)
-
-    def _offloaded_bytes(self, message: Message) -> int:
-        """Return how many bytes of a message's size do not count toward `max_message_bytes`."""
-        return 0 if self._offloading is None else message.size - self._offloading.preview(message).size
-
-    def _download_size(self, message: Message) -> int:
-        """Return how many bytes `_unwrap` downloads for a message."""
-        return 0 if self._offloading is None else self._offloading.download_size(message)
-
-    async def _unwrap(self, message: Message) -> Message:
-        """Return an identified message with its original body, ready for the upcasts and the serializer.
-
-        Raises:
-            Undecodable: The message is invalid.
-            EffectBusy: An object store, a schema registry or the keys are unavailable.
-        """
-        try:
-            for transform in reversed(self._transforms):
-                message = with_payload(message, await transform.unwrap(message))
-        except Undecodable as error:
-            mark_safe(error)
-            raise
-
-        if self._preparing:
-            serializer = self._preparing.get(message.type) or next(iter(self._preparing.values()))
-            await serializer.prepare(message)
-        return message
 
     # --- encoding --------------------------------------------------------------------------------------------------
 
@@ -424,140 +230,18 @@ class Topic(Generic[M]):
             InvalidMessage: The model, its key, an id, the tenant or a header is invalid.
             ConfigurationError: The serializer needs a schema id that is not registered, or has not been looked up.
         """
-        message_id = new_message_id() if id is None else self._checked_id(id)
-        declared = self._by_model.get(type(model))
-        if declared is None:
-            raise InvalidMessage(self.name, message_id, f"{type(model).__name__} is not one of {list(self._by_name)}")
-
-        serializer = declared.serializer
-        try:
-            body = serializer.serialize(model)
-        except ValueError as error:  # includes pydantic's errors
-            self._reject_model(model, message_id, f"it is not a valid {declared.name}", error)
-
-        key = self._extract_key(model, message_id)
-        headers = self._checked_headers(headers, message_id) if headers else NO_HEADERS
-        if correlation_id is not None:
-            headers = with_correlation_id(self.name, message_id, headers, correlation_id)
-
-        inherited = None
-        cause = current_cause.get()
-        if cause is not None and (handled := cause.message) is not None and self.foreign is None:
-            headers, inherited = inherit_ids(handled, headers)
-
-        source = self._source or self.source
-        now = datetime.now(UTC)
-        # Positional arguments, because keywords would double the cost of this call on the hot path.
-        message = Message(
-            self.name, body, message_id, declared.name, source, now, key, serializer.content_type, None, None, headers
-        )
-
-        if self._plain is not None:
-            message = self._as_plain(self._plain, message)
-        if self._transforms:
-            message = self._wrap(message)
-        if tenant is not None:
-            message = self._with_tenant(tenant, message)
-
-        limit = self.room if self.has_tenants and tenant is None else self.max_message_bytes
-        size = message.size if self._offloading is None else self._as_sent(message).size
-        if size > limit:
-            what = f"{size} bytes are over the topic's limit of {limit}; send less, or raise max_message_bytes"
-            raise TooLarge(self.name, message_id, what)
-
-        if inherited:
-            limit += message.size - size
-            for name, value in inherited.items():
-                self._add_header_if_room(message, name, value, limit)
-        return message
-
-    def _reject_model(self, model: M, message_id: str, reason: str, error: Exception) -> NoReturn:
-        """Raise InvalidMessage. On an encrypted topic it has only field names from `error`, which may quote values."""
-        if self._decrypting is None:
-            raise InvalidMessage(self.name, message_id, f"{reason}: {error}") from error
-
-        text = str(error)
-        fields = [name for name in getattr(type(model), "model_fields", ()) if re.search(f"'{name}['.]", text)]
-        where = f", at field '{fields[0]}'" if fields else ""
-        omitted = "the details are omitted because the topic is encrypted"
-        raise InvalidMessage(self.name, message_id, f"{reason}{where}; {omitted}") from None
-
-    def _add_header_if_room(self, message: Message, name: str, value: str, limit: int) -> None:
-        """Add an optional header to a new message, unless `limit` or the broker might then reject the message."""
-        headers = {**message.headers, name: value} if message.headers else {name: value}
-        size = message.size + len(name) + len(value)
-        if size > limit or (size > SMALL_MESSAGE_BYTES and not self._broker_has_room(message, headers)):
-            return
-
-        # In place, because a copy takes three times as long. No other code has a reference to the message yet
-        message.headers = headers  # type: ignore[misc]
-        message.size = size  # type: ignore[misc]
-
-    def _broker_has_room(self, message: Message, headers: Mapping[str, str]) -> bool:
-        limits = configured_limits(self.broker) if self.home is None else self.home.limits
-        if limits is None:
-            return True
-
-        largest = replace(self._as_sent(message), headers={**headers, **RESERVED_HEADER})
-        return limits.check_limits(largest, max_message_bytes=self.max_message_bytes, foreign=None) is None
+        return encode(self, self._source or self.source, model, id, headers, tenant, correlation_id)
 
     @property
     def room(self) -> int:
         """The maximum size of a new message. With tenants, it excludes the space for the name that the relay adds."""
-        return self.max_message_bytes - TENANT_BYTES if self.has_tenants else self.max_message_bytes
-
-    def _as_plain(self, plain: Plain, message: Message) -> Message:
-        try:
-            return plain.prepare(message, self.reader.format, self.reader)
-        except ValueError as error:
-            raise InvalidMessage(self.name, message.id, str(error)) from error
-
-    def _with_tenant(self, tenant: str, message: Message) -> Message:
-        try:
-            check_tenant_name(tenant)
-        except ConfigurationError as error:
-            raise InvalidMessage(self.name, message.id, str(error)) from error
-        return of_tenant(tenant, message)
-
-    def _checked_id(self, id: Any) -> str:
-        if isinstance(id, str) and 0 < len(id) <= MAX_ID_CHARACTERS and id.isprintable():
-            return id
-        wanted = f"its id must be 1 to {MAX_ID_CHARACTERS} printable characters"
-        raise InvalidMessage(self.name, shown(id), f"{wanted}, not {shown(id)}")
-
-    def _extract_key(self, model: M, message_id: str) -> bytes | None:
-        if self.key is None:
-            return None
-
-        try:
-            key: Any = self.key(model)
-            if isinstance(key, str):
-                return key.encode()
-            if key is None or isinstance(key, bytes):
-                return key
-            if isinstance(key, int | UUID | Decimal) and not isinstance(key, bool):
-                return encode_key(key)
-        except UnicodeEncodeError as error:
-            raise InvalidMessage(self.name, message_id, f"key cannot be encoded as UTF-8: {error}") from error
-        except Exception as error:  # raised by the user's function
-            self._reject_model(model, message_id, f"the topic's key function failed: {type(error).__name__}", error)
-        raise InvalidMessage(self.name, message_id, f"key must be text, bytes, an integer or a UUID, not {shown(key)}")
-
-    def _checked_headers(self, headers: Any, message_id: str) -> Mapping[str, str]:
-        if not isinstance(headers, Mapping):
-            raise InvalidMessage(self.name, message_id, f"headers must be a mapping, not {shown(headers)}")
-
-        for name, value in headers.items():
-            for text in (name, value):
-                if not isinstance(text, str) or not _is_unicode(text):
-                    raise InvalidMessage(self.name, message_id, f"header {name!r} must be text, not {shown(text)}")
-        return dict(headers)
+        return self.max_message_bytes - self.namespaces.reserved_bytes
 
     # --- decoding --------------------------------------------------------------------------------------------------
 
     def knows(self, message_type: str) -> bool:
         """Return whether the topic has a model for messages of this type."""
-        return message_type in self._by_name
+        return message_type in self.reader.by_type
 
     def decode(self, message: Message) -> M:
         """Return the model in a message, after decrypting it and applying its upcasts.
@@ -566,22 +250,8 @@ class Topic(Generic[M]):
             Undecodable: The type is unknown, or the body is invalid (C11).
         """
         if not message.type or message.content_type != JSON or message.type in self.reader.upcasts:
-            if message.content_type == CLAIM_CHECK_TYPE:
-                raise Undecodable("", message.id, "its body is in the object store, and only a worker downloads it")
-            if self._decrypting is not None:
-                message = self._decrypting.decrypt(message)
-            if message.content_type in self.reader.format.misread_content_types:
-                problem = f"its body is {message.content_type}, but the topic reads {self.reader.format.name}"
-                raise Undecodable("", message.id, f"{problem}; restore the topic's former serializer, then replay it")
-            message = self.reader.update(self.reader.identify(message))
+            message = self.codec.to_readable(message)
         return self.reader.read(message)  # type: ignore[no-any-return]  # every model of the topic is an M
-
-    def _decoder_for(self, model: type[Any]) -> Callable[[Message], Any]:
-        """Return the function that reads `model` from an identified message whose upcasts have been applied."""
-        message_type = self._by_model[model]
-        if self._by_name[message_type.name] is message_type and message_type.name not in self.reader.upcasts:
-            return self.decode  # a subclass may override it
-        return partial(self.reader.read, model=model)
 
     def upcast(self, type: str | builtins.type[M]) -> Callable[[U], U]:
         """Register the decorated function to migrate messages of a type before they are validated.
@@ -600,9 +270,7 @@ class Topic(Generic[M]):
         check_type(f"topic '{self.name}': the type of an upcast", name)
 
         def register(function: U) -> U:
-            if not self.reader.format.has_upcasts:
-                raise ConfigurationError(NO_UPCASTS.format(self.name, self.reader.format.name))
-            self.reader.upcasts.add(self.name, str(name), function)
+            self.codec.add_upcast(str(name), function)
             return function
 
         return register
@@ -617,15 +285,7 @@ class Topic(Generic[M]):
         Raises:
             ValueError: A field is invalid, or the topic does not have this type.
         """
-        if message_type is None and len(self._by_name) > 1:
-            raise ValueError(f"topic '{self.name}' has several types, name one of {list(self._by_name)}")
-
-        declared = self._by_name.get(message_type or next(iter(self._by_name)))
-        if declared is None:
-            raise ValueError(f"type '{message_type}' is not one of {list(self._by_name)}")
-        if declared.json is None:
-            return self.reader.format.parse_json(body, declared.model)  # type: ignore[no-any-return]
-        return declared.json.deserialize(body)  # type: ignore[return-value]  # every model of the topic is an M
+        return self.reader.parse(body, message_type)  # type: ignore[no-any-return]  # every model of the topic is an M
 
     # --- declaring and publishing ----------------------------------------------------------------------------------
 
@@ -665,7 +325,8 @@ class Topic(Generic[M]):
         self._publish = publish
         self.home = home
         self._source = self._own_source
-        self.has_tenants = home is not None and home.has_tenants
+        self.namespaces = SINGLE_NAMESPACE if home is None else home.namespaces
+        self.codec.bind(home)
 
     async def publish(
         self,
@@ -708,8 +369,8 @@ class Topic(Generic[M]):
 
         if id is None:
             warn_if_transactional(DIRECT_PUBLISH)
-        if self.has_tenants and tenant is None and isinstance(headers, Mapping):
-            tenant = headers.get(TENANT_HEADER)  # a handler may forward the headers of the message that it handles
+        if headers is not NO_HEADERS and tenant is None and isinstance(headers, Mapping):
+            tenant = self.namespaces.name_in(headers)
         if delay is not None and isinstance(headers, Mapping):
             headers = {**headers, **self._due_header(delay)}
         if correlation_id is not None:  # not an argument of `message`, because a subclass may override that
@@ -723,11 +384,3 @@ class Topic(Generic[M]):
                 "use outbox.add(…, delay=…)"
             )
         return due_header(self.name, delay, time.time() if self.home is None else self.home.clock.now())
-
-
-def _is_unicode(text: str) -> bool:
-    try:
-        text.encode()
-    except UnicodeEncodeError:
-        return False
-    return True

@@ -13,8 +13,9 @@ from typing import Literal, TypeAlias, TypedDict, TypeVar
 from uuid import UUID
 
 from reliamq.spi import Durability, GroupSpec
-from reliamq.topics.codecs import ClaimCheckOption, EncryptionOption, Serializer, SerializerOption
 from reliamq.topics.external import CloudEvents, Plain
+from reliamq.topics.options import ClaimCheckOption, EncryptionOption, SerializerOption
+from reliamq.topics.serializer import Serializer
 
 __all__ = ["A", "B", "C", "D", "E", "Key", "TopicOptions", "Unknown", "WithSource"]
 

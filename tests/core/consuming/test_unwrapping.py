@@ -18,6 +18,7 @@ from reliamq.runtime.clock import Clock
 from reliamq.settings import WorkerSettings
 from reliamq.spi import ConfigurationError, EffectBusy, Message, Undecodable
 from reliamq.testing import run
+from reliamq.topics.transforms import Transform
 from tests.support.local_app import Cancelled, Order, working
 from tests.support.waiting import eventually
 
@@ -25,8 +26,10 @@ pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("virtual_time")]
 ONCE = Backoff(attempts=1)
 
 
-class Store:
+class Store(Transform):
     """A claim check that keeps every body in memory, and declares a size for it."""
+
+    has_downloads = True
 
     def __init__(self, size: int = 1) -> None:
         self.size = size
@@ -36,8 +39,8 @@ class Store:
         self.events: list[str] = []
 
     def _attach_claim_check(self, topic: Topic[Any]) -> None:
-        topic._add_transform(self)
-        topic._add_resource(self._open)
+        topic.codec.add_transform(self)
+        topic.codec.add_resource(self._open)
 
     @asynccontextmanager
     async def _open(self, settings: Settings, clock: Clock) -> AsyncIterator[None]:
@@ -48,12 +51,6 @@ class Store:
     def wrap(self, message: Message) -> Message:
         self.bodies[message.id] = message.body
         return replace(message, body=message.id.encode())
-
-    async def offload(self, message: Message) -> Message:
-        return message
-
-    def preview(self, message: Message) -> Message:
-        return message
 
     def download_size(self, message: Message) -> int:
         return self.size
@@ -219,9 +216,9 @@ async def test_resources_are_opened_once_for_overlapping_users(tmp_path: Path) -
     store = Store()
     orders = app.topic("orders", Order, claim_check=store)
 
-    async with app, orders._opened():
+    async with app, orders.codec.opened():
         assert store.events == ["open"]
-    async with orders._opened():
+    async with orders.codec.opened():
         assert store.events == ["open", "close", "open"]
     assert store.events[-1] == "close"
 

@@ -140,3 +140,25 @@ async def test_a_worker_whose_topic_is_not_yet_encrypted_never_handles_ciphertex
         await stage.advance()
         assert (handled, stage.retried, len(stage.dead_letters)) == ([], [], 2)
         assert "add encryption=" in stage.dead_letters[0].reason
+
+
+async def test_an_encrypted_topic_without_the_claim_check_does_not_reject_a_reference_as_plaintext() -> None:
+    old = Reliamq(Settings(worker={"unknown_patience": 2}))
+    new = Reliamq(Settings())
+    large = new.topic("files", bytes, serializer=Raw(), encryption=KEYS, claim_check=ClaimCheck(threshold_bytes=1000))
+    inline = old.topic("files", bytes, serializer=Raw(), encryption=KEYS)
+    handled: list[bytes] = []
+
+    @old.handler(inline, group="archive", effects="repeatable")
+    async def archive(file: bytes) -> None:
+        handled.append(file)
+
+    async with run(old) as stage:
+        publisher = await stage.add(new)
+        await publisher.publish(large, b"x" * 2000)
+        await stage.advance(seconds=1)
+        assert stage.dead_letters == []
+
+        await stage.advance()
+        assert (handled, stage.retried, len(stage.dead_letters)) == ([], [], 1)
+        assert "add claim_check=" in stage.dead_letters[0].reason

@@ -124,7 +124,7 @@ async def test_defaults_of_logical_types_fill_an_older_record(app: Reliamq, regi
     expected = Invoice(number=1, due=date(1970, 1, 3), fee=Decimal(1))
 
     async with app:
-        message = await invoices._unwrap(replace(invoices.message(expected), body=body))
+        message = await invoices.codec.unwrap(replace(invoices.message(expected), body=body))
 
     assert invoices.decode(message) == expected
 
@@ -135,7 +135,9 @@ async def test_an_invalid_default_in_a_writers_schema_is_ignored(app: Reliamq, r
     schema_id = await registry.register("any", Schema("AVRO", json.dumps(lenient)))
 
     async with app:
-        message = await orders._unwrap(with_body(orders, avro_body(schema_id, ORDER, {"number": 1, "account": "a"})))
+        message = await orders.codec.unwrap(
+            with_body(orders, avro_body(schema_id, ORDER, {"number": 1, "account": "a"}))
+        )
 
     assert orders.decode(message) == Order(number=1, account="a")
 

@@ -52,7 +52,7 @@ async def read(schema: Schema | str, body: bytes, *models: type) -> Any:
     layout = topic.reader.for_backend()
     stored = replace(Delivery().message, type="", body=body)
 
-    async with topic._opened():
+    async with topic.codec.opened():
         if not layout.is_prepared(stored):
             await layout.prepare(stored)
         message = layout.read(stored)

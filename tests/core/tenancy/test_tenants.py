@@ -350,7 +350,7 @@ async def test_a_new_row_is_found_before_the_next_poll_of_its_tenant(
     postgresql_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The relay of the tenant sleeps for an hour, so only the query for all schemas can wake it."""
-    monkeypatch.setattr("reliamq.outbox.tenant_relay.TenantRelay._idle_seconds", lambda relay: 3600)
+    monkeypatch.setattr("reliamq.tenancy.tenant_relay.TenantRelay._idle_seconds", lambda relay: 3600)
     hotel = Hotel(postgresql_url, *await in_schemas(postgresql_url, ["acme", "bolt"]))
     row = (
         "'1', 0, 0, 0, 0, 'receipts', 'Order', 's', '2026-01-01T00:00:00+00:00', 'application/json', '{\"number\": 1}'"

@@ -14,6 +14,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from reliamq import Batch, CloudEvents, DeadLetter, Delivery, Plain, Reliamq, Topic, outbox
 from reliamq.asyncapi import document_of
 from reliamq.spi import ConfigurationError, EffectBusy, InvalidMessage, Message, TooLarge, Undecodable
+from reliamq.topics.transforms import Transform
 from tests.core.topics.support import dead_letters_of
 from tests.support.local_app import Cancelled, Order, app as app, broker as broker, working
 from tests.support.waiting import eventually
@@ -36,7 +37,7 @@ class Pipes:
         return self._model.model_validate(dict(zip(self._model.model_fields, body.decode().split("|"), strict=True)))
 
 
-class Scramble:
+class Scramble(Transform):
     """A transform that stands in for encryption."""
 
     def wrap(self, message: Message) -> Message:
@@ -46,7 +47,7 @@ class Scramble:
         return self.wrap(message)
 
 
-class ClaimCheck:
+class ClaimCheck(Transform):
     """A transform that keeps large bodies in a store, which is unavailable for the first `outages` reads."""
 
     def __init__(self, outages: int = 0) -> None:
@@ -72,9 +73,9 @@ class ClaimCheck:
 
 async def test_codecs_work_through_outbox_relay_inbox_dead_letter_and_replay(app: Reliamq) -> None:
     orders = app.topic("orders", Order, key=lambda order: "same", max_message_bytes=1000)
-    orders._set_serializer(Pipes)
-    orders._add_transform(Scramble())
-    orders._add_transform(ClaimCheck(outages=2))
+    orders.codec.set_serializer(Pipes)
+    orders.codec.add_transform(Scramble())
+    orders.codec.add_transform(ClaimCheck(outages=2))
     large = Order(number=1, account="x" * 50_000)
     small = Order(number=2)
     rejected = Order(number=3, account="secret")
@@ -112,7 +113,7 @@ async def test_a_message_that_cannot_be_unwrapped_is_dead_lettered_unless_the_gr
 ) -> None:
     orders = app.topic("orders", Order, Cancelled, key=lambda model: "same")
     store = ClaimCheck()
-    orders._add_transform(store)
+    orders.codec.add_transform(store)
 
     @app.handler(orders, group="billing", effects="repeatable")
     async def bill(order: Order) -> None: ...
@@ -130,7 +131,7 @@ async def test_a_message_that_cannot_be_unwrapped_is_dead_lettered_unless_the_gr
 @pytest.mark.usefixtures("virtual_time")
 async def test_a_serializer_works_with_batches(app: Reliamq) -> None:
     orders = app.topic("orders", Order)
-    orders._set_serializer(Pipes)
+    orders.codec.set_serializer(Pipes)
     batches: list[list[int]] = []
 
     @app.handler(orders, group="billing", effects="repeatable", batch=Batch(size=2, within=timedelta(seconds=10)))
@@ -176,7 +177,7 @@ def test_an_invalid_body_is_undecodable_and_never_treated_as_json() -> None:
         text: str
 
     topic = Topic("notes", Note, Order)
-    topic._set_serializer(Pipes)
+    topic.codec.set_serializer(Pipes)
 
     assert topic.decode(topic.message(Note(text=""))) == Note(text="")
     with pytest.raises(Undecodable, match="valid Order"):
@@ -189,7 +190,7 @@ def test_the_size_limit_applies_to_the_wrapped_message() -> None:
             return replace(message, body=message.body.ljust(2000))
 
     orders = Topic("orders", Order, max_message_bytes=1000)
-    orders._add_transform(Pad())
+    orders.codec.add_transform(Pad())
 
     with pytest.raises(TooLarge):
         orders.message(Order(number=1))
@@ -201,7 +202,7 @@ def test_a_transform_cannot_change_the_identity_of_a_message() -> None:
             return replace(message, id="other", type="Other", key=b"other", topic="other")
 
     orders = Topic("orders", Order, key=lambda order: order.account)
-    orders._add_transform(Rename())
+    orders.codec.add_transform(Rename())
     message = orders.message(Order(number=1), id="first")
 
     assert (message.id, message.type, message.key, message.topic) == ("first", "Order", b"ada", "orders")
@@ -213,7 +214,7 @@ def test_a_failing_transform_rejects_the_message() -> None:
             raise ValueError("no key")
 
     orders = Topic("orders", Order)
-    orders._add_transform(Broken())
+    orders.codec.add_transform(Broken())
 
     with pytest.raises(InvalidMessage, match="Broken failed: no key"):
         orders.message(Order(number=1))
@@ -221,7 +222,7 @@ def test_a_failing_transform_rejects_the_message() -> None:
 
 def test_input_files_stay_json_and_asyncapi_names_the_content_type(app: Reliamq) -> None:
     orders = app.topic("orders", Order)
-    orders._set_serializer(Pipes)
+    orders.codec.set_serializer(Pipes)
     document = document_of(app, title="shop")
 
     assert orders.parse(json.dumps({"number": 1}).encode()) == Order(number=1)
@@ -231,16 +232,16 @@ def test_input_files_stay_json_and_asyncapi_names_the_content_type(app: Reliamq)
 @pytest.mark.parametrize("external", [CloudEvents(), Plain()])
 def test_external_topics_are_refused(external: CloudEvents | Plain) -> None:
     with pytest.raises(ConfigurationError, match="'orders' is external"):
-        Topic("orders", Order, external=external)._add_transform(Scramble())
+        Topic("orders", Order, external=external).codec.add_transform(Scramble())
 
 
 def test_upcasts_are_refused_in_either_order() -> None:
     with_upcast = Topic("orders", Order)
     with_upcast.upcast(Order)(lambda body: body)
     with pytest.raises(ConfigurationError, match="upcasts cannot be combined"):
-        with_upcast._set_serializer(Pipes)
+        with_upcast.codec.set_serializer(Pipes)
 
     with_codec = Topic("orders", Order)
-    with_codec._set_serializer(Pipes)
+    with_codec.codec.set_serializer(Pipes)
     with pytest.raises(ConfigurationError, match="upcasts cannot be combined"):
         with_codec.upcast(Order)(lambda body: body)

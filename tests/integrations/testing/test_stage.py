@@ -268,7 +268,7 @@ async def test_a_database_error_of_the_relay_is_raised_instead_of_retried(stage:
 
 
 async def test_a_topic_with_a_transform_is_handled_and_published_decodes_it(shop: Shop) -> None:
-    shop.orders._add_transform(Scramble())
+    shop.orders.codec.add_transform(Scramble())
     async with run(shop.app, metadata=metadata) as stage:
         stage.replace(Mailer, Mailer())
         await stage.publish(shop.orders, Order(number=1))

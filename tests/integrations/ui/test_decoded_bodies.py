@@ -70,7 +70,7 @@ async def test_an_invalid_modified_or_undecryptable_body_gets_a_note(tmp_path: P
     shop = Shop(tmp_path, encryption=KEYS)
     order = shop.orders.models[0]
     letter = shop.dead_letter(1)
-    invalid = shop.orders._wrap(replace(letter.message, id="invalid", body=b"{}", content_type="application/json"))
+    invalid = shop.orders.codec.wrap(replace(letter.message, id="invalid", body=b"{}", content_type="application/json"))
     modified = replace(shop.orders.message(order(number=2), id="modified"), body=b"\x01")
     await shop.app.create_tables()
     await shop.add_dead_letters([letter, replace(letter, message=invalid), replace(letter, message=modified)])

@@ -176,7 +176,6 @@ class _AvroSerializer:
     content_type = CONTENT_TYPE
 
     def __init__(self, body_format: AvroFormat, model: type[BaseModel]) -> None:
-        self.prepare = body_format.prepare
         self._format = body_format
         self._model = model
         self._avro = body_format.types[model]

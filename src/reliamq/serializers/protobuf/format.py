@@ -14,7 +14,7 @@ from reliamq.serializers.protobuf.schemas import Definitions, Indexes, definitio
 from reliamq.serializers.schema_registry import Schema
 from reliamq.serializers.subjects import Strategy
 from reliamq.serializers.writers import NO_REGISTRY, UNCHECKED, FetchingFormat
-from reliamq.topics import Topic, type_name
+from reliamq.topics import Plain, Topic, type_name
 from reliamq.topics.formats import FoundType
 
 __all__ = ["ProtobufFormat"]
@@ -136,8 +136,6 @@ class _ProtobufSerializer:
         self._format = body_format
         self._model = model
         self._is_external = body_format.topic.foreign is not None
-        if body_format.checks_writers:
-            self.prepare = body_format.prepare
 
         records = _records_in(model.DESCRIPTOR.file)
         self._indexes = encode_indexes(next(path for path in records if records[path] == model.DESCRIPTOR.full_name))
@@ -154,7 +152,7 @@ class _ProtobufSerializer:
     def deserialize(self, body: bytes) -> Message:
         if not body and self._format.has_header:  # a tombstone must not become a message with default values
             raise ValueError("it is empty")
-        if not body and self._format.topic._plain is not None:
+        if not body and isinstance(self._format.topic.foreign, Plain):
             self._format.warn_once(EMPTY_BODY)
 
         start = 0

@@ -12,12 +12,12 @@ from sqlalchemy.schema import CreateSchema
 from reliamq.app import Registry, Reliamq
 from reliamq.database import READING, has_table, open_engine, open_sync_engine
 from reliamq.outbox.table import outbox_tables
-from reliamq.outbox.tenant_relay import TenantPublisher
 from reliamq.runtime.clock import Clock
 from reliamq.settings import Settings, Tenant
 from reliamq.spi import Message, Publisher
 from reliamq.stores import Databases
 from reliamq.tenancy.listing import list_tenants
+from reliamq.tenancy.tenant_relay import TenantPublisher
 from reliamq.testing.staging.database import new_database
 from reliamq.testing.staging.outbox import StagedOutbox, read_messages
 from reliamq.topics.tenant import of_tenant

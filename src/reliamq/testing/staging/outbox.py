@@ -122,7 +122,7 @@ class _DelayedRows(LaterRows):
     """
 
     def __init__(self, engine: AsyncEngine, tables: TableSettings, clock: Clock, *, has_tenants: bool) -> None:
-        super().__init__(engine, tables, has_tenants=has_tenants)
+        super().__init__(engine, tables, has_own_locks=has_tenants)
         self._clock = clock
         self.due: dict[int, float] = {}
 

@@ -27,14 +27,14 @@ class Published:
 
     async def unwrap(self) -> None:
         """Unwrap the messages that need it. A failure is kept for `models`, and the next call tries again."""
-        topics = {name: topic for name, topic in self._app.topics.items() if topic._needs_unwrap}
+        topics = {name: topic for name, topic in self._app.topics.items() if topic.codec.needs_unwrap}
         if not topics:
             return
 
         for index, message in enumerate(self._ledger.published):
             if message.topic in topics and not isinstance(self._unwrapped.get(index), Message):
                 try:
-                    self._unwrapped[index] = await topics[message.topic]._unwrap(message)
+                    self._unwrapped[index] = await topics[message.topic].codec.unwrap(message)
                 except (Undecodable, EffectBusy) as error:
                     self._unwrapped[index] = error
 
@@ -47,6 +47,6 @@ class Published:
         message = self._unwrapped.get(index, stored)
         if isinstance(message, Exception):
             raise message
-        if index not in self._unwrapped and topic._download_size(stored):
+        if index not in self._unwrapped and topic.codec.download_size(stored):
             raise NotSupported(f"the body of message {stored.id} is in the object store; await stage.settled() first")
         return topic.decode(message)

@@ -10,6 +10,7 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from typing import Any
 
+from reliamq.outbox.rejections import OutboxLabel
 from reliamq.outbox.relay import Relay
 from reliamq.outbox.wakeup import Wakeup
 from reliamq.runtime.backoff import with_jitter
@@ -50,7 +51,7 @@ class TenantRelay(Relay):
 
     def __init__(self, store: OutboxClaims, publisher: Publisher, tenant: str, shared: Shared, **options: Any) -> None:
         super().__init__(store, TenantPublisher(publisher, tenant), **options)
-        self._tenant = tenant
+        self._label = OutboxLabel(f"tenant '{tenant}': ", tenant)
         self._shared = shared
         self._send_lock = shared.send_lock
         self._wakeup = Wakeup()
