@@ -5,7 +5,8 @@ PostgreSQL runs such a query as part of any commit, which therefore becomes a ro
 transaction. reliamq closes the cursor in the round trip of its own COMMIT. That fails in any other transaction, so it
 also proves that this is still the one with the processed id.
 
-A rollback cannot be prevented this way. The lent connection refuses it, and refuses every statement after it.
+A rollback cannot be prevented this way. The lent connection refuses it, except through psycopg's `pgconn`, and refuses
+every statement after it. Further commands through `pgconn` may have committed, so the message becomes a dead letter.
 """
 
 from __future__ import annotations
@@ -21,15 +22,18 @@ from sqlalchemy.exc import TimeoutError as PoolTimeout
 from reliamq.database import now_seconds
 from reliamq.database.faults import DATA_STATES, RETRIABLE_STATES
 from reliamq.database.native import Loan, NativeSource, NativeTransaction, loan_of
+from reliamq.database.native.loan import ENDED_EARLY
 from reliamq.database.native.sql import literal, quoted
 from reliamq.database.replication import SHOW_WARNINGS, UnreplicatedCommit
 from reliamq.database.stale_plans import is_stale_plan
+from reliamq.handlers import DeadLetter
 from reliamq.idempotency.drivers import ID_DISAPPEARED, AsyncTransaction, AsyncTransactionDriver
 from reliamq.idempotency.late_threads import OUTAGE_PAUSE
 from reliamq.idempotency.lock_timeouts import postgresql_lock_timeouts
 from reliamq.idempotency.lock_waits import LockWaits
 from reliamq.idempotency.tables import key_of
-from reliamq.spi import EffectBusy, ProcessedId
+from reliamq.spi import EffectBusy, ProcessedId, TransactionRequired
+from reliamq.telemetry.errors import mark_safe
 
 __all__ = ["NativeDriver", "is_native_batch", "mark_natively"]
 
@@ -40,6 +44,14 @@ SET_FENCE = (
 )
 LIFT_FENCE = "CLOSE reliamq_fence"
 NOW = str(now_seconds().compile(dialect=postgresql.dialect()))  # type: ignore[no-untyped-call]  # not annotated there
+
+
+class TransactionEnded(DeadLetter, TransactionRequired):
+    """A handler has ended its transaction. A retry could repeat a part of the effect, or be skipped as a duplicate."""
+
+    def __init__(self, reason: str = ENDED_EARLY) -> None:
+        super().__init__(reason)
+        mark_safe(self)
 
 
 class NativeDriver(AsyncTransactionDriver):
@@ -60,12 +72,30 @@ class NativeDriver(AsyncTransactionDriver):
         self._waits = waits
         self._table = ".".join(quoted(name) for name in (table.schema or source.schema, table.name) if name)
         self._expires_at = f"{NOW} + {keep!r}"
+        self._ended_early: set[ProcessedId] = set()  # until an attempt at that message alone has reported it
         self.settings = [] if idle is None else [f"SET LOCAL idle_in_transaction_session_timeout = {literal(idle)}"]
 
     @asynccontextmanager
     async def open(self, identity: ProcessedId) -> AsyncIterator[AsyncTransaction]:
-        async with NativeTransaction(self._source) as transaction:
-            yield _InboxTransaction(self, transaction, identity)
+        if self._ended_early and identity in self._ended_early:
+            self._ended_early.discard(identity)
+            raise TransactionEnded
+
+        transaction = NativeTransaction(self._source)
+        attempt = _InboxTransaction(self, transaction, identity)
+        try:
+            async with transaction:
+                yield attempt
+        except BaseException as error:
+            if not transaction.has_ended_early:
+                raise
+
+            is_cancelled = not isinstance(error, Exception)
+            if is_cancelled or attempt.other_ids:  # after a timeout or a failed batch, each message runs again
+                self._ended_early.update([identity, *attempt.other_ids])
+            if is_cancelled:
+                raise
+            raise TransactionEnded from error
 
     def is_conflict(self, error: Exception) -> bool:
         return _state_of(error) in RETRIABLE_STATES or is_stale_plan(error)
@@ -92,7 +122,7 @@ class _InboxTransaction(AsyncTransaction):
         self._driver = driver
         self._transaction = transaction
         self._identity = identity
-        self.is_batch = False
+        self.other_ids: list[ProcessedId] = []  # of a batch
 
     def lend(self) -> Any:
         connection = self._transaction.lend()
@@ -104,7 +134,7 @@ class _InboxTransaction(AsyncTransaction):
 
     async def add_to_batch(self, identities: Sequence[ProcessedId]) -> None:
         if identities:
-            self.is_batch = True
+            self.other_ids += identities
             await self._transaction.execute(self._driver.insert(identities))
 
     async def commit(self) -> None:
@@ -115,7 +145,7 @@ class _InboxTransaction(AsyncTransaction):
 
     def is_commit_unknown(self, error: Exception) -> bool:
         # One id proves nothing about a batch, because another worker may have applied just that message
-        return self._transaction.is_commit_unknown and not self.is_batch
+        return self._transaction.is_commit_unknown and not self.other_ids
 
     async def find_commit(self) -> bool:
         # This insert waits while the database is still busy with the commit, and is never committed itself
@@ -164,7 +194,7 @@ async def mark_natively(connection: object, identities: Sequence[ProcessedId]) -
 def is_native_batch(resource: object) -> bool:
     """Return whether a handler has received a native connection whose transaction covers several messages."""
     loan = loan_of(resource)
-    return loan is not None and loan.owner.is_batch
+    return loan is not None and bool(loan.owner.other_ids)
 
 
 def _state_of(error: Exception) -> str:

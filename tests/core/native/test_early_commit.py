@@ -138,7 +138,6 @@ PSYCOPG_WAYS: list[Any] = [
     lambda connection, text: constructed_cursor(connection, "RawCursor").execute(text.encode()),
     partial(streamed, new_cursor=constructed_cursor),
     partial(copied, new_cursor=constructed_cursor),
-    lambda connection, text: connection.pgconn.exec_(text.encode()),
     streamed,
     copied,
     pipelined,

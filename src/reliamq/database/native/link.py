@@ -20,6 +20,7 @@ class Link(ABC):
     """One connection to the server, in autocommit mode. Its methods raise the driver's errors.
 
     Attributes:
+        begin_sql: Begins a transaction whose end `has_ended` can detect.
         connection: The driver's connection, which only the `on_connect` hooks receive.
         connected_at: When it was opened, on the monotonic clock.
         released_at: When it last returned to the pool.
@@ -29,6 +30,7 @@ class Link(ABC):
         state: Tracks what the user's code changes. The pool assigns it after the hooks have run.
     """
 
+    begin_sql = "BEGIN"
     state: SessionState
 
     def __init__(self, connection: Any) -> None:
@@ -62,6 +64,10 @@ class Link(ABC):
     @abstractmethod
     def is_idle(self) -> bool:
         """Return whether the connection is open and outside a transaction."""
+
+    def has_ended(self) -> bool:
+        """Return whether the transaction in which the connection was lent is known to have ended. This does no I/O."""
+        return self.is_idle()
 
     def is_busy(self) -> bool:
         """Return whether an unfinished operation, such as a COPY, prevents further statements."""

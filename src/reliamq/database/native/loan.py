@@ -9,15 +9,20 @@ from reliamq.database.session_state import SessionState
 from reliamq.database.transaction_control import ends_transaction
 from reliamq.spi import TransactionRequired
 
-__all__ = ["GONE", "MUST_NOT_END", "Loan", "loan_of"]
+__all__ = ["ENDED_EARLY", "GONE", "MUST_NOT_END", "Loan", "loan_of"]
 
 MUST_NOT_END = (
     "this connection's transaction belongs to reliamq, which commits it when the handler or block has ended. Raise an "
     "exception to roll back; use connection.transaction() for a part that may fail by itself"
 )
 GONE = (
-    "the transaction is gone, and nothing was committed: it was ended early, or an error was caught after which the "
-    "database aborted it. Raise an exception to roll back; use connection.transaction() around statements that may fail"
+    "the transaction is gone, and nothing was committed: an error was caught after which the database aborted it. "
+    "Raise an exception to roll back; use connection.transaction() around statements that may fail"
+)
+ENDED_EARLY = (
+    "the transaction is gone, and a part of its work may be committed: a command that reliamq cannot check has ended "
+    "it, probably through connection.pgconn. Use connection.execute() for statements, and raise an exception to roll "
+    "back"
 )
 RETURNED = (
     "the connection was used after its handler or block had ended, and may belong to another transaction by now; "
@@ -29,7 +34,7 @@ class Loan:
     """The state that a lent connection shares with its cursors and prepared statements.
 
     Args:
-        has_ended: Returns whether the server is outside a transaction, and would commit each statement by itself.
+        has_ended: Returns whether the transaction has ended, so that further statements would not be part of it.
         suffix: Is appended to each statement.
         state: Is told of each statement.
 
@@ -76,7 +81,7 @@ class Loan:
         """Raise TransactionRequired unless a statement would run in the transaction."""
         self.check_not_over()
         if self._has_ended():
-            raise TransactionRequired(GONE)
+            raise TransactionRequired(ENDED_EARLY)
 
     def checked(self, text: str, parameters: object = None) -> str:
         """Return the SQL text to execute, or raise TransactionRequired if it would end the transaction."""

@@ -1,37 +1,52 @@
-"""Native connections of psycopg, async and synchronous."""
+"""Native connections of psycopg, async and synchronous.
+
+Commands that are sent through `connection.pgconn` cannot be checked, because psycopg's C code accepts no proxy in its
+place. So each transaction sets a marker with `SET LOCAL`. The server reports when the marker is gone, which reveals the
+end of the transaction without a round trip, even if a new one has begun.
+"""
 
 from __future__ import annotations
 
-import inspect
 import socket
-import sys
-from collections.abc import Callable, Generator
 from contextlib import suppress
-from functools import lru_cache
-from types import FrameType
 from typing import Any, NoReturn
 
 import anyio
 import psycopg
-from psycopg import sql
 from psycopg.pq import TransactionStatus
 from psycopg.rows import tuple_row
 
 from reliamq.database.native.link import ROLLBACK_SECONDS, Link
 from reliamq.database.native.loan import MUST_NOT_END, Loan
+from reliamq.database.native.psycopg_cursors import check_lent_cursors
 from reliamq.spi import TransactionRequired
 
 __all__ = ["AsyncPsycopgLink", "PsycopgLink"]
 
-NO_PGCONN = (
-    "connection.pgconn is not available, because commands that are sent through it could end reliamq's transaction. "
-    "Use connection.execute() for statements, and connection.info for the state of the connection"
-)
+MARKER = b"default_transaction_read_only"
+"""A setting that has no effect on the current transaction, and whose changes PostgreSQL 14 and newer report."""
+IN_TRANSACTION = (TransactionStatus.INTRANS, TransactionStatus.INERROR)
 
 
 class _PsycopgLink(Link):
+    begin_sql = f"BEGIN; SET LOCAL {MARKER.decode()} = on"
+
     _loan: Loan | None = None
     _is_shut_down = False
+    _expected_unmarked_status: int | None = None
+
+    def has_ended(self) -> bool:
+        return self.is_idle() or self._unmarked_status() not in (None, self._expected_unmarked_status)
+
+    def note_checked_operation(self) -> None:
+        """Accept that checked SQL has removed the marker, as an error or `RESET ALL` does."""
+        self._expected_unmarked_status = self._unmarked_status()
+
+    def _unmarked_status(self) -> int | None:
+        """Return the status of the current transaction if it lacks the marker, and otherwise None."""
+        pgconn = self.connection.pgconn
+        status: int = pgconn.transaction_status
+        return status if status in IN_TRANSACTION and pgconn.parameter_status(MARKER) != b"on" else None
 
     def is_idle(self) -> bool:
         pgconn = self.connection.pgconn
@@ -65,8 +80,9 @@ class _PsycopgLink(Link):
     def _copy(self, connection_class: type, loan: Loan) -> Any:
         """Return a shallow copy of the connection. Its cursors refer to the copy, and so does a new `row_factory`."""
         self._loan = loan
+        self.note_checked_operation()
         lent: Any = object.__new__(connection_class)
-        vars(lent).update(vars(self.connection), _reliamq_loan=loan)
+        vars(lent).update(vars(self.connection), _reliamq_loan=loan, _reliamq_link=self)
         return lent
 
 
@@ -122,17 +138,11 @@ async def _refuse_async(*_: object, **__: object) -> NoReturn:
     raise TransactionRequired(MUST_NOT_END)
 
 
-def _is_users_access(caller: FrameType) -> bool:
-    """Return whether code outside psycopg reads `pgconn`. psycopg's C code accepts no proxy in its place."""
-    if caller.f_globals.get("__name__", "").startswith("psycopg"):
-        return False
-    return "pgconn" in caller.f_code.co_names  # C code has no frame, and runs in that of a user's adapter
-
-
 class _Lent:
     """What both lent connections share. psycopg sends every statement through their method `wait`."""
 
     _reliamq_loan: Loan
+    _reliamq_link: _PsycopgLink
 
     def __del__(self) -> None:
         """Do not warn about the open connection, because it belongs to the pool."""
@@ -143,17 +153,7 @@ class _Lent:
     @property
     def pgconn(self) -> Any:
         self._reliamq_loan.check_not_over()
-        if _is_users_access(sys._getframe(1)):
-            raise TransactionRequired(NO_PGCONN)
         return vars(self)["pgconn"]
-
-    @property
-    def cursor_factory(self) -> Any:
-        return _checking_cursor(vars(self)["cursor_factory"])
-
-    @cursor_factory.setter
-    def cursor_factory(self, cursor_class: type) -> None:
-        vars(self)["cursor_factory"] = cursor_class
 
     @property
     def closed(self) -> bool:
@@ -167,8 +167,10 @@ class LentAsyncConnection(_Lent, psycopg.AsyncConnection[Any]):  # type: ignore[
 
     async def wait(self, gen: Any, *args: Any, **kwargs: Any) -> Any:
         with self._reliamq_loan:
-            _check_other_cursors(gen, self)
-            return await super().wait(gen, *args, **kwargs)
+            try:
+                return await super().wait(gen, *args, **kwargs)
+            finally:
+                self._reliamq_link.note_checked_operation()
 
 
 class LentConnection(_Lent, psycopg.Connection[Any]):  # type: ignore[misc,override]  # see `_Lent`
@@ -178,62 +180,10 @@ class LentConnection(_Lent, psycopg.Connection[Any]):  # type: ignore[misc,overr
 
     def wait(self, gen: Any, *args: Any, **kwargs: Any) -> Any:
         with self._reliamq_loan:
-            _check_other_cursors(gen, self)
-            return super().wait(gen, *args, **kwargs)
+            try:
+                return super().wait(gen, *args, **kwargs)
+            finally:
+                self._reliamq_link.note_checked_operation()
 
 
-def _check_other_cursors(operation: Generator[Any, Any, Any], connection: Any) -> None:
-    """Check the SQL text of a cursor that bypasses `cursor_factory`, such as `ClientCursor(connection)`."""
-    if not inspect.isgenerator(operation):
-        return
-
-    # psycopg has no hook for such a cursor. The operation has not started, so its locals are the method's arguments
-    arguments = inspect.getgeneratorlocals(operation)
-    query = arguments.get("query", arguments.get("statement"))
-    if query is not None and not isinstance(arguments.get("self"), _Checking):
-        _checked(query, connection)
-
-
-def _checked(query: Any, connection: Any, parameters: object = None) -> Any:
-    """Apply `Loan.checked` to any of psycopg's query types."""
-    loan: Loan = connection._reliamq_loan
-    if isinstance(query, str):
-        return loan.checked(query, parameters)
-    if isinstance(query, bytes):
-        return loan.checked(query.decode("latin-1"), parameters).encode("latin-1")  # keeps every byte
-    if isinstance(query, sql.Composable):
-        return loan.checked(query.as_string(connection), parameters)
-
-    # A template string, whose values are parameters or quoted
-    loan.checked(" ".join(query.strings))
-    return query + type(query)(loan.suffix)
-
-
-def _checking(base: type, name: str, parameter: str = "query") -> Callable[..., Any]:
-    """Return a cursor method that checks its SQL text, and then calls the method of `base`."""
-
-    def method(self: Any, /, *args: Any, **kwargs: Any) -> Any:
-        values = args[1] if len(args) > 1 else kwargs.get("params")
-        if args:
-            args = (_checked(args[0], self.connection, values), *args[1:])
-        elif parameter in kwargs:
-            kwargs[parameter] = _checked(kwargs[parameter], self.connection, values)
-        return getattr(base, name)(self, *args, **kwargs)
-
-    return method
-
-
-class _Checking:
-    """Marks the results of `_checking_cursor`."""
-
-    __slots__ = ()
-
-
-@lru_cache(maxsize=256)  # instrumentation creates a class for each connection
-def _checking_cursor(base: type) -> type:
-    """Return a subclass of a cursor class, whose methods check their SQL text."""
-    if issubclass(base, _Checking):
-        return base
-
-    methods = {name: _checking(base, name) for name in ("execute", "executemany", "stream")}
-    return type(base.__name__, (base, _Checking), {**methods, "copy": _checking(base, "copy", "statement")})
+check_lent_cursors()

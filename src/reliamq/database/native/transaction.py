@@ -10,7 +10,7 @@ from zlib import crc32
 from reliamq.database.connecting import NEW_SECONDS, REFUSES_WRITES
 from reliamq.database.faults import IN_FAILED_TRANSACTION, codes_of
 from reliamq.database.native.link import Link
-from reliamq.database.native.loan import GONE, Loan
+from reliamq.database.native.loan import ENDED_EARLY, GONE, Loan
 from reliamq.database.native.pool import NativePool
 from reliamq.database.native.sql import quoted, schemas_in
 from reliamq.database.replication import UnreplicatedCommit
@@ -37,9 +37,14 @@ class NativeSource(NamedTuple):
 
 
 class NativeTransaction:
-    """Borrows a connection on first use. Leaving `async with` rolls back whatever is uncommitted, and releases it."""
+    """Borrows a connection on first use. Leaving `async with` rolls back whatever is uncommitted, and releases it.
+
+    Attributes:
+        has_ended_early: Whether `commit` or `release` has found that the user's code ended the transaction.
+    """
 
     def __init__(self, source: NativeSource) -> None:
+        self.has_ended_early = False
         self._pool = source.pool
         self._schema = source.schema
         self._link: Link | None = None
@@ -58,7 +63,7 @@ class NativeTransaction:
         while True:
             link = await self._connected()
             try:
-                await link.execute("; ".join(["BEGIN", *await self._enter_schema(link), *statements]))
+                await link.execute("; ".join([link.begin_sql, *await self._enter_schema(link), *statements]))
                 return
             except Exception as error:
                 if not link.is_reused or not _is_obsolete(link, error):
@@ -72,7 +77,7 @@ class NativeTransaction:
         link = self._current()
         # Drivers cache prepared statements by their text, with the first schema's types
         suffix = "" if self._schema is None else f"\n/* {crc32(self._schema.encode())} */"
-        self._loan = Loan(link.is_idle, suffix, link.state)
+        self._loan = Loan(link.has_ended, suffix, link.state)
         return link.lend(self._loan)
 
     async def execute(self, text: str) -> str:
@@ -92,8 +97,8 @@ class NativeTransaction:
             raise TransactionRequired(STILL_RUNNING)
         if link.is_closed():
             raise ConnectionError(CONNECTION_LOST)
-        if link.is_idle():
-            raise TransactionRequired(GONE)
+        if self.has_ended_early:
+            raise TransactionRequired(ENDED_EARLY)
 
         commit = COMMIT_AND_HOLD if link.state.taints_pooler else "COMMIT"
         self._is_commit_sent = True
@@ -101,9 +106,12 @@ class NativeTransaction:
         try:
             status = await link.execute("; ".join([*statements, commit]))
         except Exception as error:
-            if codes_of(error).isdisjoint({IN_FAILED_TRANSACTION, NO_SUCH_CURSOR}):
-                raise
-            raise TransactionRequired(GONE) from error
+            if NO_SUCH_CURSOR in codes_of(error):
+                self.has_ended_early = True
+                raise TransactionRequired(ENDED_EARLY) from error
+            if IN_FAILED_TRANSACTION in codes_of(error):
+                raise TransactionRequired(GONE) from error
+            raise
 
         if link.cancelled_wait.is_reported:
             raise UnreplicatedCommit
@@ -149,7 +157,9 @@ class NativeTransaction:
         """Take the connection away from the user's code, and return whether an operation is still running on it."""
         if self._loan is None:
             return link.is_busy()
-        self._loan.is_over = True
+        if not self._loan.is_over:
+            self._loan.is_over = True
+            self.has_ended_early = not self._loan.running and link.has_ended()
         return self._loan.running > 0 or link.is_busy()
 
     async def _connected(self) -> Link:

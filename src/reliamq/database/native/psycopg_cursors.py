@@ -1,0 +1,62 @@
+"""Passes the SQL text of psycopg's cursors through `Loan.checked`.
+
+`cursor_factory` is not enough, because `ClientCursor(connection)` bypasses it, and the connection never sees a cursor's
+text. Nor can the server take over: it commits the INSERT of `ROLLBACK; INSERT …`, and does not report a `SET ROLE` that
+would reach the next handler. So the public methods of the cursor classes are wrapped, as tracing libraries do. On a
+connection that reliamq has not lent, the wrappers only forward their arguments.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from functools import wraps
+from typing import Any
+
+import psycopg
+from psycopg import sql
+
+from reliamq.database.native.loan import Loan, loan_of
+
+__all__ = ["check_lent_cursors"]
+
+SQL_PARAMETERS = {"execute": "query", "executemany": "query", "stream": "query", "copy": "statement"}
+"""The name of the first parameter of each method that takes SQL."""
+
+
+def check_lent_cursors() -> None:
+    """Wrap the methods from which all of psycopg's cursors inherit. Call this once."""
+    for cursor_class in (psycopg.Cursor, psycopg.AsyncCursor, psycopg.ServerCursor, psycopg.AsyncServerCursor):
+        for name in SQL_PARAMETERS.keys() & vars(cursor_class).keys():
+            setattr(cursor_class, name, _checking(getattr(cursor_class, name), SQL_PARAMETERS[name]))
+
+
+def _checking(method: Callable[..., Any], sql_parameter: str) -> Callable[..., Any]:
+    def call(cursor: Any, /, *args: Any, **kwargs: Any) -> Any:
+        connection = cursor.connection
+        if (loan := loan_of(connection)) is not None:
+            values = args[1] if len(args) > 1 else kwargs.get("params")
+            if args:
+                args = (_checked(loan, connection, args[0], values), *args[1:])
+            elif sql_parameter in kwargs:
+                kwargs[sql_parameter] = _checked(loan, connection, kwargs[sql_parameter], values)
+        return method(cursor, *args, **kwargs)
+
+    async def run(cursor: Any, /, *args: Any, **kwargs: Any) -> Any:
+        return await call(cursor, *args, **kwargs)
+
+    return wraps(method)(run if inspect.iscoroutinefunction(method) else call)
+
+
+def _checked(loan: Loan, connection: Any, query: Any, parameters: object) -> Any:
+    """Apply `Loan.checked` to any of psycopg's query types."""
+    if isinstance(query, str):
+        return loan.checked(query, parameters)
+    if isinstance(query, bytes):
+        return loan.checked(query.decode("latin-1"), parameters).encode("latin-1")  # keeps every byte
+    if isinstance(query, sql.Composable):
+        return loan.checked(query.as_string(connection), parameters)
+
+    # A template string, whose values are parameters or quoted
+    loan.checked(" ".join(query.strings))
+    return query + type(query)(loan.suffix)
