@@ -18,6 +18,7 @@ from reliamq.spi import (
     ConfigurationError,
     DeadLetters,
     Durability,
+    GroupListing,
     Publisher,
     StatusReader,
     Storage,
@@ -26,6 +27,9 @@ from reliamq.spi import (
 from reliamq_embedded.checkpoints import EmbeddedCheckpoints
 from reliamq_embedded.database import database_at
 from reliamq_embedded.dead_letters import EmbeddedDeadLetters
+from reliamq_embedded.groups import delete_group, list_groups
+from reliamq_embedded.heartbeats import sending_heartbeats
+from reliamq_embedded.identity import read_identity
 from reliamq_embedded.pending import list_pending
 from reliamq_embedded.publisher import EmbeddedPublisher
 from reliamq_embedded.settings import locate
@@ -100,7 +104,8 @@ class EmbeddedBackend:
             member = await join(self._database, topic, group)
             subscription = EmbeddedSubscription(self._database, topic, group, member, lease)
             try:
-                yield subscription
+                async with sending_heartbeats(self._database, topic, group):
+                    yield subscription
             finally:
                 with anyio.CancelScope(shield=True):
                     await subscription.leave()
@@ -125,3 +130,15 @@ class EmbeddedBackend:
         """Open the checkpoints, which workers use to detect a restored file."""
         async with self._database.opened():
             yield EmbeddedCheckpoints(self._database)
+
+    async def read_identity(self) -> str:
+        """Return the identity of the broker's file; see `reliamq.spi.KnowsIdentity`."""
+        return await read_identity(self._database)
+
+    async def list_groups(self, topics: Sequence[str]) -> Mapping[str, GroupListing]:
+        """List the groups that any application has declared; see `reliamq.spi.ListsGroups`."""
+        return await list_groups(self._database, topics)
+
+    async def delete_group(self, topic: str, group: str) -> None:
+        """Delete a group that has no live consumer; see `reliamq.spi.DeletesGroups`."""
+        await delete_group(self._database, topic, group)

@@ -5,16 +5,15 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Sequence
 
+from reliamq_embedded.connection import has_table
 from reliamq_embedded.database import Database
 
-__all__ = ["EmbeddedCheckpoints"]
+__all__ = ["EmbeddedCheckpoints", "delete_checkpoint"]
 
-# Created on first use, so that the schema version stays the same and older versions can share the file
 CREATE = """
 CREATE TABLE IF NOT EXISTS checkpoint (
   topic TEXT NOT NULL, group_name TEXT NOT NULL, value INTEGER NOT NULL, PRIMARY KEY (topic, group_name)
 ) WITHOUT ROWID"""
-EXISTS = "SELECT 1 FROM sqlite_master WHERE name = 'checkpoint'"
 READ = "SELECT topic, group_name, value FROM checkpoint"
 WRITE = """
     INSERT INTO checkpoint VALUES (?, ?, ?)
@@ -30,7 +29,7 @@ class EmbeddedCheckpoints:
 
     async def read(self, groups: Sequence[tuple[str, str]]) -> Sequence[int]:
         def job(connection: sqlite3.Connection) -> dict[tuple[str, str], int]:
-            if connection.execute(EXISTS).fetchone() is None:
+            if not has_table(connection, "checkpoint"):
                 return {}
             return {(topic, group): value for topic, group, value in connection.execute(READ)}
 
@@ -43,3 +42,8 @@ class EmbeddedCheckpoints:
             connection.executemany(WRITE, [(*group, value) for group in groups])
 
         await self._database.write(job)
+
+
+def delete_checkpoint(connection: sqlite3.Connection, topic: str, group: str) -> None:
+    if has_table(connection, "checkpoint"):
+        connection.execute("DELETE FROM checkpoint WHERE topic = ? AND group_name = ?", (topic, group))

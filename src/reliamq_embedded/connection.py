@@ -13,7 +13,7 @@ from reliamq.spi import BrokerUnavailable, ConfigurationError
 from reliamq_embedded.errors import opening_error
 from reliamq_embedded.settings import Location
 
-__all__ = ["APPLICATION_ID", "SCHEMA_VERSION", "connect", "publishing_limit", "reject_incompatible_file"]
+__all__ = ["APPLICATION_ID", "SCHEMA_VERSION", "connect", "has_table", "publishing_limit", "reject_incompatible_file"]
 
 APPLICATION_ID = 0x524D5131  # "RMQ1", for PRAGMA application_id
 SCHEMA_VERSION = 1
@@ -86,6 +86,7 @@ def _prepare(connection: sqlite3.Connection, location: Location, path: str) -> N
         _make_durable(connection, location.url, path)
     connection.execute(f"PRAGMA cache_size = -{_CACHE_KIBIBYTES}")
     connection.execute("PRAGMA temp_store = MEMORY")
+    connection.execute("PRAGMA foreign_keys = OFF")  # the default in most builds; a deleted group refers to no topic
 
     if is_new:
         _create_schema(connection)
@@ -165,6 +166,15 @@ def publishing_limit(connection: sqlite3.Connection, max_bytes: int | None) -> I
         yield
     finally:
         _limit_pages(connection, max_bytes + _RESERVE_BYTES)
+
+
+def has_table(connection: sqlite3.Connection, name: str) -> bool:
+    """Return whether a table exists.
+
+    The tables that `schema.sql` lacks are created on first use. That keeps the schema version, so that older versions
+    can share the file.
+    """
+    return connection.execute("SELECT 1 FROM sqlite_master WHERE name = ?", (name,)).fetchone() is not None
 
 
 def _create_schema(connection: sqlite3.Connection) -> None:

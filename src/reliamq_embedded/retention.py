@@ -25,7 +25,7 @@ READ_TOPICS = """
     SELECT
         t.id,
         t.retention,
-        coalesce((SELECT min(cursor) FROM group_ WHERE topic_id = t.id), 0) AS floor,
+        coalesce((SELECT min(cursor) FROM group_ WHERE topic_id = t.id), t.last) AS floor,
         coalesce((SELECT max(at) FROM finished WHERE topic_id = t.id), 0) AS marked_at,
         coalesce((SELECT max(seq) FROM finished WHERE topic_id = t.id), t.id << :shift) AS marked,
         coalesce((SELECT max(seq) FROM finished WHERE topic_id = t.id AND at <= :now - t.retention), 0) AS expired

@@ -11,6 +11,7 @@
 -- costs nothing, and the backlog is the log itself: `delivery` holds only messages that are in flight or set aside.
 --
 -- `message.topic_id` only serves deduplication, and can be negative; see duplicates.py.
+-- `group_.topic_id` is negative if the group was deleted; see groups.py.
 --
 -- A chain is a group's delivery rows with the same key. `delivery.state` decides which rows can be delivered:
 --   0 WAITING   blocked by an earlier message of its chain

@@ -18,6 +18,7 @@ from reliamq_embedded.audit import (
     start_audit,
 )
 from reliamq_embedded.database import Database
+from reliamq_embedded.groups import read_deleted_groups
 from reliamq_embedded.rows import TOPIC_SHIFT
 
 __all__ = ["EmbeddedStorage", "redeclare"]
@@ -91,19 +92,24 @@ class EmbeddedStorage:
         return audit.findings
 
 
-async def redeclare(database: Database, topic: str) -> bool:
-    """Declare a topic again if the file has lost groups that this process declared, and return whether it had (S5)."""
+async def redeclare(database: Database, topic: str, own_group: str | None = None) -> bool:
+    """Declare a topic again if the file has lost groups that this process declared, and return whether it had (S5).
+
+    A group that was deleted on purpose is declared again only if it is `own_group`, that of the calling consumer (S7).
+    """
     spec = database.declared.get(topic)
     if spec is None:
         return False
 
     def job(connection: sqlite3.Connection) -> bool:
         existing = {name for (name,) in connection.execute(READ_GROUP_NAMES, (topic,))}
-        if all(group.name in existing for group in spec.groups):
+        deleted = read_deleted_groups(connection, topic) - {own_group}
+        groups = [group for group in spec.groups if group.name not in deleted]
+        if all(group.name in existing for group in groups):
             return False
 
         # Another process may have declared the topic first, and published to it since
-        _create(connection, replace(spec, groups=tuple(replace(group, start="earliest") for group in spec.groups)))
+        _create(connection, replace(spec, groups=tuple(replace(group, start="earliest") for group in groups)))
         return True
 
     was_lost = await database.write(job, wakes=frozenset({topic}))

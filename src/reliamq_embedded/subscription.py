@@ -132,7 +132,7 @@ class EmbeddedSubscription:
             raise
 
         if claimed is None:
-            await redeclare(self._database, self._topic)
+            await redeclare(self._database, self._topic, self._group)
             self._member = await join(self._database, self._topic, self._group)
             return ()
         return [self._delivery(number, row) for row in claimed[1]]

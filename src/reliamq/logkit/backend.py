@@ -16,6 +16,8 @@ from reliamq.logkit.contract import ForeignStream, Log
 from reliamq.logkit.dead_letters import LogDeadLetters
 from reliamq.logkit.declarations import Declarations, RedeclaringStorage
 from reliamq.logkit.external import ExternalAwareStatus, ExternalAwareStorage, ExternalLog
+from reliamq.logkit.groups import delete_group, list_groups
+from reliamq.logkit.identity import read_identity
 from reliamq.logkit.member import Member
 from reliamq.logkit.pending import list_pending
 from reliamq.logkit.publisher import LogPublisher
@@ -24,11 +26,21 @@ from reliamq.logkit.status import LogStatus
 from reliamq.logkit.subscription import LogSubscription
 from reliamq.parts.backend import check_lease
 from reliamq.parts.closing import close_in_time
-from reliamq.parts.pending import Listing, TopicGroup
+from reliamq.parts.pending import TopicGroup
 from reliamq.parts.rules import Rule
 from reliamq.parts.shares import present
-from reliamq.spi import Capabilities, DeadLetters, Foreign, Publisher, StatusReader, Storage, Subscription
-from reliamq.spi.foreign import NO_FOREIGN
+from reliamq.spi import (
+    Capabilities,
+    DeadLetters,
+    Foreign,
+    GroupListing,
+    PendingListing,
+    Publisher,
+    StatusReader,
+    Storage,
+    Subscription,
+)
+from reliamq.spi.foreign import NO_FOREIGN, return_topic
 
 
 @dataclass(eq=False)
@@ -118,7 +130,7 @@ class LogBackend:
         async with self._log() as log:
             yield LogStatus(log)
 
-    async def list_pending(self, groups: Sequence[TopicGroup]) -> Mapping[TopicGroup, Listing]:
+    async def list_pending(self, groups: Sequence[TopicGroup]) -> Mapping[TopicGroup, PendingListing]:
         """List the messages that groups have not finished; see `reliamq.spi.ListsPending`."""
         # Not the shared log, which keeps state for each position from which a consumer may continue to read
         log = self.make_log()
@@ -131,6 +143,22 @@ class LogBackend:
     async def checkpoints(self) -> AsyncIterator[LogCheckpoints]:
         async with self._log() as log:
             yield LogCheckpoints(log)
+
+    async def read_identity(self) -> str:
+        """Return the broker's identity; see `reliamq.spi.KnowsIdentity`."""
+        async with self._log() as log:
+            return await read_identity(log)
+
+    async def list_groups(self, topics: Sequence[str]) -> Mapping[str, GroupListing]:
+        """List the groups that any application has declared; see `reliamq.spi.ListsGroups`."""
+        async with self._log() as log:
+            return {topic: await list_groups(self._log_of(log, topic), topic) for topic in topics}
+
+    async def delete_group(self, topic: str, group: str) -> None:
+        """Delete a group that has no live consumer; see `reliamq.spi.DeletesGroups`."""
+        async with self._log() as log:
+            topics = [return_topic(topic), topic] if topic in self._streams(log) else [topic]
+            await delete_group(log, {name: self._log_of(log, name) for name in topics}, group)
 
 
 @dataclass(eq=False)

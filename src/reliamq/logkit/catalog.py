@@ -5,7 +5,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from math import ceil
 
-from reliamq.logkit.codec import encode_name, pack, place_of, unpack_values
+from reliamq.logkit.codec import decode_name, encode_name, pack, place_of, unpack_values
 from reliamq.logkit.contract import Log, Note, PagedNotes
 from reliamq.logkit.history import Truncation, history_of
 from reliamq.logkit.partition import Progress
@@ -121,6 +121,7 @@ class LogStorage:
             declaration = await self._declare_topic(spec)
             self._partition_counts[spec.name] = declaration.partitions
             for group in spec.groups:
+                await self._store_name(spec.name, group.name)
                 if encode_name(group.name) not in declaration.groups:
                     await self._declare_group(spec.name, group, declaration.partitions)
             findings += self._differences(spec, declaration)
@@ -139,6 +140,12 @@ class LogStorage:
             content = pack({"shares": old.partitions, "retention": retention, "max_message_bytes": largest})
             if new == old or all(await self._log.write([Note(place_of("topic", spec.name), content, old.revision)])):
                 return new
+
+    async def _store_name(self, topic: str, group: str) -> None:
+        """Store a name that the keys have only as a hash. Consumers of earlier versions overwrite the group's note."""
+        place = place_of("name", topic, group)
+        if decode_name(encode_name(group)) is None and not await self._log.notes(place, 1):
+            await self._log.write([Note(place, pack({"name": group}), 0)])
 
     async def _declare_group(self, topic: str, group: GroupSpec, partitions: int) -> None:
         """Store the start position of a new group, and then the group. Existing notes are not overwritten."""

@@ -27,12 +27,17 @@ def encode_name(text: str) -> str:
     return "=" + sha256(text.encode(errors="surrogatepass")).hexdigest()
 
 
+def decode_name(encoded: str) -> str | None:
+    """Return the text from which `encode_name` has made a name, or None if the name is a hash."""
+    return None if encoded.startswith("=") else encoded.replace("~", ".")
+
+
 def place_of(*parts: str | int | None) -> str:
     """Return the key ("place") of a note, or a pattern if some of the parts are None.
 
     The keys are `topic.TOPIC`, `group.TOPIC.GROUP`, `progress.TOPIC.GROUP.PARTITION`,
-    `retry.TOPIC.GROUP.PARTITION.PERIOD_SECONDS.POSITION-HASH`, `checkpoint.TOPIC.GROUP`, `dead.TOPIC.GROUP.ID` and
-    `dead-index.TOPIC.GROUP.ID.FINGERPRINT`.
+    `retry.TOPIC.GROUP.PARTITION.PERIOD_SECONDS.POSITION-HASH`, `checkpoint.TOPIC.GROUP`, `dead.TOPIC.GROUP.ID`,
+    `dead-index.TOPIC.GROUP.ID.FINGERPRINT`, `name.TOPIC.GROUP`, `deleted.TOPIC.GROUP` and `identity.broker`.
     """
     return ".".join("*" if part is None else encode_name(str(part)) for part in parts)
 

@@ -10,6 +10,7 @@ from reliamq.logkit.catalog import read_declaration
 from reliamq.logkit.codec import encode_name
 from reliamq.logkit.contract import Log
 from reliamq.logkit.history import history_of
+from reliamq.logkit.tombstones import read_tombstone
 from reliamq.parts.data_loss import REPORT_INTERVAL_SECONDS, report_data_loss
 from reliamq.spi import Finding, Storage, TopicSpec
 
@@ -50,12 +51,18 @@ class RedeclaringStorage:
     async def redeclare(self, topic: str, group: str | None = None) -> None:
         """Declare a topic again if the broker has lost it, or the given group, or all of its groups.
 
+        A group that was deleted on purpose is declared again only if it is the given group (S7).
+
         Raises:
             BrokerUnavailable: The broker cannot be reached.
             ConfigurationError: This process may not declare the topic.
         """
         spec = self._declarations.specs.get(topic)
         if spec is None or not await self._is_lost(spec, group):
+            return
+
+        spec = await self._without_deleted_groups(spec, group)
+        if not await self._is_lost(spec, group):
             return
 
         now = time.monotonic()
@@ -66,6 +73,15 @@ class RedeclaringStorage:
         if spec.foreign is None:  # another process may have declared the topic first, and published to it since
             spec = replace(spec, groups=tuple(replace(group_spec, start="earliest") for group_spec in spec.groups))
         await self._storage.declare([spec])
+
+    async def _without_deleted_groups(self, spec: TopicSpec, own_group: str | None) -> TopicSpec:
+        log = self._log_of(spec.name)
+        groups = [
+            group
+            for group in spec.groups
+            if group.name == own_group or await read_tombstone(log, spec.name, group.name) is None
+        ]
+        return replace(spec, groups=tuple(groups))
 
     async def _is_lost(self, spec: TopicSpec, group: str | None) -> bool:
         log = self._log_of(spec.name)

@@ -16,6 +16,7 @@ from reliamq.logkit.codec import encode_name, unpack_record
 from reliamq.logkit.contract import Log, Note, Record
 from reliamq.logkit.history import history_of
 from reliamq.logkit.partition import PERIOD_SECONDS, RETURN_EARLY_SECONDS, Partition, Progress
+from reliamq.logkit.tombstones import read_tombstone
 from reliamq.parts.data_loss import REPORT_INTERVAL_SECONDS, report_data_loss
 from reliamq.parts.presence import Presence
 from reliamq.runtime.backoff import RetryDelay
@@ -55,6 +56,7 @@ class Ownership:
         """Acquire partitions, and start reading them. `clock` is the broker's time minus the monotonic time."""
         epoch = self._history.epoch()
         notes = await read_progress(self._log, self._topic, encode_name(self._group), numbers)
+        tombstone = await read_tombstone(self._log, self._topic, self._group)
 
         taken = []
         for note in notes:
@@ -69,7 +71,7 @@ class Ownership:
         ]
         for note, progress, revision in zip(notes, taken, await self._log.write(claims), strict=True):
             if revision is not None:
-                partition = Partition(note.place, revision, progress, clock)
+                partition = Partition(note.place, revision, progress, clock, tombstone)
                 reader = asyncio.create_task(self._read(partition, epoch), name=note.place)
                 reader.add_done_callback(self.readers.pop)
                 self.partitions[partition.number] = partition

@@ -16,6 +16,7 @@ from pydantic_core import from_json, to_json
 
 from reliamq.logkit.codec import RETRY_ATTRIBUTE, message_of, pack, record_of, retry_state_of
 from reliamq.logkit.contract import Note, Record
+from reliamq.logkit.tombstones import Tombstone
 from reliamq.parts.window import Entry, Room, Window
 from reliamq.spi import Message, Retry
 
@@ -110,7 +111,9 @@ class Partition(Window[Message]):
         pending_retries: The notes of long retries that are not stored yet.
     """
 
-    def __init__(self, place: str, revision: int, progress: Progress, clock: float) -> None:
+    def __init__(
+        self, place: str, revision: int, progress: Progress, clock: float, tombstone: Tombstone | None
+    ) -> None:
         super().__init__()
         self.place = place
         self.number = int(place.rpartition(".")[2])
@@ -123,6 +126,7 @@ class Partition(Window[Message]):
         self.retiring = False
         self.settled = asyncio.Event()
         self.drained = asyncio.Event()
+        self._tombstone = tombstone  # of an earlier group with the same name
         self._unread = deque(progress.open)
         self._open = dict[int, None]()
         self._read_to = progress.top
@@ -156,13 +160,16 @@ class Partition(Window[Message]):
             if self._is_unfinished(record.position):
                 message = message_of(topic, record)
                 only_group, *attempts = retry_state_of(record) or (message.only_group,)
-                if only_group is None or only_group == group:
+                if only_group is None or (only_group == group and not self._is_of_deleted_group(record, attempts)):
                     self._add(Entry(record.position, message.key, message.size, message), attempts)
                 else:
                     self.version += 1  # so that the progress is stored on an idle topic, too
 
         if not records:
             self.progress.suspects = 0  # the process that crashed cannot have received later records
+
+    def _is_of_deleted_group(self, record: Record, carried: list[Any]) -> bool:
+        return self._tombstone is not None and bool(carried) and self._tombstone.covers(record, due=carried[-1])
 
     def _is_unfinished(self, position: int) -> bool:
         while self._unread and self._unread[0] <= position:
