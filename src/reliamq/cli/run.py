@@ -53,7 +53,7 @@ def run(
     from reliamq.cli.application import load_shared_app, log_to_stderr
     from reliamq.cli.monitoring import monitor_in_thread, start_monitoring
     from reliamq.cli.reports import ReportCollector
-    from reliamq.cli.supervisor import Supervisor, worker_command
+    from reliamq.cli.worker_pool import WorkerPool, worker_command
 
     app = load_shared_app(target)  # report a broken application once, instead of once per worker
     log_to_stderr(target, log_level, log_format)
@@ -71,9 +71,9 @@ def run(
 
     collector = ReportCollector(app.health)
     if not start_monitoring(collector.health, metrics, health, health_file):
-        raise typer.Exit(Supervisor(command, workers, relay_command=relay_command).run())
+        raise typer.Exit(WorkerPool(command, workers, relay_command=relay_command).run())
     with monitor_in_thread(app):
-        raise typer.Exit(Supervisor(command, workers, collector, relay_command=relay_command).run())
+        raise typer.Exit(WorkerPool(command, workers, collector, relay_command=relay_command).run())
 
 
 def _check_selection(app: Reliamq, groups: list[str], topics: list[str]) -> None:

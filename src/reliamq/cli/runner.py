@@ -23,10 +23,10 @@ from anyio.abc import TaskStatus
 
 from reliamq.app import Reliamq
 from reliamq.cli.terminal import EXIT_ERROR, TRACEBACK_VARIABLE, fail
-from reliamq.runtime.backoff import RetryDelay
+from reliamq.runtime.backoff import RestartDelay
 from reliamq.runtime.polling import poll
 
-__all__ = ["EXIT_TEMPFAIL", "RESTART_BACKOFF", "STABLE_SECONDS", "Work", "report_periodically", "run_async", "serve"]
+__all__ = ["EXIT_TEMPFAIL", "Work", "report_periodically", "run_async", "serve"]
 
 logger = logging.getLogger("reliamq.cli")
 T = TypeVar("T")
@@ -34,10 +34,6 @@ Work = Callable[[anyio.Event], Awaitable[None]]
 
 EXIT_TEMPFAIL = 75  # EX_TEMPFAIL in sysexits.h
 REPORT_INTERVAL_SECONDS = 10.0
-STABLE_SECONDS = 10.0
-"""A failure after this long is not a startup failure."""
-RESTART_BACKOFF = {"first": 1.0, "ceiling": 30.0}
-"""The bounds of the delay between two starts, in seconds."""
 
 
 def run_async(function: Callable[[], Awaitable[T]], *, unavailable: int = EXIT_ERROR, uvloop: bool = False) -> T:
@@ -87,7 +83,7 @@ async def serve(
         describe_transient: Returns a description of an error after which to reopen the application and retry, or None
             to raise the error.
     """
-    backoff = RetryDelay(**RESTART_BACKOFF)
+    backoff = RestartDelay()
     async with anyio.create_task_group() as tasks:
         shutdown = _Shutdown(tasks.cancel_scope)
         await tasks.start(shutdown.handle_signals)
@@ -106,9 +102,7 @@ async def serve(
                 logger.warning("stopped while waiting: %s", reason)
                 break
 
-            if time.monotonic() - started_at > STABLE_SECONDS:
-                backoff.reset()
-            delay = backoff.longer()
+            delay = backoff.after(time.monotonic() - started_at)
             logger.error("%s; retrying in %.1f s", reason, delay)
             with anyio.move_on_after(delay):
                 await shutdown.stop.wait()

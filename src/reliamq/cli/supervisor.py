@@ -1,196 +1,165 @@
-"""Supervises worker processes: restarts dead ones with exponential backoff, and forwards signals.
+"""Supervises the child processes of `reliamq run` and `reliamq dev`: starts and restarts them, and forwards signals.
 
-The relay of `reliamq run --relay` is one more such process, so that a handler that blocks or crashes cannot stop it.
-
-Workers share no memory or connections with the supervisor. If it serves health or metrics, each worker reports to it
-through a pipe.
+Each command adds its policy in a subclass. If the supervisor is killed, `orphan_guard` stops the children.
 """
 
 from __future__ import annotations
 
-import logging
 import os
 import signal
 import subprocess
-import sys
 import time
-from collections.abc import Sequence
-from contextlib import ExitStack
+from abc import ABC, abstractmethod
+from collections.abc import Mapping, Sequence
 from contextvars import ContextVar
-from dataclasses import dataclass, field
 from types import FrameType
-from typing import Literal
 
-from reliamq.cli.arguments import LogFormat, LogLevel
-from reliamq.cli.reports import ReportCollector
-from reliamq.cli.runner import EXIT_TEMPFAIL, RESTART_BACKOFF, STABLE_SECONDS
 from reliamq.cli.terminal import EXIT_ERROR
-from reliamq.runtime.backoff import RetryDelay
-from reliamq.spi import WORKER_NUMBER
-from reliamq.telemetry import names
-from reliamq.telemetry.registry import metrics_registry
+from reliamq.runtime.backoff import RestartDelay
 
-__all__ = ["Supervisor", "worker_command", "worker_program"]
-
-logger = logging.getLogger("reliamq.run")
+__all__ = ["Slot", "Supervisor", "describe_exit", "worker_program"]
 
 POLL_SECONDS = 0.1
 ESCALATION = (signal.SIGTERM, signal.SIGINT, signal.SIGKILL)
-"""What workers are sent for the first, second and third signal: finish the handlers, cancel them, and die."""
+"""What children are sent for the first, second and third signal: finish the handlers, cancel them, and die."""
 worker_program: ContextVar[Sequence[str]] = ContextVar("worker_program", default=("-m", "reliamq.cli.worker_process"))
 """The Python arguments that start a worker. The Django command replaces them, to run workers through `manage.py`."""
 
 
-def worker_command(
-    target: str, level: LogLevel | None, log_format: LogFormat | None, *, collect_metrics: bool
-) -> list[str]:
-    """Return the command line that starts one worker process for `target`, which is `MODULE:APP`."""
-    command = [sys.executable, *worker_program.get(), target, f"--supervisor={os.getpid()}"]
-    if level:
-        command.append(f"--log-level={level}")
-    if log_format:
-        command.append(f"--log-format={log_format}")
-    if collect_metrics:
-        command.append("--counts")
-    return command
+class Slot:
+    """The place of one child process. When the process exits, a new one fills the slot.
 
-
-@dataclass(slots=True)
-class _Slot:
-    """One of the requested workers, or the relay. When its process exits, a new process fills the slot.
+    Args:
+        command: Starts a process.
 
     Attributes:
-        number: The index of the slot, from 0. Its processes get it as `RELIAMQ_WORKER_NUMBER`. The relay comes last.
-        command: Starts a process.
-        role: What the log calls the process.
-        signals_sent: How many signals the current process was sent.
-        started_at: When the current process was started, on the monotonic clock.
-        restart_at: When to start the next process, on the monotonic clock.
+        process: The current process, or None.
+        start_at: When to start the next process, on the monotonic clock.
+        stopping_since: When the latest process got its first signal, on the monotonic clock, or None.
     """
 
-    number: int
-    command: Sequence[str]
-    role: Literal["worker", "relay"] = "worker"
-    process: subprocess.Popen[bytes] | None = None
-    signals_sent: int = 0
-    started_at: float = 0.0
-    restart_at: float = 0.0
-    backoff: RetryDelay = field(default_factory=lambda: RetryDelay(**RESTART_BACKOFF))
+    def __init__(self, command: Sequence[str]) -> None:
+        self._command = command
+        self._backoff = RestartDelay()
+        self._started_at = 0.0
+        self._signals_sent = 0
 
-    def __str__(self) -> str:
-        return f"worker {self.number + 1}" if self.role == "worker" else self.role
+        self.process: subprocess.Popen[bytes] | None = None
+        self.start_at = 0.0
+        self.stopping_since: float | None = None
 
-    def schedule_restart(self) -> float:
-        """Delay the next process, longer each time, and return the delay in seconds."""
-        delay = self.backoff.longer()
-        self.restart_at = time.monotonic() + delay
+    @property
+    def uptime(self) -> float:
+        """The seconds since the latest process was started."""
+        return time.monotonic() - self._started_at
+
+    @property
+    def is_killed(self) -> bool:
+        """Whether the latest process was sent SIGKILL."""
+        return self._signals_sent == len(ESCALATION)
+
+    def spawn(self, environment: Mapping[str, str], descriptors: Mapping[str, int]) -> int:
+        """Start a process, and return its id. It inherits each file descriptor, and gets it as `--NAME=NUMBER`."""
+        options = {"supervisor": os.getpid(), **descriptors}
+        self.process = subprocess.Popen(  # noqa: S603  # our own program
+            [*self._command, *(f"--{name}={number}" for name, number in options.items())],
+            env=environment,
+            pass_fds=list(descriptors.values()),
+            start_new_session=True,  # Ctrl-C in the terminal then reaches only the supervisor, which forwards it once
+        )
+        self._started_at = time.monotonic()
+        self._signals_sent = 0
+        self.stopping_since = None
+        return self.process.pid
+
+    def stop(self, level: int) -> None:
+        """Send the next signal unless `level` is reached: 1 lets handlers finish, 2 cancels them, and 3 kills."""
+        if self.process is not None and self._signals_sent < level and not self.is_killed:
+            self.process.send_signal(ESCALATION[self._signals_sent])
+            self._signals_sent += 1
+            self.stopping_since = self.stopping_since or time.monotonic()
+
+    def kill(self) -> None:
+        """Skip to the last signal."""
+        self._signals_sent = len(ESCALATION) - 1
+        self.stop(len(ESCALATION))
+
+    def replace(self) -> None:
+        """Stop the process gracefully, and start the next one without a delay."""
+        self._backoff.reset()
+        self.start_at = 0.0
+        self.stop(1)
+
+    def back_off(self, uptime: float) -> float:
+        """Delay the next process after one that ran for `uptime` seconds, and return the delay in seconds."""
+        delay = self._backoff.after(uptime)
+        self.start_at = time.monotonic() + delay
         return delay
 
 
-class Supervisor:
-    """Keeps worker processes running until a signal stops them.
+class Supervisor(ABC):
+    """Keeps a process running in each slot."""
 
-    Args:
-        command: Starts one worker.
-        workers: The number of workers.
-        collector: Receives the workers' reports. Without it, they send none.
-        relay_command: Starts the relay, which is supervised like a worker. Without it, no relay runs.
-    """
-
-    def __init__(
-        self,
-        command: list[str],
-        workers: int,
-        collector: ReportCollector | None = None,
-        *,
-        relay_command: list[str] | None = None,
-    ) -> None:
-        self._collector = collector
-        self._slots = [_Slot(number, command) for number in range(workers)]
-        if relay_command is not None:
-            self._slots.append(_Slot(workers, relay_command, "relay"))
-
-        self._signals_received = 0
-        self._is_misconfigured = False
-        self._has_run_stably = False
+    def __init__(self, slots: Sequence[Slot]) -> None:
+        self._slots = slots
+        self._stop_level = 0  # see `Slot.stop`
+        self._exit_code = 0
 
     def run(self) -> int:
-        """Supervise until a signal or an invalid configuration has stopped all workers. Return the exit code."""
+        """Supervise until a signal or `_abort` has stopped all processes. Return the exit code."""
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, self._on_signal)
-        metrics_registry.increment(names.RESTARTS, number=0)
 
+        self._supervise()
+        return self._exit_code
+
+    def _supervise(self) -> None:
         while True:
             for slot in self._slots:
                 self._check(slot)
-                self._forward_signal(slot)
+                slot.stop(self._stop_level)
 
-            if self._is_misconfigured and not self._signals_received:
-                self._signals_received = 1  # stop the other workers gracefully
-            if self._signals_received and not any(slot.process for slot in self._slots):
-                return EXIT_ERROR if self._is_misconfigured else 0
-            time.sleep(POLL_SECONDS)
-
-    def _check(self, slot: _Slot) -> None:
-        """Start a process in an empty slot when it is due, or handle the exit of the slot's process."""
-        if slot.process is None:
-            if not self._signals_received and not self._is_misconfigured and time.monotonic() >= slot.restart_at:
-                self._start(slot)
-            return
-
-        code = slot.process.poll()
-        if code is None:
-            return
-
-        pid = slot.process.pid
-        slot.process = None
-        if self._collector is not None:
-            self._collector.mark_exited(str(slot))
-
-        was_stable = time.monotonic() - slot.started_at > STABLE_SECONDS
-        self._has_run_stably |= was_stable and code not in (EXIT_TEMPFAIL, EXIT_ERROR)
-
-        # An invalid configuration stops all workers, unless one has run stably before. In that case the configuration
-        # was changed after the start, and the other workers keep running
-        if code == EXIT_ERROR and not self._has_run_stably:
-            self._is_misconfigured = True
-        elif not self._signals_received:
-            if was_stable:
-                slot.backoff.reset()
-            metrics_registry.increment(names.RESTARTS)
-            delay = slot.schedule_restart()
-            logger.error("%s %d %s; restarting in %.1f s", slot.role, pid, _describe_exit(code), delay)
-
-    def _start(self, slot: _Slot) -> None:
-        try:
-            slot.process = self._spawn(slot)
-        except OSError as error:  # out of memory, or too many processes
-            logger.error("a %s cannot be started: %s; retrying in %.1f s", slot.role, error, slot.schedule_restart())
-            return
-
-        slot.started_at = time.monotonic()
-        slot.signals_sent = 0
-        logger.info("%s %d started", slot.role, slot.process.pid)
-
-    def _spawn(self, slot: _Slot) -> subprocess.Popen[bytes]:
-        environment = {**os.environ, WORKER_NUMBER: str(slot.number)}
-        with ExitStack() as stack:
-            pipes = [] if self._collector is None else [stack.enter_context(self._collector.pipe_for(str(slot)))]
-            command = [*slot.command, *(f"--reports={pipe}" for pipe in pipes)]
-            # With a new session, Ctrl-C in the terminal reaches only the supervisor, which forwards it once
-            return subprocess.Popen(command, env=environment, start_new_session=True, pass_fds=pipes)  # noqa: S603  # our own
+            if self._stop_level and not any(slot.process for slot in self._slots):
+                return
+            self._wait()
 
     def _on_signal(self, _number: int, _frame: FrameType | None) -> None:
-        self._signals_received += 1  # `run` forwards it, so that it also reaches a worker that is being started
+        self._stop_level += 1  # `run` forwards it, so that it also reaches a process that is being started
 
-    def _forward_signal(self, slot: _Slot) -> None:
-        """Send a worker the next signal of the escalation, if it has had fewer signals than the supervisor."""
-        if slot.signals_sent < self._signals_received and slot.process is not None and slot.process.poll() is None:
-            slot.process.send_signal(ESCALATION[min(slot.signals_sent, len(ESCALATION) - 1)])
-            slot.signals_sent += 1
+    def _check(self, slot: Slot) -> None:
+        """Handle the exit of a slot's process, or start a process in an empty slot when it is due."""
+        if (process := slot.process) is not None:
+            if process.poll() is not None:
+                slot.process = None
+                self._on_exit(slot, process)
+        elif not self._stop_level and time.monotonic() >= slot.start_at:
+            try:
+                self._start(slot)
+            except OSError as error:  # out of memory, or too many processes
+                self._report_failed_start(slot, error, slot.back_off(uptime=0))
+
+    def _abort(self) -> None:
+        """Stop all processes gracefully, and exit with code 2."""
+        self._stop_level = self._stop_level or 1
+        self._exit_code = EXIT_ERROR
+
+    def _wait(self) -> None:
+        """Wait briefly between two checks."""
+        time.sleep(POLL_SECONDS)
+
+    @abstractmethod
+    def _start(self, slot: Slot) -> None:
+        """Fill an empty slot with `Slot.spawn`."""
+
+    @abstractmethod
+    def _report_failed_start(self, slot: Slot, error: OSError, delay: float) -> None:
+        """Report that `_start` has failed, and is retried in `delay` seconds."""
+
+    @abstractmethod
+    def _on_exit(self, slot: Slot, process: subprocess.Popen[bytes]) -> None:
+        """Decide what follows an exit. Unless this delays or aborts, the slot is filled again at once."""
 
 
-def _describe_exit(code: int) -> str:
-    if code == EXIT_TEMPFAIL:
-        return "could not reach the broker, the database or the schema registry"
+def describe_exit(code: int) -> str:
+    """Return how a process ended, as the predicate of a sentence."""
     return f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"

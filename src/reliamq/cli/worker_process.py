@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import atexit
-import ctypes
 import logging
 import math
 import os
 import resource
-import signal
 import sys
 import threading
 import time
@@ -23,14 +21,15 @@ import typer
 from reliamq.app import Reliamq
 from reliamq.cli.application import load_shared_app, log_to_stderr
 from reliamq.cli.arguments import LogFormatOption, LogLevelOption
+from reliamq.cli.orphan_guard import OrphanGuard
 from reliamq.cli.reports import reporting_to
-from reliamq.cli.runner import EXIT_TEMPFAIL, STABLE_SECONDS, Work, run_async, serve
+from reliamq.cli.runner import EXIT_TEMPFAIL, Work, run_async, serve
 from reliamq.cli.terminal import EXIT_ERROR
+from reliamq.runtime.backoff import STABLE_SECONDS
 from reliamq.runtime.tasks import background_tasks
 from reliamq.telemetry.health import HEARTBEAT_SECONDS, LIVENESS_TIMEOUT
 from reliamq.telemetry.registry import metrics_registry
 
-PR_SET_PDEATHSIG = 1
 THREAD_GRACE_SECONDS = 1.0
 
 logger = logging.getLogger("reliamq.cli")
@@ -51,7 +50,7 @@ def main(
 
     Args:
         target: The application, as `MODULE:APP`.
-        supervisor: The supervisor's process id, or 0 without one. On Linux, the worker stops if its parent is killed.
+        supervisor: The supervisor's process id, or 0 without one. The worker stops if its parent is killed.
         log_level: As for `reliamq run`.
         log_format: As for `reliamq run`.
         reports: The file descriptor of the pipe for reports to the supervisor.
@@ -60,11 +59,9 @@ def main(
         topic: Run only the handlers of these topics.
         relay: Run the relay instead of the handlers.
     """
-    if sys.platform == "linux":
-        ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGTERM)
-        if supervisor and os.getppid() != supervisor:  # the supervisor was killed before the prctl call
-            return
+    OrphanGuard(supervisor or os.getppid()).start()
 
+    if sys.platform == "linux":
         _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
         with suppress(ValueError, OSError):  # each group needs about five connections per topic
             resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))

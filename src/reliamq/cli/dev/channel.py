@@ -1,15 +1,17 @@
 """The socket between the reloader and the application process.
 
 The reloader sends the dashboard's password, which other users could read on a command line. The application process
-sends reports, one per line. After the password, it reads only to notice that the reloader has died.
+sends reports, one per line.
 """
 
 from __future__ import annotations
 
 import json
 import socket
+import time
 from contextlib import suppress
 from dataclasses import asdict, dataclass
+from pathlib import Path
 
 __all__ = ["EXIT_REFUSED", "Imported", "Loaded", "ReportReader", "receive_password", "send_password", "send_report"]
 
@@ -57,14 +59,36 @@ def send_report(channel: socket.socket, report: Loaded | Imported) -> None:
 
 
 class ReportReader:
-    """Receives the reports of one application process."""
+    """Receives the reports of one application process. Create it just before the process starts.
+
+    Attributes:
+        loaded: The report that the application has loaded, once `read` has received it.
+    """
 
     def __init__(self, channel: socket.socket) -> None:
         self._channel = channel
         self._buffer = b""
+        self._started_at_ns = time.time_ns()
+        self.loaded: Loaded | None = None
 
-    def read(self) -> list[Loaded | Imported]:
-        """Return the new reports, without waiting."""
+    def read(self) -> dict[Path, int]:
+        """Receive the new reports without waiting. Return the imported files to watch, with modification times."""
+        imported = {}
+        for report in self._receive():
+            if isinstance(report, Loaded):
+                self.loaded = report
+                continue
+
+            for name, modified_at in report.files.items():
+                # Watching a module that the application generates while it loads would cause endless reloads
+                if self.loaded is not None or not self._started_at_ns <= modified_at <= time.time_ns():
+                    imported[Path(name)] = modified_at
+        return imported
+
+    def close(self) -> None:
+        self._channel.close()
+
+    def _receive(self) -> list[Loaded | Imported]:
         with suppress(BlockingIOError, ConnectionResetError):  # reset: the process ended before it read the password
             while data := self._channel.recv(MAX_BYTES, socket.MSG_DONTWAIT):
                 self._buffer += data

@@ -5,11 +5,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-import signal
 import socket
-import threading
-import time
-from contextlib import AbstractAsyncContextManager, nullcontext, suppress
+from contextlib import AbstractAsyncContextManager, nullcontext
 from functools import partial
 from importlib.util import find_spec
 from typing import Annotated
@@ -25,6 +22,7 @@ from reliamq.cli.dev.channel import EXIT_REFUSED, Loaded, receive_password, send
 from reliamq.cli.dev.imports import ImportReporter
 from reliamq.cli.dev.message_log import MessageLog
 from reliamq.cli.errors import describe_transient_error
+from reliamq.cli.orphan_guard import OrphanGuard
 from reliamq.cli.runner import run_async, serve
 from reliamq.cli.terminal import EXIT_ERROR, fail, print_notice
 from reliamq.cli.worker_process import NonBlockingExecutor, exit_despite_threads
@@ -39,6 +37,7 @@ logger = logging.getLogger("reliamq.cli")
 
 def main(
     target: str,
+    supervisor: Annotated[int, typer.Option()],
     channel: Annotated[int, typer.Option()],
     listener: int | None = None,
     log_level: LogLevelOption = None,
@@ -47,6 +46,7 @@ def main(
 
     Args:
         target: The application, as `MODULE:APP`.
+        supervisor: The reloader's process id.
         channel: The file descriptor of the socket to the reloader.
         listener: The file descriptor of the dashboard's socket, if there is one.
         log_level: As for `reliamq dev`.
@@ -54,7 +54,7 @@ def main(
     reloader = _inherited_socket(channel)
     dashboard_socket = None if listener is None else _inherited_socket(listener)
     password = receive_password(reloader)
-    orphan_guard = _OrphanGuard(reloader)
+    orphan_guard = OrphanGuard(supervisor, kill_after=STOP_MARGIN_SECONDS)
     orphan_guard.start()
 
     imports = ImportReporter(reloader)
@@ -76,8 +76,9 @@ def main(
         serving = dashboard.serving()
         uses_password = dashboard.uses_password
 
-    orphan_guard.stop_seconds += app.settings.worker.stop_deadline.total_seconds()
-    send_report(reloader, Loaded(orphan_guard.stop_seconds, uses_password))
+    stop_seconds = app.settings.worker.stop_deadline.total_seconds() + STOP_MARGIN_SECONDS
+    orphan_guard.kill_after = stop_seconds
+    send_report(reloader, Loaded(stop_seconds, uses_password))
     imports.start()
 
     code = _run(app, serving)
@@ -160,27 +161,6 @@ async def _work(app: Reliamq, stop: anyio.Event) -> None:
         if has_outbox:
             tasks.start_soon(app.run_relay, stop)
         await stop.wait()
-
-
-class _OrphanGuard(threading.Thread):
-    """Stops this process if the reloader dies.
-
-    Attributes:
-        stop_seconds: How long the graceful shutdown may take before the process is killed.
-    """
-
-    def __init__(self, reloader: socket.socket) -> None:
-        super().__init__(name="orphan guard", daemon=True)
-        self._reloader = reloader
-        self.stop_seconds = STOP_MARGIN_SECONDS
-
-    def run(self) -> None:
-        with suppress(ConnectionResetError):  # the reloader died before it read the report
-            self._reloader.recv(1)
-
-        os.kill(os.getpid(), signal.SIGTERM)
-        time.sleep(self.stop_seconds)
-        os.kill(os.getpid(), signal.SIGKILL)
 
 
 if __name__ == "__main__":

@@ -8,84 +8,83 @@ from __future__ import annotations
 import math
 import os
 import secrets
-import signal
 import socket
+import subprocess
 import time
 from collections.abc import Collection, Sequence
 from contextlib import closing, suppress
 from importlib.util import cache_from_source
 from pathlib import Path
-from types import FrameType
 
 from dotenv import dotenv_values
 
-from reliamq.cli.dev.channel import EXIT_REFUSED
-from reliamq.cli.dev.child import Child
+from reliamq.cli.dev.channel import EXIT_REFUSED, ReportReader, send_password
 from reliamq.cli.dev.port import answer_unavailable
 from reliamq.cli.dev.sources import source_roots
 from reliamq.cli.dev.watcher import Watcher
-from reliamq.cli.runner import RESTART_BACKOFF, STABLE_SECONDS
+from reliamq.cli.supervisor import Slot, Supervisor, describe_exit
 from reliamq.cli.terminal import EXIT_ERROR, print_notice
-from reliamq.runtime.backoff import RetryDelay
 from reliamq.runtime.text import visible
 from reliamq.settings.errors import ENV_FILE
 
 __all__ = ["Reloader"]
 
+SLOW_STOP_SECONDS = 3.0
+LOADING_STOP_SECONDS = 10.0
+"""How long a process that has not loaded the application yet may take to stop."""
 
-class Reloader:
-    """Runs the application process until a signal stops it.
+
+class Reloader(Supervisor):
+    """Runs the application process until a signal stops it, or the application is refused at startup.
 
     Args:
         command: Starts the application process.
         listener: The dashboard's socket, if there is one.
     """
 
+    _watcher: Watcher  # set by `_supervise`
+    _reports: ReportReader  # of the latest process
+
     def __init__(self, command: Sequence[str], listener: socket.socket | None) -> None:
-        self._command = command
+        self._slot = Slot(command)
+        super().__init__([self._slot])
         self._listener = listener
         self._roots = source_roots()
         self._password = secrets.token_urlsafe(12)
         self._initial_env_file = _read_env_file()
-        self._backoff = RetryDelay(**RESTART_BACKOFF)
 
-        self._child: Child | None = None
-        self._start_at = 0.0  # on the monotonic clock; infinite while only a change can help
         self._changed: set[Path] = set()  # since the last start
-        self._signals_received = 0
         self._has_loaded = False
         self._has_shown_password = False
         self._has_reported_stop = False
-        self._is_refused = False
+        self._has_reported_slow_stop = False
 
-    def run(self) -> int:
-        """Run until a signal arrives or the application is refused at startup. Return the exit code."""
-        for number in (signal.SIGTERM, signal.SIGINT):
-            signal.signal(number, self._on_signal)
-
-        with closing(Watcher(self._roots)) as watcher:
+    def _supervise(self) -> None:
+        with closing(Watcher(self._roots)) as self._watcher:
             print_notice(f"watching {', '.join(map(str, self._roots))} for changes; press Ctrl-C to stop")
+            super()._supervise()
 
-            while self._child is not None or not (self._signals_received or self._is_refused):
-                if self._child is not None:
-                    self._check(self._child, watcher)
-                elif time.monotonic() >= self._start_at:
-                    self._start()
-                elif self._listener is not None:
-                    answer_unavailable(self._listener)
-
-                if (changed := watcher.poll()) and not self._signals_received:
-                    self._reload(changed)
-
-        return EXIT_ERROR if self._is_refused else 0
-
-    def _on_signal(self, _number: int, _frame: FrameType | None) -> None:
-        self._signals_received += 1
-
-    def _start(self) -> None:
+    def _start(self, slot: Slot) -> None:
         _remove_bytecode(self._changed)
         self._changed.clear()
-        self._child = Child(self._command, self._environment(), self._listener, self._password)
+        self._has_reported_slow_stop = False
+
+        channel, other_end = socket.socketpair()
+        self._reports = ReportReader(channel)
+        descriptors = {"channel": other_end.fileno()}
+        if self._listener is not None:
+            descriptors["listener"] = self._listener.fileno()
+
+        with other_end:
+            try:
+                send_password(channel, self._password)
+                slot.spawn(self._environment(), descriptors)
+            except OSError:
+                channel.close()
+                raise
+
+    def _report_failed_start(self, slot: Slot, error: OSError, delay: float) -> None:
+        print_notice(f"the application cannot be started: {error}; retrying in {delay:.1f} s")
 
     def _environment(self) -> dict[str, str]:
         """Return the environment of a new process, in which variables that came from `.env` follow that file."""
@@ -100,52 +99,65 @@ class Reloader:
                     environment[name] = current[name]
         return environment
 
+    def _wait(self) -> None:
+        if self._slot.process is not None:
+            self._read_reports()
+            self._check_stopping(self._slot)
+        elif self._listener is not None and time.monotonic() < self._slot.start_at:  # during a reload, requests wait
+            answer_unavailable(self._listener)
+
+        if (changed := self._watcher.poll()) and not self._stop_level:
+            self._reload(changed)
+
     def _reload(self, changed: Collection[Path]) -> None:
         if not self._changed:
             others = f" and {len(changed) - 1} more" if len(changed) > 1 else ""
             print_notice(f"{visible(os.path.relpath(min(changed), self._roots[0]))}{others} changed; reloading")
 
         self._changed.update(changed)
-        self._start_at = 0.0
-        self._backoff.reset()
-        if self._child is not None:
-            self._child.stop()
+        self._slot.replace()
 
-    def _check(self, child: Child, watcher: Watcher) -> None:
-        """Forward signals to the process, and handle its reports and its exit."""
-        if self._signals_received and not self._has_reported_stop:
-            print_notice("stopping; press Ctrl-C again to cancel running handlers")
-            self._has_reported_stop = True
+    def _read_reports(self) -> None:
+        self._watcher.add_imported(self._reports.read())
 
-        child.stop(self._signals_received)
-        code = child.poll()
-        watcher.add_imported(child.take_imported())
-
-        if child.loaded is not None:
+        if (loaded := self._reports.loaded) is not None:
             self._has_loaded = True
-            if child.loaded.uses_password and not self._has_shown_password:
+            if loaded.uses_password and not self._has_shown_password:
                 print_notice(f"to make changes, log in with your name and this password: {self._password}")
                 self._has_shown_password = True
 
-        if code is not None:
-            self._child = None
-            if not child.is_stopping:
-                self._on_unexpected_exit(child, code)
+    def _check_stopping(self, slot: Slot) -> None:
+        """Report the progress of a shutdown, and kill the process if it takes too long."""
+        if self._stop_level and not self._has_reported_stop:
+            print_notice("stopping; press Ctrl-C again to cancel running handlers")
+            self._has_reported_stop = True
+        if slot.stopping_since is None or slot.is_killed:
+            return
 
-    def _on_unexpected_exit(self, child: Child, code: int) -> None:
+        loaded = self._reports.loaded
+        seconds = time.monotonic() - slot.stopping_since
+        if seconds > (LOADING_STOP_SECONDS if loaded is None else loaded.stop_seconds):
+            print_notice("the application does not stop, so it is killed; does an async handler block the event loop?")
+            slot.kill()
+        elif seconds > SLOW_STOP_SECONDS and loaded is not None and not self._has_reported_slow_stop:
+            print_notice("waiting for running handlers to finish; the setting worker.stop_deadline limits this")
+            self._has_reported_slow_stop = True
+
+    def _on_exit(self, slot: Slot, process: subprocess.Popen[bytes]) -> None:
+        self._read_reports()
+        self._reports.close()
+        if self._stop_level or slot.stopping_since is not None:
+            return
+
+        code = process.returncode
         if code == EXIT_REFUSED and not self._has_loaded:
-            self._is_refused = True
-        elif child.loaded is None or code == EXIT_ERROR:
-            self._start_at = math.inf
+            self._abort()
+        elif self._reports.loaded is None or code == EXIT_ERROR:
+            slot.start_at = math.inf
             print_notice("the application is not running; fix the error and save a file to reload")
         else:
-            if time.monotonic() - child.started_at > STABLE_SECONDS:
-                self._backoff.reset()
-            delay = self._backoff.longer()
-            self._start_at = time.monotonic() + delay
-
-            cause = f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"
-            print_notice(f"the application {cause}; restarting in {delay:.1f} s")
+            delay = slot.back_off(slot.uptime)
+            print_notice(f"the application {describe_exit(code)}; restarting in {delay:.1f} s")
 
 
 def _read_env_file() -> dict[str, str]:

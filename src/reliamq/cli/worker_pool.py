@@ -1,0 +1,102 @@
+"""The processes of `reliamq run`, and what happens when one of them exits.
+
+The relay of `reliamq run --relay` has its own process, so that a handler that blocks or crashes cannot stop it.
+
+Workers share no memory or connections with the supervisor. If it serves health or metrics, each worker reports to it
+through a pipe.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import subprocess
+import sys
+from contextlib import nullcontext
+
+from reliamq.cli.arguments import LogFormat, LogLevel
+from reliamq.cli.reports import ReportCollector
+from reliamq.cli.runner import EXIT_TEMPFAIL
+from reliamq.cli.supervisor import Slot, Supervisor, describe_exit, worker_program
+from reliamq.cli.terminal import EXIT_ERROR
+from reliamq.runtime.backoff import STABLE_SECONDS
+from reliamq.spi import WORKER_NUMBER
+from reliamq.telemetry import names
+from reliamq.telemetry.registry import metrics_registry
+
+__all__ = ["WorkerPool", "worker_command"]
+
+logger = logging.getLogger("reliamq.run")
+
+UNREACHABLE = "could not reach the broker, the database or the schema registry"
+
+
+def worker_command(
+    target: str, level: LogLevel | None, log_format: LogFormat | None, *, collect_metrics: bool
+) -> list[str]:
+    """Return the command line that starts one worker process for `target`, which is `MODULE:APP`."""
+    command = [sys.executable, *worker_program.get(), target]
+    if level:
+        command.append(f"--log-level={level}")
+    if log_format:
+        command.append(f"--log-format={log_format}")
+    if collect_metrics:
+        command.append("--counts")
+    return command
+
+
+class WorkerPool(Supervisor):
+    """Keeps worker processes running until a signal or an invalid configuration stops them.
+
+    Args:
+        command: Starts one worker.
+        workers: The number of workers.
+        collector: Receives the workers' reports. Without it, they send none.
+        relay_command: Starts the relay, which is supervised like a worker. Without it, no relay runs.
+    """
+
+    def __init__(
+        self,
+        command: list[str],
+        workers: int,
+        collector: ReportCollector | None = None,
+        *,
+        relay_command: list[str] | None = None,
+    ) -> None:
+        self._names = {Slot(command): f"worker {number + 1}" for number in range(workers)}
+        if relay_command is not None:
+            self._names[Slot(relay_command)] = "relay"
+
+        super().__init__(list(self._names))
+        self._collector = collector
+        self._has_run_stably = False
+        metrics_registry.increment(names.RESTARTS, number=0)
+
+    def _start(self, slot: Slot) -> None:
+        environment = {**os.environ, WORKER_NUMBER: str(self._slots.index(slot))}
+        with nullcontext() if self._collector is None else self._collector.pipe_for(self._names[slot]) as pipe:
+            pid = slot.spawn(environment, {} if pipe is None else {"reports": pipe})
+        logger.info("%s %d started", self._role(slot), pid)
+
+    def _report_failed_start(self, slot: Slot, error: OSError, delay: float) -> None:
+        logger.error("a %s cannot be started: %s; retrying in %.1f s", self._role(slot), error, delay)
+
+    def _on_exit(self, slot: Slot, process: subprocess.Popen[bytes]) -> None:
+        if self._collector is not None:
+            self._collector.mark_exited(self._names[slot])
+
+        code = process.returncode
+        self._has_run_stably |= slot.uptime > STABLE_SECONDS and code not in (EXIT_TEMPFAIL, EXIT_ERROR)
+
+        # An invalid configuration stops all workers, unless one has run stably before. In that case the configuration
+        # was changed after the start, and the other workers keep running
+        if code == EXIT_ERROR and not self._has_run_stably:
+            self._abort()
+        elif not self._stop_level:
+            metrics_registry.increment(names.RESTARTS)
+            cause = UNREACHABLE if code == EXIT_TEMPFAIL else describe_exit(code)
+            delay = slot.back_off(slot.uptime)
+            logger.error("%s %d %s; restarting in %.1f s", self._role(slot), process.pid, cause, delay)
+
+    def _role(self, slot: Slot) -> str:
+        return "relay" if self._names[slot] == "relay" else "worker"
