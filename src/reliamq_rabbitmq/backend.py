@@ -8,11 +8,14 @@ from functools import partial
 
 from reliamq.parts.backend import NetworkBackend
 from reliamq.parts.pending import Listing, TopicGroup
-from reliamq.spi import Capabilities, Durability, Foreign, Message, Rejection
+from reliamq.spi import Capabilities, Durability, Foreign, GroupListing, Message, Rejection
 from reliamq_rabbitmq.catalog.checkpoints import RabbitmqCheckpoints, open_checkpoints
 from reliamq_rabbitmq.catalog.dead_letters import open_dead_letters
 from reliamq_rabbitmq.catalog.declarations import Declarations
+from reliamq_rabbitmq.catalog.identity import read_identity
 from reliamq_rabbitmq.consuming.subscription import open_subscription
+from reliamq_rabbitmq.groups.deletion import delete_group
+from reliamq_rabbitmq.groups.listing import list_groups
 from reliamq_rabbitmq.pending import list_pending
 from reliamq_rabbitmq.publisher import encode_or_reject, open_publisher
 from reliamq_rabbitmq.settings import RabbitmqSettings, read_settings
@@ -35,7 +38,7 @@ class RabbitmqBackend(NetworkBackend[RabbitmqSettings]):
 
     def __init__(self, url: str, settings: Mapping[str, object] | None = None) -> None:
         checked = read_settings(url, settings or {})
-        declarations = Declarations(checked.url, self.storage)
+        declarations = Declarations(checked, self.storage)
         super().__init__(
             checked,
             partial(open_storage, declarations=declarations),
@@ -57,3 +60,15 @@ class RabbitmqBackend(NetworkBackend[RabbitmqSettings]):
     def checkpoints(self) -> AbstractAsyncContextManager[RabbitmqCheckpoints]:
         """Open the checkpoints by which the core detects that the broker went back in time."""
         return open_checkpoints(self.settings)
+
+    async def read_identity(self) -> str:
+        """Return the identity of the virtual host; see `reliamq.spi.KnowsIdentity`."""
+        return await read_identity(self.settings)
+
+    async def list_groups(self, topics: Sequence[str]) -> Mapping[str, GroupListing]:
+        """List the consumer groups of topics; see `reliamq.spi.ListsGroups`."""
+        return await list_groups(self.settings, topics)
+
+    async def delete_group(self, topic: str, group: str) -> None:
+        """Delete a consumer group; see `reliamq.spi.DeletesGroups`."""
+        await delete_group(self.settings, topic, group)

@@ -25,6 +25,7 @@ from reliamq_rabbitmq.catalog.names import (
     DESTINATION_HEADER,
     YES,
     delay_queue,
+    return_address,
 )
 from reliamq_rabbitmq.catalog.topology import open_topology
 from reliamq_rabbitmq.settings import RabbitmqSettings
@@ -58,13 +59,19 @@ class DelayedRetry:
 class DelayQueues:
     """Publishes one consumer's delayed retries to the delay queues.
 
+    Args:
+        writer: The channel to publish on.
+        settings: The cluster.
+        deletions: How often a group with the name of the consumer's group was deleted before.
+
     Attributes:
         is_declared: Whether this consumer has declared the delay queues, which it does on first use.
     """
 
-    def __init__(self, writer: Channel, settings: RabbitmqSettings) -> None:
+    def __init__(self, writer: Channel, settings: RabbitmqSettings, deletions: int = 0) -> None:
         self._writer = writer
         self._settings = settings
+        self._deletions = deletions
         self.is_declared = False
 
     async def postpone(self, retries: Sequence[DelayedRetry]) -> Sequence[bool]:
@@ -81,7 +88,7 @@ class DelayQueues:
             self.is_declared = True
 
         max_header_bytes = self._writer.max_header_bytes
-        outgoing = [_encode(retry, max_header_bytes) for retry in retries]
+        outgoing = [_encode(retry, return_address(retry.queue, self._deletions), max_header_bytes) for retry in retries]
         fitting = [message for message in outgoing if len(message.headers) <= max_header_bytes]
         results = iter(await self._writer.publish(fitting, deadline=time.monotonic() + PUBLISH_TIMEOUT_SECONDS))
         return [
@@ -90,7 +97,7 @@ class DelayQueues:
         ]
 
 
-def _encode(retry: DelayedRetry, max_header_bytes: int) -> Outgoing:
+def _encode(retry: DelayedRetry, address: str, max_header_bytes: int) -> Outgoing:
     seconds = int(min(retry.delay, MAX_DELAY).total_seconds())  # the fraction of a second is spent in its own queue
     now = time.time()
     attempts = encode_attempt_headers(replace(retry.attempts, due=now + retry.delay.total_seconds()), at=now + seconds)
@@ -109,7 +116,7 @@ def _encode(retry: DelayedRetry, max_header_bytes: int) -> Outgoing:
     headers = encode_dead_letter_headers(
         dead,
         max_header_bytes,
-        [(DEAD_LETTER_FALLBACK_HEADER, YES), (DESTINATION_HEADER, retry.queue), *attempts.items()],
+        [(DEAD_LETTER_FALLBACK_HEADER, YES), (DESTINATION_HEADER, address), *attempts.items()],
     )
 
     routing_key = ".".join(f"{seconds:0{DELAY_QUEUE_COUNT}b}")

@@ -16,8 +16,8 @@ from reliamq_rabbitmq.audit.audit import audit
 from reliamq_rabbitmq.audit.external import check_type
 from reliamq_rabbitmq.catalog.declarations import Declarations
 from reliamq_rabbitmq.catalog.external import check_external_options, check_external_topic
+from reliamq_rabbitmq.catalog.facts import lock_topic, read_facts, write_facts
 from reliamq_rabbitmq.catalog.names import check_specs, others_exchange, partition_queue
-from reliamq_rabbitmq.catalog.size_limits import lock_topic, read_limit, write_limit
 from reliamq_rabbitmq.catalog.topology import count_partitions, exchange_exists, open_topology
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.client import Connection
@@ -29,7 +29,7 @@ from reliamq_rabbitmq.wire.connection import (
     version_of,
 )
 
-__all__ = ["RabbitmqStorage", "open_storage"]
+__all__ = ["RabbitmqStorage", "open_storage", "wait_for_other_nodes"]
 
 PREDECLARED_EXCHANGE = "amq.fanout"
 """An exchange that exists in every virtual host."""
@@ -105,33 +105,36 @@ class RabbitmqStorage:
             if is_new:
                 raise
 
-        if is_new and version_of(self._connection) >= ASYNC_BINDINGS_SINCE:
-            await asyncio.sleep(BINDING_PROPAGATION_SECONDS)
+        if is_new:
+            await wait_for_other_nodes(self._connection)
 
     async def _declare_topic(self, spec: TopicSpec) -> int:
-        """Create a topic if it is missing, and return the size limit of its messages in bytes."""
+        """Create a topic if it is missing, record its groups, and return the size limit of its messages in bytes."""
+        groups = {group.name for group in spec.groups}
         try:
             async with open_topology(self._connection, self._settings) as topology:
                 await topology.declare_topic(spec.name)
-            return await write_limit(self._connection, self._settings, spec.name, spec.max_message_bytes)
         except ChannelAccessRefused:  # an existing topic needs no configure permission
-            limit = await read_limit(self._connection, self._settings, spec.name)
-            if limit is None:
+            facts = await read_facts(self._connection, self._settings, spec.name)
+            if facts is None:
                 raise
-            return limit
+            if groups <= facts.groups:
+                return facts.max_message_bytes
+
+        return await write_facts(self._connection, self._settings, spec.name, spec.max_message_bytes, groups)
 
     async def _declare_group(self, topic: str, group: str) -> int:
         """Create a group if it is missing, and return how many partitions it has."""
-        delay = 0.0
         partitions = await count_partitions(self._connection, self._settings, topic, group)
+        is_new = not partitions
         try:
-            if not partitions:
+            if is_new:
                 async with lock_topic(self._connection, self._settings, topic):
                     partitions = await self._record_partition_count(topic, group)
-                delay = BINDING_PROPAGATION_SECONDS if version_of(self._connection) >= ASYNC_BINDINGS_SINCE else 0.0
             async with open_topology(self._connection, self._settings) as topology:
                 await topology.declare_group(topic, group, partitions)
-            await asyncio.sleep(delay)
+            if is_new:
+                await wait_for_other_nodes(self._connection)
         except ChannelAccessRefused:
             # This exchange is declared last, so a group that has it is complete
             if not await exchange_exists(self._connection, self._settings, others_exchange(topic, group)):
@@ -174,6 +177,12 @@ class RabbitmqStorage:
 
         # Read it back, because early versions write their count without taking the lock
         return await count_partitions(self._connection, self._settings, topic, group)
+
+
+async def wait_for_other_nodes(connection: Connection) -> None:
+    """Give the other nodes time to learn of a change to the topology."""
+    if version_of(connection) >= ASYNC_BINDINGS_SINCE:
+        await asyncio.sleep(BINDING_PROPAGATION_SECONDS)
 
 
 def _size_findings(spec: TopicSpec, limit: int) -> Sequence[Finding]:

@@ -9,9 +9,11 @@ from typing import Any
 
 from reliamq.parts.backend import NetworkBackend
 from reliamq.parts.pending import Listing, TopicGroup
-from reliamq.spi import Capabilities, Durability, Foreign, Message, Rejection
+from reliamq.spi import Capabilities, Durability, Foreign, GroupListing, Message, Rejection
 from reliamq_redis.catalog.checkpoints import RedisCheckpoints, open_checkpoints
 from reliamq_redis.catalog.dead_letters import open_dead_letters
+from reliamq_redis.catalog.groups import delete_group, list_groups
+from reliamq_redis.catalog.identity import read_identity
 from reliamq_redis.consuming.external import open_any_subscription
 from reliamq_redis.consuming.resources import SharedResources
 from reliamq_redis.pending import list_pending
@@ -54,3 +56,15 @@ class RedisBackend(NetworkBackend[RedisSettings]):
     def checkpoints(self) -> AbstractAsyncContextManager[RedisCheckpoints]:
         """Open the checkpoints, which the core uses to detect a restore or a lossy failover."""
         return open_checkpoints(self.settings, self.external_topics)
+
+    async def read_identity(self) -> str:
+        """Return the identity of the database; see `reliamq.spi.KnowsIdentity`."""
+        return await read_identity(self.settings)
+
+    async def list_groups(self, topics: Sequence[str]) -> Mapping[str, GroupListing]:
+        """List the consumer groups of topics; see `reliamq.spi.ListsGroups`."""
+        return await list_groups(self.settings, topics, self.external_topics)
+
+    async def delete_group(self, topic: str, group: str) -> None:
+        """Delete a consumer group; see `reliamq.spi.DeletesGroups`."""
+        await delete_group(self.settings, topic, group, self.external_topics)

@@ -171,7 +171,7 @@ class _AuditRun:
 
     async def _probe_topic(self, checker: Checker, audit: Audit, spec: TopicSpec) -> None:
         topic = spec.name
-        queues = [] if spec.foreign else [names.size_limit_queue(spec.name)]
+        queues = [] if spec.foreign else [names.facts_queue(spec.name)]
         for group in [group.name for group in spec.groups]:
             partitions = await count_partitions(self._connection, self._settings, topic, group)
             if partitions and spec.foreign and spec.foreign.queue:

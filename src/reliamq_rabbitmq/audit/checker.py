@@ -99,7 +99,7 @@ class Checker:
         self._check_exchanges(audit, [snapshot.exchanges[topic]], "fanout")
         self._check_exchanges(audit, [snapshot.exchanges[name] for name in ours if name in snapshot.exchanges], "topic")
 
-        limit_queue = names.size_limit_queue(topic)
+        limit_queue = names.facts_queue(topic)
         queues = [
             queue for name, queue in snapshot.queues.items() if name == limit_queue or name.partition("/")[0] in ours
         ]

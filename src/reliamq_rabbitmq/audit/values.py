@@ -68,7 +68,7 @@ class TopologySnapshot:
             groups = "none bound"
 
         return {
-            "facts": _declared(names.size_limit_queue(topic) in self.queues),
+            "facts": _declared(names.facts_queue(topic) in self.queues),
             "groups": groups,
             "other bindings": format_names(others if is_bound else ()),
         }

@@ -6,11 +6,15 @@ import asyncio
 import logging
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
+from dataclasses import replace
 from functools import partial
 
 from reliamq.parts.data_loss import report_data_loss
 from reliamq.runtime.outage_log import OutageLog
 from reliamq.spi import BrokerUnavailable, DurabilityError, Severity, Storage, TopicSpec
+from reliamq_rabbitmq.catalog.topology import is_deleted
+from reliamq_rabbitmq.settings import RabbitmqSettings
+from reliamq_rabbitmq.wire.connection import open_connection, translate_errors
 
 __all__ = ["Declarations"]
 
@@ -21,12 +25,14 @@ class Declarations:
     """The topics that were declared through one backend, shared by its publishers and subscriptions.
 
     Args:
-        url: The broker's URL without secrets, for errors.
+        settings: The cluster.
         open_storage: Opens the storage that declares topics again.
     """
 
-    def __init__(self, url: str, open_storage: Callable[[], AbstractAsyncContextManager[Storage]]) -> None:
-        self._url = url
+    def __init__(
+        self, settings: RabbitmqSettings, open_storage: Callable[[], AbstractAsyncContextManager[Storage]]
+    ) -> None:
+        self._settings = settings
         self._open_storage = open_storage
         self._specs: dict[str, TopicSpec] = {}
         self._lost: set[str] = set()
@@ -50,7 +56,7 @@ class Declarations:
         return topic in self._lost
 
     async def restore(self, topic: str, missing: str) -> None:
-        """Report the loss of a remembered topic, and declare it again with all its groups.
+        """Report the loss of a remembered topic, and declare it again with all its groups that were not deleted.
 
         If the call is cancelled, the declaration continues. It may take longer than any deadline of a publisher, which
         would otherwise start it over and over.
@@ -64,7 +70,7 @@ class Declarations:
             ConfigurationError: The user may not declare it, or the exchange of an external topic is missing.
         """
         if topic in self._restoring:
-            raise BrokerUnavailable(self._url, f"topic '{topic}' is being declared again")
+            raise BrokerUnavailable(self._settings.url, f"topic '{topic}' is being declared again")
 
         if topic not in self._lost:
             self._lost.add(topic)
@@ -86,6 +92,7 @@ class Declarations:
             self._failures.warning("cannot declare topic '%s' again yet: %s", topic, error)
 
     async def _declare(self, spec: TopicSpec) -> None:
+        spec = await self._without_deleted_groups(spec)
         async with self._open_storage() as storage:
             # A queue that is declared while the cluster is still forming permanently has too few members
             findings = [finding for finding in await storage.audit([spec]) if finding.setting == "nodes"]
@@ -93,4 +100,15 @@ class Declarations:
                 findings = list(await storage.declare([spec]))
 
         if losing := [finding for finding in findings if finding.severity is Severity.LOSES]:
-            raise BrokerUnavailable(self._url, f"cannot declare topic '{spec.name}' again: {DurabilityError(losing)}")
+            raise BrokerUnavailable(
+                self._settings.url, f"cannot declare topic '{spec.name}' again: {DurabilityError(losing)}"
+            )
+
+    async def _without_deleted_groups(self, spec: TopicSpec) -> TopicSpec:
+        settings = self._settings
+        with translate_errors(settings, f"declaring topic {spec.name}", at_startup=True):
+            async with open_connection(settings, "storage") as connection:
+                groups = [
+                    group for group in spec.groups if not await is_deleted(connection, settings, spec.name, group.name)
+                ]
+        return replace(spec, groups=tuple(groups))

@@ -20,10 +20,11 @@ from collections.abc import Iterable, Mapping
 from hashlib import blake2b
 from typing import Any
 
-from reliamq.spi import ConfigurationError, Foreign, TopicSpec
+from reliamq.spi import ConfigurationError, Foreign, TopicSpec, return_topic
 
 DEAD_LETTERS = "reliamq.dead-letters"
 """The name of the dead-letter queue, and of the exchange that routes to it."""
+IDENTITY = "reliamq.identity"
 DELAYS = "reliamq.delays"
 DELAYS_OVER = f"{DELAYS}/over"
 """The exchange for messages whose delay has expired. The header `DESTINATION_HEADER` names the destination queue."""
@@ -98,8 +99,8 @@ def routes_of(external: Foreign) -> tuple[str, ...]:
     return external.routes or ("#",)
 
 
-def size_limit_queue(topic: str) -> str:
-    """Return the name of the queue that stores a topic's message size limit."""
+def facts_queue(topic: str) -> str:
+    """Return the name of the queue that stores a topic's message size limit and the names of its groups."""
     return f"{topic}/facts"
 
 
@@ -146,6 +147,27 @@ def others_exchange(topic: str, group: str) -> str:
 def members_exchange(topic: str, group: str) -> str:
     """Return the name of the exchange on which a group's consumers announce themselves."""
     return f"{group}@{topic}/members"
+
+
+def tombstone_exchange(topic: str, group: str, number: int) -> str:
+    """Return the name of an unused exchange that records a deletion of a group. Deletions are numbered from 0."""
+    return f"{group}@{topic}/gone/{number}"
+
+
+def groups_among(exchanges: Iterable[str], topic: str) -> frozenset[str]:
+    """Return the groups of a topic whose `members_exchange` or `partition_count_exchange` is among these."""
+    pattern = re.compile(rf"([^@/]+)@{re.escape(topic)}/(?:members|lanes/\d+)")
+    return frozenset(match[1] for name in exchanges if (match := pattern.fullmatch(name)))
+
+
+def with_return_topic(topic: str, group: str = "") -> list[str]:
+    """Return a topic, and the return topic that it has if it is external, unless that name is too long to exist."""
+    return [name for name in (topic, return_topic(topic)) if len(name) + len(group) <= MAX_COMBINED_NAME_LENGTH]
+
+
+def return_address(queue: str, deletions: int) -> str:
+    """Return the `DESTINATION_HEADER` for a queue, given how often a group of the same name was deleted before."""
+    return f"{queue}#{deletions}" if deletions else queue
 
 
 def delay_queue(step: int) -> str:

@@ -1,29 +1,23 @@
-"""Stores each topic's limit on `reliamq.spi.Message.size`, as a single record in a journal."""
+"""Looks up and caches each topic's limit on `reliamq.spi.Message.size`."""
 
 from __future__ import annotations
 
 import asyncio
-import json
 import sys
 import time
-from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager
+from collections.abc import Mapping
 from weakref import WeakValueDictionary
-
-from aiormq.exceptions import ChannelNotFoundEntity
 
 from reliamq.spi import BrokerUnavailable, ConfigurationError, Foreign, NotPermitted, Rejection, RejectionReason
 from reliamq_rabbitmq.catalog.declarations import Declarations
-from reliamq_rabbitmq.catalog.names import check_names, size_limit_queue
-from reliamq_rabbitmq.catalog.topology import NO_QUEUE, exchange_exists
+from reliamq_rabbitmq.catalog.facts import read_facts
+from reliamq_rabbitmq.catalog.names import check_names
+from reliamq_rabbitmq.catalog.topology import exchange_exists
 from reliamq_rabbitmq.settings import RabbitmqSettings
-from reliamq_rabbitmq.wire.channel import ConnectionLost, PublishResult, Received
 from reliamq_rabbitmq.wire.client import Connection
-from reliamq_rabbitmq.wire.connection import CLIENT_ERRORS, await_reply, permission_error
-from reliamq_rabbitmq.wire.frames import header_table
-from reliamq_rabbitmq.wire.journal import Journal, open_journal
+from reliamq_rabbitmq.wire.connection import CLIENT_ERRORS, permission_error
 
-__all__ = ["SizeLimitCache", "lock_topic", "read_limit", "write_limit"]
+__all__ = ["SizeLimitCache"]
 
 
 class SizeLimitCache:
@@ -107,47 +101,8 @@ class SizeLimitCache:
         if has_exchange and not await exchange_exists(connection, self._settings, topic):
             return None
 
-        # An external topic has no stored limit
-        return await read_limit(connection, self._settings, topic) if external is None else sys.maxsize
+        if external is not None:  # it has no stored limit
+            return sys.maxsize
 
-
-async def read_limit(connection: Connection, settings: RabbitmqSettings, topic: str) -> int | None:
-    """Return a topic's message size limit in bytes, or None if the topic does not exist."""
-    try:
-        async with lock_topic(connection, settings, topic) as (_, records):
-            return _limit_in(records)
-    except ChannelNotFoundEntity as error:
-        if NO_QUEUE not in str(error):
-            raise
-        return None
-
-
-async def write_limit(connection: Connection, settings: RabbitmqSettings, topic: str, limit: int) -> int:
-    """Store `limit` as a topic's message size limit unless it already has one, and return the limit in effect."""
-    async with lock_topic(connection, settings, topic) as (journal, records):
-        limit = _limit_in(records) or limit
-        old_tags = [record.tag for record in records]
-
-        # Always rewrite the record: up to RabbitMQ 4.2, a queue cannot truncate its log past its oldest message
-        record = header_table(()), json.dumps({"max_message_bytes": limit}).encode()
-        (result,) = await journal.write([record], deadline=time.monotonic() + settings.request_timeout_seconds)
-        if result is not PublishResult.CONFIRMED:
-            raise ConnectionLost(f"{size_limit_queue(topic)}: {result.value}")
-
-        await journal.remove(old_tags)
-    return limit
-
-
-@asynccontextmanager
-async def lock_topic(
-    connection: Connection, settings: RabbitmqSettings, topic: str
-) -> AsyncIterator[tuple[Journal, list[Received]]]:
-    """Yield a topic's size limit journal and its records. Being its active consumer is a cluster-wide lock."""
-    records: list[Received] = []
-    async with open_journal(connection, settings, size_limit_queue(topic), records.append) as journal:
-        await await_reply(journal.read_all(), settings.request_timeout_seconds)
-        yield journal, records
-
-
-def _limit_in(records: list[Received]) -> int | None:
-    return int(json.loads(records[0].body)["max_message_bytes"]) if records else None
+        facts = await read_facts(connection, self._settings, topic)
+        return None if facts is None else facts.max_message_bytes

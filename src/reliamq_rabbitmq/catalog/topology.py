@@ -1,8 +1,8 @@
-"""Declares the queues, exchanges and bindings of topics, consumer groups and delayed retries."""
+"""Declares and deletes the queues, exchanges and bindings of topics, consumer groups and delayed retries."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Iterable, Mapping
 from contextlib import asynccontextmanager
 from typing import Any
 
@@ -16,7 +16,17 @@ from reliamq_rabbitmq.wire.channel import Channel
 from reliamq_rabbitmq.wire.client import Connection, TopologyChannel
 from reliamq_rabbitmq.wire.connection import await_reply, close_channel, new_channel, temporary_channel
 
-__all__ = ["NO_QUEUE", "Topology", "count_partitions", "exchange_exists", "open_topology", "queue_exists"]
+__all__ = [
+    "NO_QUEUE",
+    "Topology",
+    "count_deletions",
+    "count_partitions",
+    "exchange_exists",
+    "group_exists",
+    "is_deleted",
+    "open_topology",
+    "queue_exists",
+]
 
 QUEUE_TIMEOUT_FACTOR = 3
 """Declaring a quorum queue may take this many request timeouts, because its members must start."""
@@ -26,7 +36,7 @@ NO_EXCHANGE = "no exchange"
 
 
 class Topology:
-    """Declares queues and exchanges on one channel, through aio-pika. All declarations are idempotent."""
+    """Declares and deletes queues and exchanges on one channel, through aio-pika. Declarations are idempotent."""
 
     def __init__(self, connection: Connection, settings: RabbitmqSettings, channel: Channel) -> None:
         self._connection = connection
@@ -37,7 +47,7 @@ class Topology:
     async def declare_topic(self, topic: str) -> None:
         """Declare a topic's exchange, and the queue that stores its message size limit."""
         await self._declare_exchange(topic, "fanout")
-        await self.declare_queue(names.size_limit_queue(topic))
+        await self.declare_queue(names.facts_queue(topic))
 
     async def declare_partition_count(self, topic: str, group: str, partitions: int) -> None:
         """Record on the broker how many partitions a new group has; `count_partitions` reads it."""
@@ -57,25 +67,42 @@ class Topology:
             for route in names.routes_of(external):
                 await self._bind_exchange(names.group_exchange(topic, group), topic, route)
         else:
-            await self._declare_exchange(names.members_exchange(topic, group), "fanout")
+            await self.declare_members_exchange(topic, group)
             await self.declare_queue(names.ledger_queue(topic, group, 0))
 
         await self.declare_partition_count(topic, group, 1)  # last, so that a group with a partition count is complete
+
+    async def declare_members_exchange(self, topic: str, group: str) -> None:
+        """Declare the exchange without which no consumer can join a group."""
+        await self._declare_exchange(names.members_exchange(topic, group), "fanout")
+
+    async def declare_tombstone(self, topic: str, group: str, partitions: int) -> None:
+        """Record another deletion of a group; `count_deletions` reads it."""
+        number = await count_deletions(self._connection, self._settings, topic, group)
+        await self._declare_exchange(names.tombstone_exchange(topic, group, number), "fanout")
+
+        # Retries of the first release lack the fallback header, and would block the delay queues of all topics
+        if await exchange_exists(self._connection, self._settings, names.delay_queue(0)):
+            queues = [names.partition_queue(topic, group, partition) for partition in range(partitions)]
+            await self._declare_dead_letter_fallback(names.DESTINATION_HEADER, queues)
 
     async def _declare_partitions(self, topic: str, group: str, partitions: int) -> None:
         """Declare a group's exchange and members exchange, and the queue and ledger of each partition."""
         exchange = names.group_exchange(topic, group)
         await self._declare_return_exchanges()
         await self._declare_exchange(exchange, "topic")
-        await self._declare_exchange(names.members_exchange(topic, group), "fanout")
+        await self.declare_members_exchange(topic, group)
 
+        deletions = await count_deletions(self._connection, self._settings, topic, group)
         for partition in range(partitions):
             queue = names.partition_queue(topic, group, partition)
             await self.declare_queue(names.ledger_queue(topic, group, partition))
             await self.declare_queue(queue)
             await self._bind_queue(queue, exchange, names.partition_binding_key(partition, partitions))
+
+            address = names.return_address(queue, deletions)
             for source in (names.DELAYS_OVER, names.DELAYS_RETURN):
-                await self._bind_queue(queue, source, **{"x-match": "all", names.DESTINATION_HEADER: queue})
+                await self._bind_queue(queue, source, **{"x-match": "all", names.DESTINATION_HEADER: address})
 
     async def _declare_fallback_route(self, topic: str, group: str, partitions: int) -> None:
         """Route external messages whose routing key matches no partition to the first partition."""
@@ -98,15 +125,18 @@ class Topology:
         await self._declare_exchange(names.DELAYS_OVER, "headers")
         await self._declare_exchange(names.DELAYS_RETURN, "headers", alternate=names.DEAD_LETTERS)
 
-    async def declare_delay_queues(self) -> None:
-        """Declare the chain of delay queues; see `reliamq_rabbitmq.delays`."""
+    async def _declare_dead_letter_fallback(self, header: str, values: Iterable[str]) -> None:
+        """Route due retries with one of these header values to the dead-letter queue if their own queue is gone."""
         await self._declare_return_exchanges()
         await self._declare_exchange(names.DEAD_LETTERS, "fanout")
         await self.declare_queue(names.DEAD_LETTERS)
         await self._bind_queue(names.DEAD_LETTERS, names.DEAD_LETTERS)
-        await self._bind_exchange(
-            names.DELAYS_RETURN, names.DELAYS_OVER, **{"x-match": "all", names.DEAD_LETTER_FALLBACK_HEADER: names.YES}
-        )
+        for value in values:
+            await self._bind_exchange(names.DELAYS_RETURN, names.DELAYS_OVER, **{"x-match": "all", header: value})
+
+    async def declare_delay_queues(self) -> None:
+        """Declare the chain of delay queues; see `reliamq_rabbitmq.delays`."""
+        await self._declare_dead_letter_fallback(names.DEAD_LETTER_FALLBACK_HEADER, [names.YES])
 
         below = names.DELAYS_OVER
         for step in range(names.DELAY_QUEUE_COUNT):
@@ -117,7 +147,7 @@ class Topology:
             await self._bind_exchange(below, name, _delay_binding_key(step, "0"))
             below = name
 
-    # --- single declarations ---------------------------------------------------------------------------------------
+    # --- single requests -------------------------------------------------------------------------------------------
 
     async def declare_queue(self, name: str, arguments: Mapping[str, Any] | None = None) -> None:
         """Declare a quorum queue. An existing queue that differs only in its initial member count is accepted.
@@ -139,6 +169,14 @@ class Topology:
             # The broker has closed the channel
             self.channel = await new_channel(self._connection, self._settings)
             self._client = TopologyChannel(self._connection, self.channel)
+
+    async def delete_queue(self, name: str) -> None:
+        """Delete a queue with its messages and bindings, if it exists."""
+        await self._request(self._client.queue_delete(name), QUEUE_TIMEOUT_FACTOR)
+
+    async def delete_exchange(self, name: str, *, if_unused: bool = False) -> None:
+        """Delete an exchange if it exists. With `if_unused`, one with bindings raises ChannelPreconditionFailed."""
+        await self._request(self._client.exchange_delete(name, if_unused=if_unused))
 
     async def _declare_exchange(self, name: str, kind: str, *, alternate: str | None = None) -> None:
         arguments: Arguments = {"alternate-exchange": alternate} if alternate is not None else None
@@ -200,3 +238,25 @@ async def count_partitions(connection: Connection, settings: RabbitmqSettings, t
         if await exchange_exists(connection, settings, names.partition_count_exchange(topic, group, count)):
             return count
     return 0
+
+
+async def group_exists(connection: Connection, settings: RabbitmqSettings, topic: str, group: str) -> bool:
+    """Return whether a group exists, even if it is only partly declared or deleted."""
+    if await exchange_exists(connection, settings, names.members_exchange(topic, group)):
+        return True
+    return await count_partitions(connection, settings, topic, group) > 0
+
+
+async def count_deletions(connection: Connection, settings: RabbitmqSettings, topic: str, group: str) -> int:
+    """Return how often a group of this name was deleted."""
+    count = 0
+    while await exchange_exists(connection, settings, names.tombstone_exchange(topic, group, count)):
+        count += 1
+    return count
+
+
+async def is_deleted(connection: Connection, settings: RabbitmqSettings, topic: str, group: str) -> bool:
+    """Return whether a group was deleted on purpose, and has not been declared since."""
+    if await exchange_exists(connection, settings, names.members_exchange(topic, group)):
+        return False
+    return await count_deletions(connection, settings, topic, group) > 0

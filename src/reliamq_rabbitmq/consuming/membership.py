@@ -13,10 +13,17 @@ from reliamq.parts.pause import wait_for_event
 from reliamq.parts.presence import REJOIN_SECONDS, Presence
 from reliamq.runtime.outage_log import OutageLog
 from reliamq.runtime.tasks import end_tasks
-from reliamq.spi import BrokerUnavailable, Foreign
+from reliamq.spi import BrokerUnavailable, Foreign, return_topic
 from reliamq_rabbitmq.catalog.declarations import Declarations
 from reliamq_rabbitmq.catalog.names import others_exchange
-from reliamq_rabbitmq.catalog.topology import NO_QUEUE, count_partitions, exchange_exists, open_topology
+from reliamq_rabbitmq.catalog.topology import (
+    NO_QUEUE,
+    count_deletions,
+    count_partitions,
+    exchange_exists,
+    is_deleted,
+    open_topology,
+)
 from reliamq_rabbitmq.consuming.context import ConsumerContext
 from reliamq_rabbitmq.consuming.ledger import LedgerWriteError
 from reliamq_rabbitmq.consuming.partition import Partition
@@ -121,18 +128,28 @@ class Membership(Presence):
                 raise BrokerUnavailable(self._settings.url, f"{self.label} is not declared")
 
             context = ConsumerContext(self._settings, self._topic, self._group, connection, writer, self.external)
-            self.delay_queues = DelayQueues(writer, self._settings)
             async with open_roster(self._identity, context, self._partition_reports) as roster:
+                # From here on the group cannot be deleted, so the count stays valid
+                self.delay_queues = DelayQueues(writer, self._settings, await self._count_deletions(connection))
                 self.joined = True
                 await self._run_until_idle(context, roster, count)
 
         self._identity = new_identity()  # it has left, and will rejoin as a new consumer
+
+    async def _count_deletions(self, connection: Connection) -> int:
+        """Return how often the group was deleted from the topic to which its delayed retries return."""
+        topic = self._topic if self.external is None else return_topic(self._topic)
+        return await count_deletions(connection, self._settings, topic, self._group)
 
     async def _count_or_restore_partitions(self, connection: Connection) -> int:
         """Return the group's partition count. If this process declared it and it is gone, declare it again first."""
         settings = self._settings
         topic = self._topic
         group = self._group
+        if await is_deleted(connection, settings, topic, group):
+            detail = f"{self.label} was deleted; stop this worker, or restart it to declare the group again"
+            raise BrokerUnavailable(settings.url, detail)
+
         count = await count_partitions(connection, settings, topic, group)
         if self._declarations is None or not self._declarations.has_group(topic, group):
             return count

@@ -132,6 +132,12 @@ class Journal:
         outgoing = [Outgoing(DEFAULT_EXCHANGE, self._queue, JSON, headers, body) for headers, body in records]
         return await self._writer.publish(outgoing, deadline=deadline)
 
+    async def append(self, body: bytes, seconds: float) -> None:
+        """Publish one record without headers. Raises ConnectionLost unless it is confirmed within `seconds`."""
+        (result,) = await self.write([(header_table(()), body)], deadline=time.monotonic() + seconds)
+        if result is not PublishResult.CONFIRMED:
+            raise ConnectionLost(f"{self._queue}: {result.value}")
+
     async def remove(self, tags: Sequence[int]) -> None:
         """Remove the records with these delivery tags."""
         self._unacknowledged -= len(tags)

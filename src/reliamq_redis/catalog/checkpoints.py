@@ -15,8 +15,8 @@ from reliamq_redis.catalog.topics import TopicConfig, read_config
 from reliamq_redis.scripts import script
 from reliamq_redis.settings import RedisSettings
 from reliamq_redis.wire.errors import CLIENT_ERRORS
-from reliamq_redis.wire.pool import RequestInDoubt, WritePool, describe_replication
-from reliamq_redis.wire.servers import Address, Servers, translate_error
+from reliamq_redis.wire.pool import RequestInDoubt, WritePool
+from reliamq_redis.wire.servers import Servers, translate_error
 
 __all__ = ["RedisCheckpoints", "open_checkpoints"]
 
@@ -52,13 +52,10 @@ class RedisCheckpoints:
             durabilities = [declared.durability for declared in config.values() if declared is not None]
             replicas = self._settings.waits_for(max(durabilities, default=Durability.DEVELOPMENT))
 
-            by_server: dict[Address, list[str]] = {}
-            for key in (key for copies in keys for key in copies):
-                by_server.setdefault(await self._pool.servers.primary_for(key), []).append(key)
-
-            stored: dict[str, int] = {}
-            for address, server_keys in by_server.items():
-                stored |= await self._run(address, server_keys, value, replicas)
+            all_keys = [key for copies in keys for key in copies]
+            calls = [([key], [value]) for key in all_keys]
+            replies = await self._pool.run_durably(CHECKPOINT, calls, replicas, "a checkpoint")
+            stored = dict(zip(all_keys, map(int, replies), strict=True))
         except (*CLIENT_ERRORS, BrokerUnavailable, RequestInDoubt, ValueError, KeyError) as error:
             self._pool.servers.invalidate()
             raise translate_error(self._settings, "updating checkpoints", error) from error
@@ -80,24 +77,6 @@ class RedisCheckpoints:
             PartitionKeys(topic, partition_number, group, is_external=is_external).state
             for partition_number in range(partition_count)
         ]
-
-    async def _run(self, address: Address, keys: Sequence[str], value: int, replicas: int | None) -> dict[str, int]:
-        """Raise the checkpoints on one server, wait until they are durable, and return them by key."""
-        async with self._pool.lend(address, replicas) as connection:
-            replies = await connection.run(CHECKPOINT, [((key,), (value,)) for key in keys])
-            for reply in replies:
-                if isinstance(reply, Exception):
-                    raise reply
-
-            if replicas is not None:
-                acked = await connection.wait(replicas, self._settings.request_timeout_seconds)
-                if isinstance(acked, Exception):
-                    raise acked
-                if acked < replicas:
-                    detail = f"a checkpoint was not confirmed: {describe_replication(acked, replicas)}"
-                    raise BrokerUnavailable(self._settings.url, detail)
-
-        return {key: int(reply) for key, reply in zip(keys, replies, strict=True)}
 
 
 @asynccontextmanager

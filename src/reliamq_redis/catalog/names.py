@@ -16,7 +16,9 @@ from reliamq.spi import ProcessedId
 
 __all__ = [
     "DEAD_LETTER_PREFIX",
+    "IDENTITY",
     "PARTITION_COUNTS",
+    "PREFIX",
     "PartitionKeys",
     "TopicKeys",
     "external_config_name",
@@ -28,6 +30,7 @@ __all__ = [
 
 PREFIX = "reliamq:"
 DEAD_LETTER_PREFIX = PREFIX + "{dead-letters}"
+IDENTITY = PREFIX + "identity:{broker}"
 SLOTS = 64
 PARTITION_COUNTS = tuple(1 << bits for bits in range(7))
 ESCAPES = str.maketrans({"%": "%25", "{": "%7B", "}": "%7D"})
@@ -62,7 +65,7 @@ class PartitionKeys:
     Attributes:
         stream: The messages, which all groups read.
         consumer_group: The name of the consumer group on the stream.
-        state: A hash with the owner, lease, fencing token and checkpoint of the partition.
+        state: A hash with the owner, lease, fencing token and checkpoint of the partition, or the group's tombstone.
         attempts: A hash with the attempt state of pending entries, by entry id.
         delayed: A sorted set with the due times of postponed retries, which wait outside the stream.
         waiting: A hash with the entries of those retries.

@@ -73,14 +73,20 @@ class PartitionLease:
         if not token:
             return None
 
-        is_new, died, position, crash_watermark, attempts, now = rest
+        is_new, died, position, crash_watermark, attempts, now, retries_after = rest
         self._token = token
         self._expires_at = sent_at + self.seconds
 
         # The round trip makes the offset uncertain. With both bounds, a retry may be slightly late but never early.
         clock_offset = now / 1000 - time.monotonic(), now / 1000 - sent_at
         return Grant(
-            bool(is_new), position.decode(), bool(died), crash_watermark.decode(), _attempts(attempts), clock_offset
+            bool(is_new),
+            position.decode(),
+            bool(died),
+            crash_watermark.decode(),
+            _attempts(attempts),
+            clock_offset,
+            retries_after.decode(),
         )
 
     async def fetch(self, start: str, count: int, *, poll: bool = False) -> tuple[str, list[tuple[bytes, Fields]], int]:

@@ -22,6 +22,7 @@ from reliamq.parts.presence import Presence
 from reliamq.runtime.outage_log import OutageLog
 from reliamq.runtime.tasks import end_tasks
 from reliamq.spi import BrokerUnavailable, Foreign
+from reliamq_redis.catalog.groups import is_deleted
 from reliamq_redis.catalog.names import PartitionKeys, TopicKeys
 from reliamq_redis.catalog.topics import (
     Declaration,
@@ -129,7 +130,12 @@ class Membership(Presence):
         if config is None:
             raise BrokerUnavailable(self._settings.url, f"{self.label} is not declared")
 
-        if self._group in self._groups - registered:  # the server was restored to a time before the group existed
+        if self._group in self._groups - registered:
+            if await is_deleted(servers, PartitionKeys(self._topic, 0, self._group)):
+                detail = f"{self.label} was deleted; stop this worker, or restart it to declare the group again"
+                raise BrokerUnavailable(self._settings.url, detail)
+
+            # The server was restored to a time before the group existed
             await declare_topic(servers, self._topic, config, [self._group])
             registered |= {self._group}
 

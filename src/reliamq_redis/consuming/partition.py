@@ -362,7 +362,8 @@ class StreamPartition:
 
         internal = internal_fields(fields) if fields[-2].startswith(b"reliamq-") else {}  # they are written last
         message, rewritable = self._decode(entry_id, fields)
-        if message.only_group not in (None, self._group) or internal.get("for", self._group) != self._group:
+        is_other_retry = "for" in internal and not window.owns_retry(entry_id, internal["for"])
+        if is_other_retry or message.only_group not in (None, self._group):
             window.skip(entry_id)
             return
 

@@ -34,6 +34,7 @@ class Grant:
         crash_watermark: Entries up to this id may have been delivered to an owner that crashed, now or earlier.
         attempts: The stored attempt state, by entry id.
         clock_offset: The lower and upper bound of the server's clock minus this process's monotonic clock, in seconds.
+        retries_after: Retries in the stream up to this id belong to a deleted group of the same name.
     """
 
     is_new: bool
@@ -42,6 +43,7 @@ class Grant:
     crash_watermark: str
     attempts: Mapping[str, Attempts]
     clock_offset: tuple[float, float]
+    retries_after: str = "0-0"
 
 
 class StreamEntry(Entry[Message]):
@@ -158,6 +160,10 @@ class StreamWindow(Window[Message]):
         if self._grant.died:
             return True
         return stored.redelivered if stored is not None else order_of(entry_id) <= order_of(self._grant.crash_watermark)
+
+    def owns_retry(self, entry_id: str, group: str) -> bool:
+        """Return whether a retry that `group` appended to the stream is for this window's group."""
+        return group == self._group and order_of(entry_id) > order_of(self._grant.retries_after)
 
     def skip(self, entry_id: str) -> None:
         """Acknowledge an entry without delivering it, because it is for another group or was deleted."""

@@ -3,7 +3,8 @@
 -- ARGV: the consumer group, the consumer's name, the lease in milliseconds.
 -- Returns {0} if another consumer holds the lease. Otherwise: the fencing token; 1 if the group had to be created;
 -- 1 if the previous owner crashed; the group's last delivered id; the highest id that any crashed owner may have been
--- handling; the stored attempts; the server time in milliseconds.
+-- handling; the stored attempts; the server time in milliseconds; the id up to which retries in the stream belong to a
+-- deleted group of the same name. Fails if the group was deleted and has not been declared since.
 redis.call('HDEL', KEYS[2], '-')  -- a no-op write: after its first write, a script is not aborted by maxmemory
 local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
@@ -24,9 +25,14 @@ for _, info in ipairs(redis.pcall('XINFO', 'GROUPS', KEYS[1])) do  -- fails if t
 end
 local created = position == nil
 if created then
+  if redis.call('HGET', KEYS[2], 'deleted') then
+    return redis.error_reply('ERR the group was deleted; stop this worker, or restart it to declare the group again')
+  end
   redis.call('XGROUP', 'CREATE', KEYS[1], ARGV[1], '0', 'MKSTREAM')
+  redis.call('HDEL', KEYS[2], 'retries-after')  -- a new stream may reuse ids
   position = '0-0'
 end
+redis.call('HDEL', KEYS[2], 'deleted')
 -- 'died' stays set until the new owner has stored the resulting crash counts (see write.lua)
 local died = holder and (holder ~= ARGV[2] or state[4] == '1')
 if died then
@@ -36,4 +42,5 @@ end
 local token = math.max(now, tonumber(redis.call('HGET', KEYS[2], 'token') or 0) + 1)
 redis.call('HSET', KEYS[2], 'member', ARGV[2], 'until', now + ARGV[3], 'renewed', now, 'suspect', suspect,
   'died', died and 1 or 0, 'token', string.format('%.0f', token))
-return {token, created and 1 or 0, died and 1 or 0, position, suspect, redis.call('HGETALL', KEYS[3]), now}
+return {token, created and 1 or 0, died and 1 or 0, position, suspect, redis.call('HGETALL', KEYS[3]), now,
+  redis.call('HGET', KEYS[2], 'retries-after') or '0-0'}

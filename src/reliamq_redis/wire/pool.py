@@ -243,6 +243,39 @@ class WritePool:
             raise
         return WriteConnection(connection, self._settings.request_timeout_seconds)
 
+    async def run_durably(
+        self, script: Script, calls: Sequence[tuple[Sequence[str], Sequence[Any]]], replicas: int | None, subject: str
+    ) -> list[Any]:
+        """Run calls of a script on their primaries, wait until the writes are durable, and return the replies in order.
+
+        Args:
+            script: The script.
+            calls: The keys and arguments of each call.
+            replicas: How many replicas to wait for, or None not to wait.
+            subject: Names the writes in an error.
+
+        Raises:
+            BrokerUnavailable: A write was not confirmed. Error replies and the errors of `lend` are raised too.
+        """
+        by_server: dict[Address, list[int]] = {}
+        for index, (keys, _) in enumerate(calls):
+            by_server.setdefault(await self.servers.primary_for(keys[0]), []).append(index)
+
+        results: dict[int, Any] = {}
+        for address, indexes in by_server.items():
+            async with self.lend(address, replicas) as connection:
+                replies = await connection.run(script, [calls[index] for index in indexes])
+                results |= {index: _single_reply([reply]) for index, reply in zip(indexes, replies, strict=True)}
+                if replicas is None:
+                    continue
+
+                acked = _single_reply([await connection.wait(replicas, self._settings.request_timeout_seconds)])
+                if acked < replicas:
+                    detail = f"{subject} was not confirmed: {describe_replication(acked, replicas)}"
+                    raise BrokerUnavailable(self._settings.url, detail)
+
+        return [results[index] for index in range(len(calls))]
+
     async def check_permissions(self, probes: Sequence[str]) -> None:
         """Check that the ACL allows some commands, and waiting for replicas.
 

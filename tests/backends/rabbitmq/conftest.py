@@ -43,7 +43,7 @@ TIMEOUT = timedelta(seconds=TIMEOUT_SECONDS)
 
 @pytest.fixture
 def rabbitmq(rabbitmq: RabbitmqCluster, monkeypatch: pytest.MonkeyPatch) -> RabbitmqCluster:
-    """After a declaration, wait until all nodes have the bindings, instead of reliamq's two seconds per group."""
+    """After a group is declared or deleted, wait until all nodes know it, instead of reliamq's two seconds."""
     declare_topics = RabbitmqStorage.declare
 
     async def declare_and_synchronize(storage: RabbitmqStorage, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
@@ -52,6 +52,10 @@ def rabbitmq(rabbitmq: RabbitmqCluster, monkeypatch: pytest.MonkeyPatch) -> Rabb
         return findings
 
     monkeypatch.setattr("reliamq_rabbitmq.storage.BINDING_PROPAGATION_SECONDS", 0)
+    monkeypatch.setattr(
+        "reliamq_rabbitmq.groups.deletion.wait_for_other_nodes",
+        lambda _: anyio.to_thread.run_sync(rabbitmq.synchronize),
+    )
     monkeypatch.setattr(RabbitmqStorage, "declare", declare_and_synchronize)
     return rabbitmq
 

@@ -13,6 +13,8 @@ from tests.backends.rabbitmq.test_acknowledgements import (
     test_a_slow_queue_redelivers_no_acknowledged_message,  # noqa: F401  # it depends on the broker's internals
 )
 from tests.backends.rabbitmq.test_audit import *  # noqa: F403  # the audit's tests
+from tests.backends.rabbitmq.test_groups import *  # noqa: F403  # listing and deleting groups
+from tests.backends.rabbitmq.test_identity import test_the_late_write_of_an_interrupted_call_never_changes_the_identity  # noqa: F401  # it depends on the order of redeliveries
 from tests.integrations.proving.test_prove import prove
 from tests.integrations.proving.test_prove_cluster import NO_VIOLATIONS
 from tests.support.brokers import on_rabbitmq

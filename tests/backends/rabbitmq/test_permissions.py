@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+import aio_pika
 import anyio
 import pytest
 from pydantic import BaseModel
@@ -16,6 +17,7 @@ from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 
 from reliamq import Reliamq, outbox
+from reliamq.backends import open_backend
 from reliamq.database import open_engine
 from reliamq.settings import Settings
 from reliamq.spi import NotPermitted
@@ -37,7 +39,7 @@ WORKS = {
     "write": r"^(GROUP@TOPIC.*|reliamq\..*|amq\.default)$",
     "read": r"^(GROUP@TOPIC.*|reliamq\..*|TOPIC/facts)$",
 }
-"""The permissions in the manual."""
+"""The permissions that version 0.2 documented. Deployed users have exactly these, so never extend them."""
 APPLICATION = """
 from pydantic import BaseModel
 from reliamq import Reliamq
@@ -117,6 +119,39 @@ async def test_the_documented_permissions_suffice_to_publish_relay_consume_and_a
             assert [status.dead_letters for status in (await app.status()).groups] == [0]
     with deployment.user(NOTHING) as url:
         assert await deployment.app(url).audit()
+
+
+async def test_the_documented_permissions_suffice_for_the_identity_and_the_groups(deployment: Deployment) -> None:
+    topic = deployment.topic
+    with deployment.user(WORKS) as url:
+        identity = await open_backend(url).read_identity()
+        with pytest.raises(NotPermitted, match="configure access"):
+            await open_backend(url).delete_group(topic, "accounting")
+
+    with deployment.user(PUBLISHES) as url:
+        assert (await open_backend(url).list_groups([topic]))[topic].names == {"accounting"}
+        with pytest.raises(NotPermitted, match=r"reliamq\.identity"):
+            await open_backend(url).read_identity()
+    with deployment.user(PUBLISHES | {"read": r"^reliamq\.identity$"}) as url:
+        assert await open_backend(url).read_identity() == identity
+
+    with deployment.user(DECLARES) as url:
+        await open_backend(url).delete_group(topic, "accounting")
+        assert not (await open_backend(url).list_groups([topic]))[topic].names
+
+
+async def test_a_worker_without_permission_to_declare_records_its_existing_group(deployment: Deployment) -> None:
+    topic = deployment.topic
+    async with await aio_pika.connect(deployment.rabbitmq.amqp_url()) as connection:
+        channel = await connection.channel()
+        await (await channel.get_queue(f"{topic}/facts")).purge()
+        record_of_0_2 = aio_pika.Message(b'{"max_message_bytes": 10000000}')
+        await channel.default_exchange.publish(record_of_0_2, f"{topic}/facts")
+
+    with deployment.user(WORKS) as url:
+        assert not (await open_backend(url).list_groups([topic]))[topic].names
+        async with deployment.app(url):
+            assert (await open_backend(url).list_groups([topic]))[topic].names == {"accounting"}
 
 
 async def relay_all(app: Reliamq, engine: AsyncEngine) -> None:

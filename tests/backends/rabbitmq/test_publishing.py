@@ -365,8 +365,8 @@ async def test_the_channels_of_a_publisher_share_one_lookup_of_the_size_limit(
     settings: RabbitmqSettings, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A lookup takes a cluster-wide lock, so concurrent lookups queue up, and the last ones can time out."""
-    read_limit = AsyncMock(side_effect=size_limits.read_limit)
-    monkeypatch.setattr(size_limits, "read_limit", read_limit)
+    read_facts = AsyncMock(side_effect=size_limits.read_facts)
+    monkeypatch.setattr(size_limits, "read_facts", read_facts)
     batch = [message(topic, "body", f"key {number}") for number in range(100)]
 
     async with open_publisher(settings) as publisher:
@@ -374,4 +374,4 @@ async def test_the_channels_of_a_publisher_share_one_lookup_of_the_size_limit(
         outcomes = await publisher.send(batch, deadline=deadline())
 
     assert {type(outcome) for outcome in outcomes} == {Confirmation}
-    assert read_limit.await_count == 1
+    assert read_facts.await_count == 1

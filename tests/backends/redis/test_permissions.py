@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from reliamq import Reliamq, Settings
 from reliamq.spi import (
     Ack,
     BrokerUnavailable,
@@ -27,6 +28,8 @@ from reliamq.spi import (
     TopicSpec,
 )
 from reliamq_redis.catalog.dead_letters import open_dead_letters
+from reliamq_redis.catalog.groups import delete_group, list_groups
+from reliamq_redis.catalog.identity import read_identity
 from reliamq_redis.consuming.subscription import open_subscription
 from reliamq_redis.leases.provider import RedisLeases
 from reliamq_redis.pending import list_pending
@@ -39,10 +42,12 @@ from tests.backends.redis.helpers import LEASE, deadline_in, declare, make_messa
 from tests.backends.redis.versions import on_every_version
 from tests.integrations.cli import RELIAMQ
 from tests.integrations.cli.test_run import log_of, running_worker
+from tests.support import broker_app
+from tests.support.broker_app import Order
 from tests.support.docs import PAYMENTS_TABLE, payments, quickstart
 from tests.support.servers.redis import RedisServers
 from tests.support.timeouts import TIMEOUT_SECONDS
-from tests.support.waiting import wait_until
+from tests.support.waiting import eventually, wait_until
 
 pytestmark = pytest.mark.anyio
 DOCUMENTATION = ROOT / "docs" / "brokers/redis.md"
@@ -57,6 +62,20 @@ def documented_permissions() -> Mapping[str, Sequence[str]]:
 
 
 PERMISSIONS = documented_permissions()
+PERMISSIONS_OF_0_2 = {
+    "all tasks": "+ping +client|setname +hgetall +smembers +xinfo|groups",
+    "declare topics and groups": "+eval +evalsha +hsetnx +sadd +xgroup|create",
+    "publish, relay": "+eval +evalsha +exists +xadd +command|info +wait +waitaof",
+    "consume": (
+        "+eval +evalsha +time +exists +del +hget +hmget +hset +hdel +hincrby +zadd +zrange +zrangebyscore +zrem "
+        "+zremrangebyscore +xread +xreadgroup +xack +xadd +xpending +xrevrange +xtrim +command|info +wait +waitaof"
+    ),
+    "use leases and locks": "+eval +evalsha +time +hmget +hset +hdel +pexpire +command|info +wait +waitaof",
+    "list, replay and drop dead letters": "+eval +evalsha +zrange +zscore +zrem +del",
+    "status, gauges": "+time +hmget +zcard +zcount +zrange +zrangebyscore +xpending +xrange +xinfo|stream",
+    "audit": "+info +config|get +command|info +type +pttl +xinfo|stream +xpending +xrange",
+}
+"""Deployed users have exactly these, so never extend them."""
 
 
 def unused_wait(servers: RedisServers) -> str:
@@ -79,6 +98,11 @@ def user(servers: RedisServers, permissions: Sequence[str]) -> Iterator[RedisSet
         finally:
             for client in (primary, replica):
                 client.execute_command("ACL DELUSER", name)
+
+
+def url_of(settings: RedisSettings) -> str:
+    assert settings.password is not None
+    return settings.url.replace("://", f"://{settings.username}:{settings.password.get_secret_value()}@")
 
 
 # --- Tasks ----------------------------------------------------------------------------------------------------------
@@ -180,7 +204,7 @@ async def populated_topic(settings: RedisSettings) -> AsyncIterator[str]:
 
 
 def test_the_tested_tasks_are_the_documented_ones() -> None:
-    assert PERMISSIONS.keys() == TASKS.keys()
+    assert PERMISSIONS.keys() == {*TASKS, "store the identity", "delete groups"}
 
 
 @pytest.mark.parametrize("task", TASKS)
@@ -192,6 +216,66 @@ async def test_the_documented_permissions_of_a_task_suffice(
     async with populated_topic(settings) as topic:
         with user(servers, [*PERMISSIONS["all tasks"], *PERMISSIONS[task]]) as restricted:
             await TASKS[task](restricted, topic)
+
+
+@on_every_version
+@pytest.mark.full
+async def test_the_documented_permissions_suffice_for_the_identity_and_the_groups(
+    servers: RedisServers, settings: RedisSettings
+) -> None:
+    common = PERMISSIONS["all tasks"]
+    async with populated_topic(settings) as topic:
+        with user(servers, common) as reader:
+            with pytest.raises(NotPermitted):
+                await read_identity(reader)
+            with user(servers, [*common, *PERMISSIONS["store the identity"]]) as writer:
+                assert await read_identity(writer) == await read_identity(reader)
+
+            with user(servers, [*common, *PERMISSIONS["consume"]]) as worker, pytest.raises(NotPermitted):
+                await delete_group(worker, topic, "g", ())
+            assert (await list_groups(reader, [topic], ()))[topic].names == {"g"}
+
+            with user(servers, [*common, *PERMISSIONS["delete groups"]]) as operator:
+                await delete_group(operator, topic, "g", ())
+            assert not (await list_groups(reader, [topic], ()))[topic].names
+
+
+def permissions_of_0_2(*tasks: str) -> list[str]:
+    return [permission for task in ("all tasks", *tasks) for permission in PERMISSIONS_OF_0_2[task].split()]
+
+
+@pytest.mark.parametrize("task", PERMISSIONS_OF_0_2)
+@pytest.mark.full
+async def test_the_permissions_that_version_0_2_documented_still_suffice(
+    servers: RedisServers, settings: RedisSettings, task: str
+) -> None:
+    async with populated_topic(settings) as topic:
+        with user(servers, permissions_of_0_2(task)) as restricted:
+            await TASKS[task](restricted, topic)
+
+
+@pytest.mark.full
+async def test_a_publisher_and_a_worker_start_with_the_permissions_of_version_0_2(
+    servers: RedisServers, topic: str, tmp_path: Path
+) -> None:
+    handled: list[Order] = []
+
+    def create_app(restricted: RedisSettings) -> Reliamq:
+        app = Reliamq(Settings(broker=url_of(restricted), database=f"sqlite:///{tmp_path}/orders.db"))
+
+        @app.handler(app.topic(topic, Order), group="g", effects="repeatable")
+        async def record(order: Order) -> None:
+            handled.append(order)
+
+        return app
+
+    with user(servers, permissions_of_0_2("publish, relay")) as restricted:
+        async with create_app(restricted) as app:
+            await app.topics[topic].publish(Order(number=1, account="a"))
+
+    with user(servers, permissions_of_0_2("consume")) as restricted:
+        async with create_app(restricted) as app, broker_app.running_worker(app):
+            await eventually(lambda: handled)
 
 
 async def test_the_permissions_that_version_0_1_documented_still_suffice(
@@ -271,8 +355,7 @@ APPLICATION = ("all tasks", "publish, relay", "consume", "audit")
 
 def configure(folder: Path, settings: RedisSettings, topic: str) -> None:
     """Write the README's application, with this user and an existing topic."""
-    assert settings.password is not None
-    url = settings.url.replace("://", f"://{settings.username}:{settings.password.get_secret_value()}@")
+    url = url_of(settings)
     (folder / "orders.py").write_text(quickstart().replace('topic("orders"', f'topic("{topic}"'))
     (folder / "reliamq.toml").write_text(f'broker = "{url}"\ndatabase = "sqlite:///orders.db"\n')
 

@@ -150,7 +150,7 @@ class Stream(PartitionModel[Message]):
         self.process = process
         keys = self.keys
         reply = self.run(ACQUIRE, [keys.stream, keys.state, keys.attempts], process, FOREVER)
-        self.token, is_new, died, position, possible_poison, attempts, _ = reply
+        self.token, is_new, died, position, possible_poison, attempts, *_ = reply
         assert self.token
         assert not is_new
         known = {n.decode(): parse_attempts(t.decode()) for n, t in zip(attempts[::2], attempts[1::2], strict=True)}

@@ -1,0 +1,81 @@
+"""Stores a topic's limit on `reliamq.spi.Message.size` and the names of its groups, as one record in a journal.
+
+Every publisher and worker of the topic may read and write this journal. The names are only hints: versions up to 0.2
+add none, and drop them when they rewrite the record. The name of a deleted group stays, because a deletion has to work
+while a resource alarm blocks publishing.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import AsyncIterator, Collection, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+
+from aiormq.exceptions import ChannelNotFoundEntity
+
+from reliamq_rabbitmq.catalog.names import facts_queue
+from reliamq_rabbitmq.catalog.topology import NO_QUEUE
+from reliamq_rabbitmq.settings import RabbitmqSettings
+from reliamq_rabbitmq.wire.channel import Received
+from reliamq_rabbitmq.wire.client import Connection
+from reliamq_rabbitmq.wire.connection import await_reply
+from reliamq_rabbitmq.wire.journal import Journal, open_journal
+
+__all__ = ["TopicFacts", "lock_topic", "read_facts", "write_facts"]
+
+
+@dataclass(frozen=True, slots=True)
+class TopicFacts:
+    """The content of a topic's record."""
+
+    max_message_bytes: int
+    groups: frozenset[str] = frozenset()
+
+
+async def read_facts(connection: Connection, settings: RabbitmqSettings, topic: str) -> TopicFacts | None:
+    """Return a topic's record, or None if the topic does not exist."""
+    try:
+        async with lock_topic(connection, settings, topic) as (_, records):
+            return _decode(records)
+    except ChannelNotFoundEntity as error:
+        if NO_QUEUE not in str(error):
+            raise
+        return None
+
+
+async def write_facts(
+    connection: Connection, settings: RabbitmqSettings, topic: str, limit: int, groups: Collection[str]
+) -> int:
+    """Add group names, store `limit` unless the topic has a size limit, and return the limit in effect."""
+    async with lock_topic(connection, settings, topic) as (journal, records):
+        facts = _decode(records) or TopicFacts(limit)
+        old_tags = [record.tag for record in records]
+
+        # Always rewrite the record: up to RabbitMQ 4.2, a queue cannot truncate its log past its oldest message
+        body = json.dumps({"max_message_bytes": facts.max_message_bytes, "groups": sorted(facts.groups.union(groups))})
+        await journal.append(body.encode(), settings.request_timeout_seconds)
+        await journal.remove(old_tags)
+
+    return facts.max_message_bytes
+
+
+@asynccontextmanager
+async def lock_topic(
+    connection: Connection, settings: RabbitmqSettings, topic: str
+) -> AsyncIterator[tuple[Journal, list[Received]]]:
+    """Yield a topic's journal and its records. Being its active consumer is a cluster-wide lock."""
+    records: list[Received] = []
+    async with open_journal(connection, settings, facts_queue(topic), records.append) as journal:
+        await await_reply(journal.read_all(), settings.request_timeout_seconds)
+        yield journal, records
+
+
+def _decode(records: Sequence[Received]) -> TopicFacts | None:
+    """Merge the records, of which an interrupted write leaves several."""
+    if not records:
+        return None
+
+    stored = [json.loads(record.body) for record in records]
+    groups = frozenset(group for fields in stored for group in fields.get("groups", ()))
+    return TopicFacts(int(stored[0]["max_message_bytes"]), groups)

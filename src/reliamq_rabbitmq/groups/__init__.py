@@ -1,0 +1,1 @@
+"""Lists and deletes consumer groups, whichever service declared them."""

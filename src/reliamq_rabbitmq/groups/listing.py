@@ -1,0 +1,73 @@
+"""Lists the consumer groups of topics; see `reliamq.spi.ListsGroups`.
+
+AMQP can check whether a name exists, but cannot list exchanges, queues or bindings. So only the management API proves a
+listing complete. Without it, the names come from the topic's own record; see `reliamq_rabbitmq.catalog.facts`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+
+from reliamq.spi import GroupListing
+from reliamq_rabbitmq.audit.management import SET_URL, ManagementError, open_management
+from reliamq_rabbitmq.catalog import names
+from reliamq_rabbitmq.catalog.facts import read_facts
+from reliamq_rabbitmq.catalog.topology import exchange_exists, group_exists
+from reliamq_rabbitmq.settings import RabbitmqSettings
+from reliamq_rabbitmq.wire.client import Connection
+from reliamq_rabbitmq.wire.connection import open_connection, translate_errors
+
+__all__ = ["list_groups"]
+
+
+async def list_groups(settings: RabbitmqSettings, topics: Sequence[str]) -> Mapping[str, GroupListing]:
+    """See `reliamq.spi.ListsGroups.list_groups`."""
+    for topic in topics:
+        names.check_names(topic, is_external=True)
+
+    with translate_errors(settings, "listing consumer groups", at_startup=True):
+        async with open_connection(settings, "groups") as connection:
+            try:
+                exchanges = await _list_exchanges(connection, settings, topics)
+            except ManagementError as error:
+                return {topic: await _list_recorded(connection, settings, topic, error) for topic in topics}
+
+    return {topic: GroupListing(names.groups_among(exchanges, topic)) for topic in topics}
+
+
+async def _list_exchanges(connection: Connection, settings: RabbitmqSettings, topics: Sequence[str]) -> Collection[str]:
+    """Return the exchanges of the topics and their groups. Raises ManagementError if some may be missing."""
+    async with open_management(settings) as management:
+        if isinstance(management, ManagementError):
+            raise management
+        nodes = await management.nodes()
+        exchanges = await management.exchanges(topics)
+
+    if 2 * sum(node.running for node in nodes) <= len(nodes):
+        raise ManagementError("its node is cut off from the majority of the cluster", "Start or reconnect the nodes.")
+
+    for topic in topics:
+        if topic not in exchanges and await exchange_exists(connection, settings, topic):
+            raise ManagementError(f"it does not show topic '{topic}', so it may belong to another cluster", SET_URL)
+    return exchanges
+
+
+async def _list_recorded(
+    connection: Connection, settings: RabbitmqSettings, topic: str, error: ManagementError
+) -> GroupListing:
+    # An external topic has no record, but its return topic has the same groups
+    sources = [name for name in names.with_return_topic(topic) if await exchange_exists(connection, settings, name)]
+    if not sources:
+        return GroupListing()
+
+    recorded: set[str] = set()
+    for source in sources:
+        if facts := await read_facts(connection, settings, source):
+            recorded |= facts.groups
+
+    groups = [group for group in recorded if await group_exists(connection, settings, topic, group)]
+    reason = (
+        "groups may be missing if reliamq 0.2 or older has declared the topic, and the management API cannot rule "
+        f"that out: {error.detail}. {error.fix}"
+    )
+    return GroupListing(frozenset(groups), reason)

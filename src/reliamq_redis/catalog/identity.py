@@ -1,0 +1,62 @@
+"""Stores a random value that identifies a Redis database; see `reliamq.spi.KnowsIdentity`.
+
+The server's own run id and replication id change with a restart or a failover. Once the value is durable, it is marked
+as confirmed. From then on, reading it needs neither a write permission nor a replica.
+"""
+
+from __future__ import annotations
+
+import uuid
+
+from redis.exceptions import ResponseError
+
+from reliamq.spi import BrokerUnavailable
+from reliamq_redis.catalog.names import IDENTITY
+from reliamq_redis.scripts import script
+from reliamq_redis.settings import Deployment, RedisSettings
+from reliamq_redis.wire.errors import CLIENT_ERRORS
+from reliamq_redis.wire.pool import RequestInDoubt, WritePool, open_write_pool
+from reliamq_redis.wire.records import pairs_of
+from reliamq_redis.wire.servers import Servers, translate_error
+
+__all__ = ["read_identity"]
+
+STORE = script("identity")
+
+
+async def read_identity(settings: RedisSettings) -> str:
+    """See `reliamq.spi.KnowsIdentity.read_identity`."""
+    async with open_write_pool(settings) as pool:
+        try:
+            fields = pairs_of(await pool.servers.call(IDENTITY, "HGETALL", IDENTITY))
+            identity: bytes = fields.get("id", b"")
+            if identity != fields.get("confirmed"):
+                identity = await _store(pool, settings)
+        except (*CLIENT_ERRORS, BrokerUnavailable, RequestInDoubt) as error:
+            raise translate_error(settings, "reading the broker's identity", error) from error
+
+    return identity.decode()
+
+
+async def _store(pool: WritePool, settings: RedisSettings) -> bytes:
+    replicas = await _required_replicas(pool.servers, settings)
+    calls = [([IDENTITY], [str(uuid.uuid4())])]
+    (identity,) = await pool.run_durably(STORE, calls, replicas, "the broker's identity")
+
+    await pool.servers.call(IDENTITY, "HSET", IDENTITY, "confirmed", identity)
+    return bytes(identity)
+
+
+async def _required_replicas(servers: Servers, settings: RedisSettings) -> int | None:
+    """Return `RedisSettings.waits_for` for the highest durability that a topic can have on this deployment."""
+    try:
+        info = await servers.call(IDENTITY, "INFO")
+    except ResponseError:  # the command is denied or disabled, so nothing justifies a lower durability
+        return settings.replicas
+
+    if info.get("aof_enabled") == 0:
+        return None
+
+    # The replication backlog outlasts a replica that is down
+    is_single = settings.deployment is Deployment.STANDALONE and info.get("repl_backlog_active") == 0
+    return 0 if is_single else settings.replicas
