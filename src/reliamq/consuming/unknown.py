@@ -8,6 +8,7 @@ from datetime import timedelta
 
 from reliamq.parts.shares import LONG
 from reliamq.runtime.clock import Clock
+from reliamq.runtime.log_throttle import LogThrottle
 from reliamq.spi import Delivery, Retry
 
 __all__ = ["UnknownTypes"]
@@ -16,7 +17,6 @@ logger = logging.getLogger("reliamq.consuming")
 MIN_DELAY_SECONDS = 1.0
 MAX_DELAY_SECONDS = 15.0
 NON_BLOCKING_SECONDS = LONG.total_seconds() + 1  # long enough for the message to wait outside its partition
-LOG_INTERVAL_SECONDS = 60.0
 WAITING = "group '%s': %s; its messages wait %.0f s more for a worker that does, and then become dead letters"
 MAX_TYPES = 1000
 """Further types share one timer, because a faulty producer may give each message a different type."""
@@ -26,7 +26,7 @@ MAX_TYPES = 1000
 class _Timer:
     began: float
     last_seen: float
-    next_log_at: float
+    log_throttle: LogThrottle
 
 
 class UnknownTypes:
@@ -62,8 +62,7 @@ class UnknownTypes:
             return None
 
         reason = f"topic '{message.topic}' does not know {unknown}"
-        if now >= timer.next_log_at:
-            timer.next_log_at = now + LOG_INTERVAL_SECONDS
+        if timer.log_throttle.admit():
             logger.warning(WAITING, delivery.group, reason, remaining)
 
         is_blocking = self._keep_order and message.key is not None
@@ -82,7 +81,7 @@ class UnknownTypes:
 
         timer = self._timers.get(unknown)
         if timer is None or now - timer.last_seen > self.timeout.total_seconds() + 2 * NON_BLOCKING_SECONDS:
-            timer = _Timer(now, now, now)
+            timer = _Timer(now, now, LogThrottle(clock=self._clock))
             self._timers[unknown] = timer
 
         timer.last_seen = now

@@ -12,8 +12,8 @@ import anyio.to_thread
 
 from reliamq.encryption.envelope import Content, open_envelope, seal_envelope
 from reliamq.encryption.keys import KEY_ID, KeyCache, KeysUnavailable
-from reliamq.runtime.backoff import RetryDelay
 from reliamq.runtime.outage_log import OutageLog
+from reliamq.runtime.retrying import retry
 from reliamq.spi import EffectBusy, InvalidMessage, Message, Undecodable
 from reliamq.topics.tenant import TENANT_HEADER, id_of_tenant
 from reliamq.topics.transforms import ENCRYPTED_TYPE, WRAPPED_TYPES, NotDeployed, Transform
@@ -52,22 +52,18 @@ class Encryption(Transform):
 
     async def start_consuming(self, max_wait: float, stop: anyio.Event) -> None:
         """Read the keys. Raises ConfigurationError if they are missing or invalid."""
-        deadline = anyio.current_time() + max_wait
-        delay = RetryDelay(first=0.2, ceiling=5.0)
         log = OutageLog(logger)
 
-        while True:
-            try:
-                self._keys.load()
-            except KeysUnavailable as error:
-                if anyio.current_time() >= deadline or stop.is_set():
-                    raise
-                log.warning("%s; trying again", str(error))
-            else:
-                return
+        async def load() -> None:
+            self._keys.load()
 
-            with anyio.move_on_after(delay.longer()):
-                await stop.wait()
+        await retry(
+            load,
+            when=lambda error: isinstance(error, KeysUnavailable),
+            on_retry=lambda error: log.warning("%s; trying again", str(error)),
+            max_wait=max_wait,
+            stop=stop,
+        )
 
     def wrap(self, message: Message) -> Message:
         """Encrypt a message with the first key. Raises ConfigurationError if the keys cannot be loaded."""

@@ -1,10 +1,8 @@
 """Remembers the topics that this process has declared, and declares them again if the broker loses them (S5)."""
 
 import logging
-import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from math import inf
 
 from reliamq.logkit.catalog import read_declaration
 from reliamq.logkit.codec import encode_name
@@ -12,6 +10,7 @@ from reliamq.logkit.contract import Log
 from reliamq.logkit.history import history_of
 from reliamq.logkit.tombstones import read_tombstone
 from reliamq.parts.data_loss import REPORT_INTERVAL_SECONDS, report_data_loss
+from reliamq.runtime.log_throttle import LogThrottle
 from reliamq.spi import Finding, Storage, TopicSpec
 
 logger = logging.getLogger("reliamq.logkit")
@@ -23,7 +22,7 @@ class Declarations:
     def __init__(self) -> None:
         self.specs: dict[str, TopicSpec] = {}
         self.partition_counts: dict[str, int] = {}
-        self.reported_at: dict[str, float] = {}
+        self.loss_throttle = LogThrottle(REPORT_INTERVAL_SECONDS)
 
 
 class RedeclaringStorage:
@@ -65,9 +64,7 @@ class RedeclaringStorage:
         if not await self._is_lost(spec, group):
             return
 
-        now = time.monotonic()
-        if now - self._declarations.reported_at.get(topic, -inf) >= REPORT_INTERVAL_SECONDS:
-            self._declarations.reported_at[topic] = now
+        if self._declarations.loss_throttle.admit(topic):
             report_data_loss(logger, f"topic '{topic}'", "the topic or its group is gone, and is declared again")
 
         if spec.foreign is None:  # another process may have declared the topic first, and published to it since

@@ -9,7 +9,6 @@ import logging
 import time
 import uuid
 from collections.abc import Awaitable, Callable, Collection, Sequence
-from math import inf
 
 from reliamq.logkit.catalog import read_progress, surviving_progress
 from reliamq.logkit.codec import encode_name, unpack_record
@@ -20,6 +19,7 @@ from reliamq.logkit.tombstones import read_tombstone
 from reliamq.parts.data_loss import REPORT_INTERVAL_SECONDS, report_data_loss
 from reliamq.parts.presence import Presence
 from reliamq.runtime.backoff import RetryDelay
+from reliamq.runtime.log_throttle import LogThrottle
 from reliamq.spi import BrokerUnavailable, ConfigurationError
 
 logger = logging.getLogger("reliamq.logkit")
@@ -49,7 +49,7 @@ class Ownership:
         self._writing = asyncio.Lock()
         self._redeclare = redeclare
         self._history = history_of(log)
-        self._reported_at = -inf
+        self._loss_throttle = LogThrottle(REPORT_INTERVAL_SECONDS)
         self._confirmed: dict[str, Note] = {}  # the last committed progress, also of partitions that were lost since
 
     async def take(self, numbers: Collection[int], clock: float) -> None:
@@ -170,9 +170,7 @@ class Ownership:
 
     def report_loss(self, evidence: str, since: float | None) -> None:
         """Log a data loss, unless another partition of this consumer has just reported it."""
-        now = time.monotonic()
-        if now - self._reported_at >= REPORT_INTERVAL_SECONDS:
-            self._reported_at = now
+        if self._loss_throttle.admit():
             report_data_loss(logger, f"topic '{self._topic}', group '{self._group}'", evidence, since=since)
 
     async def _verify(self, partition: Partition) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -12,6 +11,7 @@ from typing import Any
 import anyio
 from pydantic import BaseModel
 
+from reliamq.runtime.log_throttle import LogThrottle
 from reliamq.runtime.outage_log import OutageLog
 from reliamq.spi import ConfigurationError, EffectBusy, Foreign, Message, Undecodable
 from reliamq.spi.arguments import need, shown
@@ -29,7 +29,6 @@ from reliamq.topics.versions import Upcasts
 __all__ = ["MessageType", "Reader"]
 
 logger = logging.getLogger("reliamq")
-LOG_INTERVAL_SECONDS = 60.0
 TOMBSTONE_TYPE = "reliamq.tombstone"
 TOMBSTONE_ADVICE = '; to skip tombstones, give the topic unknown="pass"'
 MAX_LOGGED_TYPES = 1000
@@ -93,7 +92,7 @@ class Reader:
         self._key = key
         self._skips_unknown = skips_unknown
         self._logged_types: set[str] = set()
-        self._next_log_at = 0.0
+        self._key_error_throttle = LogThrottle()
         self._outage_log = OutageLog(logger)
         self.upcasts = Upcasts()
         self.format: Format = JSON_FORMAT
@@ -352,8 +351,7 @@ class Reader:
         try:
             return replace(message, key=encode_key(self._key and self._key(model)))
         except Exception as error:  # raised by the user's function
-            if time.monotonic() >= self._next_log_at:
-                self._next_log_at = time.monotonic() + LOG_INTERVAL_SECONDS
+            if self._key_error_throttle.admit():
                 logger.error(KEY_FUNCTION_FAILED, self._topic, message.id, error)
             return message
 
