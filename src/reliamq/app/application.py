@@ -215,11 +215,11 @@ class Reliamq(Lifecycle):
         """
         need(store is None or self.tenants is None, "run_relay: store", "None if there are tenants", store)
 
-        if self._deferred is not None and not self._deferred.is_connected:
+        if self._startup is not None and self._startup.is_pending:
             async with self._health.running(
                 [ComponentHealth("the relay", problem="it is waiting for the broker")], stop
             ):
-                if not await self._deferred.wait_until_connected(stop):
+                if not await self._startup.wait_until_connected(stop):
                     return
 
         def open_outbox() -> AbstractAsyncContextManager[OutboxClaims]:
@@ -286,7 +286,7 @@ class Reliamq(Lifecycle):
             raise ConfigurationError("there is nothing to run: the application has no handlers")
 
         selection = self._registry.select(groups, topics)
-        if self._deferred is not None and not await self._deferred.wait_until_connected(stop):
+        if self._startup is not None and not await self._startup.wait_until_connected(stop):
             return
 
         registry = self._environment.registry_for_worker(selection)

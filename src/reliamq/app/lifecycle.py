@@ -28,12 +28,10 @@ from reliamq.app.guards import Guards
 from reliamq.app.transactions import Sessions
 from reliamq.brokers import (
     Brokers,
-    DeferredLocks,
-    DeferredPublisher,
+    Startup,
     TopicPublisher,
     brokers_of,
     required_durability,
-    retry_until_available,
     specs_for,
     verify_durability,
     with_external_topics,
@@ -104,7 +102,7 @@ class Lifecycle(Declarations):
         self._stack: AsyncExitStack | None = None
         self._brokers: Brokers | None = None
         self._publisher: TopicPublisher | None = None
-        self._deferred: DeferredPublisher | None = None  # behind `_publisher`, if the broker may connect later
+        self._startup: Startup | None = None
         self._locks: DistributedLock | None = None
         self._sessions: Sessions | None = None
 
@@ -235,23 +233,22 @@ class Lifecycle(Declarations):
                 await self._load_schema_ids()
 
             self._sessions = await stack.enter_async_context(aclosing(Sessions(databases_of(self))))
-            retry = partial(retry_until_available, self.backend, max_wait=self.settings.start_deadline.total_seconds())
             specs = self.specs()
             self._brokers = self._brokers_for_publishing()
 
             async def audit() -> None:
                 await verify_durability(self.backend, specs, self.required_durability)
 
+            optional = self._is_broker_optional
+            startup = Startup(stack, self.backend, self._brokers, self.settings, audit, optional=optional)
             with otel.quiet():
-                open_publisher = await self._brokers.prepare_publisher(
-                    self.settings, audit, self._instrument, deferred=self._is_broker_optional
-                )
+                await startup.audit_required_broker()
                 async with databases_of(self) as databases:
                     await databases.prepare(self.create_tables)
 
-                    self._locks = await retry(lambda: stack.enter_async_context(self._open_locks()))
-                    publisher = await retry(lambda: stack.enter_async_context(open_publisher()))
-                    self._deferred = publisher if isinstance(publisher, DeferredPublisher) else None
+                    self._locks = await startup.open_locks(partial(open_locks, self.settings))
+                    publisher = await startup.open_publisher(self._instrument)
+                    self._startup = startup
                     for extension in self._features.extensions:
                         publisher = await stack.enter_async_context(extension.wrap_publisher(publisher))
                     self._publisher = publisher
@@ -263,12 +260,6 @@ class Lifecycle(Declarations):
 
     def _create_guards(self, handlers: Sequence[Handler], databases: Databases) -> Guards:
         return Guards(self.settings, handlers, databases, self._lease_store, self._transactions)
-
-    def _open_locks(self) -> AbstractAsyncContextManager[DistributedLock | None]:
-        connect = partial(open_locks, self.settings)
-        if self._is_broker_optional and self.settings.leases is not None:
-            return DeferredLocks(self.backend, self.settings, connect).open()
-        return connect()
 
     async def _load_schema_ids(self) -> None:
         """Look up the schema ids for publishing. A topic with handlers may lack one, as it may only be consumed."""
@@ -303,7 +294,7 @@ class Lifecycle(Declarations):
         self._stack = None
         self._brokers = None
         self._publisher = None
-        self._deferred = None
+        self._startup = None
         self._locks = None
         self._sessions = None
 

@@ -1,15 +1,10 @@
 """Connects an application to one broker or to several, behind the common interface `Brokers`.
 
-With a single broker, startup waits for it. With several (the setting `brokers`), each connects in the background, and
-an unavailable broker only stops its own topics.
+`startup` decides when an application waits for a broker that is unavailable.
 """
 
-from reliamq.brokers.availability import (
-    open_when_available as open_when_available,
-    retry_until_available as retry_until_available,
-)
+from reliamq.brokers.availability import open_when_available as open_when_available
 from reliamq.brokers.contract import Brokers as Brokers, Instrument as Instrument, TopicPublisher as TopicPublisher
-from reliamq.brokers.deferred import DeferredLocks as DeferredLocks, DeferredPublisher as DeferredPublisher
 from reliamq.brokers.external import (
     is_external as is_external,
     specs_for as specs_for,
@@ -18,6 +13,7 @@ from reliamq.brokers.external import (
 from reliamq.brokers.factory import brokers_of as brokers_of, create_backend as create_backend
 from reliamq.brokers.open_files import check_open_file_limit as check_open_file_limit
 from reliamq.brokers.routes import check_broker_names as check_broker_names
+from reliamq.brokers.startup import Startup as Startup
 from reliamq.brokers.status import open_group_reader as open_group_reader
 from reliamq.durability.verification import (
     required_durability as required_durability,

@@ -4,27 +4,25 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import threading
 from collections.abc import AsyncIterator, Callable, Collection
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
 from typing import Any, Generic, TypeVar
 
 import anyio
 
 from reliamq.brokers.availability import is_transient
-from reliamq.runtime.backoff import RetryDelay
+from reliamq.runtime.retrying import retry
 from reliamq.runtime.tasks import end_tasks, run_shielded
-from reliamq.settings import Settings
 from reliamq.spi import Backend, BrokerUnavailable
 
-__all__ = ["BackgroundConnection", "closing_all", "connecting_at_startup", "wait_for_first_attempts"]
+__all__ = ["BackgroundConnection", "closing_all", "wait_for_first_attempts"]
 
 logger = logging.getLogger("reliamq.app")
 T = TypeVar("T")
 
 PERMANENT_ERROR_DELAY_SECONDS = 10.0
 """The retry delay after an error that an operator must fix. It is long because each audit loads the broker."""
-MIN_STARTUP_WAIT_SECONDS = 5.0
-"""Audits get this long even with a shorter `start_deadline`, which never interrupts a single broker's audit either."""
 
 
 class BackgroundConnection(Generic[T]):
@@ -36,22 +34,26 @@ class BackgroundConnection(Generic[T]):
         connect: Returns the client's context manager, once per attempt.
 
     Attributes:
-        client: The client, or None until it is open.
+        client: The client, or None until it is open and after it has crashed.
         error: The error of the last attempt, or None.
-        opened: Set when the client is open.
+        opened: Set when the client has opened.
+        waiters: The callers of `wait_in_line`, in call order.
     """
 
     def __init__(self, label: str, backend: Backend, connect: Callable[[], AbstractAsyncContextManager[T]]) -> None:
         self._label = label
         self._backend = backend
-        self._connect = connect
         self._attempted = asyncio.Event()
         self._closing = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
+        self._waking = threading.Lock()
+        self._has_woken = False
 
+        self.connect = connect
         self.client: T | None = None
         self.error: Exception | None = None
         self.opened = asyncio.Event()
+        self.waiters: dict[asyncio.Event, asyncio.AbstractEventLoop] = {}
 
     def start(self) -> None:
         """Start connecting. Further calls have no effect."""
@@ -61,6 +63,21 @@ class BackgroundConnection(Generic[T]):
         """Start connecting, and wait until the first attempt has succeeded or failed."""
         self.start()
         await self._attempted.wait()
+
+    async def wait_in_line(self, seconds: float) -> None:
+        """Wait up to `seconds` for the client, or until `close`. Callers resume in order, and may be in any thread."""
+        waiter = asyncio.Event()
+        loop = asyncio.get_running_loop()
+        with self._waking:
+            self.waiters[waiter] = loop
+            if self._has_woken:
+                loop.call_soon(waiter.set)  # behind the callers that were just woken
+
+        try:
+            with anyio.move_on_after(seconds):
+                await waiter.wait()
+        finally:
+            del self.waiters[waiter]
 
     def require(self) -> T:
         """Return the client. Raises BrokerUnavailable if it is not open yet, or the error with which it crashed."""
@@ -80,37 +97,50 @@ class BackgroundConnection(Generic[T]):
     async def close(self) -> None:
         """Close the client, or stop connecting."""
         self._closing.set()
+        self._wake_waiters()
         if self._task is None:
             return
 
-        if self.client is None:
-            await end_tasks([self._task])
-        else:
+        if self.opened.is_set():
             await self._task
+        else:
+            await end_tasks([self._task])
 
     async def _keep_open(self) -> None:
-        # The same task enters and exits the context, because a backend may have a task group in it
-        async with AsyncExitStack() as stack:
-            delay = RetryDelay(first=0.2, ceiling=2.0)
-            while not await self._attempt(stack):
-                seconds = delay.longer() if self.permanent_error() is None else PERMANENT_ERROR_DELAY_SECONDS
-                await anyio.sleep(seconds)
-
-            await self._closing.wait()
-
-    async def _attempt(self, stack: AsyncExitStack) -> bool:
-        previous_kind = self._error_kind()
         try:
-            self.client = await stack.enter_async_context(self._connect())
-            self.error = None
-            self.opened.set()
-        except Exception as error:  # one broker's failure must not affect the others
+            # The same task enters and exits the context, because a backend may have a task group in it
+            async with AsyncExitStack() as stack:
+                self.client = await retry(
+                    lambda: stack.enter_async_context(self.connect()),
+                    when=lambda error: True,  # one broker's failure must not affect the others
+                    on_retry=self._record_attempt,
+                    max_delay=2.0,
+                )
+                self.opened.set()
+                self._record_attempt(None)
+                self._wake_waiters()
+                await self._closing.wait()
+        except Exception as error:
+            self.client = None
             self.error = error
+            raise
 
+    def _record_attempt(self, error: Exception | None) -> float | None:
+        """Store the outcome of an attempt, and log a change. Return the delay if it differs from the backoff."""
+        previous_kind = self._error_kind()
+        self.error = error
         self._attempted.set()
+
         if self._error_kind() != previous_kind:
             self._log_state()
-        return self.error is None
+        return None if self.permanent_error() is None else PERMANENT_ERROR_DELAY_SECONDS
+
+    def _wake_waiters(self) -> None:
+        with self._waking:
+            self._has_woken = True
+            for waiter, loop in self.waiters.copy().items():
+                with suppress(RuntimeError):  # the caller's event loop has closed
+                    loop.call_soon_threadsafe(waiter.set)
 
     def _error_kind(self) -> tuple[type, bool]:
         return type(self.error), self.permanent_error() is None
@@ -142,19 +172,3 @@ async def closing_all(connections: Collection[BackgroundConnection[Any]]) -> Asy
         yield
     finally:
         await run_shielded(close())
-
-
-@asynccontextmanager
-async def connecting_at_startup(
-    connections: Collection[BackgroundConnection[Any]], settings: Settings
-) -> AsyncIterator[None]:
-    """Wait for the first attempts and raise any permanent error. Keep retrying the other errors during the block."""
-    seconds = max(settings.start_deadline.total_seconds(), MIN_STARTUP_WAIT_SECONDS)
-
-    async with closing_all(connections):
-        await wait_for_first_attempts(connections, seconds)
-        for connection in connections:
-            if (error := connection.permanent_error()) is not None:
-                raise error
-
-        yield

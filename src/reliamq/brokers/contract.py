@@ -9,11 +9,11 @@ from typing import Protocol
 
 import anyio
 
+from reliamq.brokers.routes import Broker
 from reliamq.brokers.status import BrokerStatus
-from reliamq.settings import Settings
 from reliamq.spi import Backend, Confirmation, Message, Publisher, TopicSpec
 
-__all__ = ["Brokers", "Instrument", "PublisherOpener", "TopicPublisher"]
+__all__ = ["Brokers", "Instrument", "TopicPublisher"]
 
 Instrument = Callable[[Publisher, str], Publisher]
 """Wraps a backend's publisher with listeners or tracing. The second argument is the backend's name."""
@@ -24,9 +24,6 @@ class TopicPublisher(Protocol):
 
     def publish(self, message: Message, *, deadline: timedelta) -> Awaitable[Confirmation]:
         """See `reliamq.publishing.ConfirmingPublisher.publish`."""
-
-
-PublisherOpener = Callable[[], AbstractAsyncContextManager[TopicPublisher]]
 
 
 class Brokers(Protocol):
@@ -42,24 +39,14 @@ class Brokers(Protocol):
         """Return the backend and the topics of each broker in use, by broker name. A single broker's name is None."""
 
     def declared_at(self, topic: str) -> float | None:
-        """Return when `prepare_publisher` or its publisher declared a topic, on the monotonic clock, or None."""
+        """Return when its broker's audit declared a topic, on the monotonic clock, or None."""
 
-    async def prepare_publisher(
-        self, settings: Settings, audit: Callable[[], Awaitable[None]], instrument: Instrument, *, deferred: bool
-    ) -> PublisherOpener:
-        """Return a function that opens the application's publisher. No broker gets a message before its audit (S3).
-
-        A single broker is audited now. Each of several brokers is audited when the publisher connects to it.
+    def require_audits(self, audit: Callable[[], Awaitable[None]]) -> Sequence[Broker]:
+        """Return the brokers in use, each of which must pass a new audit because the application is opening.
 
         Args:
-            settings: The application's settings.
             audit: Declares the topics on a single broker, and raises if it is unavailable or not durable enough.
-            instrument: Wraps the publisher of each backend.
-            deferred: Audit and connect a single broker in the background too, instead of waiting for it.
-
-        Raises:
-            BrokerUnavailable: A single broker did not become available within `start_deadline`.
-            DurabilityError: A single broker is less durable than required.
+                Several brokers have their own audits, which relays and subscriptions also wait for.
         """
 
     def open_relay_publisher(self, instrument: Instrument, stop: anyio.Event) -> AbstractAsyncContextManager[Publisher]:

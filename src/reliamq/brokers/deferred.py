@@ -1,27 +1,16 @@
-"""Opens an application without its broker, so that a web server can write to the outbox during a broker outage.
-
-The broker is declared, audited and connected in the background. Nothing is published to it or consumed from it before
-the audit has passed (S3).
-"""
+"""The publisher and the locks of an application that may have opened before their server was available."""
 
 from __future__ import annotations
 
-import asyncio
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
-from concurrent.futures import Future
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from collections.abc import Awaitable
+from contextlib import AbstractAsyncContextManager
 from datetime import timedelta
 
-import anyio
-
-from reliamq.brokers.connection import BackgroundConnection, connecting_at_startup
-from reliamq.brokers.contract import Instrument
-from reliamq.brokers.publishing import open_publisher
-from reliamq.publishing import ConfirmingPublisher
+from reliamq.brokers.connection import BackgroundConnection
+from reliamq.brokers.contract import TopicPublisher
 from reliamq.settings import Settings, masked
 from reliamq.spi import (
-    Backend,
     BrokerUnavailable,
     Confirmation,
     DistributedLock,
@@ -33,67 +22,30 @@ from reliamq.spi import (
 
 __all__ = ["DeferredLocks", "DeferredPublisher"]
 
-POLL_SECONDS = 0.1
-
 
 class DeferredPublisher:
-    """A publisher that opens as soon as the broker is reachable and has passed its audit.
+    """Publishes to a broker once it is connected.
 
     Args:
-        backend: The broker.
-        settings: The application's settings.
-        audit: Declares the topics, and raises if the broker is unavailable or not durable enough.
-        instrument: Wraps the backend's publisher.
+        connection: Opens the broker's publisher.
+        waits: Whether an earlier message waits for the broker until its deadline, instead of being rejected at once.
     """
 
-    def __init__(
-        self, backend: Backend, settings: Settings, audit: Callable[[], Awaitable[None]], instrument: Instrument
-    ) -> None:
-        self._backend = backend
-        self._settings = settings
-        self._audit = audit
-        self._instrument = instrument
-        self._connection = BackgroundConnection("the broker", backend, self._connect)
-        self._waiters: dict[Future[None], None] = {}  # in call order; any thread may publish
-        self._must_wait = True
-
-    @property
-    def is_connected(self) -> bool:
-        """Whether the broker has passed its audit."""
-        return self._connection.client is not None
-
-    @asynccontextmanager
-    async def open(self) -> AsyncIterator[DeferredPublisher]:
-        """Connect during the block. Raises the first attempt's error if it is permanent, such as DurabilityError."""
-        try:
-            async with connecting_at_startup([self._connection], self._settings):
-                yield self
-        finally:
-            self._wake_waiters()
-
-    async def wait_until_connected(self, stop: anyio.Event) -> bool:
-        """Return True once the broker has passed its audit, or False if `stop` is set first."""
-        while not self.is_connected and not stop.is_set():
-            with anyio.move_on_after(POLL_SECONDS):
-                await stop.wait()
-        return self.is_connected
+    def __init__(self, connection: BackgroundConnection[TopicPublisher], *, waits: bool) -> None:
+        self._connection = connection
+        self._waits = waits
 
     def publish(self, message: Message, *, deadline: timedelta) -> Awaitable[Confirmation]:
-        """Publish as `ConfirmingPublisher.publish` does. Waiting for the broker counts towards the deadline."""
-        if self._waiters or not self.is_connected:
+        """Publish as `ConfirmingPublisher.publish` does. No message overtakes one that has waited for the broker."""
+        publisher = self._connection.client
+        if publisher is None or self._connection.waiters:
             return self._publish_when_connected(message, deadline)
-        return self._connection.require().publish(message, deadline=deadline)
+        return publisher.publish(message, deadline=deadline)
 
     async def _publish_when_connected(self, message: Message, deadline: timedelta) -> Confirmation:
         started = time.monotonic()
-        waiter: Future[None] = Future()
-        self._waiters[waiter] = None
-        try:
-            with anyio.move_on_after(deadline.total_seconds()):
-                # Once connected, let the callers that were just woken go first
-                await (asyncio.wrap_future(waiter) if self._must_wait else asyncio.sleep(0))
-        finally:
-            del self._waiters[waiter]
+        if self._waits:
+            await self._connection.wait_in_line(deadline.total_seconds())
 
         try:
             publisher = self._connection.require()
@@ -101,38 +53,13 @@ class DeferredPublisher:
             raise Rejected(message.topic, message.id, str(error)) from error
         return await publisher.publish(message, deadline=deadline - timedelta(seconds=time.monotonic() - started))
 
-    @asynccontextmanager
-    async def _connect(self) -> AsyncIterator[ConfirmingPublisher]:
-        await self._audit()
-        async with open_publisher(self._backend, self._settings.publisher, self._instrument) as publisher:
-            # Runs after `BackgroundConnection` has stored the publisher
-            asyncio.get_running_loop().call_soon(self._wake_waiters)
-            yield publisher
-
-    def _wake_waiters(self) -> None:
-        self._must_wait = False
-        for waiter in list(self._waiters):
-            if not waiter.done() and waiter.set_running_or_notify_cancel():
-                waiter.set_result(None)
-
 
 class DeferredLocks:
-    """The locks on the server in the setting `leases`, which is often the same server as the broker."""
+    """The locks on the server in the setting `leases`, which are unavailable until it is connected."""
 
-    def __init__(
-        self,
-        backend: Backend,
-        settings: Settings,
-        connect: Callable[[], AbstractAsyncContextManager[DistributedLock | None]],
-    ) -> None:
+    def __init__(self, connection: BackgroundConnection[DistributedLock | None], settings: Settings) -> None:
+        self._connection = connection
         self._settings = settings
-        self._connection = BackgroundConnection("the lease store", backend, connect)
-
-    @asynccontextmanager
-    async def open(self) -> AsyncIterator[DeferredLocks]:
-        """Connect during the block. Raises the first attempt's error if it is permanent."""
-        async with connecting_at_startup([self._connection], self._settings):
-            yield self
 
     def hold(self, name: str, *, lease: timedelta, wait: timedelta) -> AbstractAsyncContextManager[FencingToken]:
         """See `reliamq.spi.DistributedLock.hold`."""

@@ -14,9 +14,8 @@ import anyio
 
 from reliamq.backends import open_backend
 from reliamq.brokers.connection import closing_all
-from reliamq.brokers.contract import Instrument, PublisherOpener
+from reliamq.brokers.contract import Instrument
 from reliamq.brokers.dead_letters import open_dead_letters
-from reliamq.brokers.publishing import open_routing_publisher
 from reliamq.brokers.relay import open_batch_router
 from reliamq.brokers.routes import Broker, DurabilityCheck, Routes
 from reliamq.brokers.status import BrokerStatus, open_group_reader
@@ -131,10 +130,11 @@ class MultiBroker:
     def declared_at(self, topic: str) -> float | None:
         return self.routes.require(topic).durability_check.passed_at
 
-    async def prepare_publisher(
-        self, settings: Settings, audit: Callable[[], Awaitable[None]], instrument: Instrument, *, deferred: bool
-    ) -> PublisherOpener:
-        return partial(open_routing_publisher, self.routes, settings, instrument)
+    def require_audits(self, audit: Callable[[], Awaitable[None]]) -> Sequence[Broker]:
+        brokers = self.routes.in_use()
+        for broker in brokers:
+            broker.durability_check.reset()
+        return brokers
 
     def open_relay_publisher(self, instrument: Instrument, stop: anyio.Event) -> AbstractAsyncContextManager[Publisher]:
         return open_batch_router(self.routes, instrument)

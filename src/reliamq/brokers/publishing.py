@@ -11,20 +11,18 @@ from collections.abc import AsyncIterator, Awaitable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from datetime import timedelta
-from functools import partial
 
 import anyio
 import anyio.lowlevel
 
-from reliamq.brokers.connection import BackgroundConnection, connecting_at_startup
 from reliamq.brokers.contract import Instrument, TopicPublisher
 from reliamq.brokers.routes import Routes, describe_unknown_topic
 from reliamq.publishing import ConfirmingPublisher
 from reliamq.runtime.tasks import end_tasks, keep_until_it_ends
-from reliamq.settings import PublisherSettings, Settings
-from reliamq.spi import Backend, BrokerUnavailable, Confirmation, Message, Rejected, Unroutable
+from reliamq.settings import PublisherSettings
+from reliamq.spi import Backend, Confirmation, Message, Rejected, Unroutable
 
-__all__ = ["open_publisher", "open_routing_publisher"]
+__all__ = ["RoutingPublisher", "open_publisher"]
 
 logger = logging.getLogger("reliamq")
 
@@ -60,41 +58,20 @@ async def open_publisher(
                 logger.error("closed with %d unconfirmed: %s", len(unconfirmed), ", ".join(unconfirmed))
 
 
-@asynccontextmanager
-async def open_routing_publisher(
-    routes: Routes, settings: Settings, instrument: Instrument
-) -> AsyncIterator[TopicPublisher]:
-    """Declare, audit and connect each broker. For an unavailable broker, this continues in the background.
-
-    A broker's permanent error, such as DurabilityError or NotPermitted, is raised.
-    """
-    publishers = {}
-    for broker in routes.in_use():
-        broker.durability_check.reset()
-        connect = partial(open_publisher, broker.backend, settings.publisher, instrument)
-        publishers[broker.name] = broker.audited_connection(connect)
-
-    async with connecting_at_startup(publishers.values(), settings):
-        yield _RoutingPublisher(routes, publishers)
-
-
 @dataclass(frozen=True, slots=True)
-class _RoutingPublisher:
-    """Passes each message to the publisher of its topic's broker, or rejects it at once if that has not connected."""
+class RoutingPublisher:
+    """Passes each message to the publisher of its topic's broker."""
 
     routes: Routes
-    publishers: Mapping[str, BackgroundConnection[ConfirmingPublisher]]
+    publishers: Mapping[str, TopicPublisher]
 
     def publish(self, message: Message, *, deadline: timedelta) -> Awaitable[Confirmation]:
         broker = self.routes.find(message.topic)
         if broker is None or broker.name not in self.publishers:
             return _raise(Unroutable(message.topic, message.id, describe_unknown_topic(message.topic)))
 
-        try:
-            return self.publishers[broker.name].require().publish(message, deadline=deadline)
-        except BrokerUnavailable as error:
-            return _raise(Rejected(message.topic, message.id, str(error)), error)
+        return self.publishers[broker.name].publish(message, deadline=deadline)
 
 
-async def _raise(error: Rejected, cause: Exception | None = None) -> Confirmation:
-    raise error from cause
+async def _raise(error: Rejected) -> Confirmation:
+    raise error

@@ -51,14 +51,14 @@ class DurabilityCheck:
 
 @dataclass(frozen=True, slots=True)
 class Broker:
-    """A backend with its name in the setting `brokers`."""
+    """A backend with its name in the setting `brokers`. Without that setting, the name is empty."""
 
     name: str
     backend: Backend
     durability_check: DurabilityCheck
 
     def __str__(self) -> str:
-        return f"broker '{self.name}'"
+        return f"broker '{self.name}'" if self.name else "the broker"
 
     def connection(self, connect: Callable[[], AbstractAsyncContextManager[T]]) -> BackgroundConnection[T]:
         """Return a connection that opens as soon as this broker is available."""

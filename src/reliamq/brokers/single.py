@@ -2,30 +2,26 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
-from functools import partial
 
 import anyio
 
-from reliamq.brokers.availability import open_when_available, retry_until_available
-from reliamq.brokers.contract import Instrument, PublisherOpener
-from reliamq.brokers.deferred import DeferredPublisher
-from reliamq.brokers.publishing import open_publisher
+from reliamq.brokers.availability import open_when_available
+from reliamq.brokers.contract import Instrument
+from reliamq.brokers.routes import Broker, DurabilityCheck
 from reliamq.brokers.status import BrokerStatus, open_group_reader
-from reliamq.settings import Settings
 from reliamq.spi import Backend, Publisher, TopicSpec
 
 __all__ = ["SingleBroker"]
 
 
 class SingleBroker:
-    """Implements `reliamq.brokers.Brokers` for one backend. Startup waits for the broker, and its errors are raised."""
+    """Implements `reliamq.brokers.Brokers` for one backend."""
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
-        self._declared_at: float | None = None
+        self._durability_check: DurabilityCheck | None = None
 
     def backend_for(self, topic: str) -> Backend:
         return self._backend
@@ -37,20 +33,11 @@ class SingleBroker:
         return {None: (self._backend, specs)}
 
     def declared_at(self, topic: str) -> float | None:
-        return self._declared_at
+        return None if self._durability_check is None else self._durability_check.passed_at
 
-    async def prepare_publisher(
-        self, settings: Settings, audit: Callable[[], Awaitable[None]], instrument: Instrument, *, deferred: bool
-    ) -> PublisherOpener:
-        async def declare() -> None:
-            await audit()
-            self._declared_at = time.monotonic()
-
-        if deferred:
-            return DeferredPublisher(self._backend, settings, declare, instrument).open
-
-        await retry_until_available(self._backend, declare, max_wait=settings.start_deadline.total_seconds())
-        return partial(open_publisher, self._backend, settings.publisher, instrument)
+    def require_audits(self, audit: Callable[[], Awaitable[None]]) -> Sequence[Broker]:
+        self._durability_check = DurabilityCheck(audit)
+        return [Broker("", self._backend, self._durability_check)]
 
     @asynccontextmanager
     async def open_relay_publisher(self, instrument: Instrument, stop: anyio.Event) -> AsyncIterator[Publisher]:
