@@ -58,6 +58,16 @@ def test_an_installed_plugin_serves_its_schemes(install: Install) -> None:
     assert (found.distribution, set(found.schemes), found.fault) == ("parcel-post", {"parcel", "parcels"}, None)
 
 
+def test_the_optional_capabilities_of_a_plugin_that_needs_settings_are_unknown(install: Install, capsys) -> None:
+    install(VALID_PLUGIN.replace('url.partition("://")[2]', 'settings["account"]'))
+
+    with pytest.raises(typer.Exit) as exited:
+        backends()
+
+    assert exited.value.exit_code == 0
+    assert capsys.readouterr().out.count("optional: unknown") == 2
+
+
 def test_an_unknown_scheme_lists_the_known_ones(install: Install) -> None:
     install(VALID_PLUGIN)
 

@@ -270,6 +270,15 @@ def test_backends_lists_the_embedded_broker(run: Run) -> None:
     assert embedded["schemes"]["embedded"]["durability"] == "fsynced"
     assert embedded["schemes"]["memory"]["survives_restart"] is False
     assert embedded["fault"] is None
+    assert embedded["optional"]["embedded"] == [
+        "status",
+        "pending_messages",
+        "checkpoints",
+        "identity",
+        "group_listing",
+        "group_deletion",
+    ]
+    assert all(names for backend in json.loads(done.stdout) for names in backend["optional"].values())
 
 
 def test_the_version_is_that_of_the_installed_package(run: Run) -> None:
