@@ -7,7 +7,7 @@ from reliamq.logkit.catalog import read_declaration, scan_notes
 from reliamq.logkit.codec import decode_name, encode_name, pack, place_of, unpack_values
 from reliamq.logkit.contract import END_OF_LOG, Extent, Log, Note
 from reliamq.logkit.member import live_members
-from reliamq.logkit.tombstones import Tombstone, write_tombstone
+from reliamq.logkit.tombstones import Tombstone, read_tombstone, write_tombstone
 from reliamq.spi import ConfigurationError, GroupListing
 
 FENCE_NAME = "deletion"
@@ -59,7 +59,8 @@ async def delete_group(own_log: Log, logs: Mapping[str, Log], group: str) -> Non
         await _delete_notes(own_log, place_of("checkpoint", topic, group))
         await _delete_notes(log, place_of("group", topic, group))  # until now, a partly deleted group is still listed
         await _delete_notes(log, place_of("name", topic, group))
-        await _trim_if_unused(log, topic)
+        if await read_tombstone(log, topic, group) is not None:  # otherwise the group has never existed
+            await _trim_if_unused(log, topic)
 
 
 async def _read_unused_group(log: Log, topic: str, group: str) -> tuple[Note, float] | None:

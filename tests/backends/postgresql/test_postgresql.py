@@ -111,6 +111,12 @@ async def test_a_restricted_user_gets_a_clear_error_and_needs_only_the_documente
         await owner.execute(grant.replace("shop", role))
         await check_works(limited)
 
+        stage = Stage(lambda: open_backend(limited))
+        await stage.declare("g", "h")
+        await stage.backend.delete_group(stage.topic, "g")
+        assert (await stage.backend.list_groups([stage.topic]))[stage.topic].names == {"h"}
+        assert await stage.backend.read_identity() == await open_backend(postgresql_url).read_identity()
+
 
 @pytest.mark.full
 async def test_tls_and_passwords_come_from_the_url_and_no_error_shows_the_password(tmp_path: Path) -> None:

@@ -36,7 +36,9 @@ def test_the_example_backend_is_found_by_its_entry_point_and_passes_the_conforma
 
     assert int(re.search(r"(\d+) passed", output)[1]) > 50
     skipped = [line for line in output.splitlines() if line.startswith("SKIPPED")]
-    assert all("has no capability" in line or "restorable_broker" in line for line in skipped)
+    assert all(
+        re.search("has no capability|restorable_broker|does not implement KnowsLimits", line) for line in skipped
+    )
 
 
 @pytest.mark.anyio

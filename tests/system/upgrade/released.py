@@ -21,7 +21,16 @@ from tests import ROOT
 from tests.support.selection import require_tier
 from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 
-__all__ = ["FIRST_RELEASE", "LATEST_RELEASE", "RELEASES", "TODAY", "environment", "run_module"]
+__all__ = [
+    "FIRST_RELEASE",
+    "LATEST_RELEASE",
+    "RELEASES",
+    "TODAY",
+    "environment",
+    "read_released_file",
+    "released_source",
+    "run_module",
+]
 
 RELEASES = ("fd2880c", "7c8bdf0", "ff1d62d0")
 """The released commits, oldest first. Today's version must keep their interfaces and read their data."""
@@ -40,13 +49,20 @@ def environment(version: str) -> dict[str, str]:
     if version == "today":
         path = [TODAY]
     else:
-        source = _released_source(commit)
+        source = released_source(commit)
         path = [source / "backends", TODAY] if only_backends else [source / "src", source / "backends"]
 
     return {**os.environ, "PYTHONPATH": os.pathsep.join(map(str, (*path, ROOT)))}
 
 
-def _released_source(commit: str) -> Path:
+def read_released_file(commit: str, path: str) -> str:
+    """Return the text of a file in a release."""
+    require_tier("full", "the Git history")
+    command = [shutil.which("git") or "git", "show", f"{commit}:{path}"]
+    return subprocess.check_output(command, cwd=ROOT, encoding="utf-8")
+
+
+def released_source(commit: str) -> Path:
     """Return the folder of a release, which is extracted from Git on first use."""
     require_tier("full", "the Git history")
 
