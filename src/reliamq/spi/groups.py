@@ -1,4 +1,8 @@
-"""Optional capabilities: listing and deleting consumer groups, whichever service declared them (S7)."""
+"""Optional capabilities: listing and deleting consumer groups, whichever service declared them (S7).
+
+For an external topic, use the backend that `reliamq.spi.JoinsForeign.with_foreign` returns. The consumers of other
+systems are neither listed nor deleted.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +55,13 @@ class DeletesGroups(Protocol):
 
         On return, the broker retains no message for the group's sake, and declaring the name again creates a new group.
         Its dead letters stay. So do the topic's other groups, and groups of the same name on other topics. Deleting a
-        group that does not exist has no effect.
+        group that does not exist has no effect. A group of an external topic is deleted from its return topic too.
+
+        Other processes keep running, and do not declare the group again as they would after a data loss. Until their
+        caches expire, publishers may confirm messages that only this group would have received.
+
+        A consumer is live while it requests or holds messages, and after a crash until its session expires. One that is
+        paused or disconnected may go unnoticed. When it resumes, it fails or declares its group again.
 
         After `BrokerUnavailable` or a cancellation, the group may be partly deleted. Another call deletes the rest.
 

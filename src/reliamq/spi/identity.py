@@ -16,7 +16,8 @@ class KnowsIdentity(Protocol):
 
         The identity does not depend on host names, ports or credentials, and it survives restarts and failovers.
         Separate namespaces of one server, such as virtual hosts, have different identities. The identity belongs to the
-        stored data: a broker that has lost all of it gets a new one, and a restored backup has the original's.
+        stored data: a broker that has lost all of it gets a new one, and a restored backup has the original's. Only a
+        backup from before the first call may get a new one too.
 
         The first call may store the identity, as durably as messages. Concurrent first calls return the same value,
         and so does a call after one that failed or was cancelled.

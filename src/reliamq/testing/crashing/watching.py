@@ -1,8 +1,11 @@
 """Traces one handler call step by step, and aborts it at one step as a crashing process would.
 
-This uses Python's profiler hook, because awaiting a fake never reaches the event loop, and a plain `def` has no
-`await`. A dead process runs no `finally` block, so after the crash every further call from the user's code fails too.
-Only `with` blocks exit normally, because a database would roll back their transactions.
+This test tool inspects frames through Python's profiler hook, because nothing else sees every step of an unmodified
+handler: awaiting a fake never reaches the event loop, and a plain `def` has no `await`. The frames tell the user's code
+from a library's, and give the line to report. Only `crash_matrix` runs it.
+
+A dead process runs no `finally` block, so after the crash every further call from the user's code fails too. Only
+`with` blocks exit normally, because a database would roll back their transactions.
 """
 
 from __future__ import annotations

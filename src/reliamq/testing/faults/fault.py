@@ -125,7 +125,11 @@ class Fault:
     claims: Callable[[Capabilities], Capabilities] = _as_they_are
 
     def wrap(self, backend: Backend) -> Backend:
-        """Return a backend that works like `backend`, but with this fault."""
+        """Return a backend that works like `backend`, but with this fault.
+
+        It has no optional capabilities. Their tests also publish and consume, so they would fail promises that the
+        fault does not break.
+        """
         return _FaultyBackend(backend, self)
 
 
