@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from aiormq.exceptions import ChannelPreconditionFailed
+from aiormq.exceptions import ChannelAccessRefused, ChannelPreconditionFailed
 
 from reliamq.spi import BrokerUnavailable, ConfigurationError
 from reliamq_rabbitmq.catalog import names
@@ -56,11 +56,13 @@ async def _lock_out_consumers(
         try:
             async with open_topology(connection, settings) as topology:
                 await topology.delete_exchange(names.members_exchange(topic, group), if_unused=True)
-        except ChannelPreconditionFailed as error:
+        except (ChannelAccessRefused, ChannelPreconditionFailed) as error:
             async with open_topology(connection, settings) as topology:
                 for earlier in topics[:index]:
                     await topology.declare_members_exchange(earlier, group)
 
+            if isinstance(error, ChannelAccessRefused):
+                raise
             raise ConfigurationError(
                 f"group '{group}' of topic '{topic}' has a live consumer; stop its workers first. An unreachable "
                 "worker counts as live until the broker closes its connection"

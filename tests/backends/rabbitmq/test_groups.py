@@ -18,6 +18,7 @@ from reliamq.spi import (
     Foreign,
     GroupListing,
     GroupSpec,
+    NotPermitted,
     Retry,
     TopicSpec,
     return_topic,
@@ -254,6 +255,10 @@ async def test_a_group_of_an_external_topic_is_deleted_with_that_of_its_return_t
         await take(consumer, 1)
         with pytest.raises(ConfigurationError, match="live consumer"):
             await backend.delete_group(TOPIC, "g")
+    assert resources(rabbitmq, "g@") == declared
+
+    with rabbitmq.user(configure="^g@orders") as user, pytest.raises(NotPermitted):
+        await backend_for(rabbitmq, rabbitmq.url_as(user)).delete_group(TOPIC, "g")
     assert resources(rabbitmq, "g@") == declared
 
     await delete_idle_group(rabbitmq, "g")
