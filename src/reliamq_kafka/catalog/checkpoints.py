@@ -26,7 +26,7 @@ from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import Admin, Log, group_id, open_admin
 from reliamq_kafka.wire.anchors import Anchor, first_anchor, last_anchor
 from reliamq_kafka.wire.consumers import TIMEOUT_SECONDS, bounded
-from reliamq_kafka.wire.private import batches_in
+from reliamq_kafka.wire.private.batches import batches_in
 
 __all__ = ["KafkaCheckpoints", "open_checkpoints"]
 

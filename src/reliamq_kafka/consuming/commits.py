@@ -13,7 +13,7 @@ import logging
 from collections.abc import Callable, Collection, Iterable, Mapping, MutableMapping
 from dataclasses import replace
 
-from aiokafka import AIOKafkaConsumer, TopicPartition
+from aiokafka import TopicPartition
 from aiokafka.errors import CommitFailedError, IllegalStateError, KafkaError, OffsetMetadataTooLargeError
 from aiokafka.structs import OffsetAndMetadata
 
@@ -23,13 +23,8 @@ from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import Admin
 from reliamq_kafka.wire.anchors import Anchor
 from reliamq_kafka.wire.consumers import bounded
-from reliamq_kafka.wire.private import (
-    CoordinatorReconnected,
-    commit_only_on,
-    connect_to_coordinator,
-    coordinator_connection,
-    generation_of,
-)
+from reliamq_kafka.wire.private.consumer import Consumer, CoordinatorReconnected
+from reliamq_kafka.wire.private.coordinator import connect_to_coordinator, coordinator_connection, generation_of
 from reliamq_kafka.wire.progress import MAX_CHARACTERS, encode
 
 __all__ = ["MembershipLost", "OffsetCommitter"]
@@ -81,7 +76,7 @@ class OffsetCommitter:
         self._topic = topic
         self._group = group
         self._windows = windows
-        self.consumer: AIOKafkaConsumer | None = None
+        self.consumer: Consumer | None = None
         self.generation = NO_GENERATION
         self.allowed = asyncio.Event()
         self.clean = False
@@ -95,9 +90,9 @@ class OffsetCommitter:
         self._verified_connection: object = None
         self._verifying = asyncio.Lock()
 
-    def attach(self, consumer: AIOKafkaConsumer) -> None:
+    def attach(self, consumer: Consumer) -> None:
         """Commit through a consumer that has just joined the group."""
-        commit_only_on(consumer, lambda: self._verified_connection)
+        consumer.commit_connection = lambda: self._verified_connection
         self.consumer = consumer
 
     def expect(self, partition: int, commit: tuple[int, str] | None) -> None:
@@ -200,14 +195,14 @@ class OffsetCommitter:
                 async with bounded(self._settings, operation, self._settings.request_timeout_seconds):
                     await connect_to_coordinator(consumer)
 
-    def _current_consumer(self) -> AIOKafkaConsumer:
+    def _current_consumer(self) -> Consumer:
         """Return the consumer, or raise `MembershipLost` if the group has rebalanced."""
         if self.consumer is None or self.generation != generation_of(self.consumer):
             self._drop_all()
             raise MembershipLost
         return self.consumer
 
-    async def _write_progress(self, consumer: AIOKafkaConsumer) -> None:
+    async def _write_progress(self, consumer: Consumer) -> None:
         windows = dict(self._windows)
         clean = self.clean
         progress = {
@@ -242,7 +237,7 @@ class OffsetCommitter:
         self._windows.clear()
         self._written.clear()
 
-    async def _send(self, consumer: AIOKafkaConsumer, changes: Mapping[TopicPartition, OffsetAndMetadata]) -> None:
+    async def _send(self, consumer: Consumer, changes: Mapping[TopicPartition, OffsetAndMetadata]) -> None:
         """Commit these offsets, with a timeout. Raises `MembershipLost` or `BrokerUnavailable`."""
         task = asyncio.ensure_future(consumer.commit(changes))
         try:

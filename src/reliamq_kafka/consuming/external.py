@@ -22,7 +22,7 @@ from reliamq_kafka.consuming.membership import Membership
 from reliamq_kafka.consuming.window import Fetched, PartitionWindow
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import Admin
-from reliamq_kafka.wire.private import observe_offset_resets
+from reliamq_kafka.wire.private.fetching import observe_offset_resets
 from reliamq_kafka.wire.records import Record, headers_of, message_of, readable, time_of
 
 __all__ = ["ExternalMembership", "ExternalRecord"]

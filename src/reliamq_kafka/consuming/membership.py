@@ -16,7 +16,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 
 import aiokafka
-from aiokafka import AIOKafkaConsumer, TopicPartition
+from aiokafka import TopicPartition
 from aiokafka.coordinator.assignors.sticky.sticky_assignor import StickyPartitionAssignor
 from aiokafka.errors import IllegalStateError, KafkaError, OffsetOutOfRangeError
 
@@ -43,14 +43,9 @@ from reliamq_kafka.wire.group_consumers import (
     leave,
     pause_and_resume,
 )
-from reliamq_kafka.wire.private import (
-    RecordDeserializer,
-    generation_of,
-    known_positions,
-    observe_heartbeats,
-    screen_fetches,
-    set_fetch_max_wait,
-)
+from reliamq_kafka.wire.private.consumer import Consumer
+from reliamq_kafka.wire.private.coordinator import generation_of, observe_heartbeats
+from reliamq_kafka.wire.private.fetching import known_positions, set_fetch_max_wait
 from reliamq_kafka.wire.progress import Progress, anchor_of, decode, finished_end
 from reliamq_kafka.wire.records import Record
 
@@ -92,7 +87,7 @@ class _Opened:
 class _Listener(aiokafka.ConsumerRebalanceListener):  # type: ignore[misc]  # the client has no types
     """Forwards a consumer's rebalance callbacks to its membership."""
 
-    def __init__(self, membership: Membership, consumer: AIOKafkaConsumer) -> None:
+    def __init__(self, membership: Membership, consumer: Consumer) -> None:
         self._consumer = consumer
         self._membership = membership
         self.leaving = False  # the consumer is leaving its group, so its last commit must not be blocked
@@ -177,29 +172,26 @@ class Membership(Presence):
             await call_with_timeout(self._settings, self._group, join_group(consumer, self._topic, listener))
             self.commits.attach(consumer)
             self.joined = True
-            screen_fetches(consumer, self._guard.screen)
+            consumer.screen = self._guard.screen
             observe_heartbeats(consumer, self._record_heartbeat)
             await self._fetch_until_idle(consumer)
         finally:
             # Leave even when cancelled, so that the partitions are reassigned immediately (C8).
             await run_shielded(self._leave(consumer, listener))
 
-    def _new_consumer(self) -> AIOKafkaConsumer:
+    def _new_consumer(self) -> Consumer:
         # The assignor keeps its state in the class, so each consumer needs its own subclass.
         class Sticky(StickyPartitionAssignor):  # type: ignore[misc]  # the client has no types
             """Assigns partitions so that each consumer keeps as many of its previous ones as possible."""
 
         name = self._settings.member_name
-        read = RecordDeserializer(self._read)
-        return create_group_consumer(
-            self._settings, self._group, Sticky, group_instance_id=name, value_deserializer=read
-        )
+        return create_group_consumer(self._settings, self._group, Sticky, group_instance_id=name, read=self._read)
 
     def _read(self, part: TopicPartition, record: Record) -> Entry[Fetched]:
         """Convert a record to a window entry. aiokafka calls this while it unpacks a fetch response."""
         return entry_of(self._topic, record)
 
-    async def _fetch_until_idle(self, consumer: AIOKafkaConsumer) -> None:
+    async def _fetch_until_idle(self, consumer: Consumer) -> None:
         fast_until = -math.inf
         while not self.is_idle():
             await self._check_for_rollback()
@@ -241,7 +233,7 @@ class Membership(Presence):
             self._unopened = [*(self._unopened or ()), *partitions]
             self._restore_at = 0.0
 
-    def _sync_positions(self, consumer: AIOKafkaConsumer) -> None:
+    def _sync_positions(self, consumer: Consumer) -> None:
         """Advance the windows past offsets that are never returned: transaction markers and aborted records.
 
         If the consumer's position moved back, because the log was truncated or replaced, restart the partition there.
@@ -279,7 +271,7 @@ class Membership(Presence):
         self.windows[number] = window
         return window
 
-    async def _leave(self, consumer: AIOKafkaConsumer, listener: _Listener) -> None:
+    async def _leave(self, consumer: Consumer, listener: _Listener) -> None:
         self.rebalancing = True
         self._unopened = None
         listener.leaving = True
@@ -344,7 +336,7 @@ class Membership(Presence):
         self._restore_at = 0.0
         self._record_heartbeat(time.monotonic())
 
-    async def _restore(self, consumer: AIOKafkaConsumer, unopened: Collection[int]) -> None:
+    async def _restore(self, consumer: Consumer, unopened: Collection[int]) -> None:
         """Give each partition a window: its old one if it has had no other owner meanwhile, otherwise a new one."""
         self._restore_at = time.monotonic() + METADATA_RETRY_SECONDS
         generation = generation_of(consumer)

@@ -16,7 +16,7 @@ from contextlib import asynccontextmanager, suppress
 from itertools import takewhile
 
 import aiokafka
-from aiokafka import AIOKafkaConsumer, ConsumerRecord, TopicPartition
+from aiokafka import ConsumerRecord, TopicPartition
 from aiokafka.coordinator.assignors.roundrobin import RoundRobinPartitionAssignor
 from aiokafka.structs import OffsetAndMetadata
 
@@ -32,7 +32,8 @@ from reliamq_kafka.wire.consumers import TIMEOUT_SECONDS, bounded
 from reliamq_kafka.wire.divergence import anchor_before, find_divergence
 from reliamq_kafka.wire.fetch_guard import FetchGuard
 from reliamq_kafka.wire.group_consumers import create_group_consumer, fetch, join_group, leave, pause_and_resume
-from reliamq_kafka.wire.private import CoordinatorReconnected, commit_only_on, coordinator_connection, screen_fetches
+from reliamq_kafka.wire.private.consumer import Consumer, CoordinatorReconnected
+from reliamq_kafka.wire.private.coordinator import coordinator_connection
 from reliamq_kafka.wire.progress import Progress, anchor_of, encode
 
 __all__ = ["DelayConsumer", "open_delay_consumer", "resume_offset"]
@@ -49,7 +50,7 @@ class DelayConsumer(aiokafka.ConsumerRebalanceListener):  # type: ignore[misc]  
     """Fetches delayed records and forwards them when they are due. After an exception, open a new one."""
 
     def __init__(
-        self, consumer: AIOKafkaConsumer, admin: Admin, settings: KafkaSettings, name: str, forwarder: Forwarder
+        self, consumer: Consumer, admin: Admin, settings: KafkaSettings, name: str, forwarder: Forwarder
     ) -> None:
         self._consumer = consumer
         self._admin = admin
@@ -66,8 +67,8 @@ class DelayConsumer(aiokafka.ConsumerRebalanceListener):  # type: ignore[misc]  
     def guard_against_rollback(self) -> None:
         """Make polling fail if the logs or offsets may have been rolled back. Call this after joining the group."""
         self._coordinator_connection = coordinator_connection(self._consumer)
-        commit_only_on(self._consumer, lambda: self._coordinator_connection)
-        screen_fetches(self._consumer, self._guard.screen)
+        self._consumer.commit_connection = lambda: self._coordinator_connection
+        self._consumer.screen = self._guard.screen
 
     def _check_for_rollback(self) -> None:
         if diverged := sorted(self._guard.diverged()):

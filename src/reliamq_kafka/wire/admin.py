@@ -54,7 +54,7 @@ from reliamq_kafka.wire.inspection import (
     parse_page,
 )
 from reliamq_kafka.wire.offsets import StableOffsetsRequest, parse_commits
-from reliamq_kafka.wire.private import client_of, close_with_connections, send_request
+from reliamq_kafka.wire.private.client import client_of, close_with_connections
 
 __all__ = ["METADATA_DELAY_SECONDS", "Admin", "Broker", "Log", "Partition", "group_id", "open_admin"]
 
@@ -134,10 +134,15 @@ class Admin:
     def __init__(self, client: AIOKafkaAdminClient, settings: KafkaSettings) -> None:
         self._client = client
         self._settings = settings
-        self._failover = Failover(client_of(client), settings.login, needs_topics=False)
+        self._failover = Failover(client_of(client), settings.login, settings.connection(), needs_topics=False)
 
     def unavailable(self, detail: str) -> BrokerUnavailable:
         return self._settings.unavailable(detail)
+
+    async def _send(self, request: Any, broker: int | None = None) -> Any:
+        """Send a request for which aiokafka's admin client has no method, to the given broker or to any."""
+        connections = client_of(self._client)
+        return await connections.send(connections.get_random_node() if broker is None else broker, request)
 
     # --- topics ----------------------------------------------------------------------------------------------------
 
@@ -191,7 +196,7 @@ class Admin:
     async def _describe_topics(self, topics: Sequence[str]) -> Sequence[dict[str, Any]]:
         # aiokafka's own request would create the topics on a broker with `auto.create.topics.enable`.
         request = MetadataRequest(list(topics), allow_auto_topic_creation=False)
-        return (await send_request(self._client, request)).to_object()["topics"]  # type: ignore[no-any-return]
+        return (await self._send(request)).to_object()["topics"]  # type: ignore[no-any-return]
 
     @_with_retries
     async def create(self, topic: NewTopic) -> bool:
@@ -248,7 +253,7 @@ class Admin:
         return [Log(topic, number, leader, first[number], end[number]) for number in numbers]
 
     async def _offsets(self, leader: int, request: Any) -> dict[int, int]:
-        ((_, partitions),) = (await send_request(self._client, request, leader)).topics
+        ((_, partitions),) = (await self._send(request, leader)).topics
         for _, code, *_ in partitions:
             _check(code)
         return {number: offset for number, *_, offset in partitions}
@@ -263,7 +268,7 @@ class Admin:
     async def read_batches(self, log: Log, offset: int, max_bytes: int) -> bytes:
         """Return the undecoded batches that `peek` decodes."""
         request = fetch_request(log.topic, log.partition, offset, max_bytes)
-        ((_, ((_, code, *_, data),)),) = (await send_request(self._client, request, log.leader)).topics
+        ((_, ((_, code, *_, data),)),) = (await self._send(request, log.leader)).topics
         _check(code)
         return bytes(data or b"")
 
@@ -289,7 +294,7 @@ class Admin:
     @_with_retries
     async def brokers(self) -> Sequence[Broker]:
         """Return the live brokers, sorted by id."""
-        found = (await send_request(self._client, MetadataRequest([]))).to_object()["brokers"]
+        found = (await self._send(MetadataRequest([]))).to_object()["brokers"]
         brokers = [Broker(broker["node_id"], broker["rack"] or None) for broker in found]
         return sorted(brokers, key=lambda broker: broker.number)
 
@@ -305,14 +310,14 @@ class Admin:
 
     @_with_retries
     async def _describe_access(self, topics: Sequence[str]) -> tuple[Mapping[str, TopicAccess], Operations]:
-        return parse_topic_access(await send_request(self._client, TopicAccessRequest(topics)))
+        return parse_topic_access(await self._send(TopicAccessRequest(topics)))
 
     @_with_retries
     async def group_operations(self, group: str) -> Operations:
         """Return this user's authorized operations on a consumer group, given by its `group_id`."""
         try:
             coordinator = await self._client.find_coordinator(group)
-            response = await send_request(self._client, GroupAccessRequest(group), coordinator)
+            response = await self._send(GroupAccessRequest(group), coordinator)
             _check(response.groups[0][0])
         except GroupAuthorizationFailedError:
             return Operations()
@@ -330,9 +335,7 @@ class Admin:
     @_with_retries
     async def members(self, group: str, topic: str) -> Sequence[MemberStatus]:
         """Return the members of a consumer group, each with its assigned partitions of the topic."""
-        response = await send_request(
-            self._client, GroupAccessRequest(group), await self._client.find_coordinator(group)
-        )
+        response = await self._send(GroupAccessRequest(group), await self._client.find_coordinator(group))
         code, *_, members, _ = response.groups[0]
         _check(code)
         return sorted(parse_members(members, topic), key=lambda member: member.name)
@@ -351,7 +354,7 @@ class Admin:
             request = StableOffsetsRequest(group, topic, partitions)
         else:
             request = OffsetFetchRequest(group, [(topic, list(partitions))])
-        return parse_commits(await send_request(self._client, request, coordinator))
+        return parse_commits(await self._send(request, coordinator))
 
     async def committed(self, group: str, topic: str, partitions: Sequence[int]) -> dict[int, int]:
         """Return a consumer group's committed offset for each partition that has a commit."""

@@ -9,7 +9,10 @@ import logging
 
 from reliamq.parts.repeated_log import limit_repeats
 
-__all__ = ["limit_client_log"]
+__all__ = ["client_logger", "limit_client_log"]
+
+client_logger = logging.getLogger("aiokafka")
+"""Also reports the failures of the connections that reliamq opens for aiokafka."""
 
 LOGGERS = (
     "aiokafka",

@@ -17,7 +17,7 @@ from aiokafka.errors import KafkaError
 
 from reliamq.runtime.tasks import keep_until_it_ends
 from reliamq_kafka.authentication.login import PAUSE_SECONDS, AuthenticationError, Login, Secret
-from reliamq_kafka.wire.private import transport_of
+from reliamq_kafka.wire.private.client import transport_of
 from reliamq_kafka.wire.sasl import LoginRejected, authenticate
 
 __all__ = ["Connection", "SaslConnection", "open_connection"]

@@ -11,21 +11,15 @@ from collections.abc import AsyncIterator, Iterable, Mapping
 from contextlib import asynccontextmanager
 from functools import partial
 
-from aiokafka import AIOKafkaConsumer, TopicPartition
+from aiokafka import TopicPartition
 from aiokafka.errors import KafkaError
 
 from reliamq.parts.closing import close_in_time, start_whole
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.diagnosis import UNREACHABLE, unreachable
 from reliamq_kafka.wire.failover import Failover
-from reliamq_kafka.wire.private import (
-    allow_invalid_header_names,
-    client_of,
-    close_with_connections,
-    extend_offset_retention,
-    log_abandoned_commits,
-    reset_closed,
-)
+from reliamq_kafka.wire.private.client import client_of, close_with_connections
+from reliamq_kafka.wire.private.consumer import Consumer
 
 __all__ = ["CONSUMER_OPTIONS", "TIMEOUT_SECONDS", "bounded", "log_bounds", "open_consumer", "start", "stop"]
 
@@ -56,7 +50,7 @@ async def bounded(settings: KafkaSettings, operation: str, seconds: float = TIME
         raise settings.unavailable(f"{operation}: {error!r}") from error
 
 
-async def log_bounds(consumer: AIOKafkaConsumer, topic: str, partitions: Iterable[int]) -> dict[int, tuple[int, int]]:
+async def log_bounds(consumer: Consumer, topic: str, partitions: Iterable[int]) -> dict[int, tuple[int, int]]:
     """Return each partition's log start offset, and its end offset at this consumer's isolation level.
 
     Every partition must have a leader.
@@ -67,20 +61,17 @@ async def log_bounds(consumer: AIOKafkaConsumer, topic: str, partitions: Iterabl
     return {part.partition: (first[part], end[part]) for part in parts}
 
 
-async def start(consumer: AIOKafkaConsumer, label: str) -> None:
+async def start(consumer: Consumer, label: str) -> None:
     """Start a consumer, which `label` names in the log. After an error, the caller must stop the consumer."""
     await start_whole(consumer.start(), partial(_stop_started, consumer), label)
-    allow_invalid_header_names(consumer)
-    extend_offset_retention(consumer)
-    log_abandoned_commits(consumer)
 
 
-async def _stop_started(consumer: AIOKafkaConsumer) -> None:
-    reset_closed(consumer)
+async def _stop_started(consumer: Consumer) -> None:
+    consumer.reset_closed()
     await stop(consumer)
 
 
-async def stop(consumer: AIOKafkaConsumer) -> None:
+async def stop(consumer: Consumer) -> None:
     """Stop a consumer and close all its connections."""
     await close_with_connections(consumer.stop(), client_of(consumer))
 
@@ -88,7 +79,7 @@ async def stop(consumer: AIOKafkaConsumer) -> None:
 @asynccontextmanager
 async def open_consumer(
     settings: KafkaSettings, group_id: str | None = None, **options: object
-) -> AsyncIterator[AIOKafkaConsumer]:
+) -> AsyncIterator[Consumer]:
     """Open a standalone consumer for the duration of the block.
 
     Args:
@@ -100,10 +91,10 @@ async def open_consumer(
         BrokerUnavailable: The cluster is unreachable.
     """
     login = settings.login
-    consumer = AIOKafkaConsumer(
+    consumer = Consumer(
         **settings.connection(), group_id=group_id, **{**CONSUMER_OPTIONS, **INSPECTION_OPTIONS, **options}
     )
-    Failover(client_of(consumer), login)
+    Failover(client_of(consumer), login, settings.connection())
     try:
         async with bounded(settings, "connecting"):
             try:

@@ -1,6 +1,6 @@
 """Diagnoses why a connection to the cluster failed.
 
-aiokafka logs the reason for each bootstrap server, but raises an error that omits it. This module probes each server
+A client logs the reason for each bootstrap server, but raises an error that omits it. This module probes each server
 again and reports the most informative failure. Its messages never contain a password, and it also redacts passwords
 from aiokafka's log.
 """

@@ -11,24 +11,23 @@ import logging
 import math
 import random
 import time
-from collections.abc import Awaitable, Callable, Collection
+from collections import defaultdict
+from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from typing import Any
 
-from aiokafka.client import AIOKafkaClient
+import aiokafka
+from aiokafka.client import AIOKafkaClient, ConnectionGroup
 from aiokafka.cluster import ClusterMetadata
-from aiokafka.conn import AIOKafkaConnection
-from aiokafka.errors import KafkaError, RequestTimedOutError
+from aiokafka.conn import AIOKafkaConnection, CloseReason
+from aiokafka.errors import KafkaConnectionError, KafkaError
 from aiokafka.protocol.metadata import MetadataRequest
 
 from reliamq_kafka.authentication.login import Login
+from reliamq_kafka.wire.bootstrap import request_brokers
+from reliamq_kafka.wire.client_log import client_logger
 from reliamq_kafka.wire.connections import open_connection
-from reliamq_kafka.wire.private import (
-    close_connections,
-    intercept_bootstrap,
-    intercept_connecting,
-    intercept_metadata_updates,
-)
+from reliamq_kafka.wire.private.client import connections_of, start_metadata_updates
 
 __all__ = ["Failover"]
 
@@ -41,20 +40,31 @@ HEDGE_SECONDS = 0.6
 SLOW_SECONDS = 2.0
 """While a request or a connection attempt is outstanding, the metadata is refreshed at this interval."""
 FRESH_SECONDS = 0.5
+CONNECTION_DEFAULTS: Mapping[str, object] = {"client_id": f"aiokafka-{aiokafka.__version__}", "max_idle_ms": 9 * 60_000}
+"""Quotas may name aiokafka's client id. Brokers close an idle connection after ten minutes."""
+CONNECTION_FAILURES = (CloseReason.CONNECTION_TIMEOUT, CloseReason.CONNECTION_BROKEN)
 
 
 class Failover:
-    """Installs itself on a client that has not started yet.
+    """Installs itself on a client that has not started yet, and takes over its connecting and its metadata requests.
 
     Args:
         client: The connections of a producer, a consumer or an admin client.
         login: Authenticates each of these connections. None without SASL.
+        options: The connection arguments with which the client was created.
         needs_topics: Whether the client uses the metadata of topics, and not only the list of brokers.
     """
 
-    def __init__(self, client: AIOKafkaClient, login: Login | None, *, needs_topics: bool = True) -> None:
+    def __init__(
+        self, client: AIOKafkaClient, login: Login | None, options: Mapping[str, object], *, needs_topics: bool = True
+    ) -> None:
+        options = {**CONNECTION_DEFAULTS, **options}
+        del options["bootstrap_servers"]
+
         self._client = client
-        self._open_connection = partial(open_connection, login)
+        self._open_connection = partial(open_connection, login, **options)
+        self._connections = connections_of(client)
+        self._locks = defaultdict[tuple[int, int], asyncio.Lock](asyncio.Lock)
         self._needs_topics = needs_topics
         self._responsive: list[int] = []
         self._refreshed_at = -math.inf
@@ -63,9 +73,8 @@ class Failover:
         self._send = client.send
         client.send = self._send_and_watch
         client.get_random_node = self._choose_broker
-        intercept_bootstrap(client, self._connect_to_any)
-        intercept_connecting(client, self._connect, self._open_connection)
-        intercept_metadata_updates(client, self._update_metadata)
+        client.bootstrap = self._bootstrap
+        client.ready = self._ensure_connected
 
     async def refresh(self) -> None:
         """Update the list of brokers unless it is fresh. Gives up after a short time, without an error."""
@@ -82,54 +91,70 @@ class Failover:
 
     async def _send_and_watch(self, broker: int, request: Any, **options: Any) -> Any:
         with _Repeating(self._client.force_metadata_update):
-            try:
-                return await self._send(broker, request, **options)
-            except KeyError as error:
-                # After a timeout the client looks up the connection to close it. Another request may have removed it.
-                if isinstance(error.__context__, TimeoutError):
-                    raise RequestTimedOutError from error
-                raise
+            return await self._send(broker, request, **options)
 
-    async def _connect_to_any(self, host: str, port: int, **options: Any) -> AIOKafkaConnection:
-        """Connect to a bootstrap server, or to another one if that is much faster. Raises the first server's error."""
+    async def _bootstrap(self) -> None:
+        if not await self._ask_bootstrap_servers():
+            raise KafkaConnectionError("no bootstrap server answered")
+        start_metadata_updates(self._client, self._update_metadata)
 
-        async def connect_after(seconds: float, address: tuple[str, int]) -> AIOKafkaConnection:
-            await asyncio.sleep(seconds)
-            return await self._open_connection(*address, **options)
+    async def _ask_bootstrap_servers(self) -> bool:
+        """Update the list of brokers, and return whether a server answered. A server that is starting lists none."""
+        response = await request_brokers([(host, port) for host, port, _ in self._client.hosts], self._open_connection)
+        if response is not None and response.brokers:
+            self._client.cluster.update_metadata(response)
+        return response is not None
 
-        others = [(name, number) for name, number, _ in self._client.hosts if (name, number) != (host, port)]
-        attempts = [
-            asyncio.create_task(connect_after(index * SLOW_SECONDS, address), name="Kafka bootstrap")
-            for index, address in enumerate([(host, port), *others])
-        ]
+    def _is_connected(self, broker: int, group: int) -> bool:
+        connection = self._connections.get((broker, group))
+        return connection is not None and connection.connected()
 
-        chosen = None
+    async def _ensure_connected(self, broker: int, *, group: int = ConnectionGroup.DEFAULT) -> bool:
+        """Connect if necessary. Return False if the attempt fails, or if the broker is fenced meanwhile."""
+        if self._is_connected(broker, group):
+            return True
+
+        attempt = asyncio.timeout(None)
         try:
-            while not (finished := [task for task in attempts if _has_succeeded(task)]) and not attempts[0].done():
-                await asyncio.wait([task for task in attempts if not task.done()], return_when=asyncio.FIRST_COMPLETED)
-            chosen = finished[0] if finished else attempts[0]
-            return chosen.result()
-        finally:
-            for task in attempts:
-                if task is not chosen:
-                    task.cancel()
-                    task.add_done_callback(_close_unused)
-
-    async def _connect(self, broker: int, connect: Callable[[], Awaitable[object]]) -> object:
-        """Return a new connection, or None if the attempt fails or the broker is fenced meanwhile."""
-        try:
-            async with asyncio.timeout(None) as attempt:
+            async with attempt:
                 self._connecting[attempt] = broker
-                try:
-                    with _Repeating(self._client.force_metadata_update):
-                        return await connect()
-                finally:
-                    self._connecting.pop(attempt, None)
-        except TimeoutError:
-            logger.debug("stopped connecting to broker %s, which has left the cluster", broker)
-            return None
+                with _Repeating(self._client.force_metadata_update):
+                    await self._connect(broker, group)
+        except (KafkaError, OSError) as error:
+            if attempt.expired():
+                logger.debug("stopped connecting to broker %s, which has left the cluster", broker)
+            else:
+                client_logger.error("cannot connect to broker %s: %r", broker, error)
+                self._client.force_metadata_update()
+            return False
+        finally:
+            self._connecting.pop(attempt, None)
+        return True
+
+    async def _connect(self, broker: int, group: int) -> None:
+        # With aiokafka's single lock, an attempt to reach a silent broker would hold up those to all other brokers.
+        async with self._locks[broker, group]:
+            if self._is_connected(broker, group):
+                return
+
+            listed = self._client.cluster.broker_metadata(broker)
+            if listed is None:
+                raise KafkaConnectionError("the cluster does not list this broker")
+
+            # A closed connection stays in its place until now, because aiokafka looks it up when a request times out.
+            connection = await self._open_connection(listed.host, listed.port, on_close=self._note_closed)
+            self._connections[broker, group] = connection
+
+    def _note_closed(self, _: AIOKafkaConnection, reason: CloseReason | None) -> None:
+        if reason in CONNECTION_FAILURES:
+            self._client.force_metadata_update()
 
     async def _update_metadata(self, cluster: ClusterMetadata, topics: Collection[str] | None) -> bool:
+        if not self._listed():
+            await self._ask_bootstrap_servers()
+
+        # A broker with `auto.create.topics.enable` would recreate a deleted topic, by default with one replica.
+        # Messages would then be acknowledged although they are not replicated.
         names = (list(topics or ()) or None) if self._needs_topics else []  # None stands for all topics
         responses = await self._collect_responses(MetadataRequest(names, allow_auto_topic_creation=False))
         if not responses:
@@ -190,7 +215,9 @@ class Failover:
     def _abandon_unlisted(self) -> None:
         """Fail the requests and connection attempts that wait for a broker which is no longer in the cluster."""
         listed = self._listed()
-        close_connections(self._client, keep=listed)
+        for (broker, _), connection in self._connections.items():
+            if broker not in listed:
+                connection.close()
 
         for attempt, broker in list(self._connecting.items()):
             if broker not in listed:
@@ -216,17 +243,6 @@ class _Repeating:
     def _call(self) -> None:
         self._schedule()
         self._function()
-
-
-def _has_succeeded(task: asyncio.Task[Any]) -> bool:
-    return task.done() and not task.cancelled() and task.exception() is None
-
-
-def _close_unused(attempt: asyncio.Task[AIOKafkaConnection]) -> None:
-    if _has_succeeded(attempt):
-        attempt.result().close()
-    elif not attempt.cancelled():
-        logger.debug("cannot connect to a bootstrap server: %r", attempt.exception())
 
 
 def _brokers_in(response: Any) -> set[int]:

@@ -19,7 +19,7 @@ from reliamq.spi import BrokerUnavailable
 from reliamq_kafka.wire.admin import Admin
 from reliamq_kafka.wire.anchors import Anchor, last_anchor
 from reliamq_kafka.wire.divergence import has_lost
-from reliamq_kafka.wire.private import FetchedPartition
+from reliamq_kafka.wire.private.fetching import FetchedPartition
 
 __all__ = ["FetchGuard"]
 
@@ -40,7 +40,7 @@ class _Partition:
 
 
 class FetchGuard:
-    """Checks the fetch responses for one topic. Install `screen` with `screen_fetches`."""
+    """Checks the fetch responses for one topic. Assign `screen` to `Consumer.screen`."""
 
     def __init__(self, admin: Admin, topic: str) -> None:
         self._admin = admin

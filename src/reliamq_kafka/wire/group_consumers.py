@@ -8,14 +8,17 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 import aiokafka
-from aiokafka import AIOKafkaConsumer, TopicPartition
+from aiokafka import TopicPartition
 from aiokafka.errors import IllegalStateError, KafkaError
 
 from reliamq.spi import BrokerUnavailable
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.consumers import CONSUMER_OPTIONS, start, stop
 from reliamq_kafka.wire.failover import Failover
-from reliamq_kafka.wire.private import check_fetching, client_of, close_with_connections, leave_group, subscribe
+from reliamq_kafka.wire.private.client import client_of, close_with_connections
+from reliamq_kafka.wire.private.consumer import Consumer
+from reliamq_kafka.wire.private.coordinator import leave_group
+from reliamq_kafka.wire.private.fetching import check_fetching
 
 __all__ = ["call_with_timeout", "create_group_consumer", "fetch", "join_group", "leave", "pause_and_resume"]
 
@@ -30,18 +33,18 @@ METADATA_MAX_AGE_SECONDS = 10
 """How often a consumer refreshes its metadata, to notice added partitions and recreated topics."""
 
 
-def create_group_consumer(settings: KafkaSettings, group: str, assignor: type, **options: object) -> AIOKafkaConsumer:
+def create_group_consumer(settings: KafkaSettings, group: str, assignor: type, **options: Any) -> Consumer:
     """Create a consumer to pass to `join_group`.
 
     Args:
         settings: The cluster's settings.
         group: The id of the consumer group.
         assignor: The partition assignment strategy.
-        **options: Further arguments for `AIOKafkaConsumer`.
+        **options: Further arguments for `Consumer`.
     """
     session_ms = int(settings.session_timeout_seconds * 1000)
     login = settings.login
-    consumer = AIOKafkaConsumer(
+    consumer = Consumer(
         **settings.connection(),
         **CONSUMER_OPTIONS,
         **options,
@@ -53,11 +56,11 @@ def create_group_consumer(settings: KafkaSettings, group: str, assignor: type, *
         max_poll_interval_ms=int(settings.poll_interval_seconds * 1000),
         metadata_max_age_ms=METADATA_MAX_AGE_SECONDS * 1000,
     )
-    Failover(client_of(consumer), login)
+    Failover(client_of(consumer), login, settings.connection())
     return consumer
 
 
-async def join_group(consumer: AIOKafkaConsumer, topic: str, listener: aiokafka.ConsumerRebalanceListener) -> None:
+async def join_group(consumer: Consumer, topic: str, listener: aiokafka.ConsumerRebalanceListener) -> None:
     """Start a consumer, join its group, and wait for its first assignment.
 
     The caller must apply a timeout, and stop the consumer after an error or a cancellation. aiokafka's errors are
@@ -65,16 +68,16 @@ async def join_group(consumer: AIOKafkaConsumer, topic: str, listener: aiokafka.
     """
     # A cancelled start is awaited to its end, so keep it short by subscribing only afterwards.
     await start(consumer, "a group consumer")
-    await subscribe(consumer, topic, listener)
+    await consumer.join(topic, listener)
 
 
-async def leave(consumer: AIOKafkaConsumer) -> None:
+async def leave(consumer: Consumer) -> None:
     """Stop a consumer and leave its group, even while a rebalance is waiting for another member."""
     # A LeaveGroup request may open a connection after `stop` has closed the others
     await close_with_connections(_stop_and_leave(consumer), client_of(consumer))
 
 
-async def _stop_and_leave(consumer: AIOKafkaConsumer) -> None:
+async def _stop_and_leave(consumer: Consumer) -> None:
     stopping = asyncio.ensure_future(stop(consumer))
     try:
         for _ in range(LEAVE_ATTEMPTS):
@@ -89,11 +92,11 @@ async def _stop_and_leave(consumer: AIOKafkaConsumer) -> None:
 
 
 async def fetch(
-    consumer: AIOKafkaConsumer, settings: KafkaSettings, group: str, seconds: float, limit: int | None = None
+    consumer: Consumer, settings: KafkaSettings, group: str, seconds: float, limit: int | None = None
 ) -> Mapping[TopicPartition, Sequence[Any]]:
     """Wait up to `seconds` for records, or longer during a rebalance, and return up to `limit` of them.
 
-    The records are `ConsumerRecord` objects, unless the consumer has a `RecordDeserializer`. After `BrokerUnavailable`
+    The records are `ConsumerRecord` objects, unless the consumer has a `read` function. After `BrokerUnavailable`
     or a cancellation, the consumer must not be used again: aiokafka counts an interrupted call as polling forever,
     which would hide a hung consumer.
 
@@ -115,7 +118,7 @@ async def fetch(
     return records
 
 
-def pause_and_resume(consumer: AIOKafkaConsumer, topic: str, should_fetch: Mapping[int, bool]) -> bool:
+def pause_and_resume(consumer: Consumer, topic: str, should_fetch: Mapping[int, bool]) -> bool:
     """Pause and resume partitions, and return whether any partition was newly paused.
 
     Args:

@@ -11,7 +11,7 @@ from aiokafka.protocol.fetch import FetchRequest
 from aiokafka.protocol.offset import OffsetRequest
 
 from reliamq.spi import MemberStatus
-from reliamq_kafka.wire.private import batches_in
+from reliamq_kafka.wire.private.batches import batches_in
 from reliamq_kafka.wire.records import Headers
 
 __all__ = [

@@ -22,7 +22,7 @@ from reliamq.spi import Confirmation, InDoubt, Message, Outcome, Rejection, Reje
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.consumers import bounded
 from reliamq_kafka.wire.errors import BatchState, classify_error
-from reliamq_kafka.wire.private import Batch
+from reliamq_kafka.wire.private.producer import Batch
 from reliamq_kafka.wire.producers import ProducerManager
 from reliamq_kafka.wire.records import Headers, headers_of, plain_headers_of
 

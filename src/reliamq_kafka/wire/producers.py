@@ -10,6 +10,7 @@ import logging
 from collections import defaultdict
 from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
+from itertools import count
 from typing import Any
 
 from aiokafka import AIOKafkaProducer, TopicPartition
@@ -22,7 +23,7 @@ from reliamq.spi import BrokerUnavailable, NotPermitted
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.diagnosis import UNREACHABLE, unreachable
 from reliamq_kafka.wire.failover import Failover
-from reliamq_kafka.wire.private import force_close, is_closed, use_random_epoch, wrap_sequence_numbers
+from reliamq_kafka.wire.private.producer import force_close, is_closed, use_random_epoch, wrap_sequence_numbers
 
 __all__ = ["ProducerManager", "open_producers"]
 
@@ -37,6 +38,7 @@ aiokafka puts them all into one request, and a broker closes the connection on a
 batches, and for batches to partitions that the broker has taken over from failed leaders.
 """
 PRODUCER_OPTIONS: Mapping[str, object] = {"acks": "all", "enable_idempotence": True}
+_producer_numbers = count(1)  # brokers can apply quotas to each client id
 
 
 class InFlightLimit:
@@ -98,10 +100,11 @@ class ProducerManager:
     async def start(self) -> None:
         """Connect a new producer. Raises `BrokerUnavailable` or `NotPermitted`."""
         login = self._settings.login
-        producer = AIOKafkaProducer(**self._settings.connection(), **PRODUCER_OPTIONS)
+        options = {**self._settings.connection(), "client_id": f"aiokafka-producer-{next(_producer_numbers)}"}
+        producer = AIOKafkaProducer(**options, **PRODUCER_OPTIONS)
         wrap_sequence_numbers(producer)
         use_random_epoch(producer)
-        Failover(producer.client, login)
+        Failover(producer.client, login, options)
         try:
             await start_whole(producer.start(), producer.stop, "a producer")
         except UNREACHABLE as error:

@@ -16,7 +16,7 @@ from aiokafka.protocol.admin import SaslAuthenticateRequest, SaslHandShakeReques
 
 from reliamq_kafka.authentication.login import OAUTHBEARER, Secret, quoted
 from reliamq_kafka.authentication.tokens import expiry_of
-from reliamq_kafka.wire.private import scram_steps
+from reliamq_kafka.wire.private.client import scram_steps
 
 __all__ = ["LoginRejected", "authenticate"]
 

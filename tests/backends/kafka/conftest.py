@@ -23,7 +23,6 @@ from reliamq_kafka.delays.queue import DelayedRetry, open_delay_queue
 from reliamq_kafka.settings import KafkaSettings, read_settings
 from reliamq_kafka.wire.admin import Admin, group_id, open_admin
 from reliamq_kafka.wire.consumers import open_consumer
-from reliamq_kafka.wire.private import send_request
 from reliamq_kafka.wire.records import record_of
 from tests.support.broker_app import Broker
 from tests.support.brokers import on_kafka
@@ -132,7 +131,7 @@ async def wait_for_partitions(admin: Admin, topic: str, count: int) -> None:
     """Wait until every broker reports this number of partitions, which is 0 for a missing topic."""
 
     async def count_on(broker: int) -> int:
-        response = await send_request(admin._client, MetadataRequest([topic], allow_auto_topic_creation=False), broker)
+        response = await admin._send(MetadataRequest([topic], allow_auto_topic_creation=False), broker)
         return len(response.to_object()["topics"][0]["partitions"])
 
     async def all_agree() -> bool:

@@ -13,10 +13,10 @@ from reliamq.spi import Confirmation, Message, Outcome, RejectionReason
 from reliamq_kafka.catalog.topics import OVERHEAD_BYTES
 from reliamq_kafka.publisher import open_publisher
 from reliamq_kafka.settings import KafkaSettings
-from reliamq_kafka.wire import private
 from reliamq_kafka.wire.admin import Admin, Log, open_admin
 from reliamq_kafka.wire.consumers import open_consumer
 from reliamq_kafka.wire.partition_queue import CODECS
+from reliamq_kafka.wire.private.batches import batches_in
 from tests.backends.kafka.conftest import create_topic, message
 from tests.support.timeouts import TIMEOUT_SECONDS
 
@@ -60,7 +60,7 @@ async def test_each_codec_compresses_and_keeps_the_size_limit(settings: KafkaSet
 
     async with open_admin(settings) as admin:
         log = await only_log(admin, topic)
-        batches = private.batches_in(await admin.read_batches(log, 0, 10_000_000))
+        batches = batches_in(await admin.read_batches(log, 0, 10_000_000))
         assert {batch.compression_type for batch in batches} == set(CODECS.values())
         summaries, _ = await admin.peek(log, 0, 10_000_000)
     assert [dict(summary.headers)["ce_id"].decode() for summary in summaries] == [sent.id for sent in stored]
@@ -71,7 +71,7 @@ async def test_each_codec_compresses_and_keeps_the_size_limit(settings: KafkaSet
 async def test_a_fetch_of_compressed_batches_is_unpacked_in_bounded_parts(
     settings: KafkaSettings, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(private, "MAX_DECOMPRESSED_BYTES", 1_000_000)
+    monkeypatch.setattr("reliamq_kafka.wire.private.batches.MAX_DECOMPRESSED_BYTES", 1_000_000)
     messages = [message(topic, str(number) * 600_000) for number in range(7)]
     await publish(settings, "zstd", messages)
 

@@ -28,7 +28,7 @@ from reliamq_kafka.consuming.membership import MAX_POLL_RECORDS, Membership
 from reliamq_kafka.settings import KafkaSettings, read_settings
 from reliamq_kafka.wire.admin import group_id, open_admin
 from reliamq_kafka.wire.consumers import open_consumer
-from reliamq_kafka.wire.private import known_positions
+from reliamq_kafka.wire.private.fetching import known_positions
 from reliamq_kafka.wire.records import headers_of
 from tests.backends.kafka.conftest import message
 from tests.support.broker_app import Broker, Order, make_app, publish, running_worker

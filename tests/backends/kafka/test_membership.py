@@ -15,6 +15,7 @@ import pytest
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, TopicPartition
 from aiokafka.admin import NewPartitions, NewTopic
 from aiokafka.conn import AIOKafkaConnection
+from aiokafka.consumer.fetcher import Fetcher
 from aiokafka.protocol.commit import OffsetFetchRequest
 from aiokafka.structs import OffsetAndMetadata
 
@@ -35,9 +36,10 @@ from reliamq_kafka.consuming.commits import OffsetCommitter
 from reliamq_kafka.consuming.membership import Membership
 from reliamq_kafka.publisher import open_publisher
 from reliamq_kafka.settings import KafkaSettings
-from reliamq_kafka.wire import group_consumers, private
+from reliamq_kafka.wire import group_consumers
 from reliamq_kafka.wire.admin import Admin, group_id, open_admin
 from reliamq_kafka.wire.consumers import open_consumer
+from reliamq_kafka.wire.private import coordinator
 from reliamq_kafka.wire.progress import Progress, encode
 from tests.backends.kafka.conftest import PARTITIONS, create_topic, delete_topic, log_of, message, wait_for_partitions
 from tests.support.servers.kafka import KafkaCluster
@@ -151,7 +153,7 @@ async def test_a_lagging_coordinator_is_not_mistaken_for_a_restore(backend, sett
         *others, last = await receive(subscription, 10)
         await subscription.settle([Ack(delivery) for delivery in others])
 
-        private.coordinator_connection(subscription._membership.commits.consumer).close()
+        coordinator.coordinator_connection(subscription._membership.commits.consumer).close()
         await subscription.settle([Ack(last)])
 
     assert "changed while disconnected" not in caplog.text
@@ -332,7 +334,7 @@ async def test_a_consumer_that_stops_during_a_rebalance_does_not_wait_for_it(
     async def leave_group(consumer: AIOKafkaConsumer) -> None:
         if next(requests) <= lost_requests:
             raise TimeoutError
-        await private.leave_group(consumer)
+        await coordinator.leave_group(consumer)
 
     monkeypatch.setattr(group_consumers, "leave_group", leave_group)
     monkeypatch.setattr("reliamq.parts.closing.CLOSE_SECONDS", 15.0)  # the rebalance waits for 24 s
@@ -441,14 +443,14 @@ async def test_a_consumer_rejoins_after_its_fetch_task_has_failed(
     backend: KafkaBackend, settings: KafkaSettings, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """C1: an unexpected error ends aiokafka's fetch task silently."""
-    fetch = private._FETCH
+    fetch = Fetcher._proc_fetch_request
 
     async def fail_once(*_: object) -> bool:
-        monkeypatch.setattr(private, "_FETCH", fetch)
+        monkeypatch.setattr(Fetcher, "_proc_fetch_request", fetch)
         raise RuntimeError("a connection that uvloop closed")
 
     await publish(settings, topic, 9)
-    monkeypatch.setattr(private, "_FETCH", fail_once)
+    monkeypatch.setattr(Fetcher, "_proc_fetch_request", fail_once)
     async with backend.subscription(topic, "g", lease=LEASE) as subscription:
         with pytest.raises(BrokerUnavailable):  # raised once
             await receive(subscription, 9)

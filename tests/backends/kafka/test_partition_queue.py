@@ -36,7 +36,7 @@ from reliamq_kafka.wire.partition_queue import (
     PendingRecord,
     wait_for_outcomes,
 )
-from reliamq_kafka.wire.private import Batch
+from reliamq_kafka.wire.private.producer import Batch
 from tests.backends.kafka.conftest import message
 from tests.support.timeouts import TIMEOUT_SECONDS
 

@@ -12,7 +12,7 @@ from aiokafka import AIOKafkaConsumer, AIOKafkaProducer
 from aiokafka.admin import AIOKafkaAdminClient
 from aiokafka.client import AIOKafkaClient
 from aiokafka.conn import AIOKafkaConnection, ScramAuthenticator
-from aiokafka.consumer.fetcher import Fetcher, PartitionRecords
+from aiokafka.consumer.fetcher import Fetcher, FetchResult, PartitionRecords
 from aiokafka.consumer.group_coordinator import GroupCoordinator
 from aiokafka.consumer.subscription_state import Assignment, SubscriptionState, TopicPartitionState
 from aiokafka.producer.message_accumulator import BatchBuilder
@@ -25,16 +25,16 @@ import reliamq_kafka
 USED: dict[type, tuple[str, ...]] = {
     AIOKafkaClient: (
         "_conns",
-        "_get_conn",
-        "_get_conn_lock_value",
+        "_md_synchronizer",
         "_metadata_update",
         "_sync_task",
         "_wait_on_metadata",
         "bootstrap",
+        "ready",
     ),
     AIOKafkaConnection: ("_writer",),
     ScramAuthenticator: ("step",),
-    AIOKafkaAdminClient: ("_client", "_send_request"),
+    AIOKafkaAdminClient: ("_client",),
     AIOKafkaProducer: ("_closed", "_sender", "_txn_manager"),
     TransactionManager: ("_sequence_numbers", "set_pid_and_epoch"),
     BatchBuilder: ("_builder", "_relative_offset"),
@@ -43,7 +43,6 @@ USED: dict[type, tuple[str, ...]] = {
         "_do_commit_offsets",
         "_do_heartbeat",
         "_group_instance_id",
-        "commit_offsets",
         "coordinator_dead",
         "coordinator_id",
         "ensure_coordinator_known",
@@ -52,8 +51,9 @@ USED: dict[type, tuple[str, ...]] = {
         "member_id",
         "request_rejoin",
     ),
-    Fetcher: ("_fetch_max_wait_ms", "_proc_fetch_request", "_update_fetch_positions", "error_future"),
-    PartitionRecords: ("_consumer_record", "_value_deserializer"),
+    Fetcher: ("_fetch_max_wait_ms", "_records", "_update_fetch_positions", "error_future"),
+    PartitionRecords: ("_consumer_record", "_records"),
+    FetchResult: ("_partition_records",),
     SubscriptionState: ("subscription", "wait_for_assignment"),
     Assignment: ("all_consumed_offsets", "state_value"),
     TopicPartitionState: ("awaiting_reset", "has_valid_position", "position"),
@@ -77,9 +77,9 @@ def test_aiokafka_still_has_each_private_name_that_is_used(part: type) -> None:
     assert [name for name in USED[part] if not hasattr(part, name) and f"self.{name}" not in source] == []
 
 
-def test_private_names_are_used_in_one_module_and_listed_here() -> None:
-    private = PACKAGE / "wire" / "private.py"
+def test_private_names_are_used_in_one_package_and_listed_here() -> None:
+    private = set(PACKAGE.glob("wire/private/*.py"))
     named = {name for names in USED.values() for name in names if name.startswith("_")}
-    assert set(private_names(private, also_of_self=True)) - OWN == named
-    for module in set(PACKAGE.rglob("*.py")) - {private}:
+    assert {name for module in private for name in private_names(module, also_of_self=True)} - OWN == named
+    for module in set(PACKAGE.rglob("*.py")) - private:
         assert not list(private_names(module, also_of_self=False)), module

@@ -26,7 +26,7 @@ from reliamq_kafka.publisher import open_publisher
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import open_admin
 from reliamq_kafka.wire.partition_queue import MAX_BATCH_BYTES
-from reliamq_kafka.wire.private import Batch
+from reliamq_kafka.wire.private.producer import Batch
 from reliamq_kafka.wire.producers import ProducerManager, open_producers
 from reliamq_kafka.wire.records import message_of
 from tests.backends.kafka.conftest import (

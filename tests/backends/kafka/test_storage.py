@@ -442,10 +442,11 @@ async def test_a_coordinator_error_is_not_mistaken_for_missing_offsets(
         async def find_coordinator(self, group: str) -> int:
             return 1
 
-        async def _send_request(self, request: object, node: int) -> object:
-            return responses.pop(0)
+    async def send(request: object, node: int) -> object:
+        return responses.pop(0)
 
     async with open_admin(settings) as admin:
         admin._client = Client()
+        admin._send = send
         assert await admin.committed("g@t", "t", [0, 1]) == {0: 7}
     assert responses == []

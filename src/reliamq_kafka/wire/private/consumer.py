@@ -1,0 +1,147 @@
+"""aiokafka's consumer, with checks around its commits and fetches."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from functools import partial
+from typing import Any
+
+import aiokafka
+from aiokafka import AIOKafkaConsumer, TopicPartition
+from aiokafka.client import ConnectionGroup
+from aiokafka.consumer.group_coordinator import GroupCoordinator
+from aiokafka.errors import CommitFailedError, UnknownTopicOrPartitionError
+from aiokafka.protocol.commit import OffsetCommitRequest
+from aiokafka.protocol.fetch import FetchRequest
+
+from reliamq_kafka.wire.private.coordinator import coordinator_connection
+from reliamq_kafka.wire.private.fetching import FetchBuffer, FetchedPartition, ReadRecord
+
+__all__ = ["Consumer", "CoordinatorReconnected"]
+
+
+logger = logging.getLogger("reliamq.kafka")
+
+OFFSET_RETENTION_MILLISECONDS = 10 * 365 * 86_400_000
+"""By default, the offsets of a group expire after it has been empty for a week.
+
+The group would then start over, and repeat effects whose inbox rows have been cleaned up by then.
+"""
+
+
+class CoordinatorReconnected(Exception):
+    """A commit was not sent, because the connection to the group coordinator is not the expected one."""
+
+
+class Consumer(AIOKafkaConsumer):  # type: ignore[misc]  # the client has no types
+    """A consumer without automatic commits.
+
+    Args:
+        read: Converts each record, which a poll then returns instead of a `ConsumerRecord`. Building that costs as much
+            as reading the record, and keeps the headers alive until the whole fetch is unpacked.
+        **options: The arguments of `AIOKafkaConsumer`.
+
+    Attributes:
+        commit_connection: If set, a commit raises `CoordinatorReconnected` unless it goes out on the connection that
+            this function returns.
+        screen: If set on a consumer of one topic, gets the broker's id, the connection and each fetch response, and
+            returns the partitions to remove from the response. The consumer fetches them again.
+    """
+
+    def __init__(self, *, read: ReadRecord | None = None, **options: object) -> None:
+        super().__init__(**options)
+        self.commit_connection: Callable[[], object] | None = None
+        self.screen: Callable[[int, object, Sequence[FetchedPartition]], Awaitable[Collection[int]]] | None = None
+        self.__buffer = FetchBuffer(read)
+        self.__has_joined = False
+        self.__commit_calls: dict[asyncio.Task[Any] | None, asyncio.Event] = {}  # each event is set when its call ends
+
+    async def start(self) -> None:
+        """Connect to the cluster. Assign partitions or call `join` only afterwards."""
+        await super().start()
+        self._client.send = partial(self.__send, self._client.send)
+        self._fetcher._records = self.__buffer
+        if isinstance(self._coordinator, GroupCoordinator):
+            self._coordinator._do_commit_offsets = partial(self.__attempt_commit, self._coordinator._do_commit_offsets)
+
+    def reset_closed(self) -> None:
+        """Allow the consumer to be stopped again, after a `stop` that arrived while it was starting."""
+        self._closed = False
+
+    async def join(self, topic: str, listener: aiokafka.ConsumerRebalanceListener) -> None:
+        """Subscribe to a topic, and wait for the assignment. Raises aiokafka's exceptions."""
+        await self._client._wait_on_metadata(topic)  # raises authorization errors
+
+        # Await nothing between these two calls: aiokafka reports errors only to tasks that are already waiting.
+        self.subscribe([topic], listener=listener)
+        await self._subscription.wait_for_assignment()
+        self.__has_joined = True
+
+    async def commit(self, offsets: Mapping[TopicPartition, object]) -> None:
+        """Commit offsets. If the call is cancelled, the commit is in doubt, and its later failure is only logged."""
+        caller = asyncio.current_task()
+        self.__commit_calls[caller] = asyncio.Event()
+        try:
+            await super().commit(offsets)
+        finally:
+            self.__commit_calls.pop(caller).set()
+
+    def __attempt_commit(self, send: Callable[..., Awaitable[None]], *arguments: object) -> Awaitable[None]:
+        """Return one attempt of the current task's commit, which aiokafka runs in a shielded task."""
+        call_ended = self.__commit_calls[asyncio.current_task()]
+
+        async def attempt() -> None:
+            try:
+                self.__check_commit_connection()
+                await send(*arguments)
+            except Exception as error:
+                if call_ended.is_set():  # aiokafka would leave the error to the event loop's exception handler
+                    logger.debug("a commit failed after its caller had stopped waiting: %r", error)
+                elif self.__has_joined and isinstance(error, UnknownTopicOrPartitionError):
+                    # aiokafka would retry until the topic is created again, and so skip its first messages.
+                    self._coordinator.request_rejoin()
+                    raise CommitFailedError(f"the topic no longer exists: {error!r}") from error
+                else:
+                    raise
+
+        return attempt()
+
+    def __check_commit_connection(self) -> None:
+        # aiokafka would reconnect and repeat the commit, and so overwrite the offsets of a restored cluster.
+        if self.commit_connection is not None:
+            connection = coordinator_connection(self)
+            if connection is None or connection is not self.commit_connection():
+                raise CoordinatorReconnected
+
+    async def __send(self, send: Callable[..., Awaitable[Any]], broker: int, request: Any, **options: Any) -> Any:
+        if request.API_KEY == OffsetCommitRequest.API_KEY:
+            request = _LongRetentionCommit(request)
+
+        response = await send(broker, request, **options)
+        if request.API_KEY != FetchRequest.API_KEY:
+            return response
+
+        if self.screen is not None:
+            connection = self._client._conns.get((broker, ConnectionGroup.DEFAULT)) or object()
+            for _, partitions in response.topics:
+                fetched = [FetchedPartition(part[0], part[1], part[-1] or b"") for part in partitions]
+                if withheld := await self.screen(broker, connection, fetched):
+                    partitions[:] = [part for part in partitions if part[0] not in withheld]
+
+        # The fetcher awaits nothing before it has buffered these, so no other response can come in between.
+        self.__buffer.responses = {(topic, part[0]): part[-1] for topic, parts in response.topics for part in parts}
+        return response
+
+
+class _LongRetentionCommit(OffsetCommitRequest):  # type: ignore[misc]  # the client has no types
+    """Wraps a commit request, and sets its retention time."""
+
+    def __init__(self, original: OffsetCommitRequest) -> None:
+        self.original = original
+
+    def build(self, request_struct_class: type[Any]) -> Any:
+        fields = self.original.build(request_struct_class)
+        fields.retention_time = OFFSET_RETENTION_MILLISECONDS
+        return fields

@@ -1,0 +1,65 @@
+"""Access to a consumer's group membership and to its connection to the group coordinator."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+
+from aiokafka import AIOKafkaConsumer
+from aiokafka.client import ConnectionGroup
+from aiokafka.protocol.group import LeaveGroupRequest
+
+__all__ = ["connect_to_coordinator", "coordinator_connection", "generation_of", "leave_group", "observe_heartbeats"]
+
+RECONNECT_SECONDS = 0.1
+
+
+async def leave_group(consumer: AIOKafkaConsumer) -> None:
+    """Send a LeaveGroup request, unless the consumer is a static member. Raises `KafkaError`."""
+    # The consumer's own `stop` sends it only after a running rebalance has finished, which may take too long.
+    coordinator = consumer._coordinator
+    if coordinator is None or coordinator.coordinator_id is None or coordinator._group_instance_id is not None:
+        return
+    if coordinator.member_id:
+        request = LeaveGroupRequest(coordinator.group_id, coordinator.member_id)
+        await consumer._client.send(coordinator.coordinator_id, request)
+        coordinator.generation = -1  # so that `stop` does not send it again
+
+
+def generation_of(consumer: AIOKafkaConsumer) -> int:
+    """Return the generation of the consumer's group, which each rebalance increments."""
+    return int(consumer._coordinator.generation)
+
+
+def coordinator_connection(consumer: AIOKafkaConsumer) -> object | None:
+    """Return a consumer's open connection to its group coordinator, for comparison by identity."""
+    key = consumer._coordinator.coordinator_id, ConnectionGroup.COORDINATION
+    connection = consumer._client._conns.get(key)
+    return connection if connection is not None and connection.connected() else None
+
+
+async def connect_to_coordinator(consumer: AIOKafkaConsumer) -> None:
+    """Return when a consumer is connected to its group coordinator. The caller must limit the time."""
+    coordinator = consumer._coordinator
+    while coordinator_connection(consumer) is None:
+        await coordinator.ensure_coordinator_known()
+        if not await consumer._client.ready(coordinator.coordinator_id, group=ConnectionGroup.COORDINATION):
+            coordinator.coordinator_dead()
+            await asyncio.sleep(RECONNECT_SECONDS)
+
+
+def observe_heartbeats(consumer: AIOKafkaConsumer, on_heartbeat: Callable[[float], None]) -> None:
+    """Call `on_heartbeat` after each successful heartbeat, with the monotonic time at which it was sent."""
+    # aiokafka does not report unanswered heartbeats.
+    coordinator = consumer._coordinator
+    send_heartbeat = coordinator._do_heartbeat
+
+    async def send_and_report() -> bool:
+        sent_at = time.monotonic()
+        succeeded = bool(await send_heartbeat())
+        if succeeded:
+            on_heartbeat(sent_at)
+        return succeeded
+
+    coordinator._do_heartbeat = send_and_report

@@ -1,0 +1,94 @@
+"""Observes and adjusts how a started consumer fetches records."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Any, NamedTuple
+
+from aiokafka import AIOKafkaConsumer, TopicPartition
+from aiokafka.consumer import fetcher
+
+from reliamq_kafka.wire.private.batches import BoundedBatches
+from reliamq_kafka.wire.records import Record
+
+__all__ = [
+    "FetchBuffer",
+    "FetchedPartition",
+    "ReadRecord",
+    "check_fetching",
+    "known_positions",
+    "observe_offset_resets",
+    "set_fetch_max_wait",
+]
+
+
+ReadRecord = Callable[[TopicPartition, Record], object]
+
+
+class FetchedPartition(NamedTuple):
+    """One partition's part of a fetch response. `data` has the undecoded record batches."""
+
+    number: int
+    error_code: int
+    data: bytes
+
+
+class FetchBuffer(dict[TopicPartition, object]):
+    """Replaces the fetcher's buffer of unread results, to decode each result with `BoundedBatches` and `read`.
+
+    Attributes:
+        responses: The undecoded batches of the response that the fetcher is about to process. Its own decoder does not
+            expose them.
+    """
+
+    def __init__(self, read: ReadRecord | None) -> None:
+        super().__init__()
+        self.read = read
+        self.responses: dict[tuple[str, int], bytes] = {}
+
+    def __setitem__(self, part: TopicPartition, result: object) -> None:
+        if isinstance(result, fetcher.FetchResult):  # otherwise it is an error
+            records = result._partition_records  # lazy, so nothing is decoded yet
+            records._records = BoundedBatches(self.responses.pop(part))
+            if self.read is not None:
+                records._consumer_record = self.read
+        super().__setitem__(part, result)
+
+
+def observe_offset_resets(consumer: AIOKafkaConsumer, on_reset: Callable[[int, int], None]) -> None:
+    """Call `on_reset` with the partition and the new offset when a started consumer resets to the log start offset."""
+    # A consumer does so when its position is out of range. A gap in the offsets does not reveal a reset, because
+    # transactions and compaction also leave gaps.
+    update_positions = consumer._fetcher._update_fetch_positions
+
+    async def update_and_report(assignment: Any, broker: int, parts: list[TopicPartition]) -> bool:
+        resetting = [part for part in parts if assignment.state_value(part).awaiting_reset]
+        needs_wakeup = bool(await update_positions(assignment, broker, parts))
+        for part in resetting:
+            if (state := assignment.state_value(part)).has_valid_position:
+                on_reset(part.partition, state.position)
+        return needs_wakeup
+
+    consumer._fetcher._update_fetch_positions = update_and_report
+
+
+def check_fetching(consumer: AIOKafkaConsumer) -> None:
+    """Raise the unexpected exception that ended the consumer's fetch task, if there is one."""
+    # aiokafka does not report it: the consumer would stay in its group and never receive another record.
+    fetching = consumer._fetcher.error_future
+    if fetching.done() and not fetching.cancelled():
+        fetching.result()
+
+
+def set_fetch_max_wait(consumer: AIOKafkaConsumer, seconds: float) -> None:
+    """Set `fetch.max.wait.ms` for the next fetches of a started consumer."""
+    consumer._fetcher._fetch_max_wait_ms = int(seconds * 1000)
+
+
+def known_positions(consumer: AIOKafkaConsumer, parts: Iterable[TopicPartition]) -> dict[TopicPartition, int]:
+    """Return the consumer's position in each of these partitions where it already has one."""
+    subscription = consumer._subscription.subscription
+    if subscription is None or subscription.assignment is None:
+        return {}
+    known = subscription.assignment.all_consumed_offsets()
+    return {part: known[part].offset for part in parts if part in known}
