@@ -95,9 +95,8 @@ class KafkaDeadLetters:
         async with aclosing(self._table.newest_first()) as pages:
             async for rows in pages:
                 page = []
-                for identity, row in _identified(rows):
-                    filters = zip((topic, group, message_id), identity[:3], strict=True)
-                    if identity not in seen and all(wanted in (None, actual) for wanted, actual in filters):
+                for identity, row in _identified(rows, (topic, group, message_id)):
+                    if identity not in seen:
                         seen.add(identity)
                         page.append(row)
                 yield page
@@ -135,11 +134,15 @@ def identity_of_row(key: bytes, value: bytes | None, headers: Sequence[tuple[str
     return topic, group, message_id, fingerprint_of(message_of(topic, None, value, headers))
 
 
-def _identified(rows: Iterable[Row]) -> Sequence[tuple[Identity, Row]]:
+def _identified(rows: Iterable[Row], filters: Sequence[str | None] = ()) -> Sequence[tuple[Identity, Row]]:
+    """Return the rows with their identities. `filters` has a topic, a group and an id, where None matches any."""
     identified = []
     for row in rows:
         with _skip_invalid_row(row.offset):
-            identified.append((identity_of_row(row.key, row.value, row.headers), row))
+            # Filter by the key first, because the fingerprint decodes the headers and hashes the body.
+            names = KEY_FIELDS.validate_json(row.key)
+            if all(wanted in (None, actual) for wanted, actual in zip(filters, names, strict=False)):
+                identified.append((identity_of_row(row.key, row.value, row.headers), row))
     return identified
 
 
