@@ -10,16 +10,18 @@ from typing import TypeVar
 
 from reliamq.parts.backend import NetworkBackend
 from reliamq.parts.pending import Listing, TopicGroup
-from reliamq.spi import Capabilities, Durability, Publisher, Subscription
+from reliamq.spi import Capabilities, Durability, GroupListing, Publisher, Subscription
 from reliamq_kafka.catalog.checkpoints import KafkaCheckpoints, open_checkpoints
 from reliamq_kafka.catalog.dead_letters import open_dead_letters
 from reliamq_kafka.catalog.declarations import Declarations
+from reliamq_kafka.catalog.identity import read_identity
 from reliamq_kafka.consuming.subscription import open_subscription
 from reliamq_kafka.delays.queue import SharedDelayQueue
 from reliamq_kafka.pending import list_pending
 from reliamq_kafka.publisher import open_publisher
 from reliamq_kafka.settings import KafkaSettings, read_settings
 from reliamq_kafka.status import open_status
+from reliamq_kafka.storage.groups import delete_group, list_groups
 from reliamq_kafka.storage.recovery import SharedRecovery
 from reliamq_kafka.storage.storage import open_storage
 from reliamq_kafka.wire.client_log import limit_client_log
@@ -39,6 +41,7 @@ class KafkaBackend(NetworkBackend[KafkaSettings]):
     def __init__(self, url: str, settings: Mapping[str, object] | None = None) -> None:
         checked = read_settings(url, settings or {})
         declarations = Declarations()
+        self._declarations = declarations
         self._recovery = SharedRecovery(checked, declarations)
         limit_client_log()
 
@@ -62,6 +65,18 @@ class KafkaBackend(NetworkBackend[KafkaSettings]):
     async def list_pending(self, groups: Sequence[TopicGroup]) -> Mapping[TopicGroup, Listing]:
         """List the messages that groups have not finished; see `reliamq.spi.ListsPending`."""
         return await list_pending(self.settings, groups)
+
+    async def read_identity(self) -> str:
+        """Return the identity of the cluster's data; see `reliamq.spi.KnowsIdentity`."""
+        return await read_identity(self.settings)
+
+    async def list_groups(self, topics: Sequence[str]) -> Mapping[str, GroupListing]:
+        """List the declared groups of these topics; see `reliamq.spi.ListsGroups`."""
+        return await list_groups(self.settings, topics)
+
+    async def delete_group(self, topic: str, group: str) -> None:
+        """Delete a group of one topic; see `reliamq.spi.DeletesGroups`."""
+        await delete_group(self.settings, self._declarations, topic, group)
 
     def checkpoints(self) -> AbstractAsyncContextManager[KafkaCheckpoints]:
         """Open the checkpoints that let workers detect a rollback of the cluster, such as a restore."""

@@ -15,9 +15,10 @@ from dataclasses import dataclass
 from aiokafka.errors import KafkaError, OffsetOutOfRangeError
 
 from reliamq.parts.pending import Listing, TopicGroup
+from reliamq_kafka.catalog.deletions import DeletionReader, Deletions
 from reliamq_kafka.catalog.internal_topics import DELAYS_TOPIC
 from reliamq_kafka.catalog.permissions import MissingAcl, not_permitted
-from reliamq_kafka.delays.state import DelayState, attempts_of
+from reliamq_kafka.delays.state import DelayState, attempts_of, group_of
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.status import FORBIDDEN, PAGE_BYTES, declared_offsets, progress_in, wait_for_topics
 from reliamq_kafka.wire.admin import Admin, Log, group_id, open_admin
@@ -88,8 +89,11 @@ class _Lister:
         positions = await map_concurrently(lambda key: self._group_positions(*key), groups)
 
         declared = {key: found for key, found in zip(groups, positions, strict=True) if found}
-        listings = await map_concurrently(lambda key: self._list_group(key[0], key[1], declared[key]), declared)
-        retries, unlisted_retries = await self._list_delayed_retries(delay_positions)
+        deletions = await DeletionReader(self._admin, self._settings).read()
+        listings = await map_concurrently(
+            lambda key: self._list_group(key[0], key[1], declared[key], deletions), declared
+        )
+        retries, unlisted_retries = await self._list_delayed_retries(delay_positions, deletions)
 
         for key, listing in zip(declared, listings, strict=True):
             listing.unlisted_retries = unlisted_retries
@@ -135,29 +139,37 @@ class _Lister:
 
     # --- records ---------------------------------------------------------------------------------------------------
 
-    async def _list_group(self, topic: str, group: str, positions: Positions) -> Listing:
+    async def _list_group(self, topic: str, group: str, positions: Positions, deletions: Deletions) -> Listing:
         listing = Listing()
-        async for record, progress in self._unfinished_records(topic, positions, listing):
+        deleted = deletions.get((topic, group))
+        async for record, remainder in self._unfinished_records(topic, positions, listing):
+            position = remainder.log.partition, record.offset, record.timestamp
+            if deleted is not None and group_of(record.headers) == group and deleted.owns(topic, *position):
+                continue
+
             headers = dict(record.headers)
             if headers.get("ce_onlygroup") in (None, group.encode()):
-                attempts = progress.attempts.get(record.offset) or attempts_of(record.headers, group)
+                attempts = remainder.progress.attempts.get(record.offset) or attempts_of(record.headers, group)
                 listing.add(_id_of(record), is_retrying=attempts.failures > 0)
         return listing
 
-    async def _list_delayed_retries(self, positions: Positions) -> tuple[Mapping[TopicGroup, Sequence[str]], int]:
+    async def _list_delayed_retries(
+        self, positions: Positions, deletions: Deletions
+    ) -> tuple[Mapping[TopicGroup, Sequence[str]], int]:
         """Return the ids in the delay topic for each group, and how many of its records were not read."""
         limits = Listing()
         retries = defaultdict[TopicGroup, list[str]](list)
-        async for record, _ in self._unfinished_records(DELAYS_TOPIC, positions, limits):
+        async for record, remainder in self._unfinished_records(DELAYS_TOPIC, positions, limits):
             with suppress(KeyError, ValueError):  # skip a record that reliamq did not write
                 delayed = DelayState.read(record.headers)
-                retries[delayed.topic, delayed.group].append(_id_of(record))
+                if not delayed.is_discarded(deletions, remainder.log.partition, record.offset, record.timestamp):
+                    retries[delayed.topic, delayed.group].append(_id_of(record))
         return retries, limits.unlisted
 
     async def _unfinished_records(
         self, topic: str, positions: Positions, listing: Listing
-    ) -> AsyncIterator[tuple[RecordSummary, Progress]]:
-        """Yield a topic's unfinished records with their partition's progress, as far as the listing's limits allow."""
+    ) -> AsyncIterator[tuple[RecordSummary, _Remainder]]:
+        """Yield a topic's unfinished records with their partitions, as far as the listing's limits allow."""
         remainders = [
             _Remainder(log, positions.get(log.partition) or progress_in(log, None)) for log in await self._logs(topic)
         ]
@@ -175,7 +187,7 @@ class _Lister:
                 unfinished = [record for record in records if remainder.next_unfinished(record.offset) == record.offset]
                 listing.count_read(len(unfinished), len(data))
                 for record in unfinished:
-                    yield record, remainder.progress
+                    yield record, remainder
                 offset = remainder.next_unfinished(following)
 
 

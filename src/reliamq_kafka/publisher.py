@@ -68,6 +68,7 @@ class KafkaPublisher:
         declarations: Declarations | None = None,
     ) -> None:
         self._declarations = declarations or Declarations()
+        self._known_groups = self._declarations.groups
         self._topics = topics
         self._counts = partitions
         self._settings = settings
@@ -128,6 +129,9 @@ class KafkaPublisher:
         """
         if topic in self._declarations.lost:
             return _awaiting_declaration(topic)
+        if self._known_groups is not self._declarations.groups:
+            self._known_groups = self._declarations.groups
+            self._topics.evict_outdated(self._known_groups)
 
         try:
             metadata = await self._topics.of(topic, group=group, since=started_at, deadline=deadline)

@@ -22,6 +22,7 @@ from aiokafka.errors import (
 
 from reliamq.spi import GroupStatus, TopicSpec
 from reliamq_kafka.catalog.dead_letters import Identity, identity_of_row
+from reliamq_kafka.catalog.deletions import DeletionReader, Deletions
 from reliamq_kafka.catalog.groups import GroupTable
 from reliamq_kafka.catalog.internal_topics import DEAD_LETTERS_TOPIC, DELAYS_TOPIC
 from reliamq_kafka.catalog.permissions import MissingAcl, not_permitted
@@ -59,6 +60,7 @@ class KafkaStatus:
         self._admin = admin
         self._settings = settings
         self._dead_letters = _DeadLetterCount(admin)
+        self._deletions = DeletionReader(admin, settings)
 
     async def read(self, topics: Sequence[TopicSpec]) -> Sequence[GroupStatus]:
         """See `reliamq.spi.StatusReader.read`."""
@@ -144,15 +146,15 @@ class KafkaStatus:
             committed = (
                 await self._admin.committed(DELAYS_TOPIC, DELAYS_TOPIC, [log.partition for log in logs]) if logs else {}
             )
+            deletions = await self._deletions.read() if logs else {}
             for log in logs:
-                await self._count_delayed(
-                    log, resume_offset(committed.get(log.partition, 0), log.first, log.end), counts
-                )
+                offset = resume_offset(committed.get(log.partition, 0), log.first, log.end)
+                await self._count_delayed(log, offset, deletions, counts)
         except FORBIDDEN:  # read access to the delay topic is optional
             counts.is_exact = False
         return counts
 
-    async def _count_delayed(self, log: Log, offset: int, counts: _Counts) -> None:
+    async def _count_delayed(self, log: Log, offset: int, deletions: Deletions, counts: _Counts) -> None:
         """Count the log's records at or after `offset` by topic and group, and add the result to `counts`."""
         records = (await _peek(self._admin, log, offset, PAGE_BYTES))[0] if offset < log.end else ()
         counts.is_exact &= len(records) >= log.end - offset
@@ -161,6 +163,9 @@ class KafkaStatus:
         for record in records:
             with suppress(KeyError, ValueError):  # skip a record that reliamq did not write
                 delayed = DelayState.read(record.headers)
+                if delayed.is_discarded(deletions, log.partition, record.offset, record.timestamp):
+                    continue
+
                 key = (delayed.topic, delayed.group)
                 due = due_at(log.partition, record.timestamp or 0) + delayed.left
                 sample[key] += 1

@@ -2,7 +2,7 @@
 
 They are records in a compacted topic with one partition: the key names a group, and the value is a number. Kafka has no
 conditional write, so a group's checkpoint is the highest value in the log. A process that finds a lower value at the
-end appends the highest one again, so that compaction keeps it.
+end appends the highest one again, so that compaction keeps it. A tombstone discards the values before it.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from reliamq_kafka.wire.anchors import Anchor, first_anchor, last_anchor
 from reliamq_kafka.wire.consumers import TIMEOUT_SECONDS, bounded
 from reliamq_kafka.wire.private.batches import batches_in
 
-__all__ = ["KafkaCheckpoints", "open_checkpoints"]
+__all__ = ["KafkaCheckpoints", "delete_checkpoint", "open_checkpoints"]
 
 PAGE_BYTES = 256 * 1024
 BARRIER = Row(b"barrier", b"", [])
@@ -166,7 +166,10 @@ class KafkaCheckpoints:
     def _apply(self, data: bytes) -> None:
         for batch in batches_in(data):
             for record in batch:
-                if record.key is not None and record.value is not None and record.value.isdigit():
+                if record.value is None:
+                    self._latest.pop(record.key, None)
+                    self._highest.pop(record.key, None)
+                elif record.key is not None and record.value.isdigit():
                     value = int(record.value)
                     self._latest[record.key] = value
                     self._highest[record.key] = max(value, self._highest.get(record.key, 0))
@@ -178,6 +181,13 @@ def _keys(groups: Sequence[tuple[str, str]]) -> list[bytes]:
 
 def _row(key: bytes, value: int) -> Row:
     return Row(key, str(value).encode(), [])
+
+
+async def delete_checkpoint(admin: Admin, settings: KafkaSettings, topic: str, group: str) -> None:
+    """Delete a group's checkpoint, if there is one. Raises `BrokerUnavailable`."""
+    if await admin.partitions(CHECKPOINTS_TOPIC):
+        async with open_writer(Table(admin, settings, CHECKPOINTS_TOPIC, MAX_CHECKPOINT_BYTES), settings) as writer:
+            await writer.remove(_keys([(topic, group)]))
 
 
 @asynccontextmanager

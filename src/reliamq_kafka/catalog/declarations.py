@@ -37,7 +37,8 @@ class Declarations:
 
     Attributes:
         topics: The topics that this process has declared, by name.
-        groups: The groups of each topic, including topics and groups that other applications have declared.
+        groups: The groups of each topic, including topics and groups that other applications have declared. When
+            a group may be gone, the whole dictionary is replaced, so that publishers notice it cheaply.
         table: The last known state of the table of groups.
         lost: The topics whose declaration the cluster has lost, until they are declared again.
         needs_refresh: Whether `groups` may be outdated although `table` is current.
@@ -52,6 +53,11 @@ class Declarations:
     def add_groups(self, topic: str, groups: Iterable[str]) -> None:
         """Remember that a topic exists and has these groups."""
         self.groups[topic] = self.groups.get(topic, frozenset()).union(groups)
+
+    def remove_group(self, topic: str, group: str) -> None:
+        """Forget a group that was deleted."""
+        if topic in self.groups:
+            self.groups = {**self.groups, topic: self.groups[topic] - {group}}
 
     def was_routable(self, topic: str, group: str | None) -> bool:
         """Return whether a message had a recipient when the cluster was last seen intact.

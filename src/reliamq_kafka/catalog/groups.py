@@ -1,4 +1,4 @@
-"""The group table: the declared groups, and the topics that reliamq may trim.
+"""The group table: the declared and the deleted groups, and the topics that reliamq may trim.
 
 A group's row stays even if its offsets are deleted, so messages are still published (P3) and retained (C9) for it.
 
@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 
-from pydantic import BaseModel, ValidationError
+from pydantic import BaseModel, Field, ValidationError
 
 from reliamq.spi import BrokerUnavailable
 from reliamq_kafka.catalog.internal_topics import GROUPS_TOPIC, is_as_declared
@@ -23,8 +23,9 @@ from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import Admin, group_id
 from reliamq_kafka.wire.consumers import bounded
 
-__all__ = ["DeclaredGroup", "GroupTable", "retention_of"]
+__all__ = ["DeclaredGroup", "DeletedGroup", "GroupTable", "retention_of"]
 
+DELETED_PREFIX = "deleted:"
 MAX_ROW_BYTES = 1024 * 1024
 RETRY_BACKOFF_SECONDS = 0.1
 
@@ -54,19 +55,45 @@ class DeclaredGroup:
         return first if start <= first <= end else start  # out of range if, for example, the topic was recreated
 
 
+class DeletedGroup(BaseModel):
+    """Tells the retries of a deleted group from those of a later group with its name.
+
+    Kafka cannot delete single records, so the retries stay in the delay topic and in the group's topic.
+
+    Attributes:
+        timestamp: The time of the deletion, in Unix milliseconds.
+        ends: For each of these two topics, the high watermarks of its partitions at that time.
+        is_declared_again: Whether a group has the name now. This is not stored.
+    """
+
+    timestamp: int
+    ends: dict[str, dict[int, int]]
+    is_declared_again: bool = Field(default=False, exclude=True)
+
+    def owns(self, topic: str, partition: int, offset: int, timestamp: int | None) -> bool:
+        """Return whether the retry at this position, which names the group, belongs to the deleted one."""
+        if not self.is_declared_again:
+            return True
+
+        # Either check alone could discard a new retry: a truncated log reuses offsets, and clocks can be wrong.
+        return offset < self.ends.get(topic, {}).get(partition, 0) and 0 < (timestamp or 0) <= self.timestamp
+
+
 class RowValue(BaseModel):
-    """The value of a row in the group table, for a group or for a topic that reliamq may trim.
+    """The value of a row in the group table, for a group, a deleted group, or a topic that reliamq may trim.
 
     Attributes:
         topic_id: Kafka's id of the topic, or None in the row of a group.
         log_id: The id of the topic to which the offsets in `first` belong, or None if an older version wrote the row.
+        deleted: Set only in the row of a deleted group.
     """
 
-    # Older versions require these two in the row of a topic too. Fields of newer versions are ignored.
+    # Older versions require these two in every row. Fields of newer versions are ignored.
     first: tuple[int, ...] = ()
     retention_seconds: float = 0
     topic_id: str | None = None
     log_id: str | None = None
+    deleted: DeletedGroup | None = None
 
 
 def retention_of(groups: Sequence[DeclaredGroup]) -> timedelta:
@@ -126,6 +153,25 @@ class GroupTable:
         async with open_writer(self._table, self._settings) as writer:
             await writer.put(rows)
 
+    async def remove(self, topic: str, group: str, deleted: DeletedGroup) -> None:
+        """Replace a group's row by the record of its deletion."""
+        # In this order, an interrupted call leaves the group listed. All versions understand the tombstone.
+        tombstone = Row(group_id(topic, group).encode(), None, [])
+        async with open_writer(self._table, self._settings) as writer:
+            await writer.put([_row(_deletion_key(topic, group), RowValue(deleted=deleted)), tombstone])
+
+    async def deleted(self) -> Mapping[tuple[str, str], DeletedGroup]:
+        """Return the latest deletion of each group, by topic and name."""
+        rows = {row.key.decode(errors="replace"): row for row in await self._table.rows()}
+
+        found = {}
+        for key, row in rows.items():
+            if key.startswith(DELETED_PREFIX) and (deleted := self._value(row).deleted) is not None:
+                topic, _, group = key.removeprefix(DELETED_PREFIX).partition(":")
+                deleted.is_declared_again = group_id(topic, group) in rows
+                found[topic, group] = deleted
+        return found
+
     async def is_managed(self, topic: str) -> bool:
         """Return whether reliamq created or adopted a topic, and so may trim it. The topic must exist."""
         key = _topic_key(topic).encode()
@@ -168,6 +214,10 @@ def _value_of(group: DeclaredGroup, topic_id: str) -> RowValue:
 
 def _topic_key(topic: str) -> str:
     return f"topic:{topic}"  # has no "@", by which all versions recognize the rows of groups
+
+
+def _deletion_key(topic: str, group: str) -> str:
+    return f"{DELETED_PREFIX}{topic}:{group}"  # has no "@" either
 
 
 def _row(key: str, value: RowValue) -> Row:

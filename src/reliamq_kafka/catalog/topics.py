@@ -111,6 +111,12 @@ class TopicCache:
             declarations.add_groups(topic, (declared.group for declared in groups[topic]))
         return counts
 
+    def evict_outdated(self, groups: Mapping[str, frozenset[str]]) -> None:
+        """Evict each topic that is cached with a group which is not among its `groups`."""
+        for topic, (metadata, _) in list(self._cache.items()):
+            if metadata is not None and not metadata.groups <= groups.get(topic, frozenset()):
+                del self._cache[topic]
+
     def _start_lookup(self, topic: str) -> tuple[asyncio.Task[TopicMetadata | None], float]:
         """Start looking up a topic, unless a lookup is running. Return its task and its start time."""
         found = self._lookups.get(topic)

@@ -26,8 +26,9 @@ from reliamq.parts.pause import wait_for_event
 from reliamq.parts.presence import Presence
 from reliamq.parts.window import Entry
 from reliamq.runtime.tasks import run_shielded
-from reliamq.spi import BrokerUnavailable
-from reliamq_kafka.catalog.groups import DeclaredGroup, GroupTable
+from reliamq.spi import BrokerUnavailable, ConfigurationError
+from reliamq_kafka.catalog.deletions import DeletionReader
+from reliamq_kafka.catalog.groups import DeclaredGroup, DeletedGroup, GroupTable
 from reliamq_kafka.consuming.commits import MembershipLost, OffsetCommitter
 from reliamq_kafka.consuming.window import Fetched, PartitionWindow, entry_of, now
 from reliamq_kafka.settings import KafkaSettings
@@ -114,6 +115,7 @@ class Membership(Presence):
             delivered or started meanwhile.
         assignments: How many assignments the consumer has received.
         settled: Set whenever a delivery ends.
+        predecessor: A deleted group that had the same name.
     """
 
     def __init__(self, admin: Admin, settings: KafkaSettings, topic: str, group: str) -> None:
@@ -132,6 +134,8 @@ class Membership(Presence):
         self.rebalancing = False
         self.assignments = 0
         self.settled = asyncio.Event()
+        self.predecessor: DeletedGroup | None = None
+        self._deletions = DeletionReader(admin, settings)
         self._heartbeat_at = -math.inf
         self._unopened: Collection[int] | None = None  # assigned partitions that have no window yet
         self._restore_at = 0.0
@@ -166,6 +170,8 @@ class Membership(Presence):
 
     async def join(self) -> None:
         """Join the group, fetch records until `is_idle` says that the worker needs none, and leave the group."""
+        await self._check_for_deletion()
+
         consumer = self._new_consumer()
         listener = _Listener(self, consumer)
         try:
@@ -178,6 +184,16 @@ class Membership(Presence):
         finally:
             # Leave even when cancelled, so that the partitions are reassigned immediately (C8).
             await run_shielded(self._leave(consumer, listener))
+
+    async def _check_for_deletion(self) -> None:
+        # An idle consumer is not in its group, so it cannot prevent a deletion. It would then repeat the whole log.
+        deleted = (await self._deletions.read()).get((self._topic, self._name))
+        if deleted is not None and not deleted.is_declared_again:
+            raise ConfigurationError(
+                f"group '{self._name}' of topic '{self._topic}' was deleted; stop this worker, or restart it to "
+                "declare the group again"
+            )
+        self.predecessor = deleted
 
     def _new_consumer(self) -> Consumer:
         # The assignor keeps its state in the class, so each consumer needs its own subclass.

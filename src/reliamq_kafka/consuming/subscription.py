@@ -39,6 +39,7 @@ from reliamq_kafka.consuming.external import ExternalMembership, ExternalRecord
 from reliamq_kafka.consuming.membership import Membership
 from reliamq_kafka.consuming.window import Fetched, PartitionWindow
 from reliamq_kafka.delays.queue import DelayedRetry, DelayQueue, SharedDelayQueue
+from reliamq_kafka.delays.state import group_of
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.storage.retention import trim_topic
 from reliamq_kafka.wire.admin import Admin, group_id, open_admin
@@ -93,10 +94,10 @@ class KafkaSubscription(PostponingSubscription[PartitionWindow, Fetched]):
         """Take deliveries as the base class does, but skip messages that are addressed to another group."""
         taken = super()._take(limit, max_bytes)
         # Such a message, for example another group's delayed retry, counts as finished for this group.
-        addressed = [delivery for delivery in taken if delivery.message.only_group in (None, self._group)]
+        addressed = [delivery for delivery in taken if delivery.message.only_group is None or self._is_ours(delivery)]
         if len(addressed) < len(taken):
             for delivery in taken:
-                if delivery.message.only_group not in (None, self._group) and (held := self._held(delivery)):
+                if not self._is_ours(delivery) and (held := self._held(delivery)):
                     _, window, entry = held
                     window.finish(entry)
             self._membership.changed.set()  # there may be more behind these
@@ -104,6 +105,21 @@ class KafkaSubscription(PostponingSubscription[PartitionWindow, Fetched]):
         elif not taken and any(partition.needs_limit for partition, _ in self._open()):
             self._blocked.set()
         return addressed
+
+    def _is_ours(self, delivery: Delivery) -> bool:
+        """Return False for another group's message, and for a retry of a deleted group that had this group's name."""
+        if delivery.message.only_group != self._group:
+            return delivery.message.only_group is None
+
+        predecessor = self._membership.predecessor
+        if predecessor is None or (held := self._held(delivery)) is None:
+            return True
+
+        partition, _, entry = held
+        record = entry.content
+        if isinstance(record, Message) or group_of(record.headers) != self._group:
+            return True
+        return not predecessor.owns(self._topic, partition.number, record.offset, record.timestamp)
 
     async def raise_limits(self) -> None:
         """Commit whenever a window must raise its committed delivery limit to deliver more. Runs until cancelled."""

@@ -13,6 +13,7 @@ from aiokafka import ConsumerRecord
 from aiokafka.errors import KafkaError
 
 from reliamq.spi import BrokerUnavailable, Confirmation
+from reliamq_kafka.catalog.deletions import DeletionReader
 from reliamq_kafka.catalog.topics import TopicCache, TopicMetadata
 from reliamq_kafka.delays.state import DelayState, due_at, original_headers, return_headers
 from reliamq_kafka.settings import KafkaSettings
@@ -57,6 +58,7 @@ class Forwarder:
         self._settings = settings
         self._writer = writer
         self._topics = topics
+        self._deletions = DeletionReader(admin, settings)
         self._name = name
         self._forwarded = forwarded
         self._partitions = 0
@@ -69,7 +71,8 @@ class Forwarder:
             now: The current Unix time.
 
         Returns:
-            For each record, whether it is stored. A record that reliamq did not write is dropped, and counts as stored.
+            For each record, whether it is stored. A deleted group's record, or one that reliamq did not write, is
+            dropped and counts as stored.
 
         Raises:
             BrokerUnavailable: No record could be sent.
@@ -78,11 +81,14 @@ class Forwarder:
         if not self._partitions:
             raise self._admin.unavailable(f"topic {self._name} no longer exists")
 
+        deletions = await self._deletions.read()
         started_at = time.monotonic()
         delayed = {
             index: state
             for index, record in enumerate(records)
-            if _position(record) not in self._forwarded and (state := _read(record, now)) is not None
+            if _position(record) not in self._forwarded
+            and (state := _read(record, now)) is not None
+            and not state.is_discarded(deletions, *_position(record))
         }
         addresses = {(state.topic, state.group) for state in delayed.values() if not state.left}
         metadata = await self._look_up_all(addresses, started_at)

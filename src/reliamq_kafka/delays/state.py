@@ -13,7 +13,8 @@ from dataclasses import dataclass, replace
 from datetime import timedelta
 
 from reliamq.parts.attempts import NONE, Attempts
-from reliamq_kafka.catalog.internal_topics import DELAY_TIERS
+from reliamq_kafka.catalog.deletions import Deletions
+from reliamq_kafka.catalog.internal_topics import DELAY_TIERS, DELAYS_TOPIC
 from reliamq_kafka.wire.records import ATTRIBUTE_PREFIX, INTERNAL_PREFIX, Headers, Record
 
 __all__ = [
@@ -21,6 +22,7 @@ __all__ = [
     "DelayState",
     "attempts_of",
     "due_at",
+    "group_of",
     "initial_state",
     "may_have_returned",
     "original_headers",
@@ -64,6 +66,11 @@ class DelayState:
         """Reduce the remaining delay if the last wait overran by `seconds`, and that is a minute or more."""
         # Shorter overruns are ignored, so that the record does not overtake others with an equal delay.
         return self if seconds < LATE_SECONDS else replace(self, left=max(0, self.left - int(seconds)))
+
+    def is_discarded(self, deletions: Deletions, partition: int, offset: int, timestamp: int | None) -> bool:
+        """Return whether the record with this state, at this position in the delay topic, is a deleted group's."""
+        deleted = deletions.get((self.topic, self.group))
+        return deleted is not None and deleted.owns(DELAYS_TOPIC, partition, offset, timestamp)
 
     def headers(self) -> Headers:
         """Return the headers that reliamq adds to the record while it waits."""

@@ -1,1 +1,1 @@
-"""Declares topics and groups, and deletes messages that every group has finished."""
+"""Declares topics and groups, and deletes groups and the messages that every group has finished."""

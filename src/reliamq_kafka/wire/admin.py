@@ -20,12 +20,14 @@ from aiokafka.admin import AIOKafkaAdminClient, NewTopic, RecordsToDelete
 from aiokafka.admin.config_resource import ConfigResource, ConfigResourceType
 from aiokafka.errors import (
     GroupAuthorizationFailedError,
+    GroupIdNotFound,
     InvalidTopicError,
     KafkaError,
     TopicAlreadyExistsError,
     UnknownTopicOrPartitionError,
     for_code,
 )
+from aiokafka.protocol.admin import DeleteGroupsRequest
 from aiokafka.protocol.commit import OffsetFetchRequest
 from aiokafka.protocol.metadata import MetadataRequest
 
@@ -298,6 +300,11 @@ class Admin:
         brokers = [Broker(broker["node_id"], broker["rack"] or None) for broker in found]
         return sorted(brokers, key=lambda broker: broker.number)
 
+    @_with_retries
+    async def cluster_id(self) -> str:
+        """Return the id of the cluster, which need not be unique."""
+        return str((await self._send(MetadataRequest([]))).cluster_id)
+
     # --- ACLs ------------------------------------------------------------------------------------------------------
 
     async def describe_access(self, topics: Sequence[str]) -> tuple[Mapping[str, TopicAccess], Operations]:
@@ -339,6 +346,16 @@ class Admin:
         code, *_, members, _ = response.groups[0]
         _check(code)
         return sorted(parse_members(members, topic), key=lambda member: member.name)
+
+    @_with_retries
+    async def delete_group(self, group: str) -> bool:
+        """Delete a consumer group with its offsets, and return whether it existed. Raises `NonEmptyGroup`."""
+        response = await self._send(DeleteGroupsRequest([group]), await self._client.find_coordinator(group))
+        ((_, code),) = response.results
+        if code == GroupIdNotFound.errno:
+            return False
+        _check(code)
+        return True
 
     @_with_retries
     async def commits(

@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import AsyncIterator, Iterable, Mapping
 from contextlib import asynccontextmanager
 from functools import partial
+from typing import Any
 
 from aiokafka import TopicPartition
 from aiokafka.errors import KafkaError
@@ -24,13 +25,13 @@ from reliamq_kafka.wire.private.consumer import Consumer
 __all__ = ["CONSUMER_OPTIONS", "TIMEOUT_SECONDS", "bounded", "log_bounds", "open_consumer", "start", "stop"]
 
 TIMEOUT_SECONDS = 30.0
-CONSUMER_OPTIONS: Mapping[str, object] = {
+CONSUMER_OPTIONS: Mapping[str, Any] = {
     "enable_auto_commit": False,
     "auto_offset_reset": "earliest",
     "isolation_level": "read_committed",
 }
 """Never commit an unhandled record, never skip a record, and never read records of aborted transactions."""
-INSPECTION_OPTIONS: Mapping[str, object] = {"isolation_level": "read_uncommitted"}
+INSPECTION_OPTIONS: Mapping[str, Any] = {"isolation_level": "read_uncommitted"}
 """A consumer that only inspects a log reads up to the high watermark, not just to the last stable offset."""
 
 
@@ -78,7 +79,7 @@ async def stop(consumer: Consumer) -> None:
 
 @asynccontextmanager
 async def open_consumer(
-    settings: KafkaSettings, group_id: str | None = None, **options: object
+    settings: KafkaSettings, group_id: str | None = None, **options: Any
 ) -> AsyncIterator[Consumer]:
     """Open a standalone consumer for the duration of the block.
 

@@ -12,7 +12,7 @@ import math
 import random
 import time
 from collections import defaultdict
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from functools import partial
 from typing import Any
 
@@ -40,7 +40,7 @@ HEDGE_SECONDS = 0.6
 SLOW_SECONDS = 2.0
 """While a request or a connection attempt is outstanding, the metadata is refreshed at this interval."""
 FRESH_SECONDS = 0.5
-CONNECTION_DEFAULTS: Mapping[str, object] = {"client_id": f"aiokafka-{aiokafka.__version__}", "max_idle_ms": 9 * 60_000}
+CONNECTION_DEFAULTS: Mapping[str, Any] = {"client_id": f"aiokafka-{aiokafka.__version__}", "max_idle_ms": 9 * 60_000}
 """Quotas may name aiokafka's client id. Brokers close an idle connection after ten minutes."""
 CONNECTION_FAILURES = (CloseReason.CONNECTION_TIMEOUT, CloseReason.CONNECTION_BROKEN)
 
@@ -56,13 +56,13 @@ class Failover:
     """
 
     def __init__(
-        self, client: AIOKafkaClient, login: Login | None, options: Mapping[str, object], *, needs_topics: bool = True
+        self, client: AIOKafkaClient, login: Login | None, options: Mapping[str, Any], *, needs_topics: bool = True
     ) -> None:
         options = {**CONNECTION_DEFAULTS, **options}
         del options["bootstrap_servers"]
 
         self._client = client
-        self._open_connection = partial(open_connection, login, **options)
+        self._open_connection: Callable[..., Awaitable[Any]] = partial(open_connection, login, **options)
         self._connections = connections_of(client)
         self._locks = defaultdict[tuple[int, int], asyncio.Lock](asyncio.Lock)
         self._needs_topics = needs_topics

@@ -19,9 +19,9 @@ from pydantic import BaseModel
 from reliamq import Reliamq
 from reliamq.parts.attempts import Attempts
 from reliamq.settings import Settings
-from reliamq.spi import Confirmation, GroupSpec, NotPermitted, TopicSpec
+from reliamq.spi import Confirmation, GroupListing, GroupSpec, NotPermitted, TopicSpec
 from reliamq_kafka.backend import KafkaBackend
-from reliamq_kafka.catalog.internal_topics import DEAD_LETTERS_TOPIC, DELAYS_TOPIC, GROUPS_TOPIC
+from reliamq_kafka.catalog.internal_topics import CHECKPOINTS_TOPIC, DEAD_LETTERS_TOPIC, DELAYS_TOPIC, GROUPS_TOPIC
 from reliamq_kafka.delays.queue import DelayedRetry, open_delay_queue
 from reliamq_kafka.settings import KafkaSettings, read_settings
 from reliamq_kafka.status import open_status
@@ -83,7 +83,15 @@ ROLES: dict[str, list[Permission]] = {
         ("Describe", "group *"),
     ],
 }
-"""The permissions that docs/brokers/kafka.md lists."""
+"""The permissions that 0.2 documented for each role. Deployments have exactly these, so never add to a role."""
+GROUP_DELETION = [
+    ("Read", f"topic {GROUPS_TOPIC}"),
+    ("Write", f"topic {GROUPS_TOPIC}"),
+    ("Write", f"topic {CHECKPOINTS_TOPIC}"),
+    ("Describe", f"topic {DELAYS_TOPIC}"),
+    ("Describe", "topic TOPIC"),
+    ("Delete", "group mail@TOPIC"),
+]
 
 
 class Order(BaseModel):
@@ -196,6 +204,50 @@ async def test_trimming_requires_permission_to_describe_every_group(
 
     with pytest.raises(NotPermitted, match=r"Describe on group '\*'"):
         await trim(url, name)
+
+
+async def test_every_role_reads_the_same_identity_and_lists_groups_that_acls_hide(
+    kafka: KafkaCluster, settings: KafkaSettings, url: str
+) -> None:
+    """S6 S7: the restricted user also connects to another listener."""
+    await declare(kafka.url, "orders")
+    identity = await KafkaBackend(kafka.url).read_identity()
+    restricted = KafkaBackend(url)
+
+    for role in ("declarer", "publisher", "worker"):
+        await grant_only(settings, ROLES[role], "orders")
+        assert await restricted.read_identity() == identity
+        assert await restricted.list_groups(["orders"]) == {"orders": GroupListing(frozenset({"mail"}))}
+
+    await grant_only(settings, STARTUP, "orders")
+    with pytest.raises(NotPermitted, match="Describe on topic 'orders'"):
+        await restricted.list_groups(["orders"])
+
+    await grant_only(settings, [("Read", "topic TOPIC")], "orders")
+    with pytest.raises(NotPermitted, match=GROUPS_TOPIC):
+        await restricted.list_groups(["orders"])
+    with pytest.raises(NotPermitted, match=GROUPS_TOPIC):
+        await restricted.read_identity()
+
+
+async def test_deleting_a_group_needs_exactly_the_documented_permissions(
+    kafka: KafkaCluster, settings: KafkaSettings, url: str
+) -> None:
+    await declare(kafka.url, "orders")
+    restricted = KafkaBackend(url)
+
+    for lacking in GROUP_DELETION:
+        await grant_only(settings, [other for other in GROUP_DELETION if other != lacking], "orders")
+        kind, name = lacking[1].replace("TOPIC", "orders").split()
+        with pytest.raises(NotPermitted, match=f"{lacking[0]} on {kind} '{name}'"):
+            await restricted.delete_group("orders", "mail")
+    async with open_admin(settings) as admin:
+        assert await admin.committed("mail@orders", "orders", [0]) == {0: 0}
+
+    await grant_only(settings, GROUP_DELETION, "orders")
+    for _ in range(2):
+        await restricted.delete_group("orders", "mail")
+    assert await restricted.list_groups(["orders"]) == {"orders": GroupListing()}
 
 
 REQUIRED = [(role, permission) for role in ("declarer", "publisher", "worker") for permission in ROLES[role]]
