@@ -81,15 +81,8 @@ class Forwarder:
         if not self._partitions:
             raise self._admin.unavailable(f"topic {self._name} no longer exists")
 
-        deletions = await self._deletions.read()
+        delayed = await self._select(records, now)
         started_at = time.monotonic()
-        delayed = {
-            index: state
-            for index, record in enumerate(records)
-            if _position(record) not in self._forwarded
-            and (state := _read(record, now)) is not None
-            and not state.is_discarded(deletions, *_position(record))
-        }
         addresses = {(state.topic, state.group) for state in delayed.values() if not state.left}
         metadata = await self._look_up_all(addresses, started_at)
         routes = {index: self._route(records[index], state, metadata) for index, state in delayed.items()}
@@ -110,6 +103,24 @@ class Forwarder:
         if not all(done):
             self._forwarded |= {_position(record) for record, is_done in zip(records, done, strict=True) if is_done}
         return done
+
+    async def _select(self, records: Sequence[ConsumerRecord], now: float) -> dict[int, DelayState]:
+        """Return the state of each record that must be forwarded, by its index."""
+        delayed = {
+            index: state
+            for index, record in enumerate(records)
+            if _position(record) not in self._forwarded and (state := _read(record, now)) is not None
+        }
+
+        deletions = await self._deletions.read()
+        kept = {
+            index: state
+            for index, state in delayed.items()
+            if not state.is_discarded(deletions, *_position(records[index]))
+        }
+        if len(kept) < len(delayed):
+            logger.info("%s: discarding %d retries of deleted groups", self._name, len(delayed) - len(kept))
+        return kept
 
     async def _send(self, routes: Mapping[int, AddressedRecord]) -> set[int]:
         """Send indexed records to their destinations, and return the indexes of those that are confirmed."""

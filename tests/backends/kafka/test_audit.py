@@ -197,14 +197,14 @@ async def test_a_missing_topic_is_reported_and_not_auto_created(
     monkeypatch.setattr("reliamq_kafka.audit.audit.METADATA_DELAY_SECONDS", 0.5)
     topic = f"audit-{uuid.uuid4()}"
     requests = list[MetadataRequest]()
-    send = admin._send
+    send = Admin._send
 
-    async def record_request(request: Any, node_id: int | None = None) -> Any:
+    async def record_request(self: Admin, request: Any, node_id: int | None = None) -> Any:
         if isinstance(request, MetadataRequest):
             requests.append(request)
-        return await send(request, node_id)
+        return await send(self, request, node_id)
 
-    admin._send = record_request
+    monkeypatch.setattr(Admin, "_send", record_request)
     found = await findings_on(admin, settings, TopicSpec(topic, (GroupSpec("g"),)), TopicSpec("größe"))
     assert summarize(found) == [(RISKS, "topic", "missing"), (UNSEEN, "partitions", "could not be read")]
     assert "declare" in found[0].fix

@@ -445,7 +445,9 @@ async def test_a_consumer_rejoins_after_its_fetch_task_has_failed(
     """C1: an unexpected error ends aiokafka's fetch task silently."""
     fetch = Fetcher._proc_fetch_request
 
-    async def fail_once(*_: object) -> bool:
+    async def fail_once(fetcher: Fetcher, assignment: object, broker: int, request: Any) -> bool:
+        if topic not in dict(request.topics):
+            return await fetch(fetcher, assignment, broker, request)
         monkeypatch.setattr(Fetcher, "_proc_fetch_request", fetch)
         raise RuntimeError("a connection that uvloop closed")
 
