@@ -13,7 +13,7 @@ from sqlalchemy.pool import ConnectionPoolEntry
 
 from reliamq.database.asyncpg_commits import note_asyncpg_errors
 from reliamq.database.connecting import configure_connect, detect_lost_servers
-from reliamq.database.pinging import shorten_asyncpg_ping, skip_needless_pings
+from reliamq.database.pinging import set_ping_policy
 from reliamq.database.replication import check_every_commit
 from reliamq.database.sqlalchemy_internals import wrap_isolation_errors
 from reliamq.database.sqlite import BUSY_SECONDS, wait_for_writers
@@ -33,8 +33,7 @@ _EXTRAS = {"postgresql": "postgres", "mysql": "mysql", "mariadb": "mysql"}
 """The reliamq extra that installs the drivers for each database."""
 _SERVER_SETUP = (
     detect_lost_servers,
-    shorten_asyncpg_ping,
-    skip_needless_pings,
+    set_ping_policy,
     check_every_commit,
     note_asyncpg_errors,
     wrap_isolation_errors,

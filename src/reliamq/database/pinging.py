@@ -1,6 +1,7 @@
-"""Makes the pool's test of a connection, before each transaction, as cheap as possible.
+"""Decides when the pool of a PostgreSQL engine tests a connection before handing it out.
 
-A transaction with one statement takes three round trips. SQLAlchemy's ping would add one, or three with asyncpg.
+A transaction with one statement takes three round trips. SQLAlchemy's ping would add one, or three with asyncpg. Here
+a ping takes one, and is skipped for a relay, and for a connection that was just used and has received nothing since.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import socket
 import struct
 import sys
 import time
+from contextvars import ContextVar
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -18,51 +20,54 @@ from sqlalchemy import Engine, event
 from reliamq.database.connecting import driver_of
 from reliamq.database.postgresql import asyncpg_stream
 
-__all__ = ["shorten_asyncpg_ping", "skip_needless_pings"]
+__all__ = ["is_relay_checkout", "set_ping_policy"]
 
 RECENT_SECONDS = 1.0
 """No firewall forgets a connection this soon after its use, and a server that ends it says so on the socket."""
 BYTES_RECEIVED = struct.Struct("128xQ")
 """The field `tcpi_bytes_received` of Linux's `struct tcp_info`."""
 
-
-def shorten_asyncpg_ping(engine: Engine) -> None:
-    """Make the pool's pre-ping take one round trip with asyncpg, instead of three."""
-    default_ping = engine.dialect.do_ping
-
-    def ping(connection: Any) -> bool:
-        try:  # a statement without parameters is not prepared, so a pooler needs no transaction around it
-            connection.run_async(lambda plain: plain.execute("SELECT 1"))
-        except Exception:  # the default ping hits the same error, and raises it in a form that the pool recognizes
-            return default_ping(connection)
-        return True
-
-    if engine.dialect.driver == "asyncpg":
-        setattr(engine.dialect, "do_ping", ping)  # noqa: B010  # SQLAlchemy has no event for it
+is_relay_checkout = ContextVar("reliamq_is_relay_checkout", default=False)
+"""True while a relay takes a connection. It needs no ping, because it repeats its first statement on a new one."""
 
 
-def skip_needless_pings(engine: Engine) -> None:
-    """Skip the ping of a PostgreSQL connection that was just used, unless its socket has received anything since."""
-    if engine.dialect.driver not in ("psycopg", "asyncpg") or not hasattr(select, "poll"):  # Windows has no poll
+def set_ping_policy(engine: Engine) -> None:
+    """Apply the policy to a new engine with `pool_pre_ping`. Only psycopg and asyncpg are affected."""
+    if engine.dialect.driver not in ("psycopg", "asyncpg"):
         return
-    read_mark = _asyncpg_mark if engine.dialect.driver == "asyncpg" else _psycopg_mark
+
+    is_asyncpg = engine.dialect.driver == "asyncpg"
+    read_mark = _asyncpg_mark if is_asyncpg else _psycopg_mark
     default_ping = engine.dialect.do_ping
     returned = WeakKeyDictionary[Any, tuple[float, int | None]]()
 
-    @event.listens_for(engine, "checkin")
     def note_return(connection: Any, _record: object) -> None:
         if connection is not None:  # None if it was invalidated
             driver = driver_of(connection)
             returned[driver] = (time.monotonic(), read_mark(driver))
 
     def ping(connection: Any) -> bool:
+        if is_relay_checkout.get():
+            return True
+
         driver = driver_of(connection)
         returned_at, mark = returned.pop(driver, (0.0, None))
         if mark is not None and time.monotonic() - returned_at < RECENT_SECONDS and read_mark(driver) == mark:
             return True
-        return default_ping(connection)
+        return (is_asyncpg and _ping_asyncpg(connection)) or default_ping(connection)
 
-    setattr(engine.dialect, "do_ping", ping)  # noqa: B010  # SQLAlchemy has no event for it
+    if hasattr(select, "poll"):  # Windows has no poll
+        event.listen(engine, "checkin", note_return)
+    # No event can skip a ping. One from a `checkout` listener would bypass `handle_error` and the translation of errors
+    setattr(engine.dialect, "do_ping", ping)  # noqa: B010
+
+
+def _ping_asyncpg(connection: Any) -> bool:
+    try:  # a statement without parameters is not prepared, so a pooler needs no transaction around it
+        connection.run_async(lambda plain: plain.execute("SELECT 1"))
+    except Exception:  # the default ping hits the same error, and raises it in a form that the pool recognizes
+        return False
+    return True
 
 
 def _psycopg_mark(driver: Any) -> int | None:
@@ -77,7 +82,8 @@ def _asyncpg_mark(driver: Any) -> int | None:
         return None
 
     # The event loop consumes the server's last error message, which can arrive well before the end of the stream.
-    # Only the kernel's count of received bytes still shows it.
+    # Only the kernel's count of received bytes still shows it. Without the count, 12 of 20 transactions that began 5 ms
+    # after a pg_terminate_backend() failed, and with it none. Pinging always would cost a fourth round trip.
     try:
         stream = asyncpg_stream(driver)
         info = stream.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, BYTES_RECEIVED.size)

@@ -8,6 +8,11 @@ to itself, because it is planned before it runs.
 - Behind a pooler such as PgBouncer, session settings would reach other clients, so each statement gets transaction
   settings. psycopg sends them in the same request. asyncpg cannot, and needs an explicit transaction.
 
+Two simpler designs cost too much. With transaction settings everywhere, claiming and settling a row takes twice the
+server's CPU time (psycopg: 3.2 instead of 1.4 ms; asyncpg: 2.3 instead of 1.1 ms, and three times the round trips).
+A connection outside the pool would be a second one to each idle tenant database, where the relay and the monitoring
+share one, and would exceed the pool limit of an engine that the user has passed in.
+
 Outside an explicit transaction the server commits without waiting for the client, so a frozen relay holds no row locks.
 For that, a statement that locks rows must have a small result: the server sends it before it commits.
 """
@@ -16,17 +21,17 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
-from contextvars import ContextVar
 from typing import Any, Self, TypeAlias
 from weakref import WeakSet
 
-from sqlalchemy import CursorResult, Dialect, Engine, Executable, ScalarResult, event, text
+from sqlalchemy import CursorResult, Dialect, Executable, ScalarResult, event, text
 from sqlalchemy.exc import DBAPIError, DisconnectionError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 from sqlalchemy.pool import ConnectionPoolEntry
 
 from reliamq.database import READING
 from reliamq.database.connecting import backend_pid_of
+from reliamq.database.pinging import is_relay_checkout
 from reliamq.database.replication import replicated_commit
 from reliamq.outbox.transaction_settings import IDLE_TIMEOUT, INDEX_SCAN_SETTINGS
 
@@ -59,7 +64,6 @@ RESTORE = "reliamq_restore_settings"
 BEHIND_POOLER = "reliamq_behind_pooler"
 """A key in `Connection.info` that is present if the connection is known to lead to a pooler."""
 
-_is_own_checkout = ContextVar("reliamq_is_own_checkout", default=False)
 _prepared_dialects: WeakSet[Dialect] = WeakSet()  # engines that share a pool also share their dialect
 
 
@@ -70,7 +74,7 @@ class Autocommit:
         self._engine = engine
         if engine.dialect not in _prepared_dialects:
             _prepared_dialects.add(engine.dialect)
-            _prepare_pool(engine.sync_engine)
+            event.listen(engine.pool, "checkout", _restore_settings)
 
     def connect(self) -> AutocommitConnection:
         """Return a connection for an `async with` block."""
@@ -80,7 +84,7 @@ class Autocommit:
 class AutocommitConnection:
     """A connection on which each statement is a transaction of its own.
 
-    The connection is not pinged. If it turns out to be lost, the first statement is repeated on a new connection, so
+    The connection needs no ping. If it turns out to be lost, the first statement is repeated on a new connection, so
     that statement must be idempotent. All further statements use the same connection as the first.
     """
 
@@ -122,11 +126,11 @@ class AutocommitConnection:
         return (await self.execute(statement, parameters)).scalars()
 
     async def _check_out(self) -> AsyncConnection:
-        token = _is_own_checkout.set(True)
+        token = is_relay_checkout.set(True)
         try:
             connection = await self._stack.enter_async_context(self._engine.connect())
         finally:
-            _is_own_checkout.reset(token)
+            is_relay_checkout.reset(token)
 
         # Not an option of the engine, because there an isolation level of a parent engine would override it
         await connection.execution_options(isolation_level="AUTOCOMMIT")
@@ -207,19 +211,8 @@ async def _apply_session_settings(connection: AsyncConnection) -> None:
         connection.info[BEHIND_POOLER] = True
 
 
-def _prepare_pool(engine: Engine) -> None:
-    """Make the pool skip the ping for an `AutocommitConnection`, and undo its settings for all other users."""
-    default_ping = engine.dialect.do_ping
-
-    def ping(connection: Any) -> bool:
-        return _is_own_checkout.get() or default_ping(connection)
-
-    setattr(engine.dialect, "do_ping", ping)  # noqa: B010  # SQLAlchemy has no event for it
-    event.listen(engine.pool, "checkout", _restore_settings)
-
-
 def _restore_settings(connection: Any, record: ConnectionPoolEntry, _proxy: object) -> None:
-    if RESTORE not in record.info or _is_own_checkout.get():
+    if RESTORE not in record.info or is_relay_checkout.get():
         return
 
     try:
