@@ -8,11 +8,11 @@ import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 
+from reliamq.parts._write_lock import WriteLock
 from reliamq.spi import RejectionReason
 from reliamq_embedded.connection import connect, reject_incompatible_file
 from reliamq_embedded.errors import StoreFailure, failure_of
 from reliamq_embedded.settings import Location
-from reliamq_embedded.writelock import WriteLock
 
 __all__ = ["BrokerFile"]
 

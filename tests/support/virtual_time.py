@@ -47,8 +47,8 @@ import aiosqlite
 import anyio.to_thread
 import pytest
 
-from reliamq.database.turns import LockRequest
 from reliamq.idempotency.memory import MemoryLeaseStore
+from reliamq.parts._write_lock import WriteLock
 from reliamq_embedded.backend import EmbeddedBackend
 from reliamq_embedded.worker import Worker
 from tests.support.timeouts import TIMEOUT_SECONDS
@@ -197,21 +197,24 @@ class _WorkerThreads:
 
     def _track_lock_waits(self) -> None:
         """Let time pass while a thread waits for another SQLite transaction, whose task may wait for the clock."""
-        wait = LockRequest.wait
-        requests = weakref.WeakSet[LockRequest]()
+        request = WriteLock.request
+        locks = weakref.WeakSet[WriteLock]()
         mutex = threading.Lock()
 
-        def is_blocked(request: LockRequest) -> bool:
-            with mutex:
-                return any(other.release.alive and wait(other, 0) for other in requests) and not wait(request, 0)
+        def is_waiting(lock: WriteLock) -> bool:
+            return lock._waiter in threading.enumerate()
 
-        def tracked(request: LockRequest, seconds: float) -> bool:
+        def is_blocked(lock: WriteLock) -> bool:
             with mutex:
-                requests.add(request)
-            with self.blocked_while(lambda: is_blocked(request)):
-                return wait(request, seconds)
+                return any(other._is_requested and not is_waiting(other) for other in locks) and is_waiting(lock)
 
-        self._patch.setattr(LockRequest, "wait", tracked)
+        def tracked(lock: WriteLock, seconds: float) -> None:
+            with mutex:
+                locks.add(lock)
+            with self.blocked_while(lambda: is_blocked(lock)):
+                request(lock, seconds)
+
+        self._patch.setattr(WriteLock, "request", tracked)
 
     def _track_exit(self, _result: object, connection: aiosqlite.Connection) -> None:
         thread = connection if isinstance(connection, threading.Thread) else connection._thread

@@ -9,7 +9,7 @@ from typing import Any
 from sqlalchemy import URL, Connection, Engine, event
 
 from reliamq.database.faults import is_busy
-from reliamq.database.turns import BEGIN_WRITING, QueueingConnection
+from reliamq.database.sqlite_queue import BEGIN_WRITING, QueueingConnection
 
 __all__ = ["BUSY_SECONDS", "OWN_STATEMENT", "READING", "REPEATED", "is_in_memory", "wait_for_writers"]
 
@@ -120,6 +120,7 @@ def _stop_once(connection: Any) -> None:
     # An anyio scope can cancel a task again while SQLAlchemy closes its connection. SQLAlchemy then stops the thread,
     # and closing would stop it a second time. That would wait forever for a thread that has exited, and the process
     # could not exit (aiosqlite 0.22; https://github.com/wapiti-scanner/wapiti/issues/802)
+    # A subclass would not reach the connections of the user's own engines.
     def once() -> Any:
         connection.stop = lambda: None
         return stop()

@@ -18,9 +18,9 @@ from pathlib import Path
 import anyio
 import pytest
 
+from reliamq.parts._write_lock import WriteLock
 from reliamq.spi import Ack
 from reliamq_embedded.backend import EmbeddedBackend
-from reliamq_embedded.writelock import WriteLock
 from tests.support.tiers import full, soak
 from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS, TIMEOUT_SECONDS
 
@@ -171,7 +171,7 @@ def test_a_forked_child_opens_its_own_connection(file_url: str) -> None:
 def test_a_forked_child_does_not_keep_the_write_lock_of_its_killed_parent(tmp_path: Path) -> None:
     script = f"""
 import os, time
-from reliamq_embedded.writelock import WriteLock
+from reliamq.parts._write_lock import WriteLock
 with WriteLock({str(tmp_path / "broker.db")!r}).held():
     if os.fork() == 0:
         time.sleep(600)
