@@ -1,13 +1,12 @@
 """aiosqlite connections that switch threads once per statement, and leak no thread on cancellation.
 
 Plain aiosqlite switches to its thread to create a cursor, to execute, to fetch, and to close the cursor. Each switch
-takes longer than most statements, and all other writers of the file wait in the meantime.
+takes longer than most statements, and all other writers of the file wait in the meantime. A message then takes about
+25 % more CPU time from `outbox.add` through the relay to a transactional handler.
 
-This module contains all of reliamq's uses of aiosqlite's private names:
-
-- `_thread` and `_running`: aiosqlite has no public way to make its thread a daemon, or to wait for it to exit.
-- `_conn`, `_cursor`, `_execute` and `aiosqlite.context`: they avoid the thread switches. Without them, a message takes
-  about 25 % more CPU time from `outbox.add` through the relay to a transactional handler.
+The subclasses override only public methods. Two private attributes are read, `_thread` and `_running`, because
+aiosqlite has no public way to make its thread a daemon, or to wait for it to exit. A connection that is never closed
+would otherwise keep the process from exiting.
 """
 
 from __future__ import annotations
@@ -15,13 +14,12 @@ from __future__ import annotations
 import asyncio
 import sqlite3
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Generator, Iterable
 from functools import partial
-from typing import Any, cast
+from typing import Any, Self, cast
 
 import aiosqlite
 import anyio
-from aiosqlite.context import contextmanager
 from sqlalchemy import QueuePool
 from sqlalchemy.ext.asyncio import AsyncEngine
 
@@ -80,10 +78,17 @@ class _Connection(aiosqlite.Connection):
     """A connection that switches threads only when SQLite has work to do."""
 
     def __init__(self, connect: Callable[[], sqlite3.Connection]) -> None:
-        super().__init__(connect, PREFETCH_ROWS)
+        opened: list[sqlite3.Connection] = []  # a reference to `self` would delay the collection of a leaked connection
+
+        def connect_and_record() -> sqlite3.Connection:
+            opened.append(connect())
+            return opened[0]
+
+        super().__init__(connect_and_record, PREFETCH_ROWS)
+        self._opened = opened
         self.thread: Any = getattr(self, "_thread", self)  # before aiosqlite 0.22, the connection itself is the thread
         self.thread.daemon = True
-        self._is_dirty = False  # whether the thread has run anything since the last commit or rollback
+        self.is_dirty = False  # whether a statement was queued since the last commit or rollback
 
     @property
     def is_stopped(self) -> bool:
@@ -92,38 +97,56 @@ class _Connection(aiosqlite.Connection):
     async def open(self) -> None:
         await self
 
-    @contextmanager
-    async def cursor(self) -> aiosqlite.Cursor:
-        return _Cursor(self, self._conn.cursor())  # creating a cursor does no I/O
+    def cursor(self) -> Any:
+        if self.is_stopped:
+            return super().cursor()  # fails with the error that SQLAlchemy expects
+        return _Cursor(self, self._opened[0].cursor(_PrefetchingCursor))  # creating a cursor does no I/O
+
+    def execute(self, *arguments: Any, **options: Any) -> Any:
+        self.is_dirty = True  # a BEGIN that has failed or was cancelled may hold a lock, without a transaction
+        return super().execute(*arguments, **options)
 
     async def commit(self) -> None:
         await super().commit()
-        self._is_dirty = False
+        self.is_dirty = False
 
     async def rollback(self) -> None:
-        if self._is_dirty or self.in_transaction:  # SQLAlchemy rolls back after each transaction
+        if self.is_dirty or self.in_transaction:  # SQLAlchemy rolls back after each transaction
             await super().rollback()
-            self._is_dirty = False
+            self.is_dirty = False
 
-    async def _execute(self, fn: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        self._is_dirty = True
-        return await super()._execute(fn, *args, **kwargs)  # type: ignore[no-untyped-call]  # not annotated there
+
+class _PrefetchingCursor(sqlite3.Cursor):
+    """Fetches the first rows together with each statement, in the connection's thread."""
+
+    first_rows: list[Any]
+
+    def execute(self, sql: str, parameters: Any = (), /) -> Self:
+        self.first_rows = super().execute(sql, parameters).fetchmany(PREFETCH_ROWS)
+        return self
 
 
 class _Cursor(aiosqlite.Cursor):
-    """A cursor that prefetches the first rows when it executes a statement."""
+    """A cursor that returns prefetched rows without switching threads."""
 
-    def __init__(self, connection: aiosqlite.Connection, cursor: sqlite3.Cursor) -> None:
+    def __init__(self, connection: _Connection, cursor: _PrefetchingCursor) -> None:
         super().__init__(connection, cursor)
+        self._owner = connection
+        self._source = cursor
         self._prefetched: list[Any] = []
         self._is_finished = True  # SQLite has no more rows, and has reset the statement
+
+    def __await__(self) -> Generator[Any, None, Self]:
+        """Support `await connection.cursor()` as well as `async with connection.cursor()`."""
+        return self.__aenter__().__await__()  # type: ignore[no-untyped-call]  # not annotated there
 
     async def execute(self, sql: str, parameters: Iterable[Any] | None = None) -> aiosqlite.Cursor:
         self._prefetched = []
         self._is_finished = False
+        self._owner.is_dirty = True
 
-        first_rows = partial(self._first_rows, sql, () if parameters is None else parameters)
-        self._prefetched = await self._execute(first_rows)  # type: ignore[no-untyped-call]  # not annotated there
+        await super().execute(sql, parameters)
+        self._prefetched = self._source.first_rows
         self._is_finished = len(self._prefetched) < PREFETCH_ROWS
         return self
 
@@ -131,10 +154,8 @@ class _Cursor(aiosqlite.Cursor):
         # The cursor holds this statement until it is closed. Until then, even a closed connection keeps its locks
         self._prefetched = []
         self._is_finished = False
+        self._owner.is_dirty = True
         return await super().executemany(sql, parameters)
-
-    def _first_rows(self, sql: str, parameters: Any) -> list[Any]:
-        return self._cursor.execute(sql, parameters).fetchmany(PREFETCH_ROWS)
 
     async def fetchone(self) -> Any:
         return next(iter(await self.fetchmany(1)), None)

@@ -6,7 +6,6 @@ import asyncio
 import inspect
 import itertools
 import socket
-import sqlite3
 import threading
 import tomllib
 from contextlib import suppress
@@ -16,7 +15,6 @@ from typing import Any
 
 import aiomysql
 import aiosqlite
-import aiosqlite.context
 import anyio
 import pymysql
 import pytest
@@ -170,16 +168,6 @@ async def test_aiosqlite_has_a_thread_and_a_running_flag() -> None:
         assert connection._running is True
 
     assert connection._running is False
-
-
-async def test_aiosqlite_runs_functions_on_its_thread() -> None:
-    async with aiosqlite.connect(":memory:") as connection, connection.cursor() as cursor:
-        assert isinstance(connection._conn, sqlite3.Connection)
-        assert isinstance(cursor._cursor, sqlite3.Cursor)
-        assert await connection._execute(threading.get_ident) != threading.get_ident()
-        assert await cursor._execute(threading.get_ident) != threading.get_ident()
-
-    assert callable(aiosqlite.context.contextmanager)
 
 
 def test_the_mysql_drivers_authenticate_in_a_method_that_can_be_overridden() -> None:
