@@ -49,7 +49,9 @@ class ElasticPool:
         self._queue = asyncio.Lock()
         self._next_return: asyncio.Event | None = None
 
-        setattr(self._pool, "connect", self._check_out)  # noqa: B010  # SQLAlchemy has no event before a checkout
+        # The first event of a checkout comes after the pool has decided to grow. A pool subclass would have to be
+        # chosen in `open_engine`, where it would either be a public option or slow down every engine's checkouts
+        setattr(self._pool, "connect", self._check_out)  # noqa: B010
         event.listen(engine, "checkout", self._note_checkout)
         event.listen(engine, "checkin", self._note_return)
         event.listen(engine, "close", self._forget)

@@ -112,7 +112,9 @@ def _protect_pooler(dialect: Dialect) -> None:
         else:
             default_rollback(connection)
 
-    setattr(dialect, "do_commit", commit)  # noqa: B010  # SQLAlchemy's events cannot replace these steps
+    # The events `commit`, `rollback` and `reset` cannot suppress the driver's call, which would release the server
+    # connection, or fail on a closed one. A dialect subclass needs a driver name of its own, which changes `engine.url`
+    setattr(dialect, "do_commit", commit)  # noqa: B010
     setattr(dialect, "do_rollback", rollback)  # noqa: B010
 
 

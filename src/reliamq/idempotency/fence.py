@@ -150,6 +150,7 @@ def partly_applied() -> DeadLetter:
 
 def refuse_driver_commit(driver: Any) -> None:
     """Make `commit()` of a driver's connection raise TransactionRequired, unless its class forbids that."""
+    # SQLAlchemy's `commit` event misses this call, and Django or the user's engine chooses the connection's class.
     # A proxy may forward an assignment to a class in C, or may not forward the deletion
     getattr(driver, "__dict__", {}).setdefault("commit", _refuse)
 

@@ -94,7 +94,8 @@ class SessionState:
         return None
 
     def _count_registrations(self, target: Any) -> None:
-        # The drivers have no event for these calls, and no public way to list what is registered
+        # The drivers have no event for these calls, and no public way to list what is registered. A subclass cannot
+        # count them, because Django creates its own connections, and psycopg its own `adapters`
         if not hasattr(target, "__dict__"):  # a class in C
             return
 
