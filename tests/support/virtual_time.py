@@ -48,7 +48,6 @@ import anyio.to_thread
 import pytest
 
 from reliamq.idempotency.memory import MemoryLeaseStore
-from reliamq.parts._write_lock import WriteLock
 from reliamq_embedded.backend import EmbeddedBackend
 from reliamq_embedded.worker import Worker
 from tests.support.timeouts import TIMEOUT_SECONDS
@@ -197,6 +196,8 @@ class _WorkerThreads:
 
     def _track_lock_waits(self) -> None:
         """Let time pass while a thread waits for another SQLite transaction, whose task may wait for the clock."""
+        from reliamq.parts._write_lock import WriteLock  # here, so that the plugin loads with earlier releases
+
         request = WriteLock.request
         locks = weakref.WeakSet[WriteLock]()
         mutex = threading.Lock()
