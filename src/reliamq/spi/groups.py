@@ -56,6 +56,7 @@ class DeletesGroups(Protocol):
         On return, the broker retains no message for the group's sake, and declaring the name again creates a new group.
         Its dead letters stay. So do the topic's other groups, and groups of the same name on other topics. Deleting a
         group that does not exist has no effect. A group of an external topic is deleted from its return topic too.
+        Delayed retries that the broker cannot remove, as on RabbitMQ, become dead letters when they are due.
 
         Other processes keep running, and do not declare the group again as they would after a data loss. Until their
         caches expire, publishers may confirm messages that only this group would have received.
