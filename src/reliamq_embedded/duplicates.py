@@ -17,6 +17,7 @@ from typing import NamedTuple
 from reliamq.parts.identity import TENANT_HEADER, fingerprint_of, identity_of, qualified_id
 from reliamq.parts.replays import ReplayedMessage, is_dead_letter_replay
 from reliamq.spi import Confirmation, Message
+from reliamq_embedded.retention import HAS_NO_DELIVERY
 from reliamq_embedded.rows import LEASED, REQUEUED, columns_of, insert_messages, number_in_topic
 
 __all__ = ["READ_GROUPS", "DuplicateResolver", "delete_finished_copies"]
@@ -45,18 +46,12 @@ IS_UNFINISHED = f"""
     )
 """
 
-DELETE_FINISHED = """
+DELETE_FINISHED = f"""
     DELETE FROM message
     WHERE topic_id = :topic
         AND (id, type) IN (SELECT json_extract(value, '$[0]'), json_extract(value, '$[1]') FROM json_each(:names))
         AND NOT EXISTS (SELECT 1 FROM group_ g WHERE g.topic_id = :topic AND g.cursor < message.seq)
-        AND NOT EXISTS (
-            SELECT 1
-            FROM group_ g
-            JOIN delivery d ON d.group_id = g.id AND d.position = message.seq
-            WHERE g.topic_id = :topic
-        )
-        AND NOT EXISTS (SELECT 1 FROM delivery d WHERE d.seq = message.seq AND d.position <> d.seq)
+        AND {HAS_NO_DELIVERY}
 """
 
 REDELIVER = "INSERT INTO delivery (group_id, position, seq, state, due_at) VALUES (?, ?, ?, ?, 0)"

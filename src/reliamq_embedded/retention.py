@@ -12,7 +12,7 @@ import time
 
 from reliamq_embedded.rows import TOPIC_SHIFT
 
-__all__ = ["Sweeper"]
+__all__ = ["HAS_NO_DELIVERY", "Sweeper"]
 
 BATCH_SIZE = 2_000  # messages examined per transaction, which takes some tens of milliseconds
 MARKS_PER_RETENTION = 64
@@ -41,17 +41,17 @@ FIND_BATCH_END = """
     FROM (SELECT seq FROM message WHERE seq > :after AND seq <= :limit ORDER BY seq LIMIT :batch)
 """
 
-DELETE_MESSAGES = """
-    DELETE FROM message
-    WHERE seq > :after AND seq <= :end
-        AND NOT EXISTS (
-            SELECT 1
-            FROM group_ g
-            JOIN delivery d ON d.group_id = g.id AND d.position = message.seq
-            WHERE g.topic_id = :topic
-        )
-        AND NOT EXISTS (SELECT 1 FROM delivery d WHERE d.seq = message.seq AND d.position <> d.seq)
+HAS_NO_DELIVERY = """
+    NOT EXISTS (
+        SELECT 1
+        FROM group_ g
+        JOIN delivery d ON d.group_id = g.id AND d.position = message.seq
+        WHERE g.topic_id = :topic
+    )
+    AND NOT EXISTS (SELECT 1 FROM delivery d WHERE d.seq = message.seq AND d.position <> d.seq)
 """
+
+DELETE_MESSAGES = f"DELETE FROM message WHERE seq > :after AND seq <= :end AND {HAS_NO_DELIVERY}"
 
 
 class Sweeper:

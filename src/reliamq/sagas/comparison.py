@@ -10,6 +10,8 @@ from typing import Any
 
 from pydantic import BaseModel
 
+from reliamq.topics.round_trip import is_equal
+
 __all__ = ["changed_fields"]
 
 
@@ -21,7 +23,7 @@ def changed_fields(written: BaseModel, read: BaseModel) -> list[str]:
 def _differences(
     written: Any, read: Any, path: tuple[str, ...], parents: tuple[int, ...] = ()
 ) -> Iterator[tuple[str, ...]]:
-    if id(written) in parents or _is_equal(written, read):  # a private attribute may refer to its parent
+    if id(written) in parents or is_equal(written, read):  # a private attribute may refer to its parent
         return
 
     parents = (*parents, id(written))
@@ -38,13 +40,6 @@ def _differences(
             yield from _differences(value, read_value, path, parents)
     elif not (is_same_class and _is_equivalent(written, read)):
         yield path
-
-
-def _is_equal(written: object, read: object) -> bool:
-    try:
-        return bool(written == read)
-    except Exception:  # an array has no truth value, for example; the caller then compares in another way
-        return False
 
 
 def _is_equivalent(written: Any, read: Any) -> bool:

@@ -9,7 +9,7 @@ from typing import Any
 
 from pydantic import BaseModel, Secret, SecretBytes, SecretStr
 
-__all__ = ["Traits", "first_loss", "schema_nodes", "values_in"]
+__all__ = ["Traits", "first_loss", "is_equal", "schema_nodes", "values_in"]
 
 RISKY_TYPES = frozenset({"json", "generator", "callable", "union"})
 """`Json` does not read what it writes, and a union may read a value as a different member."""
@@ -111,6 +111,14 @@ def _parts(value: object) -> Mapping[Any, object]:
     if isinstance(value, Mapping):
         return dict(enumerate(value.values()))  # JSON converts the keys to strings
     return dict(enumerate(value)) if isinstance(value, list | tuple) else {}
+
+
+def is_equal(written: object, read: object) -> bool:
+    """Return whether two values are certainly equal. After False, the caller compares them in another way."""
+    try:
+        return bool(written == read)
+    except Exception:  # an array or a tensor has no truth value, and a signaling NaN cannot be compared
+        return False
 
 
 def values_in(value: object) -> Iterator[object]:

@@ -11,7 +11,7 @@ from uuid import UUID
 
 from pydantic import BaseModel
 
-from reliamq.topics.round_trip import values_in
+from reliamq.topics.round_trip import is_equal, values_in
 from reliamq.topics.schema_lookup import Position
 
 __all__ = ["UnionCheck"]
@@ -45,7 +45,7 @@ class UnionCheck:
 
         for name, value in sent.__dict__.items():
             arrived = received.__dict__.get(name)
-            if _is_equal(value, arrived):
+            if is_equal(value, arrived):
                 continue
 
             surplus = Counter(map(type, values_in(arrived)))
@@ -64,10 +64,3 @@ class UnionCheck:
         if field not in self._reported:
             self._reported.add(field)
             logger.warning(CHANGED, field, self._model.__name__, lost.__name__, gained.__name__)
-
-
-def _is_equal(first: object, second: object) -> bool:
-    try:
-        return bool(first == second)
-    except (ValueError, ArithmeticError):  # a NumPy array, or a signaling NaN
-        return False
