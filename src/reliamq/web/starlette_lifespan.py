@@ -39,7 +39,12 @@ class StarletteLifespan:
         self._attached: list[StarletteLifespan] = vars(app).setdefault(LIFESPANS_ATTRIBUTE, [])
 
     def install(self) -> None:
-        """Wrap the lifespan now, after each `include_router`, and when a server starts."""
+        """Wrap the lifespan now, after each `include_router`, and when a server starts.
+
+        Starlette and FastAPI have no hook for a change of the lifespan, so two methods of this one router are wrapped.
+        A middleware cannot do the job: it is bypassed by code that enters `lifespan_context` itself, whose handlers
+        would then start without the state of later routers. `add_middleware` also raises after the first ASGI call.
+        """
         self._attached.append(self)
         self._runner.provide_state(State, self._state_for_worker)
 

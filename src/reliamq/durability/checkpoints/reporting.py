@@ -45,6 +45,7 @@ class DatabaseLossReporter:
 
         since = self._replay_start(loss)
         self._pending = partial(report_database_loss, logger, loss, replay_since=since, tenant=self._tenant)
+        # Not a `LogThrottle`, which would drop the report of a distinct loss
         delay = self._logged_at + REPORT_INTERVAL_SECONDS - now
         if delay > 0:
             self._timer = asyncio.get_running_loop().call_later(delay, self.flush)
