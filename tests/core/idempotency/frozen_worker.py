@@ -2,6 +2,7 @@
 
 import os
 import signal
+import threading
 import time
 from contextlib import asynccontextmanager, nullcontext
 from datetime import timedelta
@@ -17,6 +18,7 @@ from sqlalchemy.orm import Session
 from reliamq import Batch, RateLimit, Reliamq, outbox
 from reliamq.settings import Settings
 from tests.support.outbox import running
+from tests.support.waiting import eventually, wait_until
 
 
 class Entry(BaseModel):
@@ -27,25 +29,32 @@ class Entry(BaseModel):
         return f"UPDATE account SET balance = balance + 1 WHERE name = '{self.account}'"
 
 
-def create_app(broker, database, kind, seconds):
-    """Return an application with two topics that change the same accounts, in transactions that take `seconds`."""
+def create_app(broker, database, kind, seconds, may_commit=lambda: True):
+    """Return an application with two topics that change the same accounts.
+
+    Each handler keeps its transaction open for `seconds`, and then until `may_commit` returns True.
+    """
     app = Reliamq(Settings(broker=broker, database=database))
 
     async def with_session(entry: Entry, session: AsyncSession):
         await session.execute(text(entry.statement))
         await anyio.sleep(seconds)
+        await eventually(may_commit)
 
     def with_sync_session(entry: Entry, session: Session):
         session.execute(text(entry.statement))
         time.sleep(seconds)
+        wait_until(may_commit)
 
     async def with_asyncpg(entry: Entry, connection: asyncpg.Connection):
         await connection.execute(entry.statement)
         await anyio.sleep(seconds)
+        await eventually(may_commit)
 
     def with_psycopg(entry: Entry, connection: psycopg.Connection):
         connection.execute(entry.statement)
         time.sleep(seconds)
+        wait_until(may_commit)
 
     handler = {"def": with_sync_session, "asyncpg": with_asyncpg, "psycopg": with_psycopg}.get(kind, with_session)
     for name in ("deposits", "interest"):
@@ -54,9 +63,13 @@ def create_app(broker, database, kind, seconds):
     return app
 
 
-def work(*arguments):
+def work(broker, database, kind, seconds):
+    """Run a worker whose handlers wait for SIGCONT. Those of a batch do not, because they run one after another."""
+    resumed = threading.Event()
+    signal.signal(signal.SIGCONT, lambda *_: resumed.set())
+
     async def main():
-        async with create_app(*arguments) as app:
+        async with create_app(broker, database, kind, seconds, lambda: kind == "batch" or resumed.is_set()) as app:
             await app.run_worker(anyio.Event())
 
     anyio.run(main)

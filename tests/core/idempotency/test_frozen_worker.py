@@ -57,7 +57,7 @@ async def test_the_other_worker_handles_all_keys_that_are_not_locked(engine, dat
             return everything - set(map(int, await connection.scalars(query)))
 
     async def has_locked_many():
-        return len(await locked_accounts()) >= 15
+        return len(await locked_accounts()) >= app.settings.database_pool_size
 
     async def have_balance(accounts, balance):
         async with engine.connect() as connection:
@@ -66,9 +66,8 @@ async def test_the_other_worker_handles_all_keys_that_are_not_locked(engine, dat
     async with app:
         await publish("deposits", range(100))
         async with halting_process(work, broker, database, kind, 1.0) as frozen, AsyncExitStack() as other:
-            await eventually(has_locked_many)
+            await eventually(has_locked_many)  # it has no connection left for a further statement
             frozen.send_signal(signal.SIGSTOP)
-            await anyio.sleep(1)  # for the statements that are on their way
             locked = await locked_accounts()
             free = everything - (set(range(100)) if kind == "batch" else locked)  # a batch locks all its ids at once
 

@@ -97,13 +97,17 @@ async def test_a_handler_that_fills_its_pool_blocks_neither_transactions_nor_the
     mailed = anyio.Event()
     attempts = []
 
+    async def is_closed(pid: int) -> bool:
+        return not await sql(postgresql_url, f"SELECT 1 FROM pg_stat_activity WHERE pid = {pid}")
+
     @app.handler(orders, group="books", effects="transaction")
     async def book(order: Order, session: AsyncSession, delivery: Delivery) -> None:
         async with app.transaction(tenant="acme") as other:
             outbox.add(other, receipts, order)
+            other_pid = await other.scalar(text("SELECT pg_backend_pid()"))
         await mailed.wait()
 
-        await anyio.sleep(0.3)  # a connection that is in use is not idle
+        await eventually(lambda: is_closed(other_pid))  # the handler's has been silent for longer, but is in use
         await session.execute(text("SELECT 1"))
         attempts.append(delivery.attempt)
 

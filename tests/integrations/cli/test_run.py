@@ -13,12 +13,14 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+import psutil
 import pytest
 
 from tests.integrations.cli import RELIAMQ
 from tests.integrations.cli.conftest import Run
 from tests.support.docs import reliamq
 from tests.support.forked_cli import RunningCommand
+from tests.support.run import is_running
 from tests.support.servers.closed_port import CLOSED_ADDRESS
 from tests.support.tiers import full
 from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS, TIMEOUT_SECONDS
@@ -108,6 +110,28 @@ def test_sigterm_ends_all_workers_with_exit_code_0(folder: Path) -> None:
         assert process.wait(TIMEOUT_SECONDS) == 0
     assert (log_of(folder).count("stopping"), log_of(folder).count("stopped after")) == (2, 2)
     assert len(list(folder.glob("*.ended"))) >= 2
+
+
+@pytest.mark.full
+def test_a_worker_stops_gracefully_if_its_supervisor_is_killed(folder: Path) -> None:
+    with running_worker(folder) as process:
+        wait_until(lambda: "consuming from" in log_of(folder))
+        (worker,) = psutil.Process(process.pid).children()
+        os.kill(process.pid, signal.SIGKILL)
+        try:
+            wait_until(lambda: not is_running(worker))
+        finally:
+            if is_running(worker):
+                worker.kill()
+
+    assert "stopped after" in log_of(folder)
+
+
+@pytest.mark.full
+def test_a_worker_stops_if_its_supervisor_was_killed_before_it_started(folder: Path) -> None:
+    command = [sys.executable, "-m", "reliamq.cli.worker_process", "orders:app", f"--supervisor={os.getppid()}"]
+
+    assert subprocess.run(command, cwd=folder, timeout=PROGRAM_TIMEOUT_SECONDS).returncode in (0, -signal.SIGTERM)
 
 
 @pytest.mark.full

@@ -46,7 +46,7 @@ def extended_shop(framework: str, app: Reliamq, events: list[str]) -> Shop:
     @app.handler(shop.topic, group="billing", effects="repeatable")
     async def bill(placed: Placed, state: State) -> None:
         events.append(f"billing in {getattr(state, 'currency', None)}")
-        await anyio.sleep(0.05)
+        await eventually(lambda: any("it is stopping" in reason for reason in app.health().not_ready))
         events.append("billed")
 
     return shop
@@ -89,13 +89,14 @@ async def test_a_lifespan_that_replaces_the_attached_one_causes_a_warning(
         assert "replaced after attach()" in caplog.text
 
 
+@pytest.mark.usefixtures("virtual_time")
 async def test_handlers_wait_for_the_startup_hook_of_a_later_litestar_plugin(app: Reliamq) -> None:
     orders = app.topic("orders", Placed)
     currencies: list[str | None] = []
 
     async def load_currency() -> None:
         await orders.publish(Placed(number=1))
-        await anyio.sleep(0.5)  # a worker that has started would handle the message
+        await anyio.sleep(5)  # in virtual time, a worker that has started would certainly handle the message
         api.state.currency = "EUR"
 
     class Billing(InitPlugin):
