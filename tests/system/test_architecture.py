@@ -1,5 +1,6 @@
 """The layers hold, and breaking them is caught."""
 
+import re
 import shutil
 import subprocess
 import sys
@@ -81,6 +82,22 @@ def test_a_module_that_no_layer_lists_is_caught(copy: Path) -> None:
 def plant(copy: Path, module: str, lines: str) -> None:
     path = copy / "src" / f"{module.replace('.', '/')}.py"
     path.write_text(f"{path.read_text()}\n{lines}\n")
+
+
+def modules_matching(pattern: str) -> set[str]:
+    source = ROOT / "src"
+    paths = [path for path in source.rglob("*.py") if re.search(pattern, path.read_text("utf-8"))]
+    return {path.relative_to(source).as_posix() for path in paths}
+
+
+def test_no_production_module_inspects_its_caller_or_rebuilds_a_function() -> None:
+    callers = (
+        r"_getframe|currentframe|f_back|f_locals|inspect\.stack|(extract|walk)_stack|get\w+locals|set(trace|profile)"
+    )
+    bytecode = r"__code__|co_code|co_names|(import|from) dis\b"
+
+    assert modules_matching(callers) == {"reliamq/testing/crashing/watching.py"}  # it finds a handler's crash points
+    assert modules_matching(bytecode) == {"reliamq/telemetry/stripped_errors.py"}  # it keeps bodies out of tracebacks
 
 
 def loaded_by(statement: str, modules: tuple[str, ...]) -> list[str]:
