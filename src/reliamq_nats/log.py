@@ -1,14 +1,18 @@
 """JetStream as a `reliamq.logkit.Log`: a stream per topic, a subject per partition, and one stream of notes."""
 
+import asyncio
 import json
 import time
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from datetime import UTC, datetime
 from functools import partial
+from typing import cast
+
+from nats.aio.msg import Msg
 
 from reliamq.logkit import Extent, Note, Record
 from reliamq.logkit.history import History, Truncation
-from reliamq.spi import ConfigurationError, Foreign
+from reliamq.spi import BrokerUnavailable, ConfigurationError, Foreign
 from reliamq_nats import audit
 from reliamq_nats.connection import NO_MESSAGE, NO_STREAM, NOTES_STREAM, Connection, Request
 from reliamq_nats.external import ExternalStream
@@ -19,6 +23,9 @@ from reliamq_nats.truncation import find_truncation
 
 STREAM_PREFIX = "reliamq-topic-"
 _subject_of = "reliamq.topic.{}.{}".format  # takes a topic and a partition
+
+CREATION_POLLS = 100
+CREATION_POLL_SECONDS = 0.1
 
 # JetStream error codes
 STREAM_EXISTS = 10058
@@ -60,17 +67,35 @@ class NatsLog:
 
     async def _create_stream(self, name: str, config: Mapping[str, object]) -> None:
         """Create a stream. The notes get a size limit only if the account requires one: full notes stop the workers."""
-        create = partial(self._nats.call, f"STREAM.CREATE.{name}", STREAM_EXISTS)
-        if await create(MAX_BYTES_REQUIRED, **config) or await self._nats.call(f"STREAM.INFO.{name}", NO_STREAM):
-            return
+        code = await self._request_creation(name, config, MAX_BYTES_REQUIRED)
+        if code == MAX_BYTES_REQUIRED:
+            if self._settings.max_bytes is None:
+                raise ConfigurationError(
+                    f"{self._nats.url}: the account requires a size limit on every stream; "
+                    "set 'max_bytes', for example with ?max_bytes=1000000000 in the URL"
+                )
+            limited = {**config, "max_bytes": self._settings.max_bytes, "discard": "new"}
+            code = await self._request_creation(name, limited)
 
-        if self._settings.max_bytes is None:
-            raise ConfigurationError(
-                f"{self._nats.url}: the account requires a size limit on every stream; "
-                "set 'max_bytes', for example with ?max_bytes=1000000000 in the URL"
-            )
+        if code == STREAM_EXISTS:
+            await self._wait_for_stream(name)
 
-        await create(**{**config, "max_bytes": self._settings.max_bytes, "discard": "new"})
+    async def _request_creation(self, name: str, config: Mapping[str, object], *expected: int) -> int | None:
+        """Return None if the stream was created, or else `STREAM_EXISTS` or one of the `expected` error codes."""
+        request = (f"{self._nats.api}.STREAM.CREATE.{name}", json.dumps(config).encode(), None)
+        (response,) = await self._nats.request_all([request])
+        if self._nats.parse_reply(response, STREAM_EXISTS, *expected):
+            return None
+        return int(json.loads(cast("Msg", response).data)["error"]["err_code"])
+
+    async def _wait_for_stream(self, name: str) -> None:
+        """Wait for a stream that another process is creating. A cluster reserves its name before it can be used."""
+        for _ in range(CREATION_POLLS):
+            if await self._nats.call(f"STREAM.INFO.{name}", NO_STREAM):
+                return
+            await asyncio.sleep(CREATION_POLL_SECONDS)
+
+        raise BrokerUnavailable(self._nats.url, f"another process is still creating stream {name}")
 
     async def inspect(self, topic: str) -> Mapping[str, Mapping[str, object]]:
         infos = {
