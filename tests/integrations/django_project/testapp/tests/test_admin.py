@@ -166,7 +166,7 @@ class AdminTests(Case):
     def test_a_replay_needs_neither_schema_ids_nor_the_clients_of_topics(self) -> None:
         documents = Topic("documents", OrderPlaced, groups=["archive"], serializer=JsonSchema())
         self.enterContext(mock.patch.dict(app.topics, documents=documents))
-        opened = self.enterContext(mock.patch.object(documents, "_opened", wraps=documents._opened))
+        opened = self.enterContext(mock.patch.object(documents.codec, "opened", wraps=documents.codec.opened))
         add_dead_letters("m1")
         self.log_in("view_deadletter", "replay_deadletter")
 
