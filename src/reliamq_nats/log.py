@@ -89,9 +89,10 @@ class NatsLog:
         return int(json.loads(cast("Msg", response).data)["error"]["err_code"])
 
     async def _wait_for_stream(self, name: str) -> None:
-        """Wait for a stream that another process is creating. A cluster reserves its name before it can be used."""
+        """Wait for a stream that another process is creating. A cluster reserves its name before it has a leader."""
         for _ in range(CREATION_POLLS):
-            if await self._nats.call(f"STREAM.INFO.{name}", NO_STREAM):
+            info = await self._nats.call(f"STREAM.INFO.{name}", NO_STREAM)
+            if info and ("cluster" not in info or info["cluster"].get("leader")):
                 return
             await asyncio.sleep(CREATION_POLL_SECONDS)
 
