@@ -1,17 +1,15 @@
 """JetStream as a `reliamq.logkit.Log`: a stream per topic, a subject per partition, and one stream of notes."""
 
-import asyncio
 import json
+import logging
 import time
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from datetime import UTC, datetime
 from functools import partial
-from typing import cast
-
-from nats.aio.msg import Msg
 
 from reliamq.logkit import Extent, Note, Record
 from reliamq.logkit.history import History, Truncation
+from reliamq.runtime.retrying import retry
 from reliamq.spi import BrokerUnavailable, ConfigurationError, Foreign
 from reliamq_nats import audit
 from reliamq_nats.connection import NO_MESSAGE, NO_STREAM, NOTES_STREAM, Connection, Request
@@ -21,14 +19,18 @@ from reliamq_nats.records import Reader, encode_headers, parse_pub_ack
 from reliamq_nats.settings import NatsSettings
 from reliamq_nats.truncation import find_truncation
 
+logger = logging.getLogger("reliamq.nats")
+
 STREAM_PREFIX = "reliamq-topic-"
 _subject_of = "reliamq.topic.{}.{}".format  # takes a topic and a partition
 
-CREATION_POLLS = 100
-CREATION_POLL_SECONDS = 0.1
+CREATION_SECONDS = 10.0
+"""How long to wait for a stream that another process is creating.
+
+A cluster reserves the name first. Until the stream has a leader, it may be reported as missing, or not respond.
+"""
 
 # JetStream error codes
-STREAM_EXISTS = 10058
 REVISION_CONFLICTS = (10071, 10164, 10043, 10057)  # a wrong last sequence, or a message that is already deleted
 MAX_BYTES_REQUIRED = 10113
 
@@ -61,42 +63,35 @@ class NatsLog:
             **{STREAM_PREFIX + topic: {"subjects": [_subject_of(topic, "*")], **limit} for topic in topics},
         }
 
+        await self._nats.connected()  # an unreachable server is reported without retries
         for name, config in streams.items():
-            if not await self._nats.call(f"STREAM.INFO.{name}", NO_STREAM):
-                await self._create_stream(name, {"name": name, "storage": "file", **common, **config})
+            await retry(
+                partial(self._create_if_missing, name, {"name": name, "storage": "file", **common, **config}),
+                when=lambda error: isinstance(error, BrokerUnavailable),
+                on_retry=partial(logger.info, "stream %s is not available; retrying: %s", name),
+                max_wait=CREATION_SECONDS,
+                max_delay=1.0,
+            )
 
-    async def _create_stream(self, name: str, config: Mapping[str, object]) -> None:
+    async def _create_if_missing(self, name: str, config: Mapping[str, object]) -> None:
         """Create a stream. The notes get a size limit only if the account requires one: full notes stop the workers."""
-        code = await self._request_creation(name, config, MAX_BYTES_REQUIRED)
-        if code == MAX_BYTES_REQUIRED:
-            if self._settings.max_bytes is None:
-                raise ConfigurationError(
-                    f"{self._nats.url}: the account requires a size limit on every stream; "
-                    "set 'max_bytes', for example with ?max_bytes=1000000000 in the URL"
-                )
-            limited = {**config, "max_bytes": self._settings.max_bytes, "discard": "new"}
-            code = await self._request_creation(name, limited)
+        create = partial(self._nats.call, f"STREAM.CREATE.{name}")
+        if await self._exists(name) or await create(MAX_BYTES_REQUIRED, **config):
+            return
 
-        if code == STREAM_EXISTS:
-            await self._wait_for_stream(name)
+        if self._settings.max_bytes is None:
+            raise ConfigurationError(
+                f"{self._nats.url}: the account requires a size limit on every stream; "
+                "set 'max_bytes', for example with ?max_bytes=1000000000 in the URL"
+            )
 
-    async def _request_creation(self, name: str, config: Mapping[str, object], *expected: int) -> int | None:
-        """Return None if the stream was created, or else `STREAM_EXISTS` or one of the `expected` error codes."""
-        request = (f"{self._nats.api}.STREAM.CREATE.{name}", json.dumps(config).encode(), None)
-        (response,) = await self._nats.request_all([request])
-        if self._nats.parse_reply(response, STREAM_EXISTS, *expected):
-            return None
-        return int(json.loads(cast("Msg", response).data)["error"]["err_code"])
+        await create(**{**config, "max_bytes": self._settings.max_bytes, "discard": "new"})
 
-    async def _wait_for_stream(self, name: str) -> None:
-        """Wait for a stream that another process is creating. A cluster reserves its name before it has a leader."""
-        for _ in range(CREATION_POLLS):
-            info = await self._nats.call(f"STREAM.INFO.{name}", NO_STREAM)
-            if info and ("cluster" not in info or info["cluster"].get("leader")):
-                return
-            await asyncio.sleep(CREATION_POLL_SECONDS)
-
-        raise BrokerUnavailable(self._nats.url, f"another process is still creating stream {name}")
+    async def _exists(self, stream: str) -> bool:
+        """Only the notes need a leader, because they are written next. One unavailable topic must not stop a start."""
+        if stream == NOTES_STREAM:
+            return bool(await self._nats.stream_info(stream, NO_STREAM))
+        return bool(await self._nats.call(f"STREAM.INFO.{stream}", NO_STREAM))
 
     async def inspect(self, topic: str) -> Mapping[str, Mapping[str, object]]:
         infos = {
