@@ -26,23 +26,12 @@ from reliamq.app.environment import Environment
 from reliamq.app.features import Features
 from reliamq.app.guards import Guards
 from reliamq.app.transactions import Sessions
-from reliamq.brokers import (
-    Brokers,
-    Startup,
-    TopicPublisher,
-    brokers_of,
-    required_durability,
-    specs_for,
-    verify_durability,
-    with_external_topics,
-)
+from reliamq.brokers import Brokers, Startup, TopicPublisher, brokers_of, specs_for, with_external_topics
+from reliamq.durability.verification import required_durability, verify_durability
 from reliamq.extensions import AppContext
 from reliamq.handlers import Handler
 from reliamq.handlers.handler import HandlerFactory
-from reliamq.monitoring import (
-    metrics_listener,
-    observe_publisher,
-)
+from reliamq.monitoring import metrics_listener, observe_publisher
 from reliamq.settings import Settings
 from reliamq.spi import (
     Backend,

@@ -15,7 +15,3 @@ from reliamq.brokers.open_files import check_open_file_limit as check_open_file_
 from reliamq.brokers.routes import check_broker_names as check_broker_names
 from reliamq.brokers.startup import Startup as Startup
 from reliamq.brokers.status import open_group_reader as open_group_reader
-from reliamq.durability.verification import (
-    required_durability as required_durability,
-    verify_durability as verify_durability,
-)
