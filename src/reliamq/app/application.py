@@ -25,9 +25,7 @@ from reliamq.app.lifespan import call_lifespan, check_lifespan
 from reliamq.app.recipients import Recipients
 from reliamq.app.relay import run_relays
 from reliamq.app.worker import Worker
-from reliamq.brokers import (
-    brokers_of,
-)
+from reliamq.brokers import brokers_of
 from reliamq.consuming import DeadLetterDesk
 from reliamq.consuming.dead_letters import BeforeRemoval
 from reliamq.extensions import Extension
@@ -231,7 +229,7 @@ class Reliamq(Lifecycle):
                 databases,
                 open_outbox,
                 registry=self._registry,
-                extensions=self._features.extensions,
+                features=self._features,
                 brokers=brokers,
                 instrument=self._instrument,
                 health=self._health,

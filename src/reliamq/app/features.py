@@ -5,7 +5,8 @@ Serializers and encryption are not listed, because they attach themselves to the
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
 from typing import TYPE_CHECKING, Any
 
 from reliamq.extensions import AppContext, Extension, Listener
@@ -13,6 +14,7 @@ from reliamq.history.extension import HistoryExtension
 from reliamq.schedules import Schedule
 from reliamq.schedules.extension import ScheduleExtension
 from reliamq.settings import Settings, TableSettings
+from reliamq.spi import Publisher
 from reliamq.stores import Databases, SingleDatabase
 from reliamq.stores.contract import ConnectHooks
 from reliamq.tenancy import Tenants
@@ -20,6 +22,7 @@ from reliamq.tenancy.extension import TenantExtension
 from reliamq.tenancy.namespaces import TenantNamespaces
 from reliamq.topics import Topic
 from reliamq.topics.namespaces import SINGLE_NAMESPACE, Namespaces
+from reliamq.topics.transforms import CLAIM_CHECK_TYPE
 
 if TYPE_CHECKING:
     from sqlalchemy import MetaData, Table
@@ -61,7 +64,8 @@ class Features:
 
     def include_topic(self, topic: Topic[Any]) -> None:
         """Add the extensions that a topic needs."""
-        if topic.codec.has_downloads and not self._has_claim_checks:
+        content_types = {transform.content_type for transform in topic.codec.transforms}
+        if CLAIM_CHECK_TYPE in content_types and not self._has_claim_checks:
             from reliamq.claim_check.extension import ClaimCheckExtension
 
             self._has_claim_checks = True
@@ -108,6 +112,14 @@ class Features:
     def listeners(self) -> list[Listener]:
         """Return the listeners of those extensions that have one now."""
         return [listener for extension in self.extensions if (listener := extension.listener()) is not None]
+
+    @asynccontextmanager
+    async def wrap_relay_publisher(self, publisher: Publisher, *, waits: bool) -> AsyncIterator[Publisher]:
+        """Apply `Extension.wrap_relay_publisher` of every extension."""
+        async with AsyncExitStack() as stack:
+            for extension in self.extensions:
+                publisher = await stack.enter_async_context(extension.wrap_relay_publisher(publisher, waits=waits))
+            yield publisher
 
 
 def feature_metadata(settings: TableSettings) -> Sequence[MetaData]:

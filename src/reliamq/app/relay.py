@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 
 import anyio
 
+from reliamq.app.features import Features
 from reliamq.app.registry import Registry
 from reliamq.brokers import Brokers, Instrument
-from reliamq.extensions import Extension
 from reliamq.monitoring import HealthMonitor
 from reliamq.spi import Publisher
 from reliamq.stores import Databases, OutboxOpener, require_database
@@ -25,7 +25,7 @@ async def run_relays(
     open_outbox: OutboxOpener,
     *,
     registry: Registry,
-    extensions: Sequence[Extension],
+    features: Features,
     brokers: Brokers,
     instrument: Instrument,
     health: HealthMonitor,
@@ -48,16 +48,14 @@ async def run_relays(
                 await stack.enter_async_context(listening(require_database(settings, "the outbox"), settings.tables))
 
             publisher = await stack.enter_async_context(brokers.open_relay_publisher(instrument_and_trace, stop))
-            for extension in extensions:
-                publisher = await stack.enter_async_context(extension.wrap_relay_publisher(publisher, waits=False))
-            yield publisher
+            yield await stack.enter_async_context(features.wrap_relay_publisher(publisher, waits=False))
 
     sensitive_topics = {name for name, topic in registry.topics.items() if topic.sensitive}
     privacy = error_privacy(Redactor(registry.redactors), sensitive_topics)
 
     async with AsyncExitStack() as stack:
         with otel.quiet():
-            for extension in extensions:
+            for extension in features.extensions:
                 await stack.enter_async_context(extension.relaying(databases))
 
         relays = databases.relays(open_outbox)

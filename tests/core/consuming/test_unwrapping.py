@@ -14,6 +14,7 @@ import pytest
 
 from reliamq import Backoff, Batch, Delivery, Reliamq, Settings, Topic
 from reliamq.consuming import time_limit
+from reliamq.operations.audit import audit_all
 from reliamq.runtime.clock import Clock
 from reliamq.settings import WorkerSettings
 from reliamq.spi import ConfigurationError, EffectBusy, Message, Undecodable
@@ -228,3 +229,11 @@ def test_a_wrong_option_is_refused_without_showing_its_value(option: str) -> Non
     options: dict[str, Any] = {option: "my secret key"}
     with pytest.raises(ConfigurationError, match=rf"{option} must be a .*, not str$"):
         Topic("orders", Order, **options)
+
+
+async def test_another_transform_with_downloads_needs_no_object_store(tmp_path: Path) -> None:
+    app = app_with_budget(tmp_path)
+    app.topic("orders", Order, claim_check=Store())
+
+    async with app:
+        assert not await audit_all(app)

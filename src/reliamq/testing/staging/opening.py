@@ -217,6 +217,4 @@ class Plan:
         """Open the relay's publisher, which reports to the application's metrics and listeners."""
         backend = self.app.backend
         publisher = self.app._instrument(await stack.enter_async_context(backend.publisher()), backend.name)
-        for extension in self.app._features.extensions:
-            publisher = await stack.enter_async_context(extension.wrap_relay_publisher(publisher, waits=True))
-        return publisher
+        return await stack.enter_async_context(self.app._features.wrap_relay_publisher(publisher, waits=True))
