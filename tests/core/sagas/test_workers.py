@@ -251,7 +251,7 @@ async def test_each_tenant_has_its_own_instances_and_timeouts(url: str) -> None:
         assert await notebook.notes(tenant="acme") == ["begin", "reminder begin"]
         assert await notebook.notes(tenant="bolt") == ["begin", "early"]
         assert stage.dead_letters == []
-        with pytest.raises(ConfigurationError, match="each tenant has its own instances"):
+        with pytest.raises(ConfigurationError, match="load: tenant must be a name"):
             await notebook.notes()
 
 
