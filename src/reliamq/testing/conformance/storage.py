@@ -110,14 +110,19 @@ async def test_retention_removes_nothing_that_a_group_has_not_finished(stage: St
 @promise("C9")
 async def test_finished_messages_are_removed_after_the_retention(stage: Stage) -> None:
     groups = ["g"]
-    deadline = time.monotonic() + 4 * PATIENCE.total_seconds()  # a backend may trim only once a minute
+    trim_period = 4 * PATIENCE  # a backend may trim only once a minute
+    deadline = time.monotonic() + trim_period.total_seconds()
+    is_last_check = False
     await stage.declare(retention=MOMENT)
     await stage.publish(*stage.numbered(250, key=b"k"))  # a broker may remove only whole blocks of messages
     async with stage.member() as member:
         received = await member.handle(250)
         while b"0" in bodies(received):
-            assert time.monotonic() < deadline, "a new group still receives a message whose retention has expired"
-            await member.nothing_comes(during=3 * MOMENT * len(groups))  # a backend may trim only in its consumers
+            assert not is_last_check, "a new group still receives a message whose retention has expired"
+            # Each new group prevents trimming until it has caught up, so a whole period precedes the last check
+            is_last_check = time.monotonic() > deadline
+            pause = trim_period if is_last_check else 3 * MOMENT * len(groups)
+            await member.nothing_comes(during=pause)  # a backend may trim only in its consumers
             groups.append(f"new-{len(groups)}")
             await stage.declare(*groups, retention=MOMENT)
             async with stage.member(groups[-1]) as new:
