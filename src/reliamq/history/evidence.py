@@ -1,28 +1,29 @@
-"""Reads what one database has recorded about consumer groups and messages. Every query uses an index."""
+"""Reads what one service has recorded about consumer groups and messages, and converts its times to local ones."""
 
 from __future__ import annotations
 
 import math
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import Any, NamedTuple
+from typing import NamedTuple, TypeVar
 
 import anyio
-from sqlalchemy import ARRAY, ColumnElement, Row, Select, String, Table, any_, bindparam, select
-from sqlalchemy.exc import DBAPIError, SQLAlchemyError
+from sqlalchemy.exc import SQLAlchemyError
 
-from reliamq.database import lacks_table, now_seconds, permanent_errors
 from reliamq.history.decision import MessageEvents, Verdict
 from reliamq.history.results import FailedAttempt, GroupState
 from reliamq.history.sources import Source
-from reliamq.history.tables import Event, Evidence, history_tables
-from reliamq.idempotency.tables import lease, placed, processed
+from reliamq.history.sql_store import SqlStore
+from reliamq.history.store import EvidenceStore, GroupRecord, Notice
+from reliamq.history.tables import Event, Evidence
 from reliamq.runtime.errors import summarize_error
 from reliamq.spi import ReliamqError
 
 __all__ = ["DATABASE_ERRORS", "EventRow", "EvidenceReader", "GroupRow", "summarize_events"]
+
+T = TypeVar("T")
 
 DATABASE_ERRORS = (SQLAlchemyError, OSError, ReliamqError)
 CLOCK_SAMPLES = 3
@@ -68,20 +69,22 @@ class EvidenceReader:
         source: The tables.
         offset: Subtract this from a time of the database to get a local time, which errs on the late side.
         groups: The rows of `reliamq_history_group`.
-        missing_tables: The tables that turned out not to exist.
         problem: Why the database cannot be read, or None.
+        lacks_notices: Whether a call of `notices` has returned nothing because they could not be read.
     """
 
     def __init__(self, source: Source) -> None:
         self.source = source
         self.offset = 0.0
         self.groups: Sequence[GroupRow] = ()
-        self.missing_tables: set[str] = set()
         self.problem: str | None = None
+        self.lacks_notices = False
+        self._store: EvidenceStore = SqlStore(source)
 
-        self._engine = source.reading
-        self._history = history_tables(source.tables)
-        self._tables = {Evidence.INBOX: placed(processed, source.tables), Evidence.LEASE: placed(lease, source.tables)}
+    @property
+    def missing_tables(self) -> set[str]:
+        """The tables that turned out not to exist."""
+        return self._store.missing_tables
 
     @property
     def name(self) -> str:
@@ -91,15 +94,14 @@ class EvidenceReader:
 
     async def load(self) -> None:
         """Read the clock and the groups."""
-        offsets = []
-        for _ in range(CLOCK_SAMPLES):
-            offsets += [float(now) - time.monotonic() for (now,) in await self._read(select(now_seconds()))]
-        self.offset = max(offsets, default=0.0)  # the one with the least latency
+        self.offset = await self._read(self._measure_offset, 0.0)
+        self.groups = [self._group_row(row) for row in await self._read(self._store.groups, ())]
 
-        self.groups = [self._group_row(row) for row in await self._read(select(self._history.group))]
-        await self._read(select(self._history.event.c.position).limit(1))  # shows whether the table exists
+    async def _measure_offset(self) -> float:
+        offsets = [await self._store.now() - time.monotonic() for _ in range(CLOCK_SAMPLES)]
+        return max(offsets)  # the one with the least latency
 
-    def _group_row(self, row: Row[Any]) -> GroupRow:
+    def _group_row(self, row: GroupRecord) -> GroupRow:
         is_known = row.evidence in list(Evidence)  # a newer version may have more kinds
         return GroupRow(
             row.topic,
@@ -117,63 +119,36 @@ class EvidenceReader:
         self, evidence: Evidence, topic: str, group: str, message_type: str, ids: Sequence[str]
     ) -> Mapping[str, float]:
         """Return those of `ids` that are in the inbox or have a completed lease, with their expiry times."""
-        table = self._tables[evidence]
-        query = self._select_processed(table, topic, group, message_type).where(self._among(table, ids))
-        return dict(await self._read(query))
+        return await self._read(lambda: self._store.processed(evidence, topic, group, message_type, ids), {})
 
     async def has_processed_any(self, topic: str, group: str, message_type: str) -> bool:
         """Return whether a group has a record of any message of this type."""
-        for table in self._tables.values():
-            query = self._select_processed(table, topic, group, message_type)
-            if await self._read(query.order_by(table.c.message_id).limit(1)):  # the order selects the primary key
-                return True
-        return False
-
-    def _select_processed(self, table: Table, topic: str, group: str, message_type: str) -> Select[Any]:
-        query = select(table.c.message_id, table.c.expires_at)
-        query = query.filter_by(topic=topic, group_name=group, message_type=message_type)
-        return query.where(table.c.done) if "done" in table.c else query
+        return await self._read(lambda: self._store.has_processed_any(topic, group, message_type), False)
 
     async def events(self, topic: str, group: str, ids: Sequence[str]) -> Sequence[EventRow]:
-        """Return the events of these messages in a group."""
-        table = self._history.event
-        columns = [table.c[name] for name in EventRow._fields if name != "offset"]
-        query = select(*columns).filter_by(topic=topic, group_name=group).where(self._among(table, ids))
-        return [EventRow._make((*row, self.offset)) for row in await self._read(query)]
+        """Return the events of these messages in a group, including those of kinds that this version does not know."""
+        records = await self._read(lambda: self._store.events(topic, group, ids), ())
+        return [EventRow(*record, self.offset) for record in records]
 
-    def _among(self, table: Table, ids: Sequence[str]) -> ColumnElement[bool]:
-        if self._engine.dialect.name == "postgresql":  # one array, because drivers are slow to parse many parameters
-            return table.c.message_id == any_(bindparam("ids", ids, ARRAY(String)))
-        return table.c.message_id.in_(ids)
+    async def notices(self, prefix: str) -> Sequence[Notice]:
+        """Return the newest notices whose names start with `notice/` and `prefix`. Their times are the database's."""
+        notices = await self._read(lambda: self._store.notices(prefix), None)
+        self.lacks_notices |= notices is None
+        return notices or ()
 
-    async def _read(self, query: Select[Any]) -> Sequence[Any]:
+    async def _read(self, read: Callable[[], Awaitable[T]], nothing: T) -> T:
         if self.source.service is None:
-            return await self._execute(query)
+            return await read()
         if self.problem is not None:
-            return []
+            return nothing
 
         try:
             with anyio.fail_after(SERVICE_TIMEOUT_SECONDS):
-                return await self._execute(query)
+                return await read()
         except DATABASE_ERRORS as error:
             setting = f"services.{self.source.service}.database"
             self.problem = f"the database of {self.name} cannot be read ({summarize_error(error)}); check {setting}"
-            return []
-
-    async def _execute(self, query: Select[Any]) -> Sequence[Row[Any]]:
-        tables = {table.name for table in query.columns_clause_froms if isinstance(table, Table)}
-        if tables & self.missing_tables:
-            return []
-
-        try:
-            with permanent_errors(self._engine.url):
-                async with self._engine.connect() as connection:
-                    return (await connection.execute(query)).all()
-        except DBAPIError as error:
-            if not any(lacks_table(error, table) for table in tables):
-                raise
-            self.missing_tables |= tables
-            return []
+            return nothing
 
 
 def summarize_events(rows: Sequence[EventRow]) -> MessageEvents:
