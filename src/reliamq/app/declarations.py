@@ -215,7 +215,7 @@ class Declarations(ABC):
                 rate=rate,
                 call=call,
             )
-            self._registry.add(handler)
+            self._add_handler(handler)
             return function
 
         return register

@@ -17,6 +17,7 @@ from reliamq.handlers.connections import connection_name
 from reliamq.handlers.handler import CALL_GUARD, call_of, connection_class_of
 from reliamq.handlers.repeatable import RepeatableGuard
 from reliamq.settings import Settings
+from reliamq.settings.durations import TEN_YEARS, as_setting
 from reliamq.spi import ConfigurationError, EffectGuard, IdempotencyStore
 from reliamq.stores import Databases, Inbox, require_database
 from reliamq.stores.leases import open_lease_store, require_lease_store
@@ -176,21 +177,23 @@ class Guards:
                 )
 
     def _check_processed_window(self, retry_period: timedelta) -> None:
-        from reliamq.idempotency import check_window
-
         # A message can come back as a retry, as a replayed dead letter (I5), or as a replayed outbox row (O7)
         worker = self.settings.worker
-        check_window(worker.processed_window, retry_period, worker.replay_horizon)
-
         keep = self.settings.outbox.keep
         needed = keep + retry_period + worker.replay_horizon
-        if keep and worker.processed_window < needed:
-            raise ConfigurationError(
-                f"worker.processed_window is {worker.processed_window}, but sent rows may be sent again for {keep} "
-                f"(outbox.keep), their retries may take {retry_period} and dead letters may be replayed for "
-                f"{worker.replay_horizon} after that: a message could take effect twice. Set it to at least {needed}, "
-                "or reduce outbox.keep"
-            )
+        if worker.processed_window >= needed:
+            return
+
+        resending = f"sent rows may be sent again for {keep} (outbox.keep), " if keep else ""
+        fix = f"Remove the setting, so that it is derived, or set it to at least {as_setting(needed)}"
+        if needed > TEN_YEARS:
+            fix = "Shorten these periods, because the window cannot exceed ten years"
+
+        raise ConfigurationError(
+            f"worker.processed_window is {worker.processed_window}, but {resending}retries may take {retry_period} and "
+            f"dead letters may be replayed for {worker.replay_horizon} after that: a message could take effect twice. "
+            f"{fix}"
+        )
 
     def _open_inbox(self) -> AbstractAsyncContextManager[Inbox]:
         from reliamq.idempotency import TransactionGuard

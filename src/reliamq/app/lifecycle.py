@@ -33,6 +33,7 @@ from reliamq.handlers import Handler
 from reliamq.handlers.handler import HandlerFactory
 from reliamq.monitoring import metrics_listener, observe_publisher
 from reliamq.settings import Settings
+from reliamq.settings.derived import with_derived_values
 from reliamq.spi import (
     Backend,
     ConfigurationError,
@@ -127,7 +128,21 @@ class Lifecycle(Declarations):
         Raises:
             ConfigurationError: A setting is invalid.
         """
-        return self._environment.settings
+        return with_derived_values(self._environment.settings, self._registry.retry_period)
+
+    def _add_handler(self, handler: Handler) -> None:
+        super()._add_handler(handler)
+        if self._has_read_settings:
+            self._derive_settings()
+
+    @property
+    def _has_read_settings(self) -> bool:
+        return "settings" in vars(self)
+
+    def _derive_settings(self) -> None:
+        """Update the derived settings. The inbox window depends on the retries of the handlers (I5)."""
+        if (derived := with_derived_values(self.settings, self._registry.retry_period)) is not self.settings:
+            self.settings = derived
 
     @property
     def backend(self) -> Backend:
@@ -194,6 +209,7 @@ class Lifecycle(Declarations):
             ConfigurationError: A setting is invalid, or the application is already open.
         """
         self._require_closed()
+        self._derive_settings()  # the program may have assigned others
         self._create_guards(self._registry.all_handlers(), databases_of(self)).check()
         for extension in self._features.extensions:
             extension.check_settings(self.settings)

@@ -9,6 +9,7 @@ import copy
 import inspect
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, AsyncExitStack, asynccontextmanager
+from datetime import timedelta
 from typing import Any
 
 from reliamq.consuming import Middleware
@@ -36,6 +37,7 @@ class Registry:
         self.schedules: dict[str, Schedule] = {}  # by topic name; the test harness reads them here
         self.dead_letter_hooks: list[DeadLetterHook] = []
         self.redactors: list[Redact] = []
+        self.retry_period = timedelta(0)  # the longest of any handler whose messages are deduplicated
 
     def include(self, *topics: Topic[Any]) -> None:
         """Add topics. Raises ConfigurationError if two different topics have the same name."""
@@ -58,6 +60,8 @@ class Registry:
                 )
 
         group_handlers.append(handler)
+        if handler.effects != "repeatable":
+            self.retry_period = max(self.retry_period, handler.retry.longest())
 
     def concurrency(self, key: GroupKey) -> int:
         """Return the largest `concurrency` among the handlers of a topic and group."""

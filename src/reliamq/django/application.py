@@ -67,6 +67,10 @@ class DjangoReliamq(Reliamq):
     def settings(self, settings: Settings) -> None:
         self._environment.settings = settings
 
+    @property
+    def _has_read_settings(self) -> bool:
+        return True
+
     async def create_tables(self, *, tenant: str | None = None) -> None:
         """Check that the migrations have created the required tables.
 

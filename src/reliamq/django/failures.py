@@ -128,6 +128,7 @@ class _RequestApp(Reliamq):
         no_wait = timedelta(0)
         publisher = app.settings.publisher.model_copy(update={"close_deadline": no_wait})
         changes = {
+            "profile": "default",
             "database": None,
             "leases": None,
             "history": HistorySettings(),

@@ -13,6 +13,7 @@ from reliamq.extensions import AppContext, DatabaseGauges, Extension, Listener, 
 from reliamq.history.context import HistoryContext
 from reliamq.history.results import History, Reconciliation, ReconciliationStatus
 from reliamq.settings import Settings, TableSettings
+from reliamq.settings.durations import as_setting
 from reliamq.spi import ConfigurationError, DeadLetterRecord
 from reliamq.stores import Databases
 
@@ -89,6 +90,11 @@ class HistoryExtension(Extension):
         every = settings.reconcile.every
 
         if every or settings.history.keep:
+            if settings.profile == "production" and not self._app.create_databases().has_outbox:
+                raise ConfigurationError(
+                    'profile = "production" needs a database, in which it keeps sent messages and their history; set '
+                    "RELIAMQ_DATABASE or 'database' in reliamq.toml, or use profile = \"default\" for this application"
+                )
             self._app.create_databases().require("reconcile.every" if every else "history.keep")
         if every and not settings.outbox.keep:
             raise ConfigurationError(
@@ -98,7 +104,7 @@ class HistoryExtension(Extension):
         if every and settings.outbox.keep < (needed := 2 * every + MIN_KEEP_MARGIN):
             raise ConfigurationError(
                 f"outbox.keep is {settings.outbox.keep}, so sent rows could expire between two checks; set it to at "
-                f"least {needed}, or reduce reconcile.every"
+                f"least {as_setting(needed)}, or reduce reconcile.every"
             )
 
     async def opened(self, brokers: Brokers, databases: Databases) -> None:

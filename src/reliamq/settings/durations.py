@@ -1,4 +1,4 @@
-"""Parses durations such as `500ms`, `30s`, `5m`, `2h` and `1d`. A plain number means seconds."""
+"""Parses and formats durations such as `500ms`, `30s`, `5m`, `2h` and `1d`. A plain number means seconds."""
 
 from __future__ import annotations
 
@@ -8,7 +8,10 @@ from typing import Annotated
 
 from pydantic import BeforeValidator
 
-__all__ = ["FORMS", "Duration"]
+__all__ = ["DAY", "FORMS", "TEN_YEARS", "Duration", "as_setting", "round_up"]
+
+DAY = timedelta(days=1)
+TEN_YEARS = timedelta(days=3650)
 
 FORMS = "a duration, such as 500ms, 30s, 5m, 2h, 1d, PT30S, or a number of seconds"
 _DURATION = re.compile(r"(?P<number>\d+(?:\.\d+)?)\s*(?P<unit>ms|s|m|h|d|)", re.IGNORECASE)
@@ -35,3 +38,15 @@ def _parse(value: object) -> object:
 
 
 Duration = Annotated[timedelta, BeforeValidator(_parse)]
+
+
+def round_up(duration: timedelta, unit: timedelta) -> timedelta:
+    """Round a duration up to a multiple of `unit`."""
+    return duration + -duration % unit
+
+
+def as_setting(duration: timedelta) -> str:
+    """Return a value to paste into the settings, such as `"15d"`. It is rounded up in its largest unit."""
+    units = {symbol: timedelta(**{_UNITS[symbol]: 1}) for symbol in "dhms"}
+    symbol = next((symbol for symbol, unit in units.items() if duration >= unit), "s")
+    return f'"{round_up(duration, units[symbol]) // units[symbol]}{symbol}"'

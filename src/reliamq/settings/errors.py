@@ -38,6 +38,7 @@ _MESSAGES = {
     "greater_than_equal": "must be at least {ge}",
     "less_than": "must be less than {lt}",
     "less_than_equal": "must be at most {le}",
+    "literal": "must be {expected}",
     "string": "must be text",
     "model": "is a section, with fields of its own",
     "dict": "is a section, with fields of its own",

@@ -32,7 +32,8 @@ from pydantic_settings import (
 from reliamq.runtime.masking import masked
 from reliamq.settings.app_path import is_app_path
 from reliamq.settings.brokers import DEFAULT_BROKER, BrokerUrl, check_broker_names
-from reliamq.settings.durations import Duration
+from reliamq.settings.derived import DEFAULT_WINDOW, derive_sections
+from reliamq.settings.durations import DAY, TEN_YEARS, Duration
 from reliamq.settings.errors import ENV_FILE, ENVIRONMENT, PYPROJECT, SETTINGS_FILE, translate_errors
 from reliamq.settings.object_store import ObjectStoreSettings
 from reliamq.settings.registry import RegistrySettings
@@ -58,8 +59,6 @@ __all__ = [
 ]
 
 # The upper bounds catch mistakes, such as milliseconds given as seconds
-DAY = timedelta(days=1)
-TEN_YEARS = timedelta(days=3650)
 MAX_COUNT = 1_000_000
 MAX_BYTES = 1 << 40
 
@@ -79,8 +78,8 @@ class WorkerSettings(Section):
         prefetch: The maximum number of messages that a worker holds in memory per topic and group (C10).
         prefetch_bytes: The same limit in bytes. It applies again to the bodies that a claim check downloads.
         stop_deadline: The grace period for running handlers when the worker stops (C8).
-        processed_window: How long the inbox retains processed ids (I5). Make it at least the sum of `replay_horizon`,
-            `outbox.keep` and all retry delays.
+        processed_window: How long the inbox retains processed ids (I5). It must cover the sum of `replay_horizon`,
+            `outbox.keep` and all retry delays. Unless it is set, it grows to that sum, in whole days.
         replay_horizon: The maximum age at which you expect to replay a dead letter. Older ones are not rejected.
         unknown_patience: How long a message of an unknown type waits for a worker with a newer version (C14).
     """
@@ -89,7 +88,7 @@ class WorkerSettings(Section):
     prefetch: int = Field(default=500, ge=1, le=MAX_COUNT)
     prefetch_bytes: int = Field(default=16 * 1024 * 1024, ge=1, le=MAX_BYTES)
     stop_deadline: Duration = Field(default=timedelta(seconds=30), ge=timedelta(0), le=DAY)
-    processed_window: Duration = Field(default=timedelta(days=14), gt=timedelta(0), le=TEN_YEARS)
+    processed_window: Duration = Field(default=DEFAULT_WINDOW, gt=timedelta(0), le=TEN_YEARS)
     replay_horizon: Duration = Field(default=timedelta(days=7), ge=timedelta(0), le=TEN_YEARS)
     unknown_patience: Duration = Field(default=timedelta(minutes=10), ge=timedelta(0), le=TEN_YEARS)
 
@@ -302,6 +301,8 @@ class Settings(BaseSettings):
     Attributes:
         app: The application that commands load if their command line names none, as `MODULE:APP`, such as `shop:app`.
             Commands read it before they import the application, so setting it in code has no effect.
+        profile: `production` makes losses visible and repairable, and needs a database. It changes the defaults of
+            `outbox.keep` to 3 days, of `history.keep` to `outbox.keep`, and of `reconcile.every` to 15 seconds.
         broker: The URL of the broker. It has no default, because an unconfigured application would otherwise relay
             its outbox to a broker that has no consumers.
         brokers: The URLs of additional brokers, by the name that topics pass as `broker=`.
@@ -336,6 +337,7 @@ class Settings(BaseSettings):
     )
 
     app: str | None = None
+    profile: Literal["default", "production"] = "default"
     broker: str | None = Field(default=None, repr=False)
     brokers: Annotated[dict[str, BrokerUrl], BeforeValidator(check_broker_names)] = Field(default={}, repr=False)
     database: str | None = Field(default=None, repr=False)
@@ -417,6 +419,12 @@ class Settings(BaseSettings):
     def _reject_sqlite_schema(self) -> Settings:
         if self.tables.schema is not None and (self.database or "").startswith("sqlite"):
             raise ValueError("tables.schema is set, but SQLite has no schemas; set tables.prefix instead")
+        return self
+
+    @model_validator(mode="after")
+    def _derive_values(self) -> Settings:
+        for name, section in derive_sections(self).items():
+            object.__setattr__(self, name, section)  # the model is frozen
         return self
 
     def __repr_args__(self) -> Any:

@@ -9,8 +9,7 @@ import pytest
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 
-from reliamq import ConfigurationError, Reliamq, outbox
-from reliamq.handlers import Backoff
+from reliamq import Reliamq, outbox
 from reliamq.settings import OutboxSettings, RelaySettings, Settings
 from tests.support.databases import servers_in_full
 from tests.support.outbox import Order, running
@@ -107,24 +106,3 @@ async def test_after_a_replay_every_effect_is_applied_exactly_once(
             await eventually(is_consumed)
 
     assert await effects(ledger) == list(range(ORDERS))
-
-
-@servers_in_full
-async def test_an_inbox_window_shorter_than_the_outbox_retention_is_refused(database: str, tmp_path: Path) -> None:
-    """I5: a message that is replayed after its id has expired would be applied twice."""
-    longest = Backoff().longest()
-    longest_retention = DAY * 7 - longest  # 14 days of processed ids, 7 of which for dead letters
-    refused = make_app(tmp_path, database, keep=longest_retention + timedelta(seconds=1))
-
-    with pytest.raises(
-        ConfigurationError, match=r"worker\.processed_window is 14 days.*outbox\.keep.*at least 14 days"
-    ):
-        async with refused:
-            pass
-
-    for app in (
-        make_app(tmp_path, database, keep=longest_retention),
-        make_app(tmp_path, database, keep=30 * DAY, effects=False),
-    ):
-        async with app:
-            pass

@@ -28,6 +28,7 @@ EXAMPLES: dict[str, str | tuple[str, object]] = {
     "leases": "redis://host",
     "durability": "fsynced",
     "traces": "continue",
+    "profile": "production",
     "tables.prefix": "shop_",
     "ui.proxies": ("10.0.0.0/8, ::1", ("10.0.0.0/8", "::1")),
     "ui.operators": ('["ops", "admin"]', ("ops", "admin")),

@@ -24,7 +24,7 @@ from reliamq.cli.proving.plan import Plan
 from reliamq.database import BY_BYTES, now_seconds
 from reliamq.handlers import Backoff
 from reliamq.outbox import OutboxMessage
-from reliamq.settings import OutboxSettings, RelaySettings, WorkerSettings, load_settings
+from reliamq.settings import OutboxSettings, ReconcileSettings, RelaySettings, WorkerSettings, load_settings
 from reliamq.spi import Backend, ConfigurationError, Delivery
 from reliamq.topics import Topic
 from reliamq.topics.exact_json import ExactFloat
@@ -214,10 +214,12 @@ def record_effect(session: Session, order: Order, delivery: Delivery) -> None:
 def make_app(plan: Plan, backend: Backend | None = None) -> tuple[Reliamq, Topic[Order]]:
     """Return the application and the topic of a run. Without `backend`, the application opens `plan.broker`."""
     settings = load_settings(
+        profile="default",
         broker=plan.broker,
         database=plan.database,
         worker=WorkerSettings(lease=LEASE, prefetch=50, stop_deadline=timedelta(seconds=10)),
         outbox=OutboxSettings(),
+        reconcile=ReconcileSettings(),
         relay=RelaySettings(lease=LEASE, poll=timedelta(milliseconds=20), batch=200),
     )
 

@@ -174,7 +174,7 @@ class Plan:
             "registry": broker.schema_registry,
             "object_store": broker.object_store,
             "services": {},
-            "reconcile": ReconcileSettings(),
+            "reconcile": ReconcileSettings(every=timedelta(0)),
             "durability": Durability.DEVELOPMENT,
             "tables": own.tables.model_copy(update={"schema": None}),
             "worker": own.worker.model_copy(update={"stop_deadline": STOP_DEADLINE}),

@@ -1,0 +1,58 @@
+"""Derives the settings that no source sets: those of the profile, and the inbox window.
+
+A derived value does not count as set, so it is derived again when a value that it depends on changes.
+"""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from reliamq.settings.durations import DAY, TEN_YEARS, round_up
+from reliamq.settings.section import Section
+
+if TYPE_CHECKING:
+    from reliamq.settings.model import Settings
+
+__all__ = ["DEFAULT_WINDOW", "derive_sections", "with_defaults", "with_derived_values"]
+
+DEFAULT_WINDOW = timedelta(days=14)
+PRODUCTION_KEEP = timedelta(days=3)
+"""Covers a daily backup and a weekend, and fits into the default inbox window of a consumer without the profile."""
+PRODUCTION_EVERY = timedelta(seconds=15)
+
+SectionT = TypeVar("SectionT", bound=Section)
+
+
+def with_derived_values(settings: Settings, retry_period: timedelta) -> Settings:
+    """Return the settings for an application whose retries may take `retry_period`."""
+    changes = derive_sections(settings, retry_period)
+    return settings.model_copy(update=changes) if changes else settings
+
+
+def derive_sections(settings: Settings, retry_period: timedelta = timedelta(0)) -> dict[str, Section]:
+    """Return, by name, the sections that the derived values change."""
+    sections: dict[str, Section] = {}
+    outbox = settings.outbox
+
+    if settings.profile == "production":
+        outbox = with_defaults(outbox, keep=PRODUCTION_KEEP)
+        every = PRODUCTION_EVERY if outbox.keep else timedelta(0)
+        sections["outbox"] = outbox
+        sections["history"] = with_defaults(settings.history, keep=outbox.keep or PRODUCTION_KEEP)
+        sections["reconcile"] = with_defaults(settings.reconcile, every=every)
+
+    # Whole days, so that a deploy which adjusts a retry policy rarely changes the window
+    needed = round_up(outbox.keep + retry_period + settings.worker.replay_horizon, DAY)
+    sections["worker"] = with_defaults(settings.worker, processed_window=min(max(needed, DEFAULT_WINDOW), TEN_YEARS))
+
+    return {name: section for name, section in sections.items() if section is not getattr(settings, name)}
+
+
+def with_defaults(section: SectionT, **defaults: Any) -> SectionT:
+    """Return a section with these values for the settings that no source has set."""
+    explicit = section.model_fields_set
+    changes = {
+        name: value for name, value in defaults.items() if name not in explicit and value != getattr(section, name)
+    }
+    return section.model_construct(set(explicit), **{**dict(section), **changes}) if changes else section
