@@ -76,7 +76,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $value }} sent messages were never handled, and the broker will not deliver them"
-          description: The broker or a consumer's database has lost data. See reliamq reconcile, which lists the ids and repairs them with --repair.
+          description: The broker or a consumer's database has lost data. Run reliamq reconcile --repair --since all in the application that reports this metric.
 
       # Raise the threshold if reconcile.every is longer than five minutes.
       - alert: ReliamqNotReconciled

@@ -25,7 +25,7 @@ from reliamq.cli.terminal import (
     print_records,
     require_ids_or_all,
 )
-from reliamq.cli.times import TIME_FORMATS, format_time, parse_time
+from reliamq.cli.times import SINCE_FORMATS, format_time, parse_since, parse_time
 from reliamq.operations.failures import ParkedMessages
 from reliamq.runtime.errors import summarize_error
 from reliamq.spi import KeptWindow, OutboxStatus, ParkedRow
@@ -183,7 +183,7 @@ def _summary(parked_row: ParkedRow) -> dict[str, object]:
 @commands.command()
 def replay(
     app: App,
-    since: Annotated[str, typer.Option(metavar="TIME", help=f"Rows sent at or after this time: {TIME_FORMATS}.")],
+    since: Annotated[str, typer.Option(metavar="TIME", help=f"Rows sent at or after this time: {SINCE_FORMATS}.")],
     until: Annotated[str | None, typer.Option(metavar="TIME", help="Only rows sent before this time.")] = None,
     topic: Annotated[str | None, typer.Option(help="Only this topic.")] = None,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Show what would be sent, and change nothing.")] = False,
@@ -195,7 +195,7 @@ def replay(
     The outbox.keep setting is the retention period. A running relay sends the rows. Handlers with repeatable effects
     run again.
     """
-    start = parse_time("--since", since)
+    start = parse_since(since)
     end = None if until is None else parse_time("--until", until)
     application = load_app(app)
 

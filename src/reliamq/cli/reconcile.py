@@ -16,7 +16,7 @@ from reliamq.cli.application import load_shared_app
 from reliamq.cli.arguments import Json, Target, Yes
 from reliamq.cli.runner import run_async
 from reliamq.cli.terminal import EXIT_ERROR, confirm, print_notice
-from reliamq.cli.times import TIME_FORMATS, format_time, parse_time
+from reliamq.cli.times import SINCE_FORMATS, format_time, parse_since, parse_time
 from reliamq.history.results import GroupTotals, Reconciliation
 from reliamq.runtime.text import visible
 
@@ -33,7 +33,7 @@ STATES = ("handled", "skipped", "dead", "dropped", "pending", "missing", "unknow
 def reconcile(
     target: Target,
     since: Annotated[
-        str, typer.Option(metavar="TIME", help=f"Messages sent at or after this time: {TIME_FORMATS}.")
+        str, typer.Option(metavar="TIME", help=f"Messages sent at or after this time: {SINCE_FORMATS}.")
     ] = "1d",
     until: Annotated[str | None, typer.Option(metavar="TIME", help="Only messages sent before this time.")] = None,
     tenant: Annotated[str | None, typer.Option(help="Only this tenant. Default: all tenants.")] = None,
@@ -50,7 +50,7 @@ def reconcile(
     """
     from reliamq.history.reconciliation import open_reconciler
 
-    start = parse_time("--since", since)
+    start = parse_since(since)
     end = None if until is None else parse_time("--until", until)
     app = load_shared_app(target)
 

@@ -3,16 +3,22 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 
 from pydantic import TypeAdapter
 
 from reliamq.cli.terminal import fail
 from reliamq.settings.durations import Duration
 
-__all__ = ["TIME_FORMATS", "format_time", "parse_time"]
+__all__ = ["SINCE_FORMATS", "TIME_FORMATS", "format_time", "parse_since", "parse_time"]
 
 TIME_FORMATS = "a duration before now, such as 2h, or a timestamp, such as 2026-11-25T10:00:00Z"
+SINCE_FORMATS = f"{TIME_FORMATS}, or 'all' for all kept rows"
+
+
+def parse_since(text: str) -> datetime | timedelta:
+    """Parse the start of a range of sent rows. `all` is the Unix epoch."""
+    return datetime.fromtimestamp(0, UTC) if text == "all" else parse_time("--since", text)
 
 
 def parse_time(option: str, text: str) -> datetime | timedelta:

@@ -50,7 +50,7 @@ async def monitoring_checkpoints(
     reporters: dict[str | None, DatabaseLossReporter] = {}
 
     def reporter_of(tenant: str | None) -> DatabaseLossReporter:
-        return reporters.setdefault(tenant, DatabaseLossReporter(settings, tenant))
+        return reporters.setdefault(tenant, DatabaseLossReporter(tenant))
 
     def flush_reports() -> None:
         for reporter in reporters.values():

@@ -4,12 +4,16 @@ import logging
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
-__all__ = ["REPORT_INTERVAL_SECONDS", "DatabaseLoss", "report_data_loss", "report_database_loss"]
+__all__ = ["REPAIR_COMMAND", "REPORT_INTERVAL_SECONDS", "DatabaseLoss", "report_data_loss", "report_database_loss"]
 
 REPORT_INTERVAL_SECONDS = 30.0
 """One loss shows in many partitions. Callers report it at most once in this time."""
 CLOCK_MARGIN_SECONDS = 60
 """The reported range starts this much earlier, because the clocks of workers, broker and database may differ."""
+REPAIR_COMMAND = "reliamq reconcile --repair --since all"
+"""It names no time and no tenant. A message of any age may have been handled, retried or repaired during a loss, and a
+consumer knows neither how long a publisher keeps its rows nor which tenants it has."""
+REQUIREMENTS = "it needs outbox.keep there, and MODULE:APP unless the setting app is set"
 
 
 def report_data_loss(logger: logging.Logger, subject: str, evidence: str, *, since: float | None = None) -> None:
@@ -21,21 +25,17 @@ def report_data_loss(logger: logging.Logger, subject: str, evidence: str, *, sin
         evidence: What shows the loss.
         since: Unix time of the newest state that is known to have survived, or None if it is unknown.
     """
-    if since is None:
-        start = "an unknown time"
-        command = "'reliamq outbox replay --since TIME', where TIME precedes the oldest unhandled message"
-    else:
-        start = _with_margin(since)
-        command = f"'reliamq outbox replay --since {start}'"
+    start = "an unknown time" if since is None else _with_margin(since)
 
     logger.error(
         "%s: the broker has lost data (restore, failover or power cut): %s. Messages that were confirmed between %s "
-        "and %s may be lost. To send the outbox's messages again, run %s (requires outbox.keep)",
+        "and %s may be lost. To recover them, run '%s' in each application that publishes to this broker (%s)",
         subject,
         evidence,
         start,
         _timestamp(datetime.now(UTC)),
-        command,
+        REPAIR_COMMAND,
+        REQUIREMENTS,
     )
 
 
@@ -58,31 +58,28 @@ class DatabaseLoss:
     noticed_at: float
 
 
-def report_database_loss(
-    logger: logging.Logger, loss: DatabaseLoss, *, replay_since: float, tenant: str | None = None
-) -> None:
+def report_database_loss(logger: logging.Logger, loss: DatabaseLoss, *, tenant: str | None = None) -> None:
     """Log an error that names the affected time range and the command that restores the effects.
 
     Args:
         logger: The logger of the caller.
         loss: What was lost.
-        replay_since: Unix time before which no affected message was sent.
-        tenant: The tenant whose outbox must be replayed, or None.
+        tenant: The tenant that owns the database, or None.
     """
     start = "an unknown time" if loss.survived_until is None else _with_margin(loss.survived_until)
-    command = f"reliamq outbox replay --since {_with_margin(replay_since)}"
-    if tenant is not None:
-        command += f" --tenant {tenant}"
+    subject = loss.subject if tenant is None else f"tenant '{tenant}', {loss.subject}"
 
     logger.error(
         "%s: the database has lost data (restore, asynchronous failover or power cut): %s. Transactions that "
         "committed between %s and %s may be lost, and the broker does not redeliver the messages that they applied. "
-        "These messages may be much older. To send the outbox's messages again, run '%s' (requires outbox.keep)",
-        loss.subject,
+        "These messages may be much older. To recover them, run '%s' in each application that publishes messages to "
+        "this one (%s)",
+        subject,
         loss.evidence,
         start,
         _timestamp(datetime.fromtimestamp(loss.noticed_at, UTC)),
-        command,
+        REPAIR_COMMAND,
+        REQUIREMENTS,
     )
 
 

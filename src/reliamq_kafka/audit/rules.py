@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from reliamq.parts.data_loss import REPAIR_COMMAND
 from reliamq.parts.rules import Rule
 from reliamq.spi import Durability, Severity
 from reliamq_kafka.catalog.internal_topics import DELETE_POLICY, GROUPS_TOPIC
@@ -189,7 +190,7 @@ DELETED_UNREAD = Rule(
     "position",
     "within the log",
     "Messages were deleted before the group read them, by Kafka's retention or by hand; the group never gets them.",
-    f"Replay them from the outbox's sent rows; {SET_ON_TOPIC}retention.ms=-1. {RESET}",
+    f"Run '{REPAIR_COMMAND}' in each application that publishes; {SET_ON_TOPIC}retention.ms=-1. {RESET}",
     needed_for=ALWAYS,
 )
 BEYOND_LOG_END = Rule(
@@ -204,7 +205,7 @@ TRUNCATED = Rule(
     "position",
     "within the log",
     "The log has lost its last records (a power cut, an unclean election or a restore).",
-    "Start the group's workers: they resume where the log was truncated, and log the command that replays the loss.",
+    "Start the group's workers: they resume where the log was truncated, and log the command that repairs the loss.",
     Severity.RISKS,
     needed_for=ALWAYS,
 )

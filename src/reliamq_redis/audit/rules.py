@@ -13,6 +13,7 @@ from dataclasses import replace
 from functools import partial
 from shlex import quote
 
+from reliamq.parts.data_loss import REPAIR_COMMAND
 from reliamq.parts.rules import MILDER, Rule
 from reliamq.spi import Durability, Severity
 from reliamq_redis.settings import Deployment, RedisSettings
@@ -62,7 +63,7 @@ def fix_placeholders(settings: RedisSettings, primary: str = "") -> Mapping[str,
         "user": user,
         "replicas": str(settings.replicas),
         "declare": "Start the application once, or call 'await app.declare()'.",
-        "replay": "reliamq outbox replay --since TIME",
+        "repair": f"{REPAIR_COMMAND} (in each application that publishes)",
     }
 
 
@@ -131,7 +132,7 @@ SERVER = (
         "evicted_keys",
         "0",
         "The server has evicted keys at maxmemory, and it does not record which ones.",
-        "If reliamq's keys may have been among them: {replay}; then: {cli}{name} CONFIG RESETSTAT",
+        "If reliamq's keys may have been among them: {repair}; then: {cli}{name} CONFIG RESETSTAT",
         RISKS,
     ),
 )
@@ -172,7 +173,7 @@ def replication_rules(settings: RedisSettings) -> tuple[Rule, ...]:
             WAITS_FOR_ALL,
             "Redis replication has no quorum: a failover to a replica that lacks a confirmed message loses it.",
             "Require 'replicated' and set 'replicas' to the total number of replicas. Alternatively, keep the outbox's "
-            "sent rows and run this after each failover: {replay}; deduplication prevents repeated effects.",
+            "sent rows and run this after each failover: {repair}; deduplication prevents repeated effects.",
             RISKS if fails_over else NOTE,
             required="waiting for all of them",
         ),
@@ -274,14 +275,14 @@ TOPIC = AlwaysRule(
     "topic",
     "declared",
     "Publishing to it is rejected as unroutable.",
-    "{declare} If the topic existed before, its messages are lost: {replay}.",
+    "{declare} If the topic existed before, its messages are lost: {repair}.",
     Severity.RISKS,
 )
 STREAM = AlwaysRule(
     "streams",
     "present",
     "Publishing to the missing partitions is rejected, and their messages are lost.",
-    "{declare} If the streams existed before: {replay}.",
+    "{declare} If the streams existed before: {repair}.",
 )
 GROUPS = AlwaysRule(
     "groups",

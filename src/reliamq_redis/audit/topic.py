@@ -32,7 +32,7 @@ MAX_CHECKED_PENDING = 100
 ZERO_ID = (0, 0)
 MAX_SEQUENCE_NUMBER = 2**64 - 1
 
-REMOVAL_FIX = "Find the client that uses XTRIM, XDEL or MAXLEN, and run {replay}"
+REMOVAL_FIX = "Find the client that uses XTRIM, XDEL or MAXLEN, and run {repair}"
 PERMISSION_FIX = (
     "Check that its primary is up, and run on each server: ACL SETUSER {user} +hgetall +smembers +type "
     "+pttl +xinfo|stream +xinfo|groups +xpending +xrange"

@@ -55,7 +55,7 @@ async def publish_until_confirmed(publisher: Publisher, topic: str, text: str, s
 
 def loss_reports(caplog: pytest.LogCaptureFixture, topic: str) -> list[str]:
     errors = [record.getMessage() for record in caplog.records if record.levelno == logging.ERROR]
-    return [error for error in errors if topic in error and "reliamq outbox replay --since" in error]
+    return [error for error in errors if topic in error and "reliamq reconcile --repair --since" in error]
 
 
 async def test_a_worker_declares_a_wiped_broker_again(

@@ -139,7 +139,7 @@ async def test_a_healthy_topic_has_no_finding_that_loses_messages(breakable: Red
     ]
     assert [finding.found for finding in found] == ["a confirmation waits for 0 of 1 replicas"]
     assert (found[0].severity is RISKS) is (url != "url")  # a plain pair has no automatic failover
-    assert "reliamq outbox replay --since" in found[0].fix
+    assert "reliamq reconcile --repair --since" in found[0].fix
 
 
 @pytest.mark.full

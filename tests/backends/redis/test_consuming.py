@@ -73,7 +73,7 @@ async def test_a_worker_reports_and_recreates_deleted_keys_and_continues(
                     primary.delete(stream_of(orders.name, 0))
                 case "a group":
                     primary.xgroup_destroy(stream_of(orders.name, 0), group)
-            await eventually(lambda: "reliamq outbox replay" in caplog.text)
+            await eventually(lambda: "reliamq reconcile --repair" in caplog.text)
 
             # The loss is reported first. Until the group is declared again, a message is rejected as unroutable.
             stream = stream_of(orders.name, 0)
@@ -83,7 +83,7 @@ async def test_a_worker_reports_and_recreates_deleted_keys_and_continues(
         await eventually(lambda: len(runs) == 40)
 
     assert any(
-        record.levelno == logging.ERROR and "reliamq outbox replay" in record.message for record in caplog.records
+        record.levelno == logging.ERROR and "reliamq reconcile --repair" in record.message for record in caplog.records
     )
 
 

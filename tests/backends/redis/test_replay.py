@@ -140,4 +140,8 @@ async def test_a_loss_in_a_failover_is_reported_and_a_replay_applies_each_effect
 
 def is_loss_report(record: logging.LogRecord) -> bool:
     message = record.getMessage()
-    return record.levelno == logging.ERROR and "broker has lost data" in message and "reliamq outbox replay" in message
+    return (
+        record.levelno == logging.ERROR
+        and "broker has lost data" in message
+        and "reliamq reconcile --repair" in message
+    )

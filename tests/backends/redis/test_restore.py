@@ -97,7 +97,7 @@ async def test_a_running_worker_gets_restored_and_new_messages_and_reports_the_l
         await publish(settings, topic, newer)
         await consume(consumer, ["in the snapshot", *newer])
 
-    assert "reliamq outbox replay --since" in errors(caplog, "fell back")[0]
+    assert "reliamq reconcile --repair --since" in errors(caplog, "fell back")[0]
 
 
 async def test_an_old_acknowledgement_does_not_remove_a_new_entry_with_the_same_id(broker: RestorableRedis) -> None:
@@ -149,7 +149,7 @@ async def test_a_wiped_topic_is_declared_again_with_all_groups_and_the_loss_is_r
         await wait_for_heartbeats(broker, topic, 2)
         tasks.cancel_scope.cancel()
 
-    assert "reliamq outbox replay --since" in errors(caplog, f"topic '{topic}'")[0]
+    assert "reliamq reconcile --repair --since" in errors(caplog, f"topic '{topic}'")[0]
     assert {group["name"] for group in broker.server("XINFO GROUPS", stream_of(topic, 0))} == {b"g", b"later"}
 
 
@@ -215,7 +215,7 @@ async def test_a_publisher_declares_a_wiped_topic_again_and_reports_the_loss(
         await consume(consumer, ["new"])
 
     (error,) = errors(caplog, f"topic '{topic}'")
-    assert "reliamq outbox replay --since" in error
+    assert "reliamq reconcile --repair --since" in error
 
 
 async def test_a_worker_declares_a_wiped_external_topic_again(broker: RestorableRedis) -> None:

@@ -150,11 +150,11 @@ class Ledger:
 
 def loss_reports(caplog, server="broker"):
     errors = [record.getMessage() for record in caplog.records if record.levelno == logging.ERROR]
-    return [error for error in errors if f"the {server} has lost data" in error and "reliamq outbox replay" in error]
+    return [error for error in errors if f"the {server} has lost data" in error and "reconcile --repair" in error]
 
 
 def since_of(report):
-    return datetime.fromisoformat(re.search(r"'reliamq outbox replay --since ([^ ']+)'", report)[1])
+    return datetime.fromisoformat(re.search(r"between (\S+) and", report)[1])
 
 
 async def wait_for_loss_report(caplog, server="broker"):

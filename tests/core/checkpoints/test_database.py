@@ -13,7 +13,7 @@ from reliamq.database import open_sync_engine
 from reliamq.durability.checkpoints import monitor
 from reliamq.idempotency import commits
 from tests.core.checkpoints.conftest import restorable_params
-from tests.core.checkpoints.ledger import Ledger, loss_reports, since_of, wait_for_loss_report
+from tests.core.checkpoints.ledger import Ledger, loss_reports, wait_for_loss_report
 from tests.core.tenancy.test_tenants import Hotel, in_file
 from tests.support.databases import KINDS, database_url
 from tests.support.servers.cluster import free_ports
@@ -51,7 +51,8 @@ def connected(url):
 
 async def replay(ledger, report):
     async with ledger.app.outbox_store() as store:
-        await store.replay(since=since_of(report))
+        assert "--since all" in report
+        await store.replay(since=datetime.fromtimestamp(0, UTC))
 
 
 async def snapshot_with_a_backlog(ledger, database):
@@ -266,7 +267,7 @@ async def test_a_replaced_database_is_reported(embedded, tmp_path, caplog):
     async with Ledger(embedded.url, f"sqlite:///{tmp_path}/second.db").running():
         report = await wait_for_loss_report(caplog, "database")
 
-    assert since_of(report) < datetime.now(UTC) - timedelta(hours=1)
+    assert "--since all" in report
 
 
 @pytest.mark.full
@@ -290,4 +291,4 @@ async def test_a_restore_of_a_tenants_database_is_reported_with_the_tenant(embed
 
         await sql(tenant.database, "DELETE FROM bookings", "DELETE FROM reliamq_processed")
 
-        assert "--tenant north'" in await wait_for_loss_report(caplog, "database")
+        assert "tenant 'north'" in await wait_for_loss_report(caplog, "database")

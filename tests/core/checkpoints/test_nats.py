@@ -67,7 +67,7 @@ async def test_messages_at_reused_sequence_numbers_are_handled(server, tmp_path,
             await ledger.wait_until_booked(later[-1])
 
     assert await ledger.booked() == [0, *range(100, 120), *later]
-    since = (await wait_for_loss_report(caplog)).split("--since ")[1].split("'")[0]
+    since = (await wait_for_loss_report(caplog)).split(" between ")[1].split()[0]
     assert datetime.fromisoformat(since).timestamp() <= surviving_at
 
 

@@ -13,7 +13,7 @@ PROBE_SECONDS = 1
 LIVENESS_FAILURES = 10
 """After so many failed probes in a row, an orchestrator would restart the process."""
 
-_LOSS_REPORT = re.compile(r"has lost data.*'reliamq outbox replay --since ([^ ']+)'", re.DOTALL)
+_LOSS_REPORT = re.compile(r"has lost data.*'reliamq reconcile --repair --since ([^ ']+)'", re.DOTALL)
 
 
 @dataclass(frozen=True)

@@ -10,7 +10,6 @@ from functools import partial
 from math import inf
 
 from reliamq.parts.data_loss import REPORT_INTERVAL_SECONDS, DatabaseLoss, report_database_loss
-from reliamq.settings import Settings
 
 __all__ = ["DatabaseLossReporter"]
 
@@ -21,12 +20,10 @@ class DatabaseLossReporter:
     """Logs data loss in one database. A loss that closely follows another is logged after a delay.
 
     Args:
-        settings: The application's settings.
         tenant: The tenant whose tables are monitored, or None.
     """
 
-    def __init__(self, settings: Settings, tenant: str | None = None) -> None:
-        self._settings = settings
+    def __init__(self, tenant: str | None = None) -> None:
         self._tenant = tenant
         self._noticed_at = -inf
         self._logged_at = -inf
@@ -43,8 +40,7 @@ class DatabaseLossReporter:
         if self._pending is not None:
             return
 
-        since = self._replay_start(loss)
-        self._pending = partial(report_database_loss, logger, loss, replay_since=since, tenant=self._tenant)
+        self._pending = partial(report_database_loss, logger, loss, tenant=self._tenant)
         # Not a `LogThrottle`, which would drop the report of a distinct loss
         delay = self._logged_at + REPORT_INTERVAL_SECONDS - now
         if delay > 0:
@@ -60,12 +56,3 @@ class DatabaseLossReporter:
             self._pending()
             self._pending = None
             self._logged_at = time.monotonic()
-
-    def _replay_start(self, loss: DatabaseLoss) -> float:
-        """Return a time before every kept row, because a message of any age may have been handled during the loss."""
-        survived_until = loss.survived_until or loss.noticed_at
-        if keep := self._settings.outbox.keep:
-            return survived_until - keep.total_seconds()
-
-        # Only the relays have outbox.keep, or the outbox is another application's. Replays are safe within the window
-        return min(survived_until, loss.noticed_at - self._settings.worker.processed_window.total_seconds())
