@@ -26,6 +26,7 @@ __all__ = [
     "Period",
     "Sending",
     "Verdict",
+    "Window",
     "decide",
     "may_be_same_type",
     "skipped",
@@ -100,6 +101,13 @@ class Sending(NamedTuple):
     sent_at: float | None
     first_sent_at: float | None = None
 
+    @property
+    def earliest(self) -> float:
+        """The local time before which no group can have handled the message."""
+        if self.sent_at is None:
+            return -math.inf
+        return self.sent_at if self.first_sent_at is None else min(self.sent_at, self.first_sent_at)
+
 
 @dataclass(frozen=True, slots=True)
 class MessageEvents:
@@ -128,6 +136,13 @@ class Period(NamedTuple):
     verdict: Verdict
 
 
+class Window(NamedTuple):
+    """The records of messages that were sent before the local time `until` may last only for `seconds`."""
+
+    until: float
+    seconds: float
+
+
 @dataclass(frozen=True, slots=True)
 class Expectation:
     """What it means if a message of one type has left the backlog of a group without any record.
@@ -138,6 +153,8 @@ class Expectation:
         retention: For how many seconds after handling the record exists.
         can_skip_unseen: Whether a skipped message cannot be a dead letter, so that the broker need not be asked.
         retired_after: A group that the broker lacks may have been deleted on purpose before a message later than this.
+        windows: Further limits of `retention`: that of the records of drops, and those of earlier deploys.
+        unchanged_since: The group has had its current handler for all messages that were sent from this time on.
     """
 
     periods: Sequence[Period]
@@ -145,6 +162,21 @@ class Expectation:
     retention: float = math.inf
     can_skip_unseen: bool = False
     retired_after: float = math.inf
+    windows: Sequence[Window] = ()
+    unchanged_since: float = math.inf
+
+    def recorded_until(self, sent_at: float) -> float:
+        """Return the local time until which no record of a message expires, given when it was first sent."""
+        limits = [window.seconds for window in self.windows if sent_at < window.until]
+        return sent_at + min([self.retention, *limits]) - MARGIN_SECONDS
+
+    def tolerates_copy(self, sending: Sending, at: float) -> bool:
+        """Return whether another copy of a message is harmless at a local time, unless it is dead or dropped.
+
+        That is so if the handler is repeatable or would deduplicate it, and a drop would still be on record.
+        """
+        is_expected = sending.sent_at is not None and sending.sent_at >= self.unchanged_since
+        return is_expected and at <= self.recorded_until(sending.earliest)
 
     def without_record(self, sent_at: float | None) -> Verdict:
         """Return the verdict for a message that was sent at this local time, or at an unknown time."""
@@ -214,8 +246,7 @@ def decide(
     if backlog.hidden and backlog.hidden_ids is None:
         return UNLISTED_RETRIES
 
-    earliest = sending.sent_at if sending.first_sent_at is None else min(sending.sent_at, sending.first_sent_at)
-    return EXPIRED if now - earliest > expectation.retention - MARGIN_SECONDS else MISSING
+    return EXPIRED if now > expectation.recorded_until(sending.earliest) else MISSING
 
 
 def _find_in_backlog(

@@ -17,7 +17,7 @@ from reliamq.history.results import FailedAttempt, GroupState
 from reliamq.history.sources import Source
 from reliamq.history.sql_store import SqlStore
 from reliamq.history.store import EvidenceStore, GroupRecord, Notice
-from reliamq.history.tables import Event, Evidence
+from reliamq.history.tables import FORMER_WINDOW, Event, Evidence
 from reliamq.runtime.errors import summarize_error
 from reliamq.spi import ReliamqError
 
@@ -68,7 +68,8 @@ class EvidenceReader:
     Attributes:
         source: The tables.
         offset: Subtract this from a time of the database to get a local time, which errs on the late side.
-        groups: The rows of `reliamq_history_group`.
+        groups: The rows of `reliamq_history_group` that describe groups and handlers.
+        former_windows: Its other rows.
         problem: Why the database cannot be read, or None.
         lacks_notices: Whether a call of `notices` has returned nothing because they could not be read.
     """
@@ -77,6 +78,7 @@ class EvidenceReader:
         self.source = source
         self.offset = 0.0
         self.groups: Sequence[GroupRow] = ()
+        self.former_windows: Sequence[GroupRow] = ()
         self.problem: str | None = None
         self.lacks_notices = False
         self._store: EvidenceStore = SqlStore(source)
@@ -95,7 +97,9 @@ class EvidenceReader:
     async def load(self) -> None:
         """Read the clock and the groups."""
         self.offset = await self._read(self._measure_offset, 0.0)
-        self.groups = [self._group_row(row) for row in await self._read(self._store.groups, ())]
+        rows = [self._group_row(row) for row in await self._read(self._store.groups, ())]
+        self.groups = [row for row in rows if not row.message_type.startswith(FORMER_WINDOW)]
+        self.former_windows = [row for row in rows if row.message_type.startswith(FORMER_WINDOW)]
 
     async def _measure_offset(self) -> float:
         offsets = [await self._store.now() - time.monotonic() for _ in range(CLOCK_SAMPLES)]

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from reliamq.history.context import HistoryContext
-from reliamq.history.decision import MARGIN_SECONDS, MISSING, Expectation, Period, Verdict, skipped, unknown
+from reliamq.history.decision import MARGIN_SECONDS, MISSING, Expectation, Period, Verdict, Window, skipped, unknown
 from reliamq.history.evidence import EvidenceReader, GroupRow
 from reliamq.history.tables import REFRESH_SECONDS, WHOLE_GROUP, Evidence
 
@@ -19,6 +19,8 @@ __all__ = ["Group", "find_groups"]
 
 STALE_SECONDS = REFRESH_SECONDS + MARGIN_SECONDS
 """No worker was running this long after the `last_seen_at` of its rows."""
+ROLLOUT_SECONDS = 120.0
+"""A worker with older settings that runs for longer after a deploy records those settings again."""
 PROOFS = (Evidence.INBOX, Evidence.LEASE)
 
 NO_HANDLER = skipped("the group has no handler for this message type")
@@ -41,12 +43,9 @@ UPCAST = unknown(
 )
 BEFORE_RECORDS = unknown(
     "the message is older than the records of the group, because the group is new, reliamq was upgraded, or the "
-    "group's database was replaced; after a loss, use 'reliamq outbox replay' for that time"
+    "group's database was replaced"
 )
-BEFORE_HANDLER = unknown(
-    "the handler of the message type was added or changed after the message was sent; after a loss, use "
-    "'reliamq outbox replay' for that time"
-)
+BEFORE_HANDLER = unknown("the handler of the message type was added or changed after the message was sent")
 HANDLER_REMOVED = unknown("a deploy has removed the handler of the message type, so the group may have skipped it")
 UNRECORDED_HANDLER = unknown("the group has no recorded handler for the message type, but has had one or an upcast")
 STALE = unknown(
@@ -90,6 +89,7 @@ class Group:
         name: The name of the group.
         service: The service that runs the group, or None for this application or if that is unknown.
         readers: The databases that may have the group's inbox.
+        windows: See `Expectation.windows`.
     """
 
     def __init__(self, context: HistoryContext, topic: str, name: str, readers: Sequence[EvidenceReader]) -> None:
@@ -119,6 +119,7 @@ class Group:
         latest = max(self._members, key=lambda member: member.whole.last_seen_at, default=None)
         self.service = None if latest is None or self._own_handlers else latest.reader.source.service
         self.readers = [reader for reader in readers if self._may_have_inbox(reader)]
+        self.windows = _windows_of(topic, name, readers)
 
     def _may_have_inbox(self, reader: EvidenceReader) -> bool:
         if self._handlers_by_reader[reader]:  # even if the group has moved on since
@@ -138,6 +139,10 @@ class Group:
     def has_handler(self, message_type: str) -> bool:
         """Return whether the group has or had a handler for a message type."""
         return message_type in self._own_handlers or bool(self._rows_of(message_type))
+
+    def handler_rows(self, message_type: str) -> Sequence[GroupRow]:
+        """Return what each service that runs the group has recorded about its handler of a message type."""
+        return [row for _, row in self._rows_of(message_type)]
 
     def uses_leases(self, message_type: str) -> bool:
         """Return whether the records of a message type are probably in the table of leases, and not in the inbox."""
@@ -180,7 +185,11 @@ class Group:
         has_proof = all(row.evidence in PROOFS for _, row in rows)
         has_events = all(row.history_seconds > 0 for _, row in rows)
 
-        if all(row.last_seen_at < member.whole.last_seen_at for member, row in rows):
+        is_removed = all(row.last_seen_at < member.whole.last_seen_at for member, row in rows)
+        may_have_moved = not self._own_handlers and self._is_left_behind
+        is_on_record = not (is_removed or may_have_moved or any(member.reader.missing_tables for member, _ in rows))
+
+        if is_removed:
             removed_at = max(row.last_seen_at for _, row in rows) + STALE_SECONDS
             periods = [Period(-math.inf, HANDLER_REMOVED), Period(removed_at, NO_HANDLER)]
         elif (doubt := _doubt_about_records(rows)) is not None:
@@ -188,13 +197,15 @@ class Group:
         else:
             periods = self._periods_of_current_handler(rows, publisher)
 
-        if not self._own_handlers and self._is_left_behind:
+        if may_have_moved:
             periods.append(Period(self._stale_at, STALE))
 
         return Expectation(
             periods,
             has_records=has_proof or has_events,
-            retention=min(row.evidence_seconds for _, row in rows),
+            retention=min(row.evidence_seconds or math.inf for _, row in rows),
+            windows=self.windows,
+            unchanged_since=_handler_since(rows) if is_on_record else math.inf,
             retired_after=self._retired_after,
         )
 
@@ -202,7 +213,7 @@ class Group:
         self, rows: Sequence[tuple[_Member, GroupRow]], publisher: str | None
     ) -> list[Period]:
         group_since = min(member.whole.first_seen_at for member in self._members)
-        handler_since = max(max(row.first_seen_at, row.changed_at) for _, row in rows)
+        handler_since = _handler_since(rows)
         periods = [Period(-math.inf, BEFORE_RECORDS)]
 
         if self._runs_only_in(publisher) and self._declaration is not None:
@@ -240,6 +251,23 @@ class Group:
 
     def _rows_of(self, message_type: str) -> Sequence[tuple[_Member, GroupRow]]:
         return [(member, member.handlers[message_type]) for member in self._members if message_type in member.handlers]
+
+
+def _handler_since(rows: Sequence[tuple[_Member, GroupRow]]) -> float:
+    return max(max(row.first_seen_at, row.changed_at) for _, row in rows)
+
+
+def _windows_of(topic: str, group: str, readers: Sequence[EvidenceReader]) -> Sequence[Window]:
+    """Return the limits from every service that knows the group, because each of them can drop a dead letter."""
+    rows = [row for reader in readers for row in reader.groups if row.message_type == WHOLE_GROUP]
+    rows += [row for reader in readers for row in reader.former_windows]
+    return [
+        Window(
+            math.inf if row.message_type == WHOLE_GROUP else row.last_seen_at + ROLLOUT_SECONDS, row.evidence_seconds
+        )
+        for row in rows
+        if (row.topic, row.group) == (topic, group)
+    ]
 
 
 def _doubt_about_records(rows: Sequence[tuple[_Member, GroupRow]]) -> Verdict | None:

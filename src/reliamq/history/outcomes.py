@@ -203,7 +203,7 @@ class Tracker:
         if kind.only_group not in (None, group.name):
             return [OTHER_GROUP] * len(sendings)
 
-        expectation = await self._expectation_of(group, kind)
+        expectation = await self.expectation_of(group, kind)
         records = _Records(read_at=-math.inf)
         if not expectation.can_skip_unseen:
             records = await self._read_records(group, kind, sendings)
@@ -233,12 +233,17 @@ class Tracker:
         # Any service may share the group or have dropped a dead letter, and only its own database would say so
         return _doubt_if_unreadable(await self.readers(kind.tenant), (GroupState.MISSING,), decided)
 
-    async def _expectation_of(self, group: Group, kind: Kind) -> Expectation:
+    async def expectation_of(self, group: Group, kind: Kind) -> Expectation:
+        """Return what it means if a group has no record of a message of this kind."""
         if (group, kind) not in self._expectations:
             has_trace = not group.has_handler(kind.type) and await self._has_processed_any(group, kind.type)
             expectation = group.expectation(kind.type, publisher=kind.service, has_trace=has_trace)
             self._expectations[group, kind] = expectation
         return self._expectations[group, kind]
+
+    async def handled(self, group: Group, kind: Kind, ids: Sequence[str]) -> Collection[str]:
+        """Return those of at most `PAGE` ids that a group has a record of handling. The broker is not contacted."""
+        return (await self._read_records(group, kind, [Sending(message_id, None) for message_id in ids])).handled
 
     async def _has_processed_any(self, group: Group, message_type: str) -> bool:
         for reader in group.readers:

@@ -14,23 +14,17 @@ from datetime import UTC, datetime, timedelta
 from itertools import islice
 from typing import NamedTuple
 
-from sqlalchemy import null, or_, select
-
-from reliamq.database import now_seconds
 from reliamq.history.context import HistoryContext
-from reliamq.history.decision import MARGIN_SECONDS, Sending, Verdict
+from reliamq.history.decision import MARGIN_SECONDS, Verdict
 from reliamq.history.evidence import DATABASE_ERRORS, EvidenceReader
-from reliamq.history.outcomes import PAGE, Kind, Tracker, open_tracker
+from reliamq.history.outcomes import Kind, Tracker, open_tracker
 from reliamq.history.repair import Repair
 from reliamq.history.results import GroupState, GroupTotals, Reconciliation
-from reliamq.history.sources import Source
+from reliamq.history.sent_rows import SentRow, read_outbox_state, read_sent_rows, sendings_of
 from reliamq.history.spool import Spool
-from reliamq.outbox.sent import SentRows
-from reliamq.outbox.table import outbox_tables
 from reliamq.runtime.errors import summarize_error
 from reliamq.spi import ConfigurationError
 from reliamq.spi.arguments import check_time, need
-from reliamq.topics.tenant import id_of_tenant
 
 __all__ = ["Moment", "Reconciler", "open_reconciler", "reconcile"]
 
@@ -43,18 +37,6 @@ NOT_KEPT = (
     "sent rows are not kept, so there is nothing to reconcile; set outbox.keep, such as '1d', to keep the rows that "
     "are sent from then on"
 )
-
-
-class _SentRow(NamedTuple):
-    """The columns of a sent row. `time`, the message's own timestamp, is read only if the outbox was ever replayed."""
-
-    position: int
-    message_id: str
-    topic: str
-    type: str
-    only_group: str | None
-    sent_at: float
-    time: str | None
 
 
 class _Key(NamedTuple):
@@ -100,6 +82,7 @@ class Reconciler:
         self._since = math.inf
         self._until = -math.inf
         self._kept_since = -math.inf
+        self._oldest_omitted = math.inf
 
     # --- checking --------------------------------------------------------------------------------------------------
 
@@ -136,30 +119,32 @@ class Reconciler:
     async def _check_outbox(self, tenant: str | None, since: Moment, until: Moment | None) -> None:
         readers = await self._tracker.readers(tenant)
         source = readers[0].source
-        now, was_replayed = await _read_outbox_state(source)
+        now, was_replayed, oldest = await read_outbox_state(source)
         start = _as_unix_time(since, now)
         end = now if until is None else min(now, _as_unix_time(until, now))
         self._kept_since = max(self._kept_since, now - self._context.settings.outbox.keep.total_seconds())
         self._since = min(self._since, start)
         self._until = max(self._until, end, start)
+        if oldest is not None and oldest < start:
+            self._oldest_omitted = min(self._oldest_omitted, oldest)
 
-        async for rows in _sent_rows(source, start, end, with_creation_time=was_replayed):
+        async for rows in read_sent_rows(source, start, end, with_creation_time=was_replayed):
             await self._check_page(readers[0], rows)
 
         # An unreadable service may have groups that are not declared here
         if any(reader.problem is not None for reader in readers):
             self.open_since[tenant] = start
 
-    async def _check_page(self, outbox: EvidenceReader, rows: Sequence[_SentRow]) -> None:
+    async def _check_page(self, outbox: EvidenceReader, rows: Sequence[SentRow]) -> None:
         tenant = outbox.source.tenant
-        rows_by_kind = defaultdict[tuple[str, str, str | None], list[_SentRow]](list)
+        rows_by_kind = defaultdict[tuple[str, str, str | None], list[SentRow]](list)
         for row in rows:
             rows_by_kind[row.topic, row.type, row.only_group].append(row)
 
         for (topic, message_type, only_group), its_rows in rows_by_kind.items():
             self._topics_with_rows.add(topic)
             kind = Kind(topic, message_type, tenant, only_group, service=None)
-            sendings = _sendings_of(its_rows, tenant, outbox.offset)
+            sendings = sendings_of(its_rows, tenant, outbox.offset)
 
             groups = await self._tracker.groups(tenant, topic)
             if not groups:
@@ -171,7 +156,7 @@ class Reconciler:
                     self._counts[key] = _Counts(group.service, self._spool.new_list())
                 self._count(key, its_rows, await self._tracker.verdicts(group, kind, sendings))
 
-    def _count(self, key: _Key, rows: Sequence[_SentRow], verdicts: Sequence[Verdict]) -> None:
+    def _count(self, key: _Key, rows: Sequence[SentRow], verdicts: Sequence[Verdict]) -> None:
         counts = self._counts[key]
         counts.states.update(verdict.state for verdict in verdicts)
 
@@ -190,6 +175,13 @@ class Reconciler:
 
     def explain_range(self) -> None:
         """Add notes about the messages that the checked range cannot include."""
+        if math.isfinite(self._oldest_omitted):
+            oldest = datetime.fromtimestamp(self._oldest_omitted, UTC).isoformat(timespec="seconds")
+            self._note(
+                f"older kept rows, back to {oldest}, are outside the range and were not checked; a loss can affect "
+                "messages of any age, so use '--since all' after one"
+            )
+
         if self._since < self._kept_since - MARGIN_SECONDS:
             kept_since = datetime.fromtimestamp(self._kept_since, UTC).isoformat(timespec="seconds")
             self._note(f"rows sent before {kept_since} may have expired; raise outbox.keep to keep them longer")
@@ -293,52 +285,6 @@ class Reconciler:
 
     def _note(self, text: str) -> None:
         self._notes[text] = None
-
-
-async def _read_outbox_state(source: Source) -> tuple[float, bool]:
-    """Return the database's time, and whether its outbox was ever replayed."""
-    tables = outbox_tables(source.tables)
-    await SentRows(source.engine, tables, timedelta(0)).check()
-
-    async with source.reading.connect() as connection:
-        now, last_replay = (await connection.execute(select(now_seconds(), tables.replay.c.number))).one()
-    return float(now), bool(last_replay)
-
-
-async def _sent_rows(
-    source: Source, start: float, end: float, *, with_creation_time: bool
-) -> AsyncIterator[Sequence[_SentRow]]:
-    """Yield the rows that were sent in a range in pages, oldest first."""
-    sent = outbox_tables(source.tables).sent.c
-    columns = [sent[name] for name in _SentRow._fields if name != "time"]
-    query = select(*columns, sent.time if with_creation_time else null())
-
-    # The end is not in the query. Without statistics, PostgreSQL would expect few rows, and sort all for each page
-    query = query.order_by(sent.sent_at, sent.position).limit(PAGE)
-    page = query.where(sent.sent_at >= start)
-
-    while True:
-        async with source.reading.connect() as connection:
-            rows = list(map(_SentRow._make, (await connection.execute(page)).all()))
-
-        if not rows or rows[-1].sent_at >= end or len(rows) < PAGE:
-            yield [row for row in rows if row.sent_at < end]
-            return
-
-        yield rows
-        last = rows[-1]
-        is_later = or_(sent.sent_at > last.sent_at, sent.position > last.position)
-        page = query.where(sent.sent_at >= last.sent_at, is_later)
-
-
-def _sendings_of(rows: Sequence[_SentRow], tenant: str | None, offset: float) -> Sequence[Sending]:
-    sendings = []
-    for row in rows:
-        # A replay renews `sent_at`, but not the inbox row that the first delivery has left
-        first_sent_at = None if row.time is None else datetime.fromisoformat(row.time).timestamp() - offset
-        broker_id = row.message_id if tenant is None else id_of_tenant(tenant, row.message_id)
-        sendings.append(Sending(broker_id, row.sent_at - offset, first_sent_at))
-    return sendings
 
 
 def _check_range(since: Moment, until: Moment | None) -> None:

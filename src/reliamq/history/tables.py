@@ -19,6 +19,7 @@ from reliamq.telemetry.errors import storable
 
 __all__ = [
     "FEATURE",
+    "FORMER_WINDOW",
     "REFRESH_SECONDS",
     "WHOLE_GROUP",
     "Event",
@@ -35,6 +36,8 @@ REFRESH_SECONDS = 600.0
 """While a worker runs a group and can reach the database, the group's `last_seen_at` is never older than this."""
 WHOLE_GROUP = ""
 """The `message_type` of the row that describes a group itself, and not one of its handlers."""
+FORMER_WINDOW = "(former window) "
+"""The start of the `message_type` of a row that records a retention period which a deploy has raised."""
 
 
 class Evidence(StrEnum):
@@ -129,7 +132,8 @@ class HistoryTables:
 
     - `evidence`: where the handler of the type leaves evidence. In a `WHOLE_GROUP` row, it is `ELSEWHERE` if the
       application only declares the group, and otherwise `NONE`. The other rows of an `ELSEWHERE` group are obsolete.
-    - `evidence_seconds`: how long that evidence is retained. In a `WHOLE_GROUP` row, how long drops and replays are.
+    - `evidence_seconds`: how long the handler's processed ids are retained, wherever they are, or 0 if it is
+      repeatable. In a `WHOLE_GROUP` row, how long drops and replays are.
     - `history_seconds`: the application's `history.keep`.
     - `first_seen_at`: when the first process with this group or handler had declared it on the broker. It never
       changes. The group gets every message that is sent later. It may also have existed before, for example under an
@@ -141,6 +145,10 @@ class HistoryTables:
     - `changed_at`: None, or the time from which the row holds without interruption. Before it, the handler was removed
       for a while, had other evidence, or retained it for a shorter time. For a message that was sent before this time,
       the absence of evidence proves nothing.
+
+    Raising a retention period does not extend the records that exist. A `FORMER_WINDOW` row therefore says that the
+    group's records from before its `last_seen_at` may last only for its `evidence_seconds`. To an older version of
+    reliamq, it looks like a removed handler.
 
     Attributes:
         group: The consumer groups of the application, and the message types that each handles. It lets other services

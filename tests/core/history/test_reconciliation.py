@@ -13,7 +13,7 @@ import pytest
 from sqlalchemy import Engine, event
 
 from reliamq import Batch, CloudEvents, ConfigurationError, GroupSpec, Reliamq, Settings, Tenant, outbox
-from reliamq.history import reconciliation
+from reliamq.history import sent_rows
 from reliamq.history.backlog import BacklogReader
 from reliamq.history.outcomes import SentMessage, open_tracker
 from reliamq.history.results import GroupState
@@ -52,7 +52,7 @@ def publisher_for(other: Service, **options: Any) -> Service:
 async def test_every_state_is_counted_and_the_missing_messages_are_repaired(
     driver: str, request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(reconciliation, "PAGE", 2)  # the rows of a batch have the same time, and span pages
+    monkeypatch.setattr(sent_rows, "PAGE", 2)  # the rows of a batch have the same time, and span pages
     shop = Service(tmp_path, database=database_url(request, driver, tmp_path))
     shop.handle("billing", batch=Batch(size=3)).handle("mail", Refund, "lease")
     shop.rejected = {"dead", "dropped"}
@@ -173,7 +173,7 @@ async def test_each_tenant_is_checked_and_repaired_with_its_own_ids(tmp_path: Pa
 async def test_no_query_scans_or_sorts_a_table_of_messages(
     shop: Service, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(reconciliation, "PAGE", 1)
+    monkeypatch.setattr(sent_rows, "PAGE", 1)
     await shop.send(["a", "lost"])
     shop.lose("lost")
     queries = []

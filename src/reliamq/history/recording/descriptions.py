@@ -49,8 +49,15 @@ def describe_groups(
     window_seconds = settings.worker.processed_window.total_seconds()
     event_seconds = operator_event_retention(settings).total_seconds()
 
-    def describe_type(kind: Evidence) -> Description:
-        return Description(kind, 0.0 if kind is Evidence.NONE else window_seconds, history_seconds)
+    repeatable = {
+        (handler.topic.name, handler.group, handler.message_type)
+        for handler in handlers
+        if handler.effects == "repeatable"
+    }
+
+    def describe_type(group: GroupKey, message_type: str, kind: Evidence) -> Description:
+        is_repeatable = kind is Evidence.NONE and (*group, message_type) in repeatable
+        return Description(kind, 0.0 if is_repeatable else window_seconds, history_seconds)
 
     handled: dict[str, dict[str, dict[str, Evidence]]] = {}  # by topic, group and type
     for handler in handlers:
@@ -64,7 +71,10 @@ def describe_groups(
             groups[topic.name, group.name] = {WHOLE_GROUP: Description(Evidence.ELSEWHERE, event_seconds, 0.0)}
 
         for name, by_type in handled.get(topic.name, {}).items():
-            rows = {published: describe_type(kind) for published, kind in _with_upcasts(topic, by_type).items()}
+            rows = {
+                published: describe_type((topic.name, name), published, kind)
+                for published, kind in _with_upcasts(topic, by_type).items()
+            }
             groups[topic.name, name] = {WHOLE_GROUP: Description(Evidence.NONE, event_seconds, history_seconds), **rows}
 
     return groups

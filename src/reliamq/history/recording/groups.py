@@ -15,7 +15,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection
 from reliamq.database import now_seconds, permanent_errors
 from reliamq.history.recording.descriptions import Description, GroupKey
 from reliamq.history.sources import Source
-from reliamq.history.tables import REFRESH_SECONDS, WHOLE_GROUP, Evidence, history_tables
+from reliamq.history.tables import FORMER_WINDOW, REFRESH_SECONDS, WHOLE_GROUP, Evidence, history_tables
 from reliamq.idempotency.versions import is_conflict, retry_if
 
 __all__ = ["DeclaredGroup", "record_groups"]
@@ -133,6 +133,25 @@ async def _write_group(
             was_removed = whole is not None and row.last_seen_at < whole.last_seen_at
             changed_at = now if was_removed else _changed_at(row, description, now)
             await connection.execute(update(table).filter_by(**key).values(**values, changed_at=changed_at))
+
+    for seconds in _raised_windows(group, stored):
+        key = {"topic": topic, "group_name": name, "message_type": f"{FORMER_WINDOW}{seconds}"}
+        ended_at = now - 0.001  # older than the group's row, so that it never counts as a current handler
+
+        if key["message_type"] in stored:
+            await connection.execute(update(table).filter_by(**key).values(last_seen_at=ended_at))
+        else:
+            values = asdict(Description(Evidence.NONE.value, seconds, 0.0))
+            await connection.execute(insert(table).values(**key, **values, first_seen_at=now, last_seen_at=ended_at))
+
+
+def _raised_windows(group: DeclaredGroup, stored: StoredRows) -> Collection[float]:
+    """Return the stored retention periods that this process replaces with longer ones."""
+    return {
+        float(row.evidence_seconds)
+        for message_type, row in stored.items()
+        if message_type in group.rows and 0 < row.evidence_seconds < group.rows[message_type].evidence_seconds
+    }
 
 
 def _changed_at(row: Row[Any], description: Description, now: float) -> float | None:
