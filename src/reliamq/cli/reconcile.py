@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from reliamq.brokers.groups import describe_unchecked
 from reliamq.cli.application import load_shared_app
 from reliamq.cli.arguments import Json, Target, Yes
 from reliamq.cli.runner import run_async
@@ -26,6 +27,7 @@ if TYPE_CHECKING:  # it loads SQLAlchemy
 __all__ = ["reconcile"]
 
 EXIT_MISSING = 1
+EXIT_UNVERIFIED = 3
 IDS_PER_WRITE = 1000
 STATES = ("handled", "skipped", "dead", "dropped", "pending", "missing", "unknown")
 
@@ -39,6 +41,9 @@ def reconcile(
     tenant: Annotated[str | None, typer.Option(help="Only this tenant. Default: all tenants.")] = None,
     repair: Annotated[
         bool, typer.Option("--repair", help="Republish each missing message to the groups that miss it.")
+    ] = False,
+    strict: Annotated[
+        bool, typer.Option("--strict", help="Exit with code 3 if a message is unknown or a group was not checked.")
     ] = False,
     yes: Yes = False,
     as_json: Json = False,
@@ -85,6 +90,8 @@ def reconcile(
         raise typer.Exit(EXIT_MISSING)
     if not result.is_complete:
         raise typer.Exit(EXIT_ERROR)
+    if strict and (result.unknown or result.unchecked):
+        raise typer.Exit(EXIT_UNVERIFIED)
 
 
 def _print_text(reconciler: Reconciler, result: Reconciliation) -> None:
@@ -97,14 +104,20 @@ def _print_text(reconciler: Reconciler, result: Reconciliation) -> None:
         for ids in _in_pages(reconciler.missing_ids(totals)):
             typer.echo("\n".join(f"  missing: {visible(message_id)}" for message_id in ids))
 
+    for line in describe_unchecked(result.unchecked):
+        typer.echo(visible(f"not checked: {line}"))
+
+    caveat = "" if result.is_complete and not result.unchecked else ", but not every group was checked"
     typer.echo(
         f"{result.missing} missing and {result.unknown} unknown among the messages sent from "
-        f"{format_time(result.since)} to {format_time(result.until)}"
+        f"{format_time(result.since)} to {format_time(result.until)}{caveat}"
     )
 
 
 def _label(totals: GroupTotals) -> str:
-    label = f"topic '{totals.topic}', group '{totals.group}'"
+    label = f"topic '{totals.topic}'"
+    if totals.group:
+        label += f", group '{totals.group}'"
     if totals.service is not None:
         label += f" of service '{totals.service}'"
     return label if totals.tenant is None else f"tenant '{totals.tenant}', {label}"
@@ -119,6 +132,7 @@ def _print_json(reconciler: Reconciler, result: Reconciliation) -> None:
         "unknown": result.unknown,
         "repaired": result.repaired,
         "is_complete": result.is_complete,
+        "unchecked": [asdict(entry) for entry in result.unchecked],
         "notes": result.notes,
     }
     typer.echo(_begin_object(summary, "groups"), nl=False)

@@ -15,6 +15,7 @@ import typer
 from pydantic import TypeAdapter
 
 from reliamq.app import Paused, Reliamq, Status, status_reader
+from reliamq.brokers.groups import describe_unchecked
 from reliamq.cli.application import load_shared_app
 from reliamq.cli.arguments import Json, Target
 from reliamq.cli.runner import run_async
@@ -138,6 +139,8 @@ def _as_json(snapshot: Status) -> dict[str, object]:
 
     if snapshot.tenants is not None:
         document["tenants"] = {name: _outbox_as_json(outbox) for name, outbox in snapshot.tenants.items()}
+    if snapshot.unchecked:
+        document["unchecked"] = [asdict(entry) for entry in snapshot.unchecked]
     if snapshot.away:
         document["away"] = {name: summarize_error(error) for name, error in snapshot.away.items()}
     if snapshot.paused != {}:  # None means unknown, and is printed as null
@@ -179,6 +182,8 @@ def _format_status(snapshot: Status) -> Iterator[str]:
         yield f"broker {name}: its groups are omitted: {summarize_error(error)}"
     for topic, group in snapshot.undeclared:
         yield f"{topic}/{group}: not declared on the broker; the application declares it at its first start"
+    for line in describe_unchecked(snapshot.unchecked):
+        yield visible(f"not checked: {line}")
     yield from _format_pauses(snapshot.paused)
 
     if snapshot.outbox is not None:

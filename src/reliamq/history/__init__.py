@@ -3,6 +3,7 @@
 Importing this package does not load SQLAlchemy. Only the names in `__all__` are public.
 """
 
+from reliamq.brokers.groups import UncheckedGroup as UncheckedGroup
 from reliamq.history.results import (
     FailedAttempt as FailedAttempt,
     GroupOutcome as GroupOutcome,
@@ -25,4 +26,5 @@ __all__ = [
     "MessageState",
     "Reconciliation",
     "ReconciliationStatus",
+    "UncheckedGroup",
 ]

@@ -43,6 +43,10 @@ class HistoryContext:
     opened: Callable[[], AbstractAsyncContextManager[object]]
     publish: Callable[[Message], Awaitable[Confirmation]]
 
+    def is_external(self, topic: str) -> bool:
+        """Return whether the application defines a topic as external, so that its consumers may be other programs."""
+        return topic in self.topics and self.topics[topic].foreign is not None
+
     def spec_of(self, topic: str) -> TopicSpec | None:
         """Return the specification of a topic, or None if the application does not have the topic."""
         return next((spec for spec in self.specs if spec.name == topic), None)

@@ -131,6 +131,8 @@ class HistoryExtension(Extension):
     async def relaying(self, databases: Databases) -> AsyncIterator[None]:
         async with AsyncExitStack() as stack:
             if upkeep := self._create_upkeep(databases):
+                if databases.settings.outbox.keep:
+                    await stack.enter_async_context(upkeep.listing_groups(self._app.topics))
                 await stack.enter_async_context(upkeep.running())
             if databases.settings.reconcile.every:
                 await stack.enter_async_context(self._reconciling())

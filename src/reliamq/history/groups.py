@@ -7,15 +7,15 @@ no process has recorded yet. All times are local; see `reliamq.history.decision`
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 from reliamq.history.context import HistoryContext
 from reliamq.history.decision import MARGIN_SECONDS, MISSING, Expectation, Period, Verdict, Window, skipped, unknown
 from reliamq.history.evidence import EvidenceReader, GroupRow
-from reliamq.history.tables import REFRESH_SECONDS, WHOLE_GROUP, Evidence
+from reliamq.history.tables import REFRESH_SECONDS, SIGHTING_SECONDS, WHOLE_GROUP, Evidence
 
-__all__ = ["Group", "find_groups"]
+__all__ = ["ELSEWHERE", "Group", "find_groups"]
 
 STALE_SECONDS = REFRESH_SECONDS + MARGIN_SECONDS
 """No worker was running this long after the `last_seen_at` of its rows."""
@@ -25,7 +25,7 @@ PROOFS = (Evidence.INBOX, Evidence.LEASE)
 
 NO_HANDLER = skipped("the group has no handler for this message type")
 OLDER_THAN_GROUP = skipped("the message is older than the group")
-ELSEWHERE = unknown("no known service runs the group; add the database of its service to the setting 'services'")
+ELSEWHERE = unknown("no known service runs the group; add its service to the setting 'services'")
 EXTERNAL = unknown("the topic is external, so its messages cannot be traced by id; use a topic that reliamq owns")
 NOT_RECORDED = unknown("the handler is not recorded in reliamq_history_group; create the table, and start a worker")
 NO_EVENT_TABLE = unknown("a dead letter may have been dropped without a record; create reliamq_history_event")
@@ -128,6 +128,11 @@ class Group:
             return reader.source.service is None
         return not self._members  # a service with an older version of reliamq records no groups
 
+    @property
+    def has_service(self) -> bool:
+        """Whether this application runs the group, or a readable service has recorded that it does."""
+        return bool(self._members or self._own_handlers)
+
     def retention_in(self, reader: EvidenceReader) -> float | None:
         """Return for how many seconds a database keeps the group's processed ids, or None if that is unknown."""
         if rows := [row for row in self._handlers_by_reader[reader].values() if row.evidence_seconds]:
@@ -156,7 +161,7 @@ class Group:
             publisher: The service that has sent it, or None for this application.
             has_trace: Whether the group has processed any message of this type. It matters only without a handler.
         """
-        if not self._members and not self._own_handlers:
+        if not self.has_service:
             return _always(ELSEWHERE)
         if not self._rows_of(message_type):
             return self._expect_without_handler(message_type, publisher, has_trace)
@@ -286,9 +291,18 @@ def _always(verdict: Verdict) -> Expectation:
     return Expectation([Period(-math.inf, verdict)], has_records=False)
 
 
-def find_groups(context: HistoryContext, topic: str, readers: Sequence[EvidenceReader]) -> Sequence[Group]:
-    """Return the groups of a topic that the application declares or that any of the databases has recorded."""
+def find_groups(
+    context: HistoryContext, topic: str, readers: Sequence[EvidenceReader], listed: Collection[str]
+) -> Sequence[Group]:
+    """Return the groups of a topic that the broker has listed, the application declares, or a database has recorded."""
     spec = context.spec_of(topic)
-    names = {row.group for reader in readers for row in reader.groups if row.topic == topic}
+    names = {row.group for reader in readers for row in reader.groups if row.topic == topic and _applies(reader, row)}
+    names |= set(listed)
     names |= set() if spec is None else {group.name for group in spec.groups}
     return [Group(context, topic, name, readers) for name in sorted(names)]
+
+
+def _applies(reader: EvidenceReader, row: GroupRow) -> bool:
+    """Leave out what other services have only seen, so that a retired group need not be deleted in every database."""
+    is_sighting = row.evidence is Evidence.ELSEWHERE and row.evidence_seconds == SIGHTING_SECONDS
+    return reader.source.service is None or not is_sighting

@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import NamedTuple
 
+from reliamq.brokers.groups import UncheckedGroup, describe_unchecked, list_groups, unlisted_groups
 from reliamq.database import open_engine
 from reliamq.history.backlog import open_backlog
 from reliamq.history.context import HistoryContext
@@ -32,19 +33,27 @@ from reliamq.history.decision import (
     unknown,
 )
 from reliamq.history.evidence import EventRow, EvidenceReader, summarize_events
-from reliamq.history.groups import Group, find_groups
+from reliamq.history.groups import ELSEWHERE, Group, find_groups
 from reliamq.history.observation import Observation, Observer
 from reliamq.history.results import GroupOutcome, GroupState
 from reliamq.history.sources import Source, Sources, open_sources
 from reliamq.history.spool import Spool
 from reliamq.history.tables import Event, Evidence
+from reliamq.spi import GroupListing
 
-__all__ = ["PAGE", "Kind", "SentMessage", "Tracker", "open_tracker"]
+__all__ = ["NO_GROUP", "PAGE", "Kind", "SentMessage", "Tracker", "open_tracker"]
 
 PAGE = 2000
 """The largest number of messages in one query."""
 ROUNDS = 2
 OTHER_GROUP = skipped("the message is addressed to another group")
+NO_GROUP = unknown(
+    "no group of the topic is known, so the broker may have lost it; add its consumers to the setting 'services'"
+)
+VANISHED = (
+    "the broker does not have the group; start its service and add it to the setting 'services', or delete the "
+    "group's rows from reliamq_history_group if it is retired"
+)
 BY_ABSENCE = (GroupState.MISSING, GroupState.SKIPPED, GroupState.UNKNOWN)
 """The states that rest on the absence of a record."""
 
@@ -110,6 +119,7 @@ class Tracker:
         self._readers: dict[tuple[str | None, str | None], EvidenceReader] = {}  # by service and tenant
         self._readers_by_tenant: dict[str | None, Sequence[EvidenceReader]] = {}
         self._groups: dict[tuple[str | None, str], Sequence[Group]] = {}  # by tenant and topic
+        self._listings: dict[str, GroupListing] = {}
         self._expectations: dict[tuple[Group, Kind], Expectation] = {}
         self._shared_leases: EvidenceReader | None = None
 
@@ -126,7 +136,7 @@ class Tracker:
         return [*self.problems, *lacking]
 
     async def outcomes(self, messages: Sequence[SentMessage]) -> Sequence[Sequence[GroupOutcome]]:
-        """Return the state of each message in each group. The broker is contacted only if the databases leave doubt."""
+        """Return the state of each message in each group. Backlogs are read only if the databases leave doubt."""
         indexes_by_kind: dict[Kind, list[int]] = defaultdict(list)
         for index, message in enumerate(messages):
             kind = Kind(message.topic, message.type, message.tenant, message.only_group, message.service)
@@ -182,8 +192,40 @@ class Tracker:
     async def groups(self, tenant: str | None, topic: str) -> Sequence[Group]:
         """Return the groups that receive a tenant's messages on a topic, ordered by name."""
         if (tenant, topic) not in self._groups:
-            self._groups[tenant, topic] = find_groups(self._context, topic, await self.readers(tenant))
+            listing = await self.listing(topic)
+            self._groups[tenant, topic] = find_groups(self._context, topic, await self.readers(tenant), listing.names)
         return self._groups[tenant, topic]
+
+    async def listing(self, topic: str) -> GroupListing:
+        """Return the groups that the broker has for a topic. One request covers the application's topics there."""
+        if topic not in self._listings:
+            brokers = self._context.brokers
+            candidates = sorted({topic, *self._context.topics} - self._listings.keys())
+            topics = [name for name in candidates if brokers.backend_for(name) is brokers.backend_for(topic)]
+            self._listings |= await list_groups(brokers, topics)
+        return self._listings[topic]
+
+    async def unchecked(self, tenant: str | None, topic: str) -> Sequence[UncheckedGroup]:
+        """Return the groups of a topic whose records cannot be read, and an entry if it may have further ones."""
+        listing = await self.listing(topic)
+        groups = await self.groups(tenant, topic)
+        unchecked = list(unlisted_groups(topic, listing))
+        if not groups and not self._context.is_external(topic):
+            unchecked.append(UncheckedGroup(topic, None, NO_GROUP.detail))
+
+        for group in groups:
+            reason = next((reader.problem for reader in group.readers if reader.problem is not None), None)
+            if reason is None and not group.has_service:
+                has_vanished = listing.incomplete_reason is None and group.name not in listing.names
+                reason = VANISHED if has_vanished else ELSEWHERE.detail
+            if reason is not None:
+                unchecked.append(UncheckedGroup(topic, group.name, reason))
+        return unchecked
+
+    async def describe_unchecked(self) -> Sequence[str]:
+        """Return notes about the unchecked groups of the topics whose groups were requested so far."""
+        unchecked = [entry for tenant, topic in self._groups for entry in await self.unchecked(tenant, topic)]
+        return [f"not checked: {line}" for line in describe_unchecked(dict.fromkeys(unchecked))]
 
     async def _lease_reader(self, reader: EvidenceReader) -> EvidenceReader:
         """Return the database with the leases of the handlers that have their inbox in `reader`."""

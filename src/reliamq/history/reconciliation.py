@@ -14,10 +14,11 @@ from datetime import UTC, datetime, timedelta
 from itertools import islice
 from typing import NamedTuple
 
+from reliamq.brokers.groups import UncheckedGroup
 from reliamq.history.context import HistoryContext
 from reliamq.history.decision import MARGIN_SECONDS, Verdict
 from reliamq.history.evidence import DATABASE_ERRORS, EvidenceReader
-from reliamq.history.outcomes import Kind, Tracker, open_tracker
+from reliamq.history.outcomes import NO_GROUP, Kind, Tracker, open_tracker
 from reliamq.history.repair import Repair
 from reliamq.history.results import GroupState, GroupTotals, Reconciliation
 from reliamq.history.sent_rows import SentRow, read_outbox_state, read_sent_rows, sendings_of
@@ -77,6 +78,7 @@ class Reconciler:
 
         self._counts: dict[_Key, _Counts] = {}
         self._topics_with_rows: set[str] = set()
+        self._unchecked: dict[UncheckedGroup, None] = {}
         self._notes: dict[str, None] = {}
         self._has_failed = False
         self._since = math.inf
@@ -147,14 +149,23 @@ class Reconciler:
             sendings = sendings_of(its_rows, tenant, outbox.offset)
 
             groups = await self._tracker.groups(tenant, topic)
-            if not groups:
-                self._note(f"topic '{topic}' has no known group; add its consumers to the setting 'services'")
+            if not groups and self._context.is_external(topic):
+                self._note(f"topic '{topic}' is external, and other programs' consumers cannot be checked")
+            elif not groups:  # a broker confirms a message only for a topic that has a group
+                self._count(self._key_of(tenant, topic, "", None), its_rows, [NO_GROUP] * len(its_rows))
 
             for group in groups:
-                key = _Key(tenant, topic, group.name)
-                if key not in self._counts:
-                    self._counts[key] = _Counts(group.service, self._spool.new_list())
+                key = self._key_of(tenant, topic, group.name, group.service)
                 self._count(key, its_rows, await self._tracker.verdicts(group, kind, sendings))
+
+            self._unchecked |= dict.fromkeys(await self._tracker.unchecked(tenant, topic))
+
+    def _key_of(self, tenant: str | None, topic: str, group: str, service: str | None) -> _Key:
+        """Return the key of a group's totals, and create them if they are new."""
+        key = _Key(tenant, topic, group)
+        if key not in self._counts:
+            self._counts[key] = _Counts(service, self._spool.new_list())
+        return key
 
     def _count(self, key: _Key, rows: Sequence[SentRow], verdicts: Sequence[Verdict]) -> None:
         counts = self._counts[key]
@@ -244,6 +255,7 @@ class Reconciler:
             [self._totals(key) for key in keys],
             notes,
             is_complete=not (self._has_failed or self._tracker.problems),
+            unchecked=tuple(self._unchecked),
         )
 
     def missing_ids(self, totals: GroupTotals) -> Iterator[str]:

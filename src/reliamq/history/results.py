@@ -7,6 +7,8 @@ from dataclasses import dataclass
 from datetime import datetime
 from enum import StrEnum
 
+from reliamq.brokers.groups import UncheckedGroup
+
 __all__ = [
     "FailedAttempt",
     "GroupOutcome",
@@ -156,7 +158,7 @@ class GroupTotals:
 
     Attributes:
         topic: The name of the topic.
-        group: The name of the group.
+        group: The name of the group. It is empty if no group of the topic is known, and all messages are then unknown.
         service: The name in the setting `services` of the service that runs the group, or None for this application.
         tenant: The tenant, or None.
         sent: The messages that the broker confirmed in the time range.
@@ -199,6 +201,7 @@ class Reconciliation:
         groups: The totals of each topic, group and tenant.
         notes: What could not be checked, and how to fix that.
         is_complete: False if a broker or a database could not be read. The notes name it.
+        unchecked: The groups whose records could not be read, and the topics whose list of groups is incomplete.
     """
 
     since: datetime
@@ -206,6 +209,7 @@ class Reconciliation:
     groups: Sequence[GroupTotals]
     notes: Sequence[str] = ()
     is_complete: bool = True
+    unchecked: Sequence[UncheckedGroup] = ()
 
     @property
     def missing(self) -> int:

@@ -21,6 +21,7 @@ __all__ = [
     "FEATURE",
     "FORMER_WINDOW",
     "REFRESH_SECONDS",
+    "SIGHTING_SECONDS",
     "WHOLE_GROUP",
     "Event",
     "Evidence",
@@ -34,6 +35,11 @@ FEATURE = "message history"
 MAX_KEY_CHARACTERS = 255
 REFRESH_SECONDS = 600.0
 """While a worker runs a group and can reach the database, the group's `last_seen_at` is never older than this."""
+SIGHTING_SECONDS = 0.0
+"""The `evidence_seconds` of an `ELSEWHERE` row for a group that the application has only seen on the broker.
+
+Such a row is never refreshed. It keeps the group known after the broker has lost it.
+"""
 WHOLE_GROUP = ""
 """The `message_type` of the row that describes a group itself, and not one of its handlers."""
 FORMER_WINDOW = "(former window) "
@@ -54,7 +60,7 @@ class Evidence(StrEnum):
     differently. An inbox row, a completed lease or an event proves that the message was handled, but their absence
     proves nothing. An upcast of a current type avoids this if its return type is annotated as a `dict`."""
     ELSEWHERE = "elsewhere"
-    """The application declares the group, but does not run its handlers."""
+    """The application declares the group or has seen it on the broker, but does not run its handlers."""
 
 
 class Event(StrEnum):

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import math
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import partial
+from itertools import chain
 from typing import TYPE_CHECKING
 
 from reliamq.brokers import Brokers
+from reliamq.brokers.groups import UncheckedGroup, find_other_groups
 from reliamq.settings import Settings, TableSettings
 from reliamq.spi import ConfigurationError, GroupStatus, NotPermitted, OutboxStatus, StoreUnavailable, TopicSpec
 from reliamq.stores import Databases
@@ -31,6 +35,8 @@ __all__ = [
 ]
 
 COUNT_TIMEOUT_SECONDS = 60.0
+LISTING_SECONDS = 30.0
+"""How long a reader reuses the list of other groups, for which it needs a new connection."""
 
 OutboxStatuses = Mapping[str | None, OutboxStatus | Exception]
 """The status of each outbox, as `reliamq.stores.Databases.for_each` returns it."""
@@ -71,6 +77,8 @@ class Status:
             and `oldest_tenant` of the oldest one. With tenants, these cover the databases that responded.
         saga_errors: The error of each database whose sagas could not be counted, by tenant. The key is None without
             tenants.
+        unchecked: The other groups that the brokers have for the application's topics, and the topics whose list of
+            groups is incomplete.
     """
 
     groups: Sequence[GroupStatus] | None
@@ -81,6 +89,7 @@ class Status:
     paused: Mapping[str, Paused] | None = field(default_factory=dict)
     sagas: Mapping[str, SagaStatus] = field(default_factory=dict)
     saga_errors: Mapping[str | None, Exception] = field(default_factory=dict)
+    unchecked: Sequence[UncheckedGroup] = ()
 
 
 @asynccontextmanager
@@ -95,9 +104,17 @@ async def open_status_reader(
 
     Each of `hooks` adds the fields of a feature. Do not call the function again after it has raised.
     """
+    unchecked: Sequence[UncheckedGroup] = ()
+    listed_at = -math.inf
 
     async def read() -> Status:
+        nonlocal unchecked, listed_at
         broker_status = await read_brokers()
+        if time.monotonic() >= listed_at + LISTING_SECONDS:
+            available = [its for name, (_, its) in brokers.split(specs).items() if name not in broker_status.errors]
+            unchecked = tuple(await find_other_groups(brokers, list(chain.from_iterable(available))))
+            listed_at = time.monotonic()
+
         paused = await read_pauses()
         outboxes = await read_outboxes()
 
@@ -106,7 +123,15 @@ async def open_status_reader(
             tenants = {name: status for name, status in outboxes.items() if name is not None}
 
         outbox = total_status(outboxes) if databases.has_outbox else None
-        status = Status(broker_status.groups, broker_status.undeclared, outbox, tenants, broker_status.errors, paused)
+        status = Status(
+            broker_status.groups,
+            broker_status.undeclared,
+            outbox,
+            tenants,
+            broker_status.errors,
+            paused,
+            unchecked=unchecked,
+        )
 
         for hook in hooks:
             status = await hook(status, databases)

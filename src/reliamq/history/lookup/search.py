@@ -73,6 +73,7 @@ class _Lookup:
 
         settings = self._context.settings
         notes = [*self._notes, *describe_limits(settings, self._searches), *self._tracker.notes]
+        notes += await self._tracker.describe_unchecked()
         if not messages:
             notes += describe_search(settings, self._searches, self._has_read_dead_letters)
 

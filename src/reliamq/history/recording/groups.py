@@ -15,21 +15,29 @@ from sqlalchemy.ext.asyncio import AsyncConnection
 from reliamq.database import now_seconds, permanent_errors
 from reliamq.history.recording.descriptions import Description, GroupKey
 from reliamq.history.sources import Source
-from reliamq.history.tables import FORMER_WINDOW, REFRESH_SECONDS, WHOLE_GROUP, Evidence, history_tables
+from reliamq.history.tables import (
+    FORMER_WINDOW,
+    REFRESH_SECONDS,
+    SIGHTING_SECONDS,
+    WHOLE_GROUP,
+    Evidence,
+    history_tables,
+)
 from reliamq.idempotency.versions import is_conflict, retry_if
 
-__all__ = ["DeclaredGroup", "record_groups"]
+__all__ = ["DeclaredGroup", "record_groups", "sighted_group"]
 
 REFRESH_AFTER_SECONDS = REFRESH_SECONDS / 2
 ABANDONED_AFTER_SECONDS = 86_400.0
 """A group whose workers have been gone for this long has moved, if the application now only declares it."""
+SIGHTING = Description(Evidence.ELSEWHERE, SIGHTING_SECONDS, 0.0)
 
 StoredRows = Mapping[str, Row[Any]]  # by message type
 
 
 @dataclass(frozen=True, slots=True)
 class DeclaredGroup:
-    """A group that this process has declared on its broker.
+    """A group that this process has declared or seen on its broker.
 
     Attributes:
         key: The topic and the group.
@@ -42,6 +50,11 @@ class DeclaredGroup:
     rows: Mapping[str, Description]
     declared_at: float
     is_running: bool
+
+
+def sighted_group(topic: str, name: str) -> DeclaredGroup:
+    """Describe a group that the broker has just listed. It is recorded only if it has no rows yet."""
+    return DeclaredGroup((topic, name), {WHOLE_GROUP: SIGHTING}, time.monotonic(), is_running=False)
 
 
 async def record_groups(source: Source, groups: Sequence[DeclaredGroup]) -> None:
@@ -83,6 +96,8 @@ def _is_outdated(group: DeclaredGroup, stored: StoredRows) -> bool:
     """Return whether this process should write the rows of a group."""
     if (whole := stored.get(WHOLE_GROUP)) is None:
         return True
+    if group.rows[WHOLE_GROUP] is SIGHTING:
+        return False
 
     age: float = abs(whole.now - whole.last_seen_at)  # the clock may have stepped back
     is_stored_elsewhere = whole.evidence == Evidence.ELSEWHERE

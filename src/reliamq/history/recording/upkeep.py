@@ -17,10 +17,11 @@ import anyio
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.brokers import Brokers
+from reliamq.brokers.groups import list_groups
 from reliamq.database import lacks_table
 from reliamq.history.recording.descriptions import GroupDescriptions, GroupKey
 from reliamq.history.recording.events import delete_expired_events
-from reliamq.history.recording.groups import DeclaredGroup, record_groups
+from reliamq.history.recording.groups import DeclaredGroup, record_groups, sighted_group
 from reliamq.history.sources import Source, prepared_source
 from reliamq.history.tables import FEATURE, is_unusable
 from reliamq.runtime.errors import summarize_error
@@ -55,6 +56,7 @@ class Upkeep:
         self._groups = groups
         self._brokers = brokers
         self._create_databases = create_databases
+        self._sighted: Sequence[DeclaredGroup] = ()
         self._is_failing = False
 
     async def record_at_startup(self, databases: Databases) -> None:
@@ -80,7 +82,7 @@ class Upkeep:
 
         async def tick() -> None:
             nonlocal last_scope, last_round
-            groups = self._declared(running)
+            groups = [*self._declared(running), *self._sighted]
             scope = (len(groups), None if shared is None else set(await shared.tenant_names()))
             if scope == last_scope and time.monotonic() < last_round + ROUND_SECONDS:
                 return
@@ -99,6 +101,19 @@ class Upkeep:
             yield
             with anyio.move_on_after(SHUTDOWN_TIMEOUT_SECONDS):  # even a short run records its handlers
                 await has_recorded.wait()
+
+    def listing_groups(self, topics: Collection[str]) -> AbstractAsyncContextManager[None]:
+        """List the groups of these topics every minute during the block, so that `running` records those of others."""
+
+        async def refresh() -> None:
+            listings = await list_groups(self._brokers, topics)
+            keys = [(topic, name) for topic, listing in listings.items() for name in listing.names]
+            self._sighted = [sighted_group(*key) for key in keys if key not in self._groups]
+
+        def log_error(error: Exception) -> None:
+            logger.warning("cannot list the consumer groups; retrying later: %s", summarize_error(error))
+
+        return background_tasks(poll(refresh, ROUND_SECONDS, log_error), name="reliamq group listing")
 
     def _declared(self, running: Collection[GroupKey]) -> Sequence[DeclaredGroup]:
         return [
