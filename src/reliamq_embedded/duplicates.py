@@ -14,9 +14,9 @@ from functools import cached_property
 from hashlib import blake2b
 from typing import NamedTuple
 
-from reliamq.parts.identity import TENANT_HEADER, fingerprint_of, identity_of, qualified_id
+from reliamq.parts.identity import TENANT_HEADER, fingerprint_of, identity_of, is_derived_id, qualified_id
 from reliamq.parts.replays import ReplayedMessage, is_dead_letter_replay
-from reliamq.spi import Confirmation, Message
+from reliamq.spi import Confirmation, Message, rfc3339
 from reliamq_embedded.retention import HAS_NO_DELIVERY
 from reliamq_embedded.rows import LEASED, REQUEUED, columns_of, insert_messages, number_in_topic
 
@@ -25,7 +25,7 @@ __all__ = ["READ_GROUPS", "DuplicateResolver", "delete_finished_copies"]
 READ_GROUPS = "SELECT g.name, g.id, g.cursor FROM group_ g JOIN topic t ON t.id = g.topic_id WHERE t.name = ?"
 
 READ_STORED = f"""
-    SELECT json_group_array(json_array(id, seq, only_group, json_extract(headers, '$.{TENANT_HEADER}'), type))
+    SELECT json_group_array(json_array(id, seq, only_group, json_extract(headers, '$.{TENANT_HEADER}'), type, time))
     FROM message
     WHERE topic_id = :namespace AND id IN (SELECT value FROM json_each(:ids))
 """
@@ -62,6 +62,7 @@ class _Stored(NamedTuple):
     only_group: str | None
     tenant: str | None
     type: str
+    time: str
 
 
 def delete_finished_copies(connection: sqlite3.Connection, topic_id: int, messages: Sequence[Message]) -> None:
@@ -88,6 +89,10 @@ class DuplicateResolver:
         stored = self._by_id[message.id]
         if stored.seq != seq and (self._topic, stored.tenant, stored.type, message.id) != identity_of(message):
             stored = self._store_in(_namespace(*identity_of(message)), message, seq)
+
+        # A handler has run again after a restore, which may also have undone the effects of the first copy (I7)
+        if stored.seq != seq and is_derived_id(message.id) and (time := rfc3339(message.time)) != stored.time:
+            stored = self._store_in(_namespace(*identity_of(message), time), message, seq)
 
         if stored.seq != seq and is_dead_letter_replay(message):  # the stored row lacks the header of a replay
             stored = self._store_in(_namespace(self._topic, message.only_group, fingerprint_of(message)), message, seq)

@@ -23,6 +23,7 @@ from reliamq.runtime.unprotected import (
 from reliamq.spi import Delivery, EffectGuard, ProcessedId
 from reliamq.telemetry.logs import handling
 from reliamq.topics.correlation import Cause, current_cause
+from reliamq.topics.derived_ids import HandlerRun, Origin, current_run, risks_of
 
 __all__ = ["BatchItem", "HandlerInvoker", "check_finished"]
 
@@ -88,6 +89,14 @@ class HandlerInvoker:
         self._needs_guard = handler.effects != "repeatable" or not self._is_async
         self._unprotected = UnprotectedEffects(handler.name) if handler.effects == "transaction" else None
         self._fixed_type = fixed_type_of(handler.topic)
+        self._origin = Origin(
+            handler.topic.name,
+            handler.group,
+            self._fixed_type,
+            handler.takes_list,
+            handler.topic.codec.is_encrypted,
+            risks_of(handler.topic, handler.group),
+        )
 
     def run(self, model: Input, delivery: Delivery, limit: TimeLimit) -> Awaitable[Any]:
         """Run the handler for one message, unless it is a duplicate. Errors of the handler and the guard propagate."""
@@ -121,20 +130,26 @@ class HandlerInvoker:
             return self._arguments([item.take() for item in model], list(delivery), resource)
         return self._arguments(model.take(), delivery, resource)
 
+    def _begin_run(self, delivery: Any, resource: Any) -> HandlerRun:
+        """Mark the current context as that of a transactional handler."""
+        run = HandlerRun(self._origin, delivery if self._origin.takes_list else (delivery,), resource)
+        current_run.set(run)
+        current_effects.set(self._unprotected)
+        return run
+
     # --- an async def ----------------------------------------------------------------------------------------------
 
     async def _call(self, model: Any, delivery: Any, limit: TimeLimit, resource: Any) -> None:
         """Call the handler within its timeout. `resource` is what the guard supplies, such as a session."""
         limit.enter(HANDLER, self._seconds)
         limit.handler_ran = True
-        if self._unprotected is not None:
-            current_effects.set(self._unprotected)
+        run = None if self._unprotected is None else self._begin_run(delivery, resource)
 
         try:
             await self.handler.function(**self._new_arguments(model, delivery, resource))
         finally:
-            if self._unprotected is not None:
-                current_effects.set(None)
+            if run is not None:
+                _end_run(run)
             limit.enter()
 
     async def _call_batch(
@@ -164,14 +179,13 @@ class HandlerInvoker:
         limit.enter(HANDLER, self._seconds)
         limit.handler_ran = True
         limit.thread_effects = self.handler.effects
-        if self._unprotected is not None:
-            current_effects.set(self._unprotected)
+        run = None if self._unprotected is None else self._begin_run(delivery, resource)
 
         try:
             check_finished(self.handler.function(**self._new_arguments(model, delivery, resource)))
         finally:
-            if self._unprotected is not None:
-                current_effects.set(None)
+            if run is not None:
+                _end_run(run)
             limit.thread_effects = ""
             limit.enter()
 
@@ -191,6 +205,12 @@ class HandlerInvoker:
     def _call_and_flush_sync(self, item: BatchItem, limit: TimeLimit, session: Any) -> None:
         self._call_sync(item.model, item.delivery, limit, session)
         self._batch_guard.end_call(session)
+
+
+def _end_run(run: HandlerRun) -> None:
+    run.is_over = True
+    current_run.set(None)
+    current_effects.set(None)
 
 
 def _as_lists(batch: Sequence[BatchItem]) -> tuple[list[Input], list[Delivery]]:

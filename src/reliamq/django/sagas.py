@@ -8,7 +8,7 @@ from typing import Any
 
 from django.db import connections
 
-from reliamq.django.statements import fetch_row
+from reliamq.django.statements import fetch_row, fetch_rows
 from reliamq.outbox import cancel_inserted, insert
 from reliamq.sagas.context import Outgoing
 from reliamq.sagas.storage import SagaTransaction, Statement
@@ -37,6 +37,9 @@ class _AtomicTransaction:
 
     def execute(self, statement: Statement, values: Mapping[str, object]) -> Sequence[Any] | None:
         return fetch_row(self._connection, statement, values)
+
+    def fetch_all(self, query: Statement, values: Mapping[str, object]) -> Sequence[Sequence[Any]]:
+        return fetch_rows(self._connection, query, values)
 
     def add(self, message: Outgoing) -> str:
         topic, model, message_id, headers, delay = message

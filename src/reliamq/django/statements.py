@@ -8,7 +8,7 @@ from typing import Any
 
 from sqlalchemy import ClauseElement, Dialect, make_url
 
-__all__ = ["count_changed_rows", "dialect_of", "execute", "execute_text", "fetch_row", "text_of"]
+__all__ = ["count_changed_rows", "dialect_of", "execute", "execute_text", "fetch_row", "fetch_rows", "text_of"]
 
 
 @cache
@@ -44,6 +44,14 @@ def fetch_row(connection: Any, statement: ClauseElement, values: Mapping[str, ob
     with connection.cursor() as cursor:
         cursor.execute(compiled.string, compiled.construct_params(values))
         return None if cursor.description is None else cursor.fetchone()
+
+
+def fetch_rows(connection: Any, query: ClauseElement, values: Mapping[str, object]) -> Sequence[Sequence[Any]]:
+    """Execute a query like `execute`, and return its rows."""
+    compiled = _compile(query, connection.vendor, tuple(values))
+    with connection.cursor() as cursor:
+        cursor.execute(compiled.string, compiled.construct_params(values))
+        return list(cursor.fetchall())
 
 
 def count_changed_rows(connection: Any, statement: ClauseElement, **values: object) -> int:

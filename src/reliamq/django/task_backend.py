@@ -33,6 +33,7 @@ from reliamq.django.project import app
 from reliamq.spi import ConfigurationError, Delivery, TransactionRequired
 from reliamq.spi.arguments import need
 from reliamq.topics import Topic
+from reliamq.topics.derived_ids import named_id
 from reliamq.topics.topic import new_message_id
 
 __all__ = ["OutboxBackend", "TaskCall", "declare_queues"]
@@ -111,7 +112,8 @@ class OutboxBackend(BaseTaskBackend):
         """
         self.validate_task(task)
         topic = self._topic_of(task)
-        result = self._ready_result(task, new_message_id(), args, kwargs, timezone.now())
+        task_id = named_id(topic.name, task.module_path) or new_message_id()
+        result = self._ready_result(task, task_id, args, kwargs, timezone.now())
 
         _check_discoverable(task)
         _check_transaction()

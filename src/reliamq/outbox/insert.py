@@ -29,7 +29,7 @@ from reliamq.outbox.duplicates import (
     select_other_type,
 )
 from reliamq.outbox.key_locks import check_locked, key_locks, lock_number, locked_position
-from reliamq.outbox.messages import create_message
+from reliamq.outbox.messages import create_message, may_be_pending
 from reliamq.outbox.table import columns_of
 from reliamq.outbox.target import Target, target_of
 from reliamq.outbox.wakeup import wake_relays
@@ -86,7 +86,8 @@ def insert(
     """
     driver_connection, dialect = _check_sync_connection(connection, "insert")
     due = due_of(topic.name, at, delay)
-    message = create_message(topic, model, id=id, headers=headers, correlation_id=correlation_id, due=due)
+    message = create_message(connection, topic, model, id=id, headers=headers, correlation_id=correlation_id, due=due)
+    ignore_duplicate = ignore_duplicate or may_be_pending(connection, message)
     target = target_of(topic)
 
     if due is not None:
@@ -139,7 +140,8 @@ async def insert_async(
     dialect = _check_async_connection(connection, "insert", "add")
     target = target_of(topic)
     due = due_of(topic.name, at, delay)
-    message = create_message(topic, model, id=id, headers=headers, correlation_id=correlation_id, due=due)
+    message = create_message(connection, topic, model, id=id, headers=headers, correlation_id=correlation_id, due=due)
+    ignore_duplicate = ignore_duplicate or may_be_pending(connection, message)
 
     if due is not None:
         text, parameters = _delayed_statement(target.tables.later, message, due, dialect, ignore_duplicate)

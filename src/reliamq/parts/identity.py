@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from datetime import datetime
 from hashlib import blake2b
 
@@ -15,10 +16,12 @@ __all__ = [
     "MessageIdentity",
     "fingerprint_of",
     "identity_of",
+    "is_derived_id",
     "qualified_id",
     "version_of",
 ]
 
+DERIVED_ID = re.compile(r"([^/]+/)?[0-9a-f]{8}-[0-9a-f]{4}-8[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}")
 TENANT_HEADER = "tenant"
 
 MessageIdentity = tuple[str, str | None, str, str]
@@ -53,3 +56,8 @@ def qualified_id(message: Message) -> str:
 def version_of(record: DeadLetterRecord) -> DeadLetterVersion:
     """Return what distinguishes a dead letter from all others, including earlier ones of the same message."""
     return record.message.topic, record.group, qualified_id(record.message), record.died_at
+
+
+def is_derived_id(message_id: str) -> bool:
+    """Return whether an id, with or without its tenant, is that of a follow-up that a restore can create again (I7)."""
+    return DERIVED_ID.fullmatch(message_id) is not None

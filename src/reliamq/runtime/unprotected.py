@@ -11,7 +11,7 @@ logger = logging.getLogger("reliamq.consuming")
 
 DIRECT_PUBLISH = (
     "handler %s publishes outside its transaction, so a rollback leaves the message, and a retry sends another one; "
-    "add it to the outbox instead, or pass a stable id="
+    "add it to the outbox instead"
 )
 SECOND_TRANSACTION = (
     "handler %s opens a second transaction, whose writes and messages a retry would repeat; use the handler's own "

@@ -17,6 +17,7 @@ from reliamq.sagas.records import InstanceRecord, Outcome, PendingTimeout, SagaT
 from reliamq.sagas.state import NewerState
 from reliamq.sagas.timeouts import load_timeout, timeout_type
 from reliamq.telemetry.errors import is_sensitive, mark_safe
+from reliamq.topics.derived_ids import named_id
 from reliamq.topics.topic import new_message_id
 
 __all__ = ["Decider", "NeedsNewerCode", "NotStarted", "Step", "dead_letter", "instance_id_of"]
@@ -201,7 +202,8 @@ class Decider:
         for name, change in changes.items():
             if change is not None:
                 body, delay = change
-                due = SagaTimeout(saga_id=self._id, type=name, timeout_id=new_message_id())
+                timeout_id = named_id(self._definition.group, self._id, name) or new_message_id()
+                due = SagaTimeout(saga_id=self._id, type=name, timeout_id=timeout_id)
                 timeouts[name] = PendingTimeout(due.timeout_id, self._now + delay.total_seconds(), body)
                 delayed.append(Outgoing(self._definition.timeout_topic, due, id=due.timeout_id, delay=delay))
                 if name in pending:

@@ -18,6 +18,7 @@ from reliamq.runtime.outage_log import OutageLog
 from reliamq.runtime.text import visible
 from reliamq.sagas.decision import Decider, NeedsNewerCode, NotStarted, Step, dead_letter, instance_id_of
 from reliamq.sagas.definition import Definition, Route
+from reliamq.sagas.message_ids import with_instance_ids
 from reliamq.sagas.ordering import EarlyOrder
 from reliamq.sagas.records import SagaTimeout
 from reliamq.sagas.step_log import StepLog
@@ -27,6 +28,7 @@ from reliamq.sagas.waiting import WaitTimers
 from reliamq.settings import Settings
 from reliamq.spi import Delivery, Message
 from reliamq.topics import Topic, type_name
+from reliamq.topics.derived_ids import RepeatRisk, risks_of
 from reliamq.topics.tenant import TENANT_HEADER
 
 __all__ = ["CurrentTransaction", "SagaRunner", "handler_functions"]
@@ -71,8 +73,10 @@ class SagaRunner:
 
         if record is None:
             self._order.record_start(message)
-        elif (overtaken_id := self._order.finish(saga_id, message)) is not None:
-            step = self._report_overtaking(step, saga_id, message, overtaken_id)
+        else:
+            step = with_instance_ids(step, self._definition, saga_id, record, message, store)
+            if (overtaken_id := self._order.finish(saga_id, message)) is not None:
+                step = self._report_overtaking(step, saga_id, message, overtaken_id)
 
         store.write(step, topic=message.topic, message_type=message.type, message_id=message.id)
         self._step_log.write(saga_id, step)
@@ -171,6 +175,7 @@ def handler_functions(
         # Dead letters and the dashboard then name the handler `saga.NAME.TYPE`
         function.__module__ = definition.group
         function.__qualname__ = type_name(model)
+        risks_of(topic, definition.group).add(RepeatRisk.SAGA)
         yield topic, function
 
 

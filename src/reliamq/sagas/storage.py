@@ -50,6 +50,9 @@ class SagaTransaction(Protocol):
     def execute(self, statement: Statement, values: Mapping[str, object]) -> Sequence[Any] | None:
         """Execute a statement, and return its first row if it has one."""
 
+    def fetch_all(self, query: Select[Any], values: Mapping[str, object]) -> Sequence[Sequence[Any]]:
+        """Execute a query, and return its rows."""
+
     def add(self, message: Outgoing) -> str:
         """Add a message to the outbox, and return its id."""
 
@@ -70,6 +73,9 @@ class SessionTransaction:
     def execute(self, statement: Statement, values: Mapping[str, object]) -> Sequence[Any] | None:
         result = self._session.connection().execute(statement, values)
         return result.first() if result.returns_rows else None
+
+    def fetch_all(self, query: Select[Any], values: Mapping[str, object]) -> Sequence[Sequence[Any]]:
+        return self._session.connection().execute(query, values).all()
 
     def add(self, message: Outgoing) -> str:
         topic, model, message_id, headers, delay = message
@@ -115,6 +121,16 @@ class InstanceStore:
 
         *columns, now = row
         return _to_record(columns), float(now)
+
+    def read_history(self, steps: int) -> tuple[str, set[str]] | None:
+        """Return the id of the message that started the locked instance, and the ids of the messages that it has sent.
+
+        Return None if the history lacks any of its `steps`, so that an id may have been used without a record.
+        """
+        rows = self._transaction.fetch_all(_history(self._tables), self._where)
+        if len(rows) != steps:
+            return None
+        return rows[0][0], {message["id"] for _, sent in rows for message in json.loads(sent)}
 
     def write(self, step: Step, *, topic: str, message_type: str, message_id: str) -> None:
         """Write the locked instance, its history, its messages and its timeouts. The keywords describe the cause."""
@@ -204,6 +220,13 @@ def _select(tables: SagaTables) -> Select[Any]:
 def _lock(tables: SagaTables) -> Select[Any]:
     # SQLite has no row locks. The inbox row has already taken its write lock
     return _select(tables).add_columns(now_seconds()).with_for_update()
+
+
+@cache
+def _history(tables: SagaTables) -> Select[Any]:
+    row = tables.step.c
+    query = select(row.message_id, row.sent).where(row.name == bindparam("saga_name"), row.id == bindparam("saga_id"))
+    return query.order_by(row.step)
 
 
 @cache

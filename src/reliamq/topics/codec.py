@@ -26,7 +26,7 @@ from reliamq.topics.json import check_type
 from reliamq.topics.reading import Reader
 from reliamq.topics.resources import Resource, Resources
 from reliamq.topics.serializer import SerializerFactory
-from reliamq.topics.transforms import CLAIM_CHECK_TYPE, WRAPPED_TYPES, WRAPPERS, Transform, Wrapper
+from reliamq.topics.transforms import CLAIM_CHECK_TYPE, ENCRYPTED_TYPE, WRAPPED_TYPES, WRAPPERS, Transform, Wrapper
 from reliamq.topics.versions import Upcast
 
 __all__ = ["Codec"]
@@ -46,6 +46,7 @@ class Codec:
         transforms: The transforms, in the order in which they wrap.
         needs_wrap: Whether a new message must go through `wrap`.
         has_downloads: Whether some bodies are kept outside the broker.
+        is_encrypted: Whether a transform hides the bodies.
     """
 
     def __init__(self, topic: str, reader: Reader, external: CloudEvents | Plain | None) -> None:
@@ -59,6 +60,7 @@ class Codec:
         self.transforms: tuple[Transform, ...] = ()
         self.needs_wrap = isinstance(external, Plain)
         self.has_downloads = False
+        self.is_encrypted = False
 
     # --- declaring -------------------------------------------------------------------------------------------------
 
@@ -104,6 +106,7 @@ class Codec:
         self.transforms += (transform,)
         self.needs_wrap = True
         self.has_downloads |= transform.has_downloads
+        self.is_encrypted |= transform.content_type == ENCRYPTED_TYPE
         self._unreadable_types = tuple(name for name in self._unreadable_types if name != transform.content_type)
 
     def add_resource(self, resource: Resource) -> None:

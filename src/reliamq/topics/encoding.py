@@ -18,6 +18,7 @@ from reliamq.spi.messages import MAX_ID_CHARACTERS, NO_HEADERS
 from reliamq.topics.binding import TopicBinding, configured_limits
 from reliamq.topics.codec import Codec
 from reliamq.topics.correlation import current_cause, inherit_ids, with_correlation_id
+from reliamq.topics.derived_ids import current_run
 from reliamq.topics.external import CloudEvents, Plain, encode_key
 from reliamq.topics.namespaces import Namespaces
 from reliamq.topics.reading import Reader
@@ -77,6 +78,10 @@ def encode(
     headers = _checked_headers(topic.name, headers, message_id) if headers else NO_HEADERS
     if correlation_id is not None:
         headers = with_correlation_id(topic.name, message_id, headers, correlation_id)
+
+    if id is None and (run := current_run.get()) is not None and not run.is_over:
+        address = (str(tenant or ""), topic.name, declared.name)
+        message_id = run.id_for(address, key, body, is_encrypted=codec.is_encrypted) or message_id
 
     inherited = None
     cause = current_cause.get()

@@ -1,0 +1,137 @@
+"""The ids of a saga's messages, if its steps run again in another order."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta
+from itertools import permutations
+from uuid import uuid4
+
+import pytest
+from pydantic import BaseModel
+from sqlalchemy import text
+
+from reliamq import Delivery, Reliamq, Saga, SagaContext
+from reliamq.testing import run
+from tests.support.databases import MYSQL, database_url
+from tests.support.tiers import full
+
+pytestmark = pytest.mark.anyio
+
+
+class Placed(BaseModel):
+    order: str = "a"
+    address: str = "1 Main Street"
+
+
+class Progress(BaseModel):
+    order: str = "a"
+    step: str
+
+
+class Overdue(BaseModel):
+    pass
+
+
+class State(BaseModel):
+    address: str
+    reference: str
+    steps: list[str] = []
+
+
+class Command(BaseModel):
+    order: str
+    name: str = ""
+    details: list[str] = []
+    at: datetime | None = None
+
+
+class Checkout:
+    """A saga whose steps send what `decide` returns."""
+
+    def __init__(self, decide, database=None):
+        self.app = Reliamq()
+        self.events = self.app.topic("events", Placed, Progress)
+        self.start = self.events.message(Placed())
+        self._database = database
+        self._received = []
+        commands = self.app.topic("commands", Command)
+        checkout = Saga("checkout", State)
+
+        @checkout.start(self.events, id=lambda event: event.order)
+        def place(event: Placed, saga: SagaContext) -> State:
+            saga.send(commands, Command(order=saga.id, name="charge", details=[str(uuid4())]))
+            saga.set_timeout(Overdue(), timedelta(minutes=5))
+            return State(address=event.address, reference=str(uuid4()))
+
+        @checkout.on(self.events, id=lambda event: event.order)
+        def advance(event: Progress, state: State, saga: SagaContext) -> None:
+            state.steps.append(event.step)
+            if (fields := decide(event, state)) is not None:
+                saga.send(commands, Command(order=saga.id, **fields))
+
+        @checkout.timeout
+        def remind(timeout: Overdue, state: State, saga: SagaContext) -> None:
+            saga.send(commands, Command(order=saga.id, name="remind"))
+
+        @self.app.handler(commands, group="warehouse", effects="repeatable")
+        async def receive(command: Command, delivery: Delivery) -> None:
+            self._received.append((delivery.message.id, command.name))
+
+        self.app.include_saga(checkout)
+
+    async def handle(self, messages):
+        """Run an instance from empty tables, and return the names of its commands by id."""
+        self._received = []
+        async with run(self.app, database=self._database) as stage:
+            async with self.app.transaction() as session:
+                for table in ("processed", "saga", "saga_step"):
+                    await session.execute(text(f"DELETE FROM reliamq_{table}"))
+
+            for message in (self.start, *messages):
+                await self.app.publish(message)
+                await stage.settled()
+            await stage.advance(minutes=6)
+        return dict(self._received)
+
+
+def join(event, state):
+    return {"name": state.address, "details": state.steps, "at": datetime.now(UTC)} if len(state.steps) == 2 else None
+
+
+DECISIONS = {
+    "the last message sends": (join, 1),
+    "each sends its own data": (lambda event, state: {"name": event.step}, 2),
+    "each sends new data": (lambda event, state: {"name": event.step.upper(), "details": [uuid4().hex[:6]]}, 2),
+    "each sends generated state": (lambda event, state: {"name": event.step, "details": [state.reference]}, 2),
+    "each sends the same": (lambda event, state: {}, 2),
+}
+
+
+async def check_every_order(checkout, commands):
+    messages = [checkout.events.message(Progress(step=step)) for step in ("paid", "reserved")]
+
+    first, second = [await checkout.handle(order) for order in permutations(messages)]
+
+    assert len(first) == commands + 2  # those of the start and of the timeout
+    assert second == first
+
+
+@pytest.mark.parametrize("case", DECISIONS)
+async def test_each_message_keeps_its_id_in_another_order(case):
+    decide, commands = DECISIONS[case]
+    await check_every_order(Checkout(decide), commands)
+
+
+@pytest.mark.parametrize("kind", [*full("psycopg"), MYSQL])
+async def test_a_join_keeps_its_id_on_a_database_server(kind, request, tmp_path):
+    await check_every_order(Checkout(join, database_url(request, kind, tmp_path)), 1)
+
+
+async def test_a_new_instance_with_the_id_of_an_expired_one_sends_new_messages():
+    checkout = Checkout(lambda event, state: {})
+    first = await checkout.handle([checkout.events.message(Progress(step="paid"))])
+
+    checkout.start = checkout.events.message(Placed())
+    second = await checkout.handle([checkout.events.message(Progress(step="paid"))])
+
+    assert len(first | second) == 6
