@@ -15,10 +15,8 @@ from reliamq.sagas.context import Outgoing, Requests, SagaContext
 from reliamq.sagas.definition import Definition, Phase, Route
 from reliamq.sagas.records import InstanceRecord, Outcome, PendingTimeout, SagaTimeout, stored_id
 from reliamq.sagas.state import NewerState
-from reliamq.sagas.timeouts import load_timeout, timeout_type
+from reliamq.sagas.timeouts import derive_from_timeout, load_timeout, new_timeout_id, timeout_type
 from reliamq.telemetry.errors import is_sensitive, mark_safe
-from reliamq.topics.derived_ids import named_id
-from reliamq.topics.topic import new_message_id
 
 __all__ = ["Decider", "NeedsNewerCode", "NotStarted", "Step", "dead_letter", "instance_id_of"]
 
@@ -157,6 +155,8 @@ class Decider:
                 f"{self._label}: timeout {due.type} cannot be read: {_details(error)}; give new fields of its model a "
                 "default and renamed ones a validation_alias, then replay the message"
             ) from None
+
+        derive_from_timeout(pending.id)
         return self._run(declared.function, model, state, others)
 
     def _load_state(self, record: InstanceRecord) -> BaseModel:
@@ -202,8 +202,7 @@ class Decider:
         for name, change in changes.items():
             if change is not None:
                 body, delay = change
-                timeout_id = named_id(self._definition.group, self._id, name) or new_message_id()
-                due = SagaTimeout(saga_id=self._id, type=name, timeout_id=timeout_id)
+                due = SagaTimeout(saga_id=self._id, type=name, timeout_id=new_timeout_id(name))
                 timeouts[name] = PendingTimeout(due.timeout_id, self._now + delay.total_seconds(), body)
                 delayed.append(Outgoing(self._definition.timeout_topic, due, id=due.timeout_id, delay=delay))
                 if name in pending:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Container
 
 from pydantic import BaseModel
@@ -9,9 +10,11 @@ from pydantic_core import from_json, to_json
 
 from reliamq.sagas.records import stored_id
 from reliamq.sagas.state import NewerState, forbidden_field, lost_fields
+from reliamq.topics import new_message_id
+from reliamq.topics.derived_ids import active_run, named_id
 from reliamq.topics.json import TYPE_CHARACTERS, JsonSerializer
 
-__all__ = ["load_timeout", "timeout_key", "timeout_type"]
+__all__ = ["derive_from_timeout", "load_timeout", "new_timeout_id", "timeout_key", "timeout_type"]
 
 SEPARATOR = "#"
 PROBE = [{"reliamq": "probe"}]
@@ -39,6 +42,21 @@ def timeout_key(message_type: str, name: object, declared: Container[str]) -> st
 def timeout_type(key: str, declared: Container[str]) -> str:
     """Return the message type in a key. `declared` has the types of the saga's timeouts."""
     return key if key in declared else key.partition(SEPARATOR)[0]
+
+
+def new_timeout_id(key: str) -> str:
+    """Return the id of a timeout that the current step sets: a derived id, and a random suffix.
+
+    After a restore, the message of a lost timeout may still arrive, be skipped, and enter the inbox. Without the
+    suffix, the timeout of the repeated step would be its duplicate, and never run.
+    """
+    return f"{named_id(key) or new_message_id()}.{secrets.token_hex(6)}"
+
+
+def derive_from_timeout(timeout_id: str) -> None:
+    """Make the ids of the current step's messages independent of the random suffix of its timeout (I7)."""
+    if (run := active_run()) is not None:
+        run.use_cause_id(timeout_id.partition(".")[0])
 
 
 def load_timeout(serializer: JsonSerializer, text: str) -> BaseModel:

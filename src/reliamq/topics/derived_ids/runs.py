@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator, Sequence, Set as AbstractSet
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from hashlib import blake2b
 from itertools import count
 from typing import Any
@@ -83,6 +83,11 @@ class HandlerRun:
         if self._resource is None:
             return hasattr(transaction, "in_atomic_block")
         return _sync_form(transaction) is _sync_form(self._resource)
+
+    def use_cause_id(self, cause_id: str) -> None:
+        """Derive from this id instead of that of the handled message. Call it before the first follow-up."""
+        (delivery,) = self._deliveries
+        self._deliveries = [replace(delivery, message=replace(delivery.message, id=cause_id))]
 
     def id_for(self, address: Parts, key: bytes | None, body: bytes, *, is_encrypted: bool) -> str | None:
         """Return the id of the next follow-up, or None if none can be derived.
