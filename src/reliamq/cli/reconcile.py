@@ -63,6 +63,7 @@ def reconcile(
         async with open_reconciler(app._features.history.snapshot()) as reconciler:
             await reconciler.check(start, end, tenant)
             reconciler.explain_range()
+            await reconciler.note_repeats()
             checked = reconciler.result()
             if not as_json:
                 _print_text(reconciler, checked)

@@ -192,7 +192,9 @@ class HistoryExtension(Extension):
 
         from reliamq.history.recording.upkeep import Upkeep
 
-        return Upkeep(self._describe_groups(databases), self._brokers, self._app.create_databases)
+        return Upkeep(
+            self._describe_groups(databases), self._app.get_handlers(), self._brokers, self._app.create_databases
+        )
 
     def _describe_groups(self, databases: Databases) -> GroupDescriptions:
         from reliamq.history.recording.descriptions import describe_groups

@@ -5,6 +5,7 @@ Memory does not grow with the range: rows are read in pages, and dead letters an
 
 from __future__ import annotations
 
+import logging
 import math
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Iterator, Sequence
@@ -20,6 +21,7 @@ from reliamq.history.decision import MARGIN_SECONDS, Verdict
 from reliamq.history.evidence import DATABASE_ERRORS, EvidenceReader
 from reliamq.history.outcomes import NO_GROUP, Kind, Tracker, open_tracker
 from reliamq.history.repair import Repair
+from reliamq.history.repeats import describe_repeats
 from reliamq.history.results import GroupState, GroupTotals, Reconciliation
 from reliamq.history.sent_rows import SentRow, read_outbox_state, read_sent_rows, sendings_of
 from reliamq.history.spool import Spool
@@ -28,6 +30,8 @@ from reliamq.spi import ConfigurationError
 from reliamq.spi.arguments import check_time, need
 
 __all__ = ["Moment", "Reconciler", "open_reconciler", "reconcile"]
+
+logger = logging.getLogger("reliamq.history")
 
 Moment = datetime | timedelta
 """A point in time, or how long ago it was by the clock of the outbox's database."""
@@ -210,6 +214,19 @@ class Reconciler:
         """The number of missing messages that the checks have found in all groups."""
         return sum(counts.states[GroupState.MISSING] for counts in self._counts.values())
 
+    async def note_repeats(self) -> Sequence[str]:
+        """Add a note for each reason why a repair may repeat an effect, and return the new notes."""
+        known = len(self._notes)
+
+        for key, counts in self._counts.items():
+            if counts.states[GroupState.MISSING]:
+                outbox, *_ = await self._tracker.readers(key.tenant)
+                groups = {group.name: group for group in await self._tracker.groups(key.tenant, key.topic)}
+                for warning in await describe_repeats(groups[key.group], self.open_since[key.tenant] - outbox.offset):
+                    self._note(warning)
+
+        return list(self._notes)[known:]
+
     async def repair(self) -> None:
         """Republish each missing message to the group that misses it. The application is opened if that is needed.
 
@@ -217,6 +234,9 @@ class Reconciler:
         """
         if not self.missing:
             return
+
+        for warning in await self.note_repeats():
+            logger.warning("%s", warning)
 
         async with self._context.opened():
             for key, counts in self._counts.items():

@@ -19,9 +19,11 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 from reliamq.brokers import Brokers
 from reliamq.brokers.groups import list_groups
 from reliamq.database import lacks_table
+from reliamq.handlers import Handler
 from reliamq.history.recording.descriptions import GroupDescriptions, GroupKey
 from reliamq.history.recording.events import delete_expired_events
 from reliamq.history.recording.groups import DeclaredGroup, record_groups, sighted_group
+from reliamq.history.recording.risks import describe_risks, record_risks
 from reliamq.history.sources import Source, prepared_source
 from reliamq.history.tables import FEATURE, is_unusable
 from reliamq.runtime.errors import summarize_error
@@ -48,12 +50,20 @@ class Upkeep:
 
     Args:
         groups: The application's groups.
+        handlers: Its handlers.
         brokers: Its brokers, which know when the groups were declared.
         create_databases: Returns a new `Databases` of the application.
     """
 
-    def __init__(self, groups: GroupDescriptions, brokers: Brokers, create_databases: Callable[[], Databases]) -> None:
+    def __init__(
+        self,
+        groups: GroupDescriptions,
+        handlers: Sequence[Handler],
+        brokers: Brokers,
+        create_databases: Callable[[], Databases],
+    ) -> None:
         self._groups = groups
+        self._handlers = handlers
         self._brokers = brokers
         self._create_databases = create_databases
         self._sighted: Sequence[DeclaredGroup] = ()
@@ -62,7 +72,7 @@ class Upkeep:
     async def record_at_startup(self, databases: Databases) -> None:
         """Add the groups that have no rows yet."""
         if groups := self._declared(running=()):
-            await self._run(nullcontext(databases), partial(record_groups, groups=groups), STARTUP_TIMEOUT_SECONDS)
+            await self._run(nullcontext(databases), partial(self._record, groups=groups), STARTUP_TIMEOUT_SECONDS)
 
     @asynccontextmanager
     async def running(self, running: Collection[GroupKey] = (), shared: Databases | None = None) -> AsyncIterator[None]:
@@ -76,6 +86,7 @@ class Upkeep:
         has_recorded = asyncio.Event()
         last_scope: object = None
         last_round = -inf
+        known_risks = describe_risks(self._handlers)
 
         def connect() -> AbstractAsyncContextManager[Databases]:
             return self._create_databases() if shared is None else nullcontext(shared)
@@ -83,12 +94,13 @@ class Upkeep:
         async def tick() -> None:
             nonlocal last_scope, last_round
             groups = [*self._declared(running), *self._sighted]
-            scope = (len(groups), None if shared is None else set(await shared.tenant_names()))
+            risks = describe_risks(self._handlers)
+            scope = (len(groups), len(risks), None if shared is None else set(await shared.tenant_names()))
             if scope == last_scope and time.monotonic() < last_round + ROUND_SECONDS:
                 return
 
             async def maintain(source: Source) -> None:
-                await record_groups(source, groups)
+                await self._record(source, groups)
                 if last_scope is not None:  # a process that has just started has more urgent work
                     await delete_expired_events(source)
 
@@ -101,6 +113,8 @@ class Upkeep:
             yield
             with anyio.move_on_after(SHUTDOWN_TIMEOUT_SECONDS):  # even a short run records its handlers
                 await has_recorded.wait()
+                if describe_risks(self._handlers) != known_risks:
+                    await tick()
 
     def listing_groups(self, topics: Collection[str]) -> AbstractAsyncContextManager[None]:
         """List the groups of these topics every minute during the block, so that `running` records those of others."""
@@ -114,6 +128,10 @@ class Upkeep:
             logger.warning("cannot list the consumer groups; retrying later: %s", summarize_error(error))
 
         return background_tasks(poll(refresh, ROUND_SECONDS, log_error), name="reliamq group listing")
+
+    async def _record(self, source: Source, groups: Sequence[DeclaredGroup]) -> None:
+        await record_risks(source, describe_risks(self._handlers))
+        await record_groups(source, groups)
 
     def _declared(self, running: Collection[GroupKey]) -> Sequence[DeclaredGroup]:
         return [
