@@ -5,23 +5,24 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass
 from datetime import UTC, datetime
 from typing import NamedTuple, TypeVar
 
 import anyio
 from sqlalchemy.exc import SQLAlchemyError
 
+from reliamq.database.restores import RestoreInProgress
 from reliamq.history.decision import MessageEvents, Verdict
 from reliamq.history.results import FailedAttempt, GroupState
-from reliamq.history.sources import Source
+from reliamq.history.sources import RemoteSource, Source
 from reliamq.history.sql_store import SqlStore
-from reliamq.history.store import EvidenceStore, GroupRecord, Notice
+from reliamq.history.store import EvidenceStore, Notice, StoredGroup
 from reliamq.history.tables import FORMER_WINDOW, Event, Evidence
 from reliamq.runtime.errors import summarize_error
 from reliamq.spi import ReliamqError
 
-__all__ = ["DATABASE_ERRORS", "EventRow", "EvidenceReader", "GroupRow", "summarize_events"]
+__all__ = ["DATABASE_ERRORS", "EventRow", "EvidenceReader", "GroupRow", "Inbox", "summarize_events"]
 
 T = TypeVar("T")
 
@@ -59,6 +60,15 @@ class EventRow(NamedTuple):
     offset: float
 
 
+class Inbox(NamedTuple):
+    """The inbox rows or the completed leases of one handler."""
+
+    evidence: Evidence
+    topic: str
+    group: str
+    message_type: str
+
+
 class EvidenceReader:
     """Reads one set of reliamq's tables. A missing table counts as empty.
 
@@ -71,17 +81,21 @@ class EvidenceReader:
         groups: The rows of `reliamq_history_group` that describe groups and handlers.
         former_windows: Its other rows.
         problem: Why the database cannot be read, or None.
+        is_restoring: Whether the problem is an unfinished restore.
+        on_processed: Called with each result of `processed` that is not empty.
         lacks_notices: Whether a call of `notices` has returned nothing because they could not be read.
     """
 
-    def __init__(self, source: Source) -> None:
+    def __init__(self, source: Source | RemoteSource) -> None:
         self.source = source
         self.offset = 0.0
         self.groups: Sequence[GroupRow] = ()
         self.former_windows: Sequence[GroupRow] = ()
         self.problem: str | None = None
         self.lacks_notices = False
-        self._store: EvidenceStore = SqlStore(source)
+        self.is_restoring = False
+        self.on_processed: Callable[[Inbox, Mapping[str, float]], None] | None = None
+        self._store = _store_of(source)
 
     @property
     def missing_tables(self) -> set[str]:
@@ -105,7 +119,7 @@ class EvidenceReader:
         offsets = [await self._store.now() - time.monotonic() for _ in range(CLOCK_SAMPLES)]
         return max(offsets)  # the one with the least latency
 
-    def _group_row(self, row: GroupRecord) -> GroupRow:
+    def _group_row(self, row: StoredGroup) -> GroupRow:
         is_known = row.evidence in list(Evidence)  # a newer version may have more kinds
         return GroupRow(
             row.topic,
@@ -123,7 +137,20 @@ class EvidenceReader:
         self, evidence: Evidence, topic: str, group: str, message_type: str, ids: Sequence[str]
     ) -> Mapping[str, float]:
         """Return those of `ids` that are in the inbox or have a completed lease, with their expiry times."""
-        return await self._read(lambda: self._store.processed(evidence, topic, group, message_type, ids), {})
+        inbox = Inbox(evidence, topic, group, message_type)
+        found: Mapping[str, float] = await self._read(lambda: self._read_processed(inbox, ids), {})
+        if found and self.on_processed is not None:
+            self.on_processed(inbox, found)
+        return found
+
+    async def _read_processed(self, inbox: Inbox, ids: Sequence[str]) -> Mapping[str, float]:
+        found = await self._store.processed(*inbox, ids)
+        if found is None and any(row.evidence is inbox.evidence for row in self.groups):
+            raise RestoreInProgress(
+                f"the {inbox.evidence} table has disappeared, as it does during a restore; wait until that ends, or "
+                "create the table"
+            )
+        return found or {}
 
     async def has_processed_any(self, topic: str, group: str, message_type: str) -> bool:
         """Return whether a group has a record of any message of this type."""
@@ -132,7 +159,7 @@ class EvidenceReader:
     async def events(self, topic: str, group: str, ids: Sequence[str]) -> Sequence[EventRow]:
         """Return the events of these messages in a group, including those of kinds that this version does not know."""
         records = await self._read(lambda: self._store.events(topic, group, ids), ())
-        return [EventRow(*record, self.offset) for record in records]
+        return [EventRow._make((*astuple(record), self.offset)) for record in records]
 
     async def notices(self, prefix: str) -> Sequence[Notice]:
         """Return the newest notices whose names start with `notice/` and `prefix`. Their times are the database's."""
@@ -150,9 +177,25 @@ class EvidenceReader:
             with anyio.fail_after(SERVICE_TIMEOUT_SECONDS):
                 return await read()
         except DATABASE_ERRORS as error:
-            setting = f"services.{self.source.service}.database"
-            self.problem = f"the database of {self.name} cannot be read ({summarize_error(error)}); check {setting}"
+            self.is_restoring = isinstance(error, RestoreInProgress)
+            self.problem = self._describe(summarize_error(error))
             return nothing
+
+    def _describe(self, cause: str) -> str:
+        if self.is_restoring:
+            return f"the database of {self.name} cannot be read: {cause}"
+        if isinstance(self.source, RemoteSource):
+            return f"the dashboard of {self.name} cannot be read: {cause}"
+        return f"the database of {self.name} cannot be read ({cause}); check services.{self.source.service}.database"
+
+
+def _store_of(source: Source | RemoteSource) -> EvidenceStore:
+    if isinstance(source, Source):
+        return SqlStore(source)
+
+    from reliamq.history.remote.http_store import HttpStore  # it needs httpx, which is optional
+
+    return HttpStore(source.client, source.tenant)
 
 
 def summarize_events(rows: Sequence[EventRow]) -> MessageEvents:

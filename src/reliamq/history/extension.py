@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from datetime import datetime, timedelta
+from importlib import import_module
 from typing import TYPE_CHECKING
 
 from reliamq.brokers import Brokers, brokers_of
@@ -89,6 +90,8 @@ class HistoryExtension(Extension):
     def check_settings(self, settings: Settings) -> None:
         every = settings.reconcile.every
 
+        if every and any(service.url for service in settings.services.values()):
+            import_module("reliamq.history.remote.client")  # raises MissingExtra
         if every or settings.history.keep:
             if settings.profile == "production" and not self._app.create_databases().has_outbox:
                 raise ConfigurationError(

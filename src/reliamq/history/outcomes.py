@@ -36,7 +36,7 @@ from reliamq.history.evidence import EventRow, EvidenceReader, summarize_events
 from reliamq.history.groups import ELSEWHERE, Group, find_groups
 from reliamq.history.observation import Observation, Observer
 from reliamq.history.results import GroupOutcome, GroupState
-from reliamq.history.sources import Source, Sources, open_sources
+from reliamq.history.sources import RemoteSource, Source, Sources, open_sources
 from reliamq.history.spool import Spool
 from reliamq.history.tables import Event, Evidence
 from reliamq.spi import GroupListing
@@ -181,7 +181,7 @@ class Tracker:
             self._readers_by_tenant[tenant] = [await self._reader_of(source) for source in sources]
         return self._readers_by_tenant[tenant]
 
-    async def _reader_of(self, source: Source) -> EvidenceReader:
+    async def _reader_of(self, source: Source | RemoteSource) -> EvidenceReader:
         key = (source.service, source.tenant)
         if key not in self._readers:
             reader = EvidenceReader(source)
@@ -370,7 +370,7 @@ def _doubt_if_unreadable(
 def _describe_missing_tables(reader: EvidenceReader) -> str:
     tables = ", ".join(sorted(reader.missing_tables))
     remedy = "start it once with this version of reliamq as a user who may create tables, or apply its migrations"
-    if reader.source.service is not None:
+    if isinstance(reader.source, Source) and reader.source.service is not None:
         remedy = f"check the database, prefix and schema in services.{reader.source.service}, or {remedy}"
     return f"the database of {reader.name} has no table {tables}; {remedy}"
 

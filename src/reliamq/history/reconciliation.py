@@ -124,7 +124,7 @@ class Reconciler:
 
     async def _check_outbox(self, tenant: str | None, since: Moment, until: Moment | None) -> None:
         readers = await self._tracker.readers(tenant)
-        source = readers[0].source
+        source = await self._tracker.sources.own(tenant)
         now, was_replayed, oldest = await read_outbox_state(source)
         start = _as_unix_time(since, now)
         end = now if until is None else min(now, _as_unix_time(until, now))

@@ -1,12 +1,12 @@
-"""Opens the databases that hold history: the application's own, and those in the setting `services`."""
+"""Opens the sources of history: the application's own database, and those of the setting `services`."""
 
 from __future__ import annotations
 
 import os
 from collections.abc import AsyncIterator, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager
 from dataclasses import dataclass
-from typing import NoReturn
+from typing import TYPE_CHECKING, NoReturn
 from urllib.parse import unquote, urlsplit
 
 from sqlalchemy import URL, NullPool
@@ -19,7 +19,10 @@ from reliamq.settings.model import TENANT_PLACEHOLDER, ServiceSettings
 from reliamq.spi import ConfigurationError
 from reliamq.stores import Databases
 
-__all__ = ["Source", "Sources", "open_sources", "prepared_source"]
+if TYPE_CHECKING:  # it needs httpx, which is optional
+    from reliamq.history.remote.client import ServiceClient
+
+__all__ = ["RemoteSource", "Source", "Sources", "open_sources", "prepared_source"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +47,15 @@ class Source:
         return self.engine.execution_options(**{READING: True})
 
 
+@dataclass(frozen=True, slots=True)
+class RemoteSource:
+    """One set of another service's tables, which is read through its dashboard. See `Source` for the fields."""
+
+    service: str
+    tenant: str | None
+    client: ServiceClient
+
+
 class Sources:
     """The databases of an application and of the other services that it knows. Create it with `open_sources`."""
 
@@ -51,6 +63,7 @@ class Sources:
         self._databases = databases
         self._stack = stack
         self._engines: dict[str, AsyncEngine] = {}
+        self._clients: dict[str, ServiceClient] = {}
 
     async def tenants(self) -> Sequence[str | None]:
         """Return the application's tenants, or `[None]` if it has a single database.
@@ -65,17 +78,36 @@ class Sources:
         """Return the application's own tables for one of `tenants`."""
         return Source(None, tenant, await self._databases.engine(tenant), self._databases.settings.tables)
 
-    async def others(self, tenant: str | None) -> Sequence[Source]:
+    async def others(self, tenant: str | None) -> Sequence[Source | RemoteSource]:
         """Return the tables in which the other services handle the messages of one of `tenants`.
 
-        An unusable URL raises ConfigurationError only when its engine connects, so it affects only its own service.
+        The error of an unusable URL is raised only when its source is read, so it affects only its own service.
         """
+        sources: list[Source | RemoteSource] = [*await self.other_databases(tenant)]
+        for name, service in self._databases.settings.services.items():
+            if service.url:
+                client = await self._client_of(name, service)
+                if tenant is not None or not client.has_tenants:
+                    sources.append(RemoteSource(name, tenant if client.has_tenants else None, client))
+        return sources
+
+    async def other_databases(self, tenant: str | None) -> Sequence[Source]:
+        """Return those of `others` that have a `database` in the settings."""
         services = self._databases.settings.services
         return [
             await self._open(name, service, tenant)
             for name, service in services.items()
-            if tenant is not None or not service.has_tenants
+            if service.database and (tenant is not None or not service.has_tenants)
         ]
+
+    async def _client_of(self, name: str, service: ServiceSettings) -> ServiceClient:
+        from reliamq.history.remote.client import ServiceClient
+
+        if name not in self._clients:
+            client = await self._stack.enter_async_context(aclosing(ServiceClient(name, service)))
+            await client.connect()
+            self._clients[name] = client
+        return self._clients[name]
 
     async def _open(self, name: str, service: ServiceSettings, tenant: str | None) -> Source:
         url = service.database.replace(TENANT_PLACEHOLDER, tenant or "")

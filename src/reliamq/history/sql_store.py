@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import fields
 from typing import Any
 
 from sqlalchemy import ARRAY, ColumnElement, Select, String, Table, any_, bindparam, func, select
 from sqlalchemy.exc import DBAPIError
 
 from reliamq.database import lacks_table, now_seconds, permanent_errors
+from reliamq.database.restores import require_restored
 from reliamq.history.sources import Source
-from reliamq.history.store import MAX_NOTICES, NOTICE_PREFIX, EventRecord, GroupRecord, Notice
+from reliamq.history.store import MAX_NOTICES, NOTICE_PREFIX, Notice, StoredEvent, StoredGroup
 from reliamq.history.tables import Evidence, history_tables, is_unusable
 from reliamq.idempotency.tables import lease, placed, processed
+from reliamq.outbox.table import outbox_tables
 from reliamq.spi import NotPermitted
 
 __all__ = ["SqlStore"]
@@ -24,6 +27,7 @@ class SqlStore:
     def __init__(self, source: Source) -> None:
         self.missing_tables: set[str] = set()
         self._engine = source.reading
+        self._sent = outbox_tables(source.tables).sent
         self._history = history_tables(source.tables)
         self._tables = {Evidence.INBOX: placed(processed, source.tables), Evidence.LEASE: placed(lease, source.tables)}
 
@@ -31,17 +35,18 @@ class SqlStore:
         [(now,)] = await self._read(select(now_seconds()))
         return float(now)
 
-    async def groups(self) -> Sequence[GroupRecord]:
-        rows = await self._read(select(self._history.group))
+    async def groups(self) -> Sequence[StoredGroup]:
+        rows = await self._read(select(self._history.group), self._sent, *self._tables.values())
         await self._read(select(self._history.event.c.position).limit(1))  # shows whether the table exists
-        return [GroupRecord(*row) for row in rows]
+        return [StoredGroup(*row) for row in rows]
 
     async def processed(
         self, evidence: Evidence, topic: str, group: str, message_type: str, ids: Sequence[str]
-    ) -> Mapping[str, float]:
+    ) -> Mapping[str, float] | None:
         table = self._tables[evidence]
         query = self._select_processed(table, topic, group, message_type).where(self._among(table, ids))
-        return dict(await self._read(query))
+        rows = await self._read(query)
+        return None if table.name in self.missing_tables else dict(rows)
 
     async def has_processed_any(self, topic: str, group: str, message_type: str) -> bool:
         for table in self._tables.values():
@@ -55,11 +60,15 @@ class SqlStore:
         query = query.filter_by(topic=topic, group_name=group, message_type=message_type)
         return query.where(table.c.done) if "done" in table.c else query
 
-    async def events(self, topic: str, group: str, ids: Sequence[str]) -> Sequence[EventRecord]:
+    async def events(
+        self, topic: str, group: str, ids: Sequence[str], limit: int | None = None
+    ) -> Sequence[StoredEvent]:
         table = self._history.event
-        columns = [table.c[name] for name in EventRecord._fields]
+        columns = [table.c[field.name] for field in fields(StoredEvent)]
         query = select(*columns).filter_by(topic=topic, group_name=group).where(self._among(table, ids))
-        return [EventRecord._make(row) for row in await self._read(query)]
+        if limit is not None:
+            query = query.order_by(table.c.happened_at.desc()).limit(limit)
+        return [StoredEvent(*row) for row in await self._read(query)]
 
     async def notices(self, prefix: str) -> Sequence[Notice] | None:
         row = self._history.progress.c
@@ -79,20 +88,27 @@ class SqlStore:
             return table.c.message_id == any_(bindparam("ids", ids, ARRAY(String)))
         return table.c.message_id.in_(ids)
 
-    async def _read(self, query: Select[Any]) -> Sequence[Any]:
-        tables = {table.name for table in query.columns_clause_froms if isinstance(table, Table)}
+    async def _read(self, query: Select[Any], *related: Table) -> Sequence[Any]:
+        tables = {table.name for table in _tables_of(query)}
         if tables & self.missing_tables:
             return []
 
         try:
-            return await self._execute(query)
+            return await self._execute(query, *related)
         except DBAPIError as error:
             if not any(lacks_table(error, table) for table in tables):
                 raise
             self.missing_tables |= tables
             return []
 
-    async def _execute(self, query: Select[Any]) -> Sequence[Any]:
+    async def _execute(self, query: Select[Any], *related: Table) -> Sequence[Any]:
+        """Return the rows of a query, unless its table or a related one is being restored."""
         with permanent_errors(self._engine.url):
             async with self._engine.connect() as connection:
-                return (await connection.execute(query)).all()
+                rows = (await connection.execute(query)).all()
+                await connection.run_sync(require_restored, *_tables_of(query), *related)
+        return rows
+
+
+def _tables_of(query: Select[Any]) -> Sequence[Table]:
+    return [table for table in query.columns_clause_froms if isinstance(table, Table)]

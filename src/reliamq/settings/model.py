@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, cast
 from urllib.parse import unquote
 
 from pydantic import (
+    AfterValidator,
     BeforeValidator,
     Field,
     SecretStr,
@@ -38,6 +39,7 @@ from reliamq.settings.errors import ENV_FILE, ENVIRONMENT, PYPROJECT, SETTINGS_F
 from reliamq.settings.object_store import ObjectStoreSettings
 from reliamq.settings.registry import RegistrySettings
 from reliamq.settings.section import Section
+from reliamq.settings.services import check_dashboard_token, check_dashboard_url
 from reliamq.settings.sources import DELIMITER, PREFIX, PyprojectFile, SettingsFile, VariableSource
 from reliamq.settings.tables import DEFAULT_PREFIX, PREFIX_FORM, SCHEMA_FORM, is_prefix, is_schema
 from reliamq.spi import CLAIM_BYTES, ConfigurationError, Durability
@@ -250,19 +252,33 @@ with warnings.catch_warnings():
             return value or None  # TOML has no None
 
     class ServiceSettings(Section):
-        """The tables of another service, which history and reconciliation read and never write.
+        """Another service, whose records history and reconciliation read. Set `url` and `token`, or `database`.
 
         If the service has tenants, write `{tenant}` for the tenant's name in `database` or `schema`.
 
         Attributes:
-            database: The SQLAlchemy URL of the service's database.
-            prefix: The service's `tables.prefix`.
-            schema: The service's `tables.schema`, or the schema of its tenants.
+            url: The URL of the service's dashboard, with the path under which it is mounted.
+            token: The service's `ui.reader_token`.
+            database: The SQLAlchemy URL of the service's database, instead of `url`.
+            prefix: With `database`, the service's `tables.prefix`.
+            schema: With `database`, the service's `tables.schema`, or the schema of its tenants.
         """
 
-        database: str = Field(repr=False)
+        url: Annotated[str, AfterValidator(check_dashboard_url)] = ""
+        token: Annotated[SecretStr, AfterValidator(check_dashboard_token)] = SecretStr("")
+        database: str = Field(default="", repr=False)
         prefix: str = DEFAULT_PREFIX
         schema: str | None = None  # type: ignore[assignment]  # as above
+
+        @model_validator(mode="after")
+        def _check_combination(self) -> ServiceSettings:
+            if bool(self.url) == bool(self.database):
+                raise ValueError("needs either 'url' and 'token', or 'database', and not both")
+            if bool(self.url) != bool(self.token):
+                raise ValueError("needs 'url' and 'token' together; the token is that service's ui.reader_token")
+            if self.url and (self.schema or self.prefix != DEFAULT_PREFIX):
+                raise ValueError("cannot have 'prefix' or 'schema' with 'url', because the dashboard knows its tables")
+            return self
 
         @property
         def has_tenants(self) -> bool:
@@ -272,7 +288,7 @@ with warnings.catch_warnings():
         @field_validator("database")
         @classmethod
         def _check_database(cls, value: str) -> str:
-            if "://" not in value:
+            if value and "://" not in value:
                 raise ValueError("is not a URL; write something like postgresql://host/billing")
             return value.strip()  # a secret that is mounted as a file ends with a line break
 
@@ -316,7 +332,7 @@ class Settings(BaseSettings):
         source: The CloudEvents `source` attribute of published messages.
         traces: Whether the spans of relays and handlers `link` to the trace of their message, or `continue` it.
         uvloop: Whether the commands `run` and `relay` use uvloop, if it is installed.
-        services: The databases of the other services that history and reconciliation cover, by a name of your choice.
+        services: The other services that history and reconciliation cover, by a name of your choice.
         backends: The settings of each backend, by backend name. The backend validates them.
 
     Raises:

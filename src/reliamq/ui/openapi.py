@@ -18,7 +18,8 @@ from reliamq.ui.routes import ROUTES, Route
 __all__ = ["openapi_document"]
 
 SECURITY = {"password": {"type": "http", "scheme": "basic"}, "token": {"type": "http", "scheme": "bearer"}}
-DESCRIPTION = "Send 'Accept: application/json', or add format=json to the query. Every POST requires an operator."
+DESCRIPTION = "Send 'Accept: application/json', or add format=json to the query. Every change requires an operator."
+REFERENCE = "#/components/schemas/{model}"
 
 
 @cache
@@ -27,12 +28,16 @@ def openapi_document() -> dict[str, Any]:
     results = {route.result for route in ROUTES} | {Problem}
     schemas, definitions = TypeAdapter.json_schemas(
         [(result, "serialization", TypeAdapter(result)) for result in sorted(results, key=str)],
-        ref_template="#/components/schemas/{model}",
+        ref_template=REFERENCE,
     )
 
     paths: dict[str, dict[str, Any]] = {}
     for route in ROUTES:
-        operation = _operation(route, schemas[route.result, "serialization"], schemas[Problem, "serialization"])
+        params_schema = route.params.model_json_schema(ref_template=REFERENCE)
+        definitions["$defs"].update(params_schema.pop("$defs", {}))
+        operation = _operation(
+            route, params_schema, schemas[route.result, "serialization"], schemas[Problem, "serialization"]
+        )
         paths.setdefault(route.path, {})[route.method.lower()] = operation
 
     return {
@@ -45,7 +50,9 @@ def openapi_document() -> dict[str, Any]:
     }
 
 
-def _operation(route: Route, result_schema: object, problem_schema: object) -> dict[str, Any]:
+def _operation(
+    route: Route, params_schema: dict[str, Any], result_schema: object, problem_schema: object
+) -> dict[str, Any]:
     operation: dict[str, Any] = {
         "operationId": route.endpoint.__name__,
         "summary": route.endpoint.__doc__,
@@ -55,7 +62,6 @@ def _operation(route: Route, result_schema: object, problem_schema: object) -> d
         },
     }
 
-    params_schema = route.params.model_json_schema()
     if route.method == "POST":
         operation["requestBody"] = {"required": True, **_json_content(params_schema)}
     else:

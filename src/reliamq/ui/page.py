@@ -70,7 +70,7 @@ class Page:
         self._background = BackgroundTasks()
         self._endpoints: Endpoints | None = None
 
-        routes = [self._protect(route.path, partial(self._dispatch, route), route.method) for route in ROUTES]
+        routes = [self._route_for(route) for route in ROUTES]
         routes += [
             self._protect("/openapi.json", _serve_openapi),
             self._open("/login", self._show_login, "GET"),
@@ -105,6 +105,26 @@ class Page:
         if self._endpoints is None:
             self._endpoints = Endpoints(self._app, self._background)
         return self._endpoints
+
+    def _route_for(self, route: Route) -> routing.Route:
+        if route.is_for_services:
+            return routing.Route(route.path, partial(self._answer_service, route), methods=[route.method])
+        return self._protect(route.path, partial(self._dispatch, route), route.method)
+
+    async def _answer_service(self, route: Route, request: Request) -> Response:
+        """Respond with JSON to a reader or an operator. The body of any other request is not read."""
+        try:
+            user = self._access.authenticate(request)
+            if not user.name:
+                raise self._access.login_required()
+            refuse_cross_site(request)
+
+            params = await parse_params(request, route.params)
+            return _json_response(await route.endpoint(self._ensure_started(), params, user))
+        except HTTPException as error:
+            return _json_response(Problem(error.status_code, error.detail), error.headers)
+        except (ReliamqError, SQLAlchemyError, OSError) as error:
+            return _json_response(Problem(503, f"{describe_cause(error)}."))
 
     def _protect(self, path: str, handler: RequestHandler, method: str = "GET") -> routing.Route:
         """Return a route that checks access before it calls `handler`, and renders errors as HTML or JSON."""
@@ -200,17 +220,23 @@ class Page:
         params: Params | None = None,
         headers: Mapping[str, str] | None = None,
     ) -> Response:
-        status = result.status if isinstance(result, Problem) else 200
-        headers = {**HEADERS, **(headers or {})}
         if wants_json(request):
-            return Response(as_json(result), status, headers, "application/json")
+            return _json_response(result, headers)
 
         html = render_html(result, params=params, user=user, settings=self._access.settings)
-        return HTMLResponse(html, status, headers)
+        return HTMLResponse(html, _status_of(result), {**HEADERS, **(headers or {})})
+
+
+def _json_response(result: object, headers: Mapping[str, str] | None = None) -> Response:
+    return Response(as_json(result), _status_of(result), {**HEADERS, **(headers or {})}, "application/json")
+
+
+def _status_of(result: object) -> int:
+    return result.status if isinstance(result, Problem) else 200
 
 
 async def _serve_openapi(request: Request, user: User) -> Response:
-    return Response(as_json(openapi_document()), 200, HEADERS, "application/json")
+    return _json_response(openapi_document())
 
 
 async def _serve_static(name: str, request: Request) -> Response:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from typing import Any, TypeVar
+from typing import Any, ClassVar, TypeVar
 from urllib.parse import parse_qsl
 
 from pydantic import BaseModel, ConfigDict, ValidationError
@@ -21,6 +21,7 @@ class Params(BaseModel):
     """The parameters of a request. Unknown ones are rejected, because a misspelled filter would match everything."""
 
     model_config = ConfigDict(extra="forbid", frozen=True)
+    max_body_bytes: ClassVar[int] = MAX_BODY_BYTES
 
 
 P = TypeVar("P", bound=Params)
@@ -38,7 +39,7 @@ def is_from_browser(request: Request) -> bool:
 
 async def parse_params(request: Request, model: type[P]) -> P:
     """Validate the parameters of a request. Raise an HTTPException that names the invalid ones."""
-    values = _pairs_to_dict(request.query_params.multi_items()) | await _parse_body(request)
+    values = _pairs_to_dict(request.query_params.multi_items()) | await _parse_body(request, model.max_body_bytes)
     values.pop("format", None)
 
     try:
@@ -51,12 +52,12 @@ async def parse_params(request: Request, model: type[P]) -> P:
         raise HTTPException(400, f"Nothing was done: {'; '.join(problems)}.") from None
 
 
-async def _parse_body(request: Request) -> dict[str, Any]:
-    body = b""
+async def _parse_body(request: Request, max_bytes: int) -> dict[str, Any]:
+    body = bytearray()
     async for chunk in request.stream():
         body += chunk
-        if len(body) > MAX_BODY_BYTES:
-            raise HTTPException(413, f"Nothing was done: the request has over {MAX_BODY_BYTES} bytes.")
+        if len(body) > max_bytes:
+            raise HTTPException(413, f"Nothing was done: the request has over {max_bytes} bytes.")
 
     try:
         # Detect JSON by its first byte, because curl sends the content type of a form by default

@@ -15,6 +15,7 @@ from reliamq.ui.access import User
 from reliamq.ui.activity import ActivityCache
 from reliamq.ui.background import BackgroundTasks
 from reliamq.ui.delayed import DelayedList, DelayedParams, list_delayed
+from reliamq.ui.evidence import EvidenceAnswer, EvidenceRequest, EvidenceServer
 from reliamq.ui.failures import FailureGroups, FailureList, PagedFilter, group_failures, list_failures
 from reliamq.ui.filters import Filter
 from reliamq.ui.jobs import Count, Job, JobRunner, Order, count_matches
@@ -69,6 +70,7 @@ class Endpoints:
         self._poller = OverviewPoller(app, background)
         self._topics = TopicViews(app, self._poller, ActivityCache(app, background))
         self._scans = ScanCache(app, background)
+        self._evidence = EvidenceServer(app)
         self._jobs = JobRunner(app, background, self._invalidate)
 
     def _invalidate(self) -> None:
@@ -127,6 +129,10 @@ class Endpoints:
         """Show the history of a message, and its dead letters and unsent outbox rows."""
         return await locate_message(self._app, params, user)
 
+    async def evidence(self, params: EvidenceRequest, user: User) -> EvidenceAnswer:
+        """Read what this service has recorded about messages, for another service. Nothing is changed."""
+        return await self._evidence.answer(params)
+
     async def order(self, order: Order, user: User) -> Count | Job:
         """Count the messages to replay, requeue or drop. With `until`, start the job instead."""
         return await self._count(order) if order.until is None else self._jobs.start(order, user.name)
@@ -177,6 +183,7 @@ class Route:
         endpoint: The method of `Endpoints` that handles the request.
         params: The model of the request's parameters.
         result: The type of the response.
+        is_for_services: Whether the route only reads, needs a login even on localhost, and has no HTML page.
     """
 
     method: Literal["GET", "POST"]
@@ -184,6 +191,7 @@ class Route:
     endpoint: Callable[[Endpoints, Any, User], Awaitable[Any]]
     params: type[Params]
     result: Any
+    is_for_services: bool = False
 
 
 # All paths are on one level, so that relative links work under any mount path, and behind a proxy that rewrites it
@@ -201,6 +209,7 @@ ROUTES = (
     Route("GET", "/messages", Endpoints.messages, PagedFilter, FailureList),
     Route("GET", "/search", Endpoints.search, SearchParams, History),
     Route("GET", "/message", Endpoints.message, MessageParams, Whereabouts),
+    Route("POST", "/evidence", Endpoints.evidence, EvidenceRequest, EvidenceAnswer, is_for_services=True),
     Route("GET", "/jobs", Endpoints.jobs, Params, JobList),
     Route("POST", "/jobs", Endpoints.order, Order, Count | Job),
     Route("GET", "/job", Endpoints.job, WhichJob, Job),

@@ -54,7 +54,7 @@ REFUSED = {
 
 
 async def test_every_write_request_is_refused_without_an_operator_or_from_another_site(shop: Shop) -> None:
-    assert set(CHANGES) == {route.path for route in ROUTES if route.method != "GET"}
+    assert set(CHANGES) == {route.path for route in ROUTES if route.method != "GET"} - {"/evidence"}
     await shop.add_dead_letters([shop.dead_letter(1)])
     responses = {}
     for case, (settings, options, _) in REFUSED.items():

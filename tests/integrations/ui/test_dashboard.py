@@ -347,7 +347,10 @@ async def test_every_response_matches_the_valid_openapi_document(shop: Shop, das
 
     for route in ROUTES:
         operation = document["paths"][route.path][route.method.lower()]
-        response = await dashboard.request(route.method, route.path, params=parameters.get(operation["operationId"]))
+        body = {"query": {"kind": "groups"}} if route.is_for_services else None
+        response = await dashboard.request(
+            route.method, route.path, params=parameters.get(operation["operationId"]), json=body
+        )
         schema = operation["responses"][str(response.status_code)]["content"]["application/json"]["schema"]
         jsonschema.validate(response.json(), {**schema, "components": document["components"]})
 

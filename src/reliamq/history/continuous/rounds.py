@@ -144,7 +144,11 @@ class Round:
             return
 
         readers = await self._tracker.readers(self._source.tenant)
-        services = [reader.source for reader in readers if reader.source.service is not None and not reader.problem]
+        services = [
+            reader.source
+            for reader in readers
+            if isinstance(reader.source, Source) and reader.source.service is not None and not reader.problem
+        ]
 
         for service in await renew_witnesses(self.progress.witnesses, services):
             text = "%sthe database of service '%s' has lost data; checking all sent rows again"

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from reliamq.history.lookup.database import DatabaseSearch
-from reliamq.history.sources import Source
+from reliamq.history.lookup.dashboard import Search
+from reliamq.history.sources import RemoteSource, Source
 from reliamq.settings import Settings
 
 __all__ = ["describe_limits", "describe_search", "name_of"]
@@ -13,13 +13,13 @@ __all__ = ["describe_limits", "describe_search", "name_of"]
 MAX_NAMES = 3
 
 
-def name_of(source: Source) -> str:
+def name_of(source: Source | RemoteSource) -> str:
     """Return how notes refer to a database."""
     service = "this application" if source.service is None else f"service '{source.service}'"
     return service if source.tenant is None else f"tenant '{source.tenant}' of {service}"
 
 
-def describe_limits(settings: Settings, searches: Sequence[DatabaseSearch]) -> Iterator[str]:
+def describe_limits(settings: Settings, searches: Sequence[Search]) -> Iterator[str]:
     """Yield what may be missing from any result."""
     if not settings.outbox.keep and any(search.source.service is None for search in searches):
         yield 'this application does not retain sent messages; set outbox.keep, for example to "3d", to find them'
@@ -40,7 +40,7 @@ def describe_limits(settings: Settings, searches: Sequence[DatabaseSearch]) -> I
         yield f"{', '.join(tables)} of {_names_of(forbidden)} cannot be read; grant SELECT to the database user"
 
 
-def describe_search(settings: Settings, searches: Sequence[DatabaseSearch], has_dead_letters: bool) -> Iterator[str]:
+def describe_search(settings: Settings, searches: Sequence[Search], has_dead_letters: bool) -> Iterator[str]:
     """Yield where a lookup without a result has searched, and how to make it search more."""
     places = [f"the outbox and the inbox (by id only) of {_names_of(searches)}"] if searches else []
     if has_dead_letters:
@@ -54,10 +54,10 @@ def describe_search(settings: Settings, searches: Sequence[DatabaseSearch], has_
     if not settings.history.keep:
         yield "set history.keep to also find failed attempts, and the messages of repeatable handlers"
     if not settings.services:
-        yield "if another service has published the message, add its database to the setting 'services'"
+        yield "if another service has published the message, add it to the setting 'services'"
 
 
-def _names_of(searches: Sequence[DatabaseSearch]) -> str:
+def _names_of(searches: Sequence[Search]) -> str:
     names = [name_of(search.source) for search in searches[:MAX_NAMES]]
     if len(searches) > MAX_NAMES:
         names.append(f"{len(searches) - MAX_NAMES} more")

@@ -10,13 +10,14 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from reliamq.history.context import HistoryContext
 from reliamq.history.lookup.chains import Chains, as_trees
+from reliamq.history.lookup.dashboard import DashboardSearch, Search
 from reliamq.history.lookup.database import DatabaseSearch
 from reliamq.history.lookup.dead_letters import MAX_DEAD_LETTERS, DeadLetterSearch
 from reliamq.history.lookup.notes import describe_limits, describe_search, name_of
 from reliamq.history.lookup.records import Criteria, Record
 from reliamq.history.outcomes import SentMessage, Tracker, open_tracker
 from reliamq.history.results import GroupOutcome, History, MessageState
-from reliamq.history.sources import Source
+from reliamq.history.sources import RemoteSource, Source
 from reliamq.runtime.errors import summarize_error
 from reliamq.spi import ReliamqError
 from reliamq.spi.arguments import check_whole_number, need
@@ -61,7 +62,7 @@ class _Lookup:
         self._limit = limit
 
         self._tenants: frozenset[str] = frozenset()
-        self._searches: list[DatabaseSearch] = []
+        self._searches: list[Search] = []
         self._dead_letters: Sequence[Record] = ()
         self._has_read_dead_letters = False
         self._notes: list[str] = []
@@ -90,7 +91,7 @@ class _Lookup:
             await sources.own(self._tenant)  # raises ConfigurationError for an unknown tenant
             tenants = [self._tenant]
 
-        found: list[Source] = []
+        found: list[Source | RemoteSource] = []
         for tenant in tenants:
             try:
                 found.append(await sources.own(tenant))
@@ -102,13 +103,18 @@ class _Lookup:
             found += await sources.others(tenant)
 
         distinct = {(source.service, source.tenant): source for source in found}.values()
-        self._searches = [DatabaseSearch(self._context, source, self._tenants, self._tenant) for source in distinct]
+        self._searches = [self._search_of(source) for source in distinct]
+
+    def _search_of(self, source: Source | RemoteSource) -> Search:
+        if isinstance(source, RemoteSource):
+            return DashboardSearch(source, self._tenants, self._tenant)
+        return DatabaseSearch(self._context, source, self._tenants, self._tenant)
 
     async def _search_databases(self, criteria: Criteria, limit: int) -> list[Record]:
         slots = asyncio.Semaphore(MAX_CONCURRENT_DATABASES)
-        results: dict[DatabaseSearch, list[Record] | Exception] = {}
+        results: dict[Search, list[Record] | Exception] = {}
 
-        async def search_one(search: DatabaseSearch) -> None:
+        async def search_one(search: Search) -> None:
             # The application's only database is worth waiting for, even if it has no indexes
             seconds = None if _is_only_database(search.source) else DATABASE_TIMEOUT_SECONDS
             try:
@@ -188,7 +194,7 @@ class _Lookup:
         return dict(zip(on_broker, outcomes, strict=True))
 
 
-def _is_only_database(source: Source) -> bool:
+def _is_only_database(source: Source | RemoteSource) -> bool:
     return source.service is None and source.tenant is None
 
 

@@ -35,7 +35,7 @@ NO_OUTBOX = "No table of sent rows could be read. The application creates it whe
 NOT_REGISTERED = "The group is not in the history tables. The application adds it when it starts."
 UNRECORDED = "The handlers leave no rows in the database. Set history.keep to record their messages."
 PARTLY_RECORDED = "Some handlers leave no rows in the database, and are not counted. Set history.keep to include them."
-OTHER_SERVICE = "Another service runs this group. Name its database in the setting services."
+OTHER_SERVICE = "Another service runs this group. See its dashboard, or name its database in the setting services."
 
 
 @dataclass(frozen=True, slots=True)

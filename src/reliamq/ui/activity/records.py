@@ -105,7 +105,7 @@ async def find_records(sources: Sources, keep_seconds: float) -> Records:
     """Return the existing tables. `keep_seconds` is the application's own `outbox.keep`."""
     all_sources: dict[tuple[str | None, str | None], Source] = {}
     for tenant in await sources.tenants():
-        for source in (await sources.own(tenant), *await sources.others(tenant)):
+        for source in (await sources.own(tenant), *await sources.other_databases(tenant)):
             all_sources.setdefault((source.service, source.tenant), source)
 
     by_location: dict[Hashable, Source] = {}
