@@ -70,13 +70,22 @@ groups:
           summary: Consumer lag or outbox backlog cannot be measured
           description: The broker or the database is unavailable or denies a permission, or no worker or relay is scraped.
 
-      # The next two alerts need continuous reconciliation (the setting reconcile.every).
+      # The next three alerts need continuous reconciliation (the setting reconcile.every).
       - alert: ReliamqMessagesMissing
         expr: max by (reliamq_tenant) (reliamq_reconcile_missing) > 0
         labels: {severity: critical}
         annotations:
           summary: "{{ $value }} sent messages were never handled, and the broker will not deliver them"
           description: The broker or a consumer's database has lost data. Run reliamq reconcile --repair --since all in the application that reports this metric.
+
+      # A message can be unknown for a few checks during a restart or a deploy.
+      - alert: ReliamqMessagesUnknown
+        expr: max by (reliamq_tenant) (reliamq_reconcile_unknown) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} sent messages cannot be verified, and may be lost"
+          description: A group's service is not in the setting services, or its records do not decide. reliamq reconcile --since all names the group, the cause and the remedy.
 
       # Raise the threshold if reconcile.every is longer than five minutes.
       - alert: ReliamqNotReconciled

@@ -197,5 +197,6 @@ class DeadLetterAdmin(_FailuresAdmin):
     buttons = (_Action("replay", "replayed", failures.replay), _Action("drop", "dropped", failures.drop_dead_letters))
     introduction = (
         "A consumer group moved these messages to the dead-letter queue. Fix the cause, then replay them. "
-        "Only that group receives them again, unless you name another."
+        "Only that group receives them again, unless you name another. Groups that this project does not declare are "
+        "not included; 'manage.py reliamq status' names them."
     )

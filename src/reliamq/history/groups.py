@@ -15,7 +15,7 @@ from reliamq.history.decision import MARGIN_SECONDS, MISSING, Expectation, Perio
 from reliamq.history.evidence import EvidenceReader, GroupRow
 from reliamq.history.tables import REFRESH_SECONDS, SIGHTING_SECONDS, WHOLE_GROUP, Evidence
 
-__all__ = ["ELSEWHERE", "Group", "find_groups"]
+__all__ = ["ELSEWHERE", "HANDLER_REMOVED", "NO_HANDLER", "WITHOUT_RECORD", "Group", "find_groups"]
 
 STALE_SECONDS = REFRESH_SECONDS + MARGIN_SECONDS
 """No worker was running this long after the `last_seen_at` of its rows."""
@@ -53,6 +53,8 @@ STALE = unknown(
     "group now to the setting 'services'",
     is_temporary=True,
 )
+WITHOUT_RECORD = (BEFORE_RECORDS, BEFORE_HANDLER, NO_EVIDENCE, NO_EVENT, UPCAST)
+"""The verdicts that a message can get because it is older than its handler."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,10 +109,12 @@ class Group:
         declared = () if self._spec is None else self._spec.groups
         self._declaration = next((group for group in declared if group.name == name), None)
 
+        self._all_rows: list[GroupRow] = []
         self._members: list[_Member] = []
         self._handlers_by_reader: dict[EvidenceReader, Mapping[str, GroupRow]] = {}
         for reader in readers:
             rows = {row.message_type: row for row in reader.groups if row.topic == topic and row.group == name}
+            self._all_rows += rows.values()
             whole = rows.pop(WHOLE_GROUP, None)
             self._handlers_by_reader[reader] = rows
             if whole is not None and whole.evidence is not Evidence.ELSEWHERE:
@@ -132,6 +136,25 @@ class Group:
     def has_service(self) -> bool:
         """Whether this application runs the group, or a readable service has recorded that it does."""
         return bool(self._members or self._own_handlers)
+
+    @property
+    def is_declared(self) -> bool:
+        """Whether this application declares the group."""
+        return self._declaration is not None
+
+    @property
+    def current_types(self) -> set[str]:
+        """The message types for which a service has recorded a handler, and not its removal."""
+        return {
+            message_type
+            for member in self._members
+            for message_type, row in member.handlers.items()
+            if row.last_seen_at >= member.whole.last_seen_at
+        }
+
+    def first_seen_at(self, message_type: str) -> float:
+        """Return when any database first recorded a handler, or the group for `WHOLE_GROUP`. Infinite if none has."""
+        return min((row.first_seen_at for row in self._all_rows if row.message_type == message_type), default=math.inf)
 
     def retention_in(self, reader: EvidenceReader) -> float | None:
         """Return for how many seconds a database keeps the group's processed ids, or None if that is unknown."""
@@ -224,16 +247,18 @@ class Group:
         if self._runs_only_in(publisher) and self._declaration is not None:
             # The database that has the sent row was recording groups already, so it would have recorded this one
             recording_since = min(row.first_seen_at for row in self._members[0].reader.groups)
-            receives_since = group_since - self._backfill_seconds - MARGIN_SECONDS
+            receives_since = group_since - self.backfill_seconds - MARGIN_SECONDS
             if recording_since < receives_since:
                 periods += [Period(recording_since, OLDER_THAN_GROUP), Period(receives_since, BEFORE_RECORDS)]
 
         return [*periods, Period(group_since, BEFORE_HANDLER), Period(handler_since, MISSING)]
 
     @property
-    def _backfill_seconds(self) -> float:
-        """The age up to which the group got the messages that were on the broker when it was created."""
-        if self._spec is None or self._declaration is None or self._declaration.start == "latest":
+    def backfill_seconds(self) -> float:
+        """The age up to which the group may have got the messages that were on the broker when it was created."""
+        if self._spec is None:
+            return math.inf
+        if self._declaration is not None and self._declaration.start == "latest":
             return 0.0
 
         keeps_finished = self._context.brokers.backend_for(self.topic).capabilities.keeps_finished

@@ -32,6 +32,7 @@ from reliamq.history.decision import (
     skipped,
     unknown,
 )
+from reliamq.history.deploys import Deploys, load_deploys
 from reliamq.history.evidence import EventRow, EvidenceReader, summarize_events
 from reliamq.history.groups import ELSEWHERE, Group, find_groups
 from reliamq.history.observation import Observation, Observer
@@ -54,6 +55,7 @@ VANISHED = (
     "the broker does not have the group; start its service and add it to the setting 'services', or delete the "
     "group's rows from reliamq_history_group if it is retired"
 )
+ONLY_COUNTED = "the broker only counts part of the backlog, which can hide a loss until the group has caught up"
 BY_ABSENCE = (GroupState.MISSING, GroupState.SKIPPED, GroupState.UNKNOWN)
 """The states that rest on the absence of a record."""
 
@@ -120,6 +122,7 @@ class Tracker:
         self._readers_by_tenant: dict[str | None, Sequence[EvidenceReader]] = {}
         self._groups: dict[tuple[str | None, str], Sequence[Group]] = {}  # by tenant and topic
         self._listings: dict[str, GroupListing] = {}
+        self._deploys: dict[str | None, Deploys] = {}  # by tenant
         self._expectations: dict[tuple[Group, Kind], Expectation] = {}
         self._shared_leases: EvidenceReader | None = None
 
@@ -196,6 +199,15 @@ class Tracker:
             self._groups[tenant, topic] = find_groups(self._context, topic, await self.readers(tenant), listing.names)
         return self._groups[tenant, topic]
 
+    async def deploys(self, tenant: str | None) -> Deploys:
+        """Return what continuous reconciliation has observed of the consumers of a tenant's outbox."""
+        if tenant not in self._deploys:
+            own = next((reader for reader in await self.readers(tenant) if reader.source.service is None), None)
+            if own is None:
+                return Deploys({}, 0.0)
+            self._deploys[tenant] = await load_deploys(await self.sources.own(tenant), own.offset)
+        return self._deploys[tenant]
+
     async def listing(self, topic: str) -> GroupListing:
         """Return the groups that the broker has for a topic. One request covers the application's topics there."""
         if topic not in self._listings:
@@ -218,6 +230,8 @@ class Tracker:
             if reason is None and not group.has_service:
                 has_vanished = listing.incomplete_reason is None and group.name not in listing.names
                 reason = VANISHED if has_vanished else ELSEWHERE.detail
+            if reason is None and self.observer.is_too_large(topic, group.name):
+                reason = ONLY_COUNTED
             if reason is not None:
                 unchecked.append(UncheckedGroup(topic, group.name, reason))
         return unchecked
@@ -270,6 +284,7 @@ class Tracker:
 
         # With an observation, every message has a verdict
         decided: Sequence[Verdict] = [verdict for verdict in verdicts if verdict is not None]
+        decided = (await self.deploys(kind.tenant)).explain(group, kind.type, sendings, decided)
         decided = _doubt_if_unreadable(group.readers, BY_ABSENCE, decided)
 
         # Any service may share the group or have dropped a dead letter, and only its own database would say so

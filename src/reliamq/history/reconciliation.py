@@ -74,11 +74,14 @@ class Reconciler:
             message has no entry. A single outbox has the key None.
     """
 
-    def __init__(self, context: HistoryContext, tracker: Tracker, spool: Spool) -> None:
+    def __init__(
+        self, context: HistoryContext, tracker: Tracker, spool: Spool, *, skips_external: bool = False
+    ) -> None:
         self.open_since: dict[str | None, float] = {}
         self._context = context
         self._tracker = tracker
         self._spool = spool
+        self._skips_external = skips_external
 
         self._counts: dict[_Key, _Counts] = {}
         self._topics_with_rows: set[str] = set()
@@ -148,7 +151,11 @@ class Reconciler:
             rows_by_kind[row.topic, row.type, row.only_group].append(row)
 
         for (topic, message_type, only_group), its_rows in rows_by_kind.items():
+            if self._skips_external and self._context.is_external(topic):  # no check can ever decide its messages
+                continue
+
             self._topics_with_rows.add(topic)
+            (await self._tracker.deploys(tenant)).note_sent(topic, its_rows[-1].sent_at)
             kind = Kind(topic, message_type, tenant, only_group, service=None)
             sendings = sendings_of(its_rows, tenant, outbox.offset)
 

@@ -233,12 +233,20 @@ class ReconciliationStatus:
 
     Attributes:
         checked_at: When the last check finished.
-        verified_until: No message that was sent before this time is missing or pending. None before the first result.
+        verified_until: No message that was sent before this time is missing, pending or unknown. None if there is no
+            such result yet.
         missing: The number of missing messages.
         unknown: The number of messages whose state is unknown.
+        is_complete: False if the last check could not read a server, has not reached the newest messages or every
+            tenant, or was run by a version of reliamq that does not list the broker's groups.
+        topics: The topics that the result covers: those with kept rows in the outbox, except external ones.
+        unchecked: Their groups that could not be checked, up to 30 for each outbox.
     """
 
     checked_at: datetime
     verified_until: datetime | None
     missing: int
     unknown: int
+    is_complete: bool = True
+    topics: Sequence[str] = ()
+    unchecked: Sequence[UncheckedGroup] = ()

@@ -11,6 +11,7 @@ from sqlalchemy import select
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncEngine
 
+from reliamq.brokers.groups import UncheckedGroup
 from reliamq.database import READING, lacks_table, permanent_errors
 from reliamq.history.results import ReconciliationStatus
 from reliamq.history.tables import history_tables
@@ -22,7 +23,7 @@ from reliamq.telemetry import names
 __all__ = ["STATUS_ROW", "read_status", "status_gauges"]
 
 STATUS_ROW = "reconciliation/status"
-"""The row of `reliamq_history_progress` with the result. Its state has `verified_until`, `missing` and `unknown`."""
+"""The row of `reliamq_history_progress` with the result. Version 0.2 writes only some of its fields."""
 METRICS = (names.MISSING, names.UNKNOWN, names.VERIFIED_UNTIL, names.LAST_CHECK)
 DELAY_FACTOR = 2
 NEVER_CHECKED: Sequence[Gauge] = [(names.LAST_CHECK, (), 0)]
@@ -64,11 +65,15 @@ async def _read_one(tables: TableSettings, engine: AsyncEngine) -> Reconciliatio
         return None
 
     state = json.loads(row.state)
+    is_overstated = state["unknown"] and "is_complete" not in state  # version 0.2 counts unknown messages as verified
     return ReconciliationStatus(
         checked_at=datetime.fromtimestamp(row.checked_at, UTC),
-        verified_until=datetime.fromtimestamp(state["verified_until"], UTC),
+        verified_until=None if is_overstated else datetime.fromtimestamp(state["verified_until"], UTC),
         missing=state["missing"],
         unknown=state["unknown"],
+        is_complete=state.get("is_complete", False),
+        topics=tuple(state.get("topics", ())),
+        unchecked=tuple(UncheckedGroup(**entry) for entry in state.get("unchecked", ())),
     )
 
 
@@ -76,9 +81,12 @@ def _combine(statuses: Collection[ReconciliationStatus], *, is_complete: bool) -
     verified = [status.verified_until for status in statuses if status.verified_until is not None]
     return ReconciliationStatus(
         checked_at=min(status.checked_at for status in statuses),
-        verified_until=min(verified) if is_complete else None,
+        verified_until=min(verified) if is_complete and len(verified) == len(statuses) else None,
         missing=sum(status.missing for status in statuses),
         unknown=sum(status.unknown for status in statuses),
+        is_complete=is_complete and all(status.is_complete for status in statuses),
+        topics=tuple(sorted({topic for status in statuses for topic in status.topics})),
+        unchecked=tuple(dict.fromkeys(entry for status in statuses for entry in status.unchecked)),
     )
 
 

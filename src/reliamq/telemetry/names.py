@@ -88,7 +88,7 @@ PARKED = Metric("reliamq.outbox.parked", "gauge", "{message}", "Outbox rows that
 MISSING = Metric("reliamq.reconcile.missing", "gauge", "{message}", "Sent messages that a group has lost")
 UNKNOWN = Metric("reliamq.reconcile.unknown", "gauge", "{message}", "Sent messages whose state in a group is unknown")
 VERIFIED_UNTIL = Metric(
-    "reliamq.reconcile.verified_until", "gauge", "s", "Unix time before which no sent message is missing or pending"
+    "reliamq.reconcile.verified_until", "gauge", "s", "Unix time before which no message is missing, pending or unknown"
 )
 LAST_CHECK = Metric("reliamq.reconcile.last_check", "gauge", "s", "Unix time of the last reconciliation; 0 if unknown")
 OPEN_SAGAS = Metric("reliamq.saga.open", "gauge", "{instance}", "Instances of a saga that have not completed")

@@ -15,6 +15,7 @@ import anyio
 
 from reliamq.app import Reliamq, databases_of
 from reliamq.brokers import brokers_of
+from reliamq.brokers.groups import UncheckedGroup, find_other_groups
 from reliamq.history.results import ReconciliationStatus
 from reliamq.monitoring import open_group_reader, open_outbox_reader, outbox_delay_factor, poll_source, total_status
 from reliamq.operations.audit import audit_all
@@ -33,11 +34,12 @@ FIRST_RESULT_WAIT_SECONDS = 1.5
 RECONCILIATION_GRACE = timedelta(minutes=5)
 """The reconciliation status is out of date after this time plus three times `reconcile.every`."""
 
-# The labels of the sources that are not brokers
+# The labels of the sources other than the lag on a broker
 OUTBOX = "The outbox"
 PAUSES = "The list of paused groups"
 RECONCILIATION = "The reconciliation status"
-DATABASE_SOURCES = (OUTBOX, PAUSES, RECONCILIATION)
+OTHER_GROUPS = "The list of other services' groups"
+OTHER_SOURCES = (OUTBOX, PAUSES, RECONCILIATION, OTHER_GROUPS)
 
 Connect = Callable[[], AbstractAsyncContextManager[Callable[[], Awaitable[Any]]]]
 """Connects to a source, and provides a function that reads its current state."""
@@ -109,6 +111,8 @@ class Overview:
         history: The samples of this process, taken every ten seconds for up to an hour.
         reconciliation: The latest result of continuous reconciliation. Null if there is none.
         is_reconciliation_stale: Whether a newer result is overdue.
+        is_reconciling: Whether this process has the setting `reconcile.every`.
+        unchecked: The other groups of the application's topics, which no figure includes. Null until they are listed.
     """
 
     groups: list[GroupRow]
@@ -120,6 +124,8 @@ class Overview:
     can_pause: bool
     reconciliation: ReconciliationStatus | None
     is_reconciliation_stale: bool
+    is_reconciling: bool
+    unchecked: list[UncheckedGroup] | None
 
 
 class OverviewPoller:
@@ -147,6 +153,9 @@ class OverviewPoller:
         for name, (backend, specs) in brokers_of(app.backend).split(self._specs).items():
             label = "The broker" if name is None else f"Broker '{name}'"
             sources[label] = (partial(open_group_reader, backend, specs), 0)
+
+        list_others = partial(find_other_groups, brokers_of(app.backend), self._specs)
+        sources[OTHER_GROUPS] = (lambda: nullcontext(list_others), 0)
 
         databases = databases_of(app)
         if databases.has_outbox:
@@ -210,6 +219,7 @@ class OverviewPoller:
         rows = self._group_rows()
         outbox = self._outbox_status()
         reconciliation = self._reconciliation_status()
+        unchecked = self._results.get(OTHER_GROUPS)
         max_age = 3 * self._app.settings.reconcile.every + RECONCILIATION_GRACE
         return Overview(
             groups=rows,
@@ -222,6 +232,8 @@ class OverviewPoller:
             reconciliation=reconciliation,
             is_reconciliation_stale=reconciliation is not None
             and reconciliation.checked_at < datetime.now(UTC) - max_age,
+            is_reconciling=bool(self._app.settings.reconcile.every),
+            unchecked=list(unchecked) if isinstance(unchecked, Sequence) else None,
         )
 
     def group_history(self, topic: str, group: str) -> list[GroupSample]:
@@ -235,11 +247,11 @@ class OverviewPoller:
         return [label for label, result in self._broker_results().items() if isinstance(result, Exception)]
 
     def _broker_results(self) -> Mapping[str, Any]:
-        return {label: result for label, result in self._results.items() if label not in DATABASE_SOURCES}
+        return {label: result for label, result in self._results.items() if label not in OTHER_SOURCES}
 
     def _group_rows(self) -> list[GroupRow]:
         responses = [result for result in self._broker_results().values() if isinstance(result, Sequence)]
-        all_responded = len(responses) == len(self._sources.keys() - set(DATABASE_SOURCES))
+        all_responded = len(responses) == len(self._sources.keys() - set(OTHER_SOURCES))
         statuses = {(status.topic, status.group): status for response in responses for status in response}
         pauses = self._results.get(PAUSES)
         own_groups = {handler.group for handler in self._app.handlers}
@@ -281,7 +293,8 @@ class OverviewPoller:
             for label, result in results.items()
             if isinstance(result, Exception)
         ]
-        pending = [f"{label} has not responded yet." for label in self._sources if label not in results]
+        awaited = [label for label in self._sources if label not in results and label != OTHER_GROUPS]
+        pending = [f"{label} has not responded yet." for label in awaited]
         return failed + pending
 
 

@@ -8,6 +8,7 @@ from pydantic import Field
 from starlette.exceptions import HTTPException
 
 from reliamq.app import Reliamq
+from reliamq.brokers.groups import UncheckedGroup
 from reliamq.topics import type_name
 from reliamq.ui.activity import Activity, ActivityCache, Latency, Throughput
 from reliamq.ui.overview import GroupRow, GroupSample, OverviewPoller
@@ -40,10 +41,15 @@ class TopicRow:
 
 @dataclass(frozen=True, slots=True)
 class TopicList:
-    """The topics of the application, without the internal ones of its schedules and sagas."""
+    """The topics of the application, without the internal ones of its schedules and sagas.
+
+    Attributes:
+        unchecked: The other groups of these topics, which no figure includes. Null until they are listed.
+    """
 
     topics: list[TopicRow]
     troubles: list[str]
+    unchecked: list[UncheckedGroup] | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,6 +73,7 @@ class TopicDetail:
     Attributes:
         sent: The messages that outboxes have sent. Direct publishes are not counted.
         is_ready: False while throughput and latency are being measured. Repeat the request until it is true.
+        unchecked: The topic's other groups, which no figure includes. Null until they are listed.
     """
 
     name: str
@@ -76,6 +83,7 @@ class TopicDetail:
     groups: list[GroupActivity]
     is_ready: bool
     troubles: list[str]
+    unchecked: list[UncheckedGroup] | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,7 +128,7 @@ class TopicViews:
             TopicRow(name, self._types(name), activity.sent(name).per_second, _groups_of(overview.groups, name))
             for name in sorted(self._app.topics.keys() - self._app._features.internal_topics())
         ]
-        return TopicList(rows, overview.troubles + activity.troubles)
+        return TopicList(rows, overview.troubles + activity.troubles, overview.unchecked)
 
     async def topic(self, params: TopicParams) -> TopicDetail:
         """Raise HTTPException if the topic is unknown."""
@@ -138,6 +146,7 @@ class TopicViews:
             groups=[self._group_activity(row, activity) for row in _groups_of(overview.groups, name)],
             is_ready=activity.is_ready,
             troubles=overview.troubles + activity.troubles,
+            unchecked=overview.unchecked and [entry for entry in overview.unchecked if entry.topic == name],
         )
 
     async def group(self, params: GroupParams) -> GroupDetail:

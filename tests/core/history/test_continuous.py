@@ -146,7 +146,7 @@ async def test_a_repair_republishes_each_message_once_and_in_order(
 async def test_a_relay_alone_notices_and_repairs_the_restore_of_another_services_database(
     url: str, broker: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(rounds, "SWEEP", rounds.Budget("sweep", False, 0, 0))
+    monkeypatch.setattr(rounds, "SWEEP", rounds.Budget("sweep", "verified", 0, 0))
     billing_url = f"sqlite:///{tmp_path}/billing.db"
     billing = Service(billing_url, broker, every=timedelta(0))
     shop = Service(url, broker, has_handler=False, repair=True, services={"billing": {"database": billing_url}})
@@ -182,7 +182,7 @@ async def test_verified_messages_are_eventually_checked_again(url: str, broker: 
 async def test_a_sent_row_that_is_committed_late_is_not_left_out(
     url: str, broker: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(rounds, "SWEEP", rounds.Budget("sweep", False, 0, 0))
+    monkeypatch.setattr(rounds, "SWEEP", rounds.Budget("sweep", "verified", 0, 0))
     shop = Service(url, broker)
 
     async with shop.app:
@@ -202,7 +202,7 @@ async def test_one_process_checks_at_a_time_and_a_missing_message_causes_no_resc
     url: str, broker: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(rounds, "SEGMENT_ROWS", 1)
-    monkeypatch.setattr(rounds, "SWEEP", rounds.Budget("sweep", False, 0, 0))
+    monkeypatch.setattr(rounds, "SWEEP", rounds.Budget("sweep", "verified", 0, 0))
     check = Reconciler.check
     active: list[Reconciler] = []
     overlaps: list[int] = []
@@ -322,10 +322,10 @@ def test_the_state_stays_small_and_keeps_its_totals() -> None:
     for number in range(1000):
         since = progress.checked_until
         is_lost = number % 7 == 3
-        progress.append(Segment(since, since + 1.001, 10**9, int(is_lost), 2, since if is_lost else None))
+        progress.append(Segment(since, since + 1.001, 10**9, int(is_lost), 2 * is_lost, since if is_lost else None))
         progress.compact()
 
-    assert (len(progress.segments), progress.missing, progress.unknown) == (MAX_SEGMENTS, 143, 2000)
+    assert (len(progress.segments), progress.missing, progress.unknown) == (MAX_SEGMENTS, 143, 286)
     assert progress.verified_until == pytest.approx(start + 3.003, abs=0.001)
     assert len(progress.to_json()) < 32_000
     assert Progress.from_json(progress.to_json()) == progress

@@ -179,7 +179,7 @@ async def test_no_query_scans_or_sorts_a_table_of_messages(
     queries = []
 
     def record(_connection: object, _cursor: object, query: str, parameters: Any, *_: object) -> None:
-        if query.startswith("SELECT") and "WHERE" in query:
+        if query.startswith("SELECT") and "WHERE" in query and "history_progress" not in query:
             queries.append((query, parameters))
 
     event.listen(Engine, "before_cursor_execute", record)

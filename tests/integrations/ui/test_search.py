@@ -113,19 +113,22 @@ def test_a_timeline_has_the_publishers_steps_and_then_those_of_the_groups_by_tim
 
 
 @pytest.mark.parametrize(
-    ("age_hours", "missing", "unknown", "verdict"),
+    ("age_hours", "missing", "fields", "verdict"),
     [
-        (0, 0, 0, "nothing is missing"),
-        (0, 0, 2, "partly unknown"),
-        (1, 0, 0, "out of date"),
-        (1, 3, 0, "messages are missing"),
+        (0, 0, {}, "nothing is missing"),
+        (0, 0, {"unknown": 2}, "partly unknown"),
+        (0, 0, {"is_complete": False}, "partly checked"),
+        (0, 0, {"topics": []}, "nothing to check"),
+        (1, 0, {}, "out of date"),
+        (1, 3, {}, "messages are missing"),
     ],
 )
 async def test_the_overview_calls_delivery_verified_only_after_a_recent_and_complete_check(
-    shop: Shop, monkeypatch: pytest.MonkeyPatch, age_hours: int, missing: int, unknown: int, verdict: str
+    shop: Shop, monkeypatch: pytest.MonkeyPatch, age_hours: int, missing: int, fields: dict, verdict: str
 ) -> None:
     async def read_status() -> ReconciliationStatus:
-        return ReconciliationStatus(datetime.now(UTC) - timedelta(hours=age_hours), NOON, missing, unknown)
+        checked_at = datetime.now(UTC) - timedelta(hours=age_hours)
+        return ReconciliationStatus(checked_at, NOON, missing, **{"unknown": 0, "topics": ["orders"], **fields})
 
     shop.app.settings = shop.app.settings.model_copy(update={"outbox": OutboxSettings(keep=timedelta(days=1))})
     monkeypatch.setattr(shop.app, "reconciliation_status", read_status)

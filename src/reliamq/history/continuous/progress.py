@@ -11,9 +11,11 @@ import json
 from collections.abc import Sequence
 from dataclasses import asdict, astuple, dataclass, field, replace
 from itertools import pairwise
-from typing import Any
+from typing import Any, Literal
 
-__all__ = ["Progress", "Segment"]
+__all__ = ["Progress", "Segment", "SegmentState"]
+
+SegmentState = Literal["open", "unknown", "verified"]
 
 VERSION = 1
 MAX_SEGMENTS = 200
@@ -48,6 +50,13 @@ class Segment:
     def is_open(self) -> bool:
         """Whether a later check can be expected to have another result."""
         return self.open_since is not None
+
+    @property
+    def state(self) -> SegmentState:
+        """Whether it is open, has unknown messages that may stay so, or is verified."""
+        if self.is_open:
+            return "open"
+        return "unknown" if self.unknown else "verified"
 
 
 @dataclass(slots=True)
@@ -85,9 +94,13 @@ class Progress:
 
     @property
     def verified_until(self) -> float:
-        """The time before which no retained message is pending or missing."""
-        open_times = (segment.open_since for segment in self.segments if segment.open_since is not None)
-        return next(open_times, self.checked_until)
+        """The time before which no retained message is pending, missing or unknown."""
+        for segment in self.segments:
+            if segment.unknown:
+                return segment.start
+            if segment.open_since is not None:
+                return segment.open_since
+        return self.checked_until
 
     @property
     def missing(self) -> int:
@@ -156,7 +169,7 @@ class Progress:
 
     def _cost_of_merging(self, first: Segment, second: Segment) -> tuple[bool, bool, int]:
         # A cursor inside a segment would skip its rest, and an open segment is checked again in full
-        return second.start in self.cursors.values(), first.is_open != second.is_open, first.size + second.size
+        return second.start in self.cursors.values(), first.state != second.state, first.size + second.size
 
 
 def _merge(first: Segment, second: Segment) -> Segment:

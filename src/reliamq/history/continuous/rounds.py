@@ -1,7 +1,7 @@
 """One round of continuous reconciliation for one outbox.
 
 A round checks the newly sent messages once. It repeats older checks only within budgets, which grow with the traffic
-and not with the backlog: often for segments that are open, and rarely for the others.
+and not with the backlog: often for segments that are open or unknown, and rarely for the others.
 """
 
 from __future__ import annotations
@@ -15,7 +15,8 @@ from datetime import UTC, datetime
 
 from sqlalchemy import func, select
 
-from reliamq.history.continuous.progress import Progress, Segment
+from reliamq.history.continuous.coverage import Coverage, find_coverage
+from reliamq.history.continuous.progress import Progress, Segment, SegmentState
 from reliamq.history.continuous.witnesses import renew_witnesses
 from reliamq.history.outcomes import Tracker
 from reliamq.history.reconciliation import Reconciler
@@ -46,19 +47,21 @@ class Budget:
 
     Attributes:
         name: The key of its cursor and its debt in `Progress`.
-        is_for_open: Whether it is for the open segments, or for the others.
+        state: The segments that it is for.
         rows_per_second: The rows for each second of `reconcile.every`.
         rows_per_new_row: The additional rows for each newly sent row.
     """
 
     name: str
-    is_for_open: bool
+    state: SegmentState
     rows_per_second: float
     rows_per_new_row: float
 
 
-RECHECK = Budget("recheck", is_for_open=True, rows_per_second=500, rows_per_new_row=1.0)
-SWEEP = Budget("sweep", is_for_open=False, rows_per_second=25, rows_per_new_row=0.1)
+RECHECK = Budget("recheck", state="open", rows_per_second=500, rows_per_new_row=1.0)
+UNKNOWN = Budget("unknown", state="unknown", rows_per_second=250, rows_per_new_row=1.0)
+"""Separate from `RECHECK`, so that messages which stay unknown do not delay the detection of a loss."""
+SWEEP = Budget("sweep", state="verified", rows_per_second=25, rows_per_new_row=0.1)
 """Finds what has changed behind `verified_until`, such as an inbox row that was deleted by hand."""
 
 
@@ -99,9 +102,11 @@ class Round:
         self._checked: set[float] = set()  # the starts of the segments that this round has checked
         self.progress = progress or Progress(checked_until=self._kept_since)
 
-    async def run(self) -> None:
+    async def run(self, *, has_new_consumers: bool) -> None:
         """Check as much as the budgets and the time allow. Raises the errors of the outbox's database."""
         self._expire()
+        if has_new_consumers:
+            self.progress.rewind(self._kept_since)
         if self.progress.checked_until > self._now:  # the clock has stepped back, so new rows would be left out
             self.progress.rewind(self._horizon)
 
@@ -110,11 +115,16 @@ class Round:
             await self._repair()
 
         new_rows = await self._check_new()
-        for budget in (RECHECK, SWEEP):
+        for budget in (RECHECK, UNKNOWN, SWEEP):
             await self._check_again(budget, new_rows)
 
         await self._detect_restores()  # last, so that the new witnesses cover the effects that this round has seen
         self.progress.compact()
+
+    async def coverage(self) -> Coverage:
+        """Return what the progress covers after `run`."""
+        is_caught_up = self.progress.checked_until >= self._horizon
+        return await find_coverage(self._tracker, self._source.tenant, self._kept_since, is_caught_up=is_caught_up)
 
     def _expire(self) -> None:
         progress = self.progress
@@ -198,7 +208,7 @@ class Round:
         candidates = [
             segment
             for segment in progress.segments
-            if segment.is_open == budget.is_for_open and segment.start not in self._checked
+            if segment.state == budget.state and segment.start not in self._checked
         ]
 
         cursor = progress.cursors.get(budget.name, 0.0)

@@ -8,7 +8,9 @@ from contextlib import AbstractAsyncContextManager, AsyncExitStack, closing
 from datetime import timedelta
 from functools import partial
 
+from reliamq.brokers.groups import describe_unchecked
 from reliamq.history.context import HistoryContext
+from reliamq.history.continuous.coverage import observe_groups
 from reliamq.history.continuous.rounds import Round
 from reliamq.history.continuous.storage import Stored, load_progress, store_progress
 from reliamq.history.outcomes import Tracker, open_tracker
@@ -42,14 +44,16 @@ class _Runner:
     def __init__(self, context: HistoryContext) -> None:
         self._context = context
         self._outage_log = OutageLog(logger)
+        self._unchecked_log = OutageLog(logger)
 
     async def check_all(self) -> None:
         """Run a round for each outbox that is due. The connections are closed afterwards."""
         with closing(Spool()) as spool:
             async with open_tracker(self._context, spool) as tracker:
+                create_reconciler = partial(Reconciler, self._context, tracker, spool, skips_external=True)
                 for tenant in await tracker.sources.tenants():
                     try:
-                        await self._check(tenant, tracker, partial(Reconciler, self._context, tracker, spool))
+                        await self._check(tenant, tracker, create_reconciler)
                     except Exception as error:  # one tenant's failure must not affect the others
                         self.log_error(error, tenant)
 
@@ -77,8 +81,12 @@ class _Runner:
             stored = await load_progress(source)
             if self._is_due(stored):
                 current = Round(self._context.settings, source, tracker, create_reconciler, stored.progress, stored.now)
-                await current.run()
-                await store_progress(source, current.progress, is_complete=not tracker.problems)
+                await current.run(has_new_consumers=await observe_groups(self._context, tracker, source, stored.now))
+                coverage = await current.coverage()
+                await store_progress(source, current.progress, coverage, is_complete=not tracker.problems)
+
+                if current.progress.unknown and coverage.unchecked:
+                    self._unchecked_log.warning("not checked: %s", "; ".join(describe_unchecked(coverage.unchecked)))
 
     def _is_due(self, stored: Stored) -> bool:
         if stored.checked_at is None:

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from typing import Any
 
 from sqlalchemy import Table, insert, select, update
 from sqlalchemy.ext.asyncio import AsyncConnection
 
 from reliamq.database import now_seconds, permanent_errors
+from reliamq.history.continuous.coverage import Coverage
 from reliamq.history.continuous.progress import Progress
 from reliamq.history.sources import Source
 from reliamq.history.status import STATUS_ROW
@@ -18,6 +19,8 @@ from reliamq.history.tables import history_tables
 __all__ = ["Stored", "load_progress", "store_progress"]
 
 PROGRESS_ROW = "reconciliation/progress"
+MAX_UNCHECKED = 30
+"""Keeps the status below 64 KB, the size of a text column on MySQL."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,21 +50,32 @@ async def load_progress(source: Source) -> Stored:
     return Stored(now) if row is None else Stored(now, row.checked_at, Progress.from_json(row.state))
 
 
-async def store_progress(source: Source, progress: Progress, *, is_complete: bool) -> None:
+async def store_progress(source: Source, progress: Progress, coverage: Coverage, *, is_complete: bool) -> None:
     """Store the state and the status after a round. The caller holds the lock.
 
     Args:
         source: The outbox's database.
         progress: The new state.
+        coverage: What it covers.
         is_complete: Whether every server could be read. If not, the status keeps its time, so that an alert fires.
     """
     table = history_tables(source.tables).progress
-    status = {"verified_until": progress.verified_until, "missing": progress.missing, "unknown": progress.unknown}
+    unchecked = sorted(coverage.unchecked, key=lambda entry: entry.group is None)[:MAX_UNCHECKED]
+    status = {
+        "verified_until": progress.verified_until,
+        "missing": progress.missing,
+        "unknown": progress.unknown,
+        "is_complete": is_complete and coverage.is_caught_up,
+        "topics": coverage.topics,
+        "unchecked": [asdict(entry) for entry in unchecked],
+    }
 
     with permanent_errors(source.engine.url):
         async with source.engine.begin() as connection:
             await _put(connection, table, PROGRESS_ROW, progress.to_json(), renews_time=True)
             await _put(connection, table, STATUS_ROW, json.dumps(status), renews_time=is_complete)
+            for name, state in coverage.rows.items():
+                await _put(connection, table, name, state, renews_time=True)
 
 
 async def _put(connection: AsyncConnection, table: Table, name: str, state: str, *, renews_time: bool) -> None:
