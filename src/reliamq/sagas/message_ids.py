@@ -28,8 +28,10 @@ __all__ = ["with_instance_ids"]
 
 MAX_STEPS = 100
 """Later steps use their cause, because each step would read the whole history."""
-MAY_BE_GENERATED = re.compile(r"[0-9a-fA-F]{12}|\d\d:\d\d:\d\d|\d{10}|(?=[\w-]{0,40}\d)[\w-]{20}")
-"""Finds UUIDs, times and tokens, which an earlier step may have generated and would generate anew."""
+MAY_BE_GENERATED = re.compile(r"[0-9a-fA-F]{12}|\d\d:\d\d:\d\d|^[^\s\d]*\d\S*$|^[\w-]{20,}$")
+"""Finds UUIDs, times, serial numbers and tokens. A lost step or handler would generate them anew."""
+QUANTITY_FIELD = re.compile(r"amount|cents|price|quantity|total", re.IGNORECASE)
+"""Finds the fields whose numbers are not serial numbers."""
 
 
 def with_instance_ids(
@@ -40,7 +42,7 @@ def with_instance_ids(
     if run is None or not step.messages or before.steps >= MAX_STEPS or not _has_fixed_start(definition):
         return step
 
-    known = {saga_id} | {value for _, value in values_in(before.state) | values_in(cause.body)}
+    known = {value for _, value in values_in(before.state) | values_in(cause.body)}
     contents = {
         index: content
         for index, message in enumerate(step.messages)
@@ -84,8 +86,11 @@ def _unordered(value: object) -> object:
 
 
 def _is_reproducible(content: bytes, known: AbstractSet[str], saga_id: str) -> bool:
-    values = {value for _, value in values_in(content)} - {saga_id}
-    return values <= known and not any(MAY_BE_GENERATED.search(value) for value in values)
+    return all(
+        value in known and (QUANTITY_FIELD.search(name) or not MAY_BE_GENERATED.search(value))
+        for name, value in values_in(content)
+        if value != saga_id
+    )
 
 
 def _assign(

@@ -16,9 +16,10 @@ from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
-from reliamq import Batch, Delivery, Reliamq, outbox
+from reliamq import Batch, Delivery, Reliamq, Tenant, outbox
 from reliamq.testing import run
 from tests.support.databases import database_url
+from tests.support.tiers import full
 
 pytestmark = pytest.mark.anyio
 
@@ -115,7 +116,7 @@ def add_handler(billing, kind):
     billing.handler(**options)(function)
 
 
-@pytest.mark.parametrize("kind", ["async", "sync", "batch", "call", "asyncpg", "psycopg"])
+@pytest.mark.parametrize("kind", ["async", "sync", "call", *full("batch", "asyncpg", "psycopg")])
 async def test_a_follow_up_keeps_its_id_although_its_body_has_new_values(kind, request, tmp_path):
     billing = Billing(database_url(request, kind, tmp_path) if kind in ("asyncpg", "psycopg") else None)
     add_handler(billing, kind)
@@ -257,3 +258,22 @@ async def test_a_follow_up_that_is_still_in_the_outbox_is_not_added_twice():
         assert next(runs) > 2
         assert not stage.dead_letters
         assert [charge.note for charge in stage.published(billing.charges)] == ["run 1"]
+
+
+async def test_each_tenant_has_its_own_ids():
+    billing = Billing()
+    billing.app.tenants = lambda: [Tenant(name, database=f"sqlite:///{name}.db") for name in ("acme", "bolt")]
+    ids = []
+
+    @billing.handler()
+    async def bill(order: Order, session: AsyncSession) -> None:
+        ids.append(outbox.add(session, billing.charges, volatile(order)))
+
+    for _ in range(2):
+        async with run(billing.app) as stage:
+            for tenant in ("acme", "bolt"):
+                await stage.publish(billing.orders, Order(), id="order-1", tenant=tenant)
+                await stage.settled()
+
+    assert ids[0] != ids[1]
+    assert ids[2:] == ids[:2]

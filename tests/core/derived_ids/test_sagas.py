@@ -35,12 +35,14 @@ class Overdue(BaseModel):
 class State(BaseModel):
     address: str
     reference: str
+    cents: int = 500
     steps: list[str] = []
 
 
 class Command(BaseModel):
     order: str
     name: str = ""
+    cents: int = 0
     details: list[str] = []
     at: datetime | None = None
 
@@ -95,7 +97,9 @@ class Checkout:
 
 
 def join(event, state):
-    return {"name": state.address, "details": state.steps, "at": datetime.now(UTC)} if len(state.steps) == 2 else None
+    if len(state.steps) < 2:
+        return None
+    return {"name": state.address, "cents": state.cents, "details": state.steps, "at": datetime.now(UTC)}
 
 
 DECISIONS = {
@@ -127,6 +131,15 @@ async def test_a_join_keeps_its_id_on_a_database_server(kind, request, tmp_path)
     await check_every_order(Checkout(join, database_url(request, kind, tmp_path)), 1)
 
 
+async def test_a_message_keeps_its_id_if_its_cause_returns_with_another_serial_number():
+    checkout = Checkout(lambda event, state: {"details": [event.step]})
+    cause_id = "019b7a6e-5c00-8000-8000-000000000000"  # from a handler that the restore has undone too
+
+    first = await checkout.handle([checkout.events.message(Progress(step="invoice-57"), id=cause_id)])
+
+    assert await checkout.handle([checkout.events.message(Progress(step="invoice-90"), id=cause_id)]) == first
+
+
 async def test_a_new_instance_with_the_id_of_an_expired_one_sends_new_messages():
     checkout = Checkout(lambda event, state: {})
     first = await checkout.handle([checkout.events.message(Progress(step="paid"))])
@@ -135,3 +148,27 @@ async def test_a_new_instance_with_the_id_of_an_expired_one_sends_new_messages()
     second = await checkout.handle([checkout.events.message(Progress(step="paid"))])
 
     assert len(first | second) == 6
+
+
+async def test_a_repeated_step_sets_a_timeout_that_is_not_a_duplicate_of_the_lost_one():
+    checkout = Checkout(join)
+    ids = []
+
+    for _ in range(2):
+        async with run(checkout.app) as stage:
+            await checkout.app.publish(checkout.start)
+            await stage.settled()
+            ids += [message.id for message in stage.outbox]
+
+    assert len(set(ids)) == len(ids) == 2
+
+
+async def test_the_derivation_from_an_instance_never_changes():
+    checkout = Checkout(lambda event, state: {"name": event.step})
+    checkout.start = checkout.events.message(Placed(), id="019b7a6e-5c00-7000-8000-000000000000")
+
+    assert await checkout.handle([checkout.events.message(Progress(step="paid"))]) == {
+        "019b7a6e-5c00-824f-82d6-4a50875dd997": "charge",
+        "019b7a6e-5c00-8a66-9b6f-58a7da3067f0": "paid",
+        "019b7a6e-5c00-811a-a6ae-057430f14d99": "remind",
+    }
