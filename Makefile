@@ -73,6 +73,7 @@ constraints: $(VENV)/bin/python
 
 # The fault-injection suite, which needs root; see docs/about/fault-injection.md.
 # A part of it: make chaos BROKERS="nats redis" FAULTS="broker-restore" SEED=7
+# The chain of three services alone: make chaos FAULTS=chain
 chaos: install-servers
 	$(BIN)/python -m tests.system.chaos --brokers $(BROKERS) --faults $(FAULTS) --seed $(SEED)
 

@@ -24,7 +24,7 @@ def run_faults(broker, seed, folder, names):
     try:
         laboratory.start()
     except SetupError:
-        save_logs(laboratory, folder / "startup", began_at)
+        save_logs(laboratory.timeline, laboratory.deployment.network, folder / "startup", began_at)
         raise
 
     for name in names:
@@ -34,7 +34,7 @@ def run_faults(broker, seed, folder, names):
         except Exception:  # the next fault gets a new deployment
             experiment.result.failures.append(f"the suite itself failed:\n{traceback.format_exc()}")
 
-        save_logs(laboratory, folder / name, experiment.began_at)
+        save_logs(laboratory.timeline, laboratory.deployment.network, folder / name, experiment.began_at)
         if experiment.result.failures:
             save_status(laboratory, folder / name)
         print(json.dumps(asdict(experiment.result)), flush=True)  # noqa: T201
@@ -51,11 +51,11 @@ def save_status(laboratory, folder):
     (folder / "status.txt").write_text(status)
 
 
-def save_logs(laboratory, folder, since):
+def save_logs(timeline, network, folder, since):
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir(parents=True)
-    (folder / "timeline.txt").write_text(laboratory.timeline.render(since) + "\n")
-    for host in laboratory.deployment.network.hosts:
+    (folder / "timeline.txt").write_text(timeline.render(since) + "\n")
+    for host in network.hosts:
         shutil.copy(host.log, folder / f"{host}.log")
 
 

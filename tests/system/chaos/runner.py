@@ -3,8 +3,11 @@
 import json
 import subprocess
 import sys
+from functools import partial
 
 from tests import ROOT
+from tests.system.chaos.chain.faults import CHAIN_BROKERS, CHAIN_FAULTS
+from tests.system.chaos.chain.result import ChainResult
 from tests.system.chaos.clusters import broker_class
 from tests.system.chaos.infrastructure import sandbox
 from tests.system.chaos.infrastructure.commands import SetupError
@@ -18,15 +21,27 @@ def run_broker(broker, names, seed, *, folder=None, environment=None, say=print)
     cluster = broker_class(broker)
     cluster.install()
     folder = folder or OUTPUT / broker
-    remaining = [name for name in names if name not in cluster.not_applicable]
+    run = partial(_run_cells, broker, seed, folder, environment, say)
 
+    single = [name for name in names if name not in CHAIN_FAULTS and name not in cluster.not_applicable]
+    yield from run("tests.system.chaos.inside", single)
+    if broker in CHAIN_BROKERS:
+        yield from run("tests.system.chaos.chain.inside", [name for name in names if name in CHAIN_FAULTS])
+
+
+def parse_result(text):
+    fields = json.loads(text)
+    return ChainResult(**fields) if fields["fault"] in CHAIN_FAULTS else Result(**fields)
+
+
+def _run_cells(broker, seed, folder, environment, say, module, remaining):
     while remaining:
         done = []
-        command = [sys.executable, "-m", "tests.system.chaos.inside", broker, str(seed), str(folder), *remaining]
+        command = [sys.executable, "-m", module, broker, str(seed), str(folder), *remaining]
         with sandbox.start(command, environment, cwd=ROOT, stdout=subprocess.PIPE, text=True) as process:
             try:
                 for line in process.stdout:
-                    result = Result(**json.loads(line))
+                    result = parse_result(line)
                     (folder / result.fault / "result.json").write_text(line)
                     done.append(result.fault)
                     say(f"{broker} {result.summary()}")

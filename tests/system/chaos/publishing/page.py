@@ -7,6 +7,7 @@ from pathlib import Path
 from string import Template
 
 from tests import ROOT
+from tests.system.chaos.chain.faults import CHAIN_BROKERS, CHAIN_FAULTS
 from tests.system.chaos.clusters import BROKERS, broker_class
 from tests.system.chaos.deployment import LEASE_SECONDS
 from tests.system.chaos.experiment import LONGEST_HOLD_SECONDS, STALL_SECONDS
@@ -21,7 +22,8 @@ TEMPLATE = Path(__file__).with_name("template.md")
 
 
 def render():
-    results = {broker: records.load(broker) for broker in BROKERS}
+    results = {broker: records.load(broker, CATALOG) for broker in BROKERS}
+    chain = {broker: records.load(broker, CHAIN_FAULTS) for broker in CHAIN_BROKERS}
     takeovers = [name for name in CATALOG if any(_pause(results[broker].get(name)) for broker in BROKERS)]
 
     return Template(TEMPLATE.read_text()).substitute(
@@ -29,6 +31,8 @@ def render():
         recovery=_matrix(results, CATALOG, _recovery),
         takeover=_matrix(results, takeovers, lambda result: _pause(result) or "–"),
         brokers="\n\n".join(_describe(broker, results[broker]) for broker in BROKERS),
+        chain_totals=_chain_totals([result for column in chain.values() for result in column.values()]),
+        chain_recovery=_chain_matrix(chain),
         target=TARGET_SECONDS,
         lease=LEASE_SECONDS,
         hold=LONGER_THAN_LEASES,
@@ -68,6 +72,40 @@ def _totals(results):
         f"Cells that missed the {TARGET_SECONDS} s target": sum(not result.meets_target for result in results),
     }
     return _table(["", "All cells"], rows.items())
+
+
+def _chain_totals(results):
+    attributes = {
+        "Orders": "orders",
+        "Deliveries that the faults lost": "lost_by_fault",
+        "Steps of billing that ran again after the bank had acted on them": "repeated_steps",
+        "Effects missing at the end": "lost",
+        "Effects duplicated": "duplicated",
+        "Cards charged twice": "double_charges",
+        "Reconciliations run": "checks",
+        "Reconciliations that overlooked a loss": "false_all_clears",
+        "Alarms without a loss": "false_alarms",
+    }
+    rows = {
+        "Cells run": f"{len(results)} of {len(CHAIN_BROKERS) * len(CHAIN_FAULTS)}",
+        "Cells failed": sum(bool(result.failures) for result in results),
+        **{title: f"{sum(getattr(result, name) for result in results):,}" for title, name in attributes.items()},
+    }
+    return _table(["", "All cells of the chain"], rows.items())
+
+
+def _chain_matrix(results):
+    def describe(result):
+        if result is None:
+            return "not run"
+        return "**FAILED**" if result.failures else f"{result.recovery_seconds} s ({result.lost_by_fault})"
+
+    header = ["Fault", "Name", *(broker_class(broker).title for broker in CHAIN_BROKERS)]
+    rows = [
+        [fault.title, f"`{name}`", *(describe(results[broker].get(name)) for broker in CHAIN_BROKERS)]
+        for name, fault in CHAIN_FAULTS.items()
+    ]
+    return _table(header, rows)
 
 
 def _matrix(results, names, cell):

@@ -4,28 +4,29 @@ import json
 from dataclasses import asdict
 from pathlib import Path
 
+from tests.system.chaos.chain.faults import CHAIN_FAULTS
 from tests.system.chaos.faults import CATALOG
-from tests.system.chaos.result import Result
+from tests.system.chaos.runner import parse_result
 
 FOLDER = Path(__file__).with_name("results")
 
 
-def load(broker):
-    """Return a broker's published results by fault name."""
+def load(broker, names=(*CATALOG, *CHAIN_FAULTS)):
+    """Return a broker's published results for some faults, by fault name."""
     path = FOLDER / f"{broker}.jsonl"
     lines = path.read_text().splitlines() if path.exists() else []
-    results = [Result(**json.loads(line)) for line in lines]
-    return {result.fault: result for result in results}
+    results = [parse_result(line) for line in lines]
+    return {result.fault: result for result in results if result.fault in names}
 
 
 def update(broker, run_folder):
     """Replace a broker's published results with those that runs have left in a folder."""
     results = load(broker)
     for path in run_folder.glob("*/result.json"):
-        result = Result(**json.loads(path.read_text()))
+        result = parse_result(path.read_text())
         result.failures = [failure.partition("\n")[0] for failure in result.failures]  # tracebacks have local paths
         results[result.fault] = result
 
     FOLDER.mkdir(exist_ok=True)
-    lines = [json.dumps(asdict(results[name])) + "\n" for name in CATALOG if name in results]
+    lines = [json.dumps(asdict(results[name])) + "\n" for name in [*CATALOG, *CHAIN_FAULTS] if name in results]
     (FOLDER / f"{broker}.jsonl").write_text("".join(lines))

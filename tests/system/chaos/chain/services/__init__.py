@@ -1,0 +1,1 @@
+"""The services shop, billing and bank, as a user would write them: no message has a chosen id."""
