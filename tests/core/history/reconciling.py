@@ -5,7 +5,7 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
 from contextlib import asynccontextmanager, closing, nullcontext
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +14,7 @@ from pydantic import BaseModel
 from sqlalchemy.ext.asyncio import AsyncSession
 
 from reliamq import DeadLetter, Delivery, GroupSpec, Reliamq, RetryAfter, Settings, outbox
-from reliamq.history.results import GroupTotals, Reconciliation
+from reliamq.history.results import GroupTotals, Reconciliation, ReconciliationStatus
 from tests.support.tenants import sql
 from tests.support.waiting import eventually
 
@@ -142,6 +142,24 @@ class Service:
     async def counts(self, group: str = "billing") -> dict[str, int]:
         """Reconcile, and return a group's counts that are not zero."""
         return counts_of(await self.app.reconcile(), group)
+
+
+def shop_in(folder: Path, *services: str, **options: Any) -> Service:
+    """Return a publisher that reconciles continuously, and can read the databases of these services."""
+    databases = {name: {"database": f"sqlite:///{folder}/{name}.db"} for name in services}
+    return Service(folder, services=databases, reconcile={"every": timedelta(milliseconds=100)}, **options)
+
+
+async def next_status(shop: Service) -> ReconciliationStatus:
+    """Run a relay until it has finished a round."""
+    started = datetime.now(UTC)
+
+    async def new_status() -> ReconciliationStatus | None:
+        status = await shop.app.reconciliation_status()
+        return status if status is not None and status.checked_at > started else None
+
+    async with shop.running(shop.app.run_relay):
+        return await eventually(new_status)
 
 
 def totals_of(result: Reconciliation, group: str = "billing", tenant: str | None = None) -> GroupTotals:

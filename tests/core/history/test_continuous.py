@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
+import random
 import time
 import uuid
 from collections.abc import Callable, Sequence
@@ -314,6 +316,26 @@ async def test_a_missing_message_whose_row_expires_is_logged(
     (record,) = [record for record in caplog.records if record.name == "reliamq.history"]
     assert record.levelno == logging.WARNING
     assert "have expired before they were verified, including 3 missing messages" in record.getMessage()
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_merged_segments_never_verify_an_unknown_message_and_keep_the_released_format(seed: int) -> None:
+    generator = random.Random(seed)
+    progress = Progress(0.0)
+    unverified = []
+    for start in range(MAX_SEGMENTS + 50):
+        unknown = int(generator.random() < 0.02)
+        open_since = start + 0.5 if generator.random() < 0.02 else None
+        if unknown or open_since:
+            unverified.append(start + 0.5)
+        progress.append(Segment(start, start + 1, generator.randint(1, 100), 0, unknown, open_since))
+        progress.compact()
+        assert progress.verified_until <= min(unverified, default=start + 1)
+
+    # Version 0.2 fails on any further key or field
+    stored = json.loads(progress.to_json())
+    assert stored.keys() == {"version", "checked_until", "segments", "cursors", "cycle_ends", "debts", "witnesses"}
+    assert (stored["version"], len(stored["segments"][0])) == (1, 8)
 
 
 def test_the_state_stays_small_and_keeps_its_totals() -> None:

@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import json
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from reliamq import CloudEvents, GroupSpec, Tenant
-from reliamq.history import ReconciliationStatus
 from reliamq.history.continuous import rounds
-from tests.core.history.reconciling import Refund, Service, counts_of
+from tests.core.history.reconciling import Refund, Service, counts_of, next_status, shop_in
 from tests.support.databases import KINDS, database_url
 from tests.support.tenants import sql
 from tests.support.waiting import eventually
@@ -24,24 +23,6 @@ pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("_unhurried_history")]
 def _without_delays(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rounds, "DELAY_SECONDS", 0.0)
     monkeypatch.setattr(rounds, "OVERHEAD_ROWS", 0)
-
-
-def shop_in(folder: Path, *services: str, **options: Any) -> Service:
-    """Return a publisher that reconciles continuously, and can read the databases of these services."""
-    databases = {name: {"database": f"sqlite:///{folder}/{name}.db"} for name in services}
-    return Service(folder, services=databases, reconcile={"every": timedelta(milliseconds=100)}, **options)
-
-
-async def next_status(shop: Service) -> ReconciliationStatus:
-    """Run a relay until it has finished a round."""
-    started = datetime.now(UTC)
-
-    async def new_status() -> ReconciliationStatus | None:
-        status = await shop.app.reconciliation_status()
-        return status if status is not None and status.checked_at > started else None
-
-    async with shop.running(shop.app.run_relay):
-        return await eventually(new_status)
 
 
 async def test_unknown_messages_are_not_verified_until_their_service_is_listed(tmp_path: Path) -> None:
