@@ -296,7 +296,7 @@ def _windows_of(topic: str, group: str, readers: Sequence[EvidenceReader]) -> Se
             math.inf if row.message_type == WHOLE_GROUP else row.last_seen_at + ROLLOUT_SECONDS, row.evidence_seconds
         )
         for row in rows
-        if (row.topic, row.group) == (topic, group)
+        if (row.topic, row.group) == (topic, group) and not _is_sighting(row)
     ]
 
 
@@ -329,5 +329,8 @@ def find_groups(
 
 def _applies(reader: EvidenceReader, row: GroupRow) -> bool:
     """Leave out what other services have only seen, so that a retired group need not be deleted in every database."""
-    is_sighting = row.evidence is Evidence.ELSEWHERE and row.evidence_seconds == SIGHTING_SECONDS
-    return reader.source.service is None or not is_sighting
+    return reader.source.service is None or not _is_sighting(row)
+
+
+def _is_sighting(row: GroupRow) -> bool:
+    return row.evidence is Evidence.ELSEWHERE and row.evidence_seconds == SIGHTING_SECONDS

@@ -64,6 +64,17 @@ async def test_a_group_is_remembered_after_a_wipe_until_it_is_retired(
     assert (retired.unknown, retired.unchecked) == (0, ())
 
 
+async def test_a_loss_is_missing_in_a_group_that_the_publisher_has_seen_on_the_broker(tmp_path: Path) -> None:
+    await Service(tmp_path, "billing").handle("billing").work()
+    shop = shop_in(tmp_path, "billing")
+    await shop.send(["a"])
+    async with shop.running(shop.app.run_relay):
+        await eventually(lambda: sql(shop.database, "SELECT group_name FROM reliamq_history_group"))
+    shop.wipe()
+
+    assert counts_of(await shop.app.reconcile(), "billing") == {"missing": 1}
+
+
 @pytest.mark.full
 async def test_a_relay_remembers_groups_for_each_tenant_without_continuous_reconciliation(tmp_path: Path) -> None:
     await Service(tmp_path, "billing").handle("billing").start()
