@@ -54,6 +54,7 @@ DELETE_FINISHED = f"""
         AND {HAS_NO_DELIVERY}
 """
 
+HAS_CONTENT = "SELECT 1 FROM message WHERE seq = ? AND key IS ? AND body = ?"
 REDELIVER = "INSERT INTO delivery (group_id, position, seq, state, due_at) VALUES (?, ?, ?, ?, 0)"
 
 
@@ -94,6 +95,10 @@ class DuplicateResolver:
         if stored.seq != seq and is_derived_id(message.id) and (time := rfc3339(message.time)) != stored.time:
             stored = self._store_in(_namespace(*identity_of(message), time), message, seq)
 
+        if stored.seq != seq and not self._has_content_of(stored, message):  # a worker reports the reused id
+            content = (fingerprint_of(message), None if message.key is None else message.key.hex())
+            stored = self._store_in(_namespace(*identity_of(message), *content), message, seq)
+
         if stored.seq != seq and is_dead_letter_replay(message):  # the stored row lacks the header of a replay
             stored = self._store_in(_namespace(self._topic, message.only_group, fingerprint_of(message)), message, seq)
 
@@ -103,6 +108,9 @@ class DuplicateResolver:
             for group in self._groups:
                 self._redeliver(message, stored, group, seq)
         return Confirmation(message.id, str(number_in_topic(stored.seq)), duplicate=stored.seq != seq)
+
+    def _has_content_of(self, stored: _Stored, message: Message) -> bool:
+        return self._connection.execute(HAS_CONTENT, (stored.seq, message.key, message.body)).fetchone() is not None
 
     def _store_in(self, namespace: int, message: Message, seq: int) -> _Stored:
         """Insert a message unless the namespace has its id, and return the row that has the id now."""

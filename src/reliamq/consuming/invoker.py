@@ -14,6 +14,7 @@ from reliamq.consuming.context import run_in_context
 from reliamq.consuming.inputs import Input
 from reliamq.consuming.time_limit import HANDLER, TimeLimit
 from reliamq.handlers import Batch, Handler
+from reliamq.handlers.fingerprints import compute_fingerprint, with_fingerprint
 from reliamq.handlers.handler import Arguments, connection_class_of
 from reliamq.handlers.idempotency_key import fixed_type_of
 from reliamq.runtime.unprotected import (
@@ -122,7 +123,8 @@ class HandlerInvoker:
     def _identity(self, delivery: Delivery) -> ProcessedId:
         handler = self.handler
         message = delivery.message
-        return ProcessedId(handler.topic.name, handler.group, self._fixed_type or message.type, message.id)
+        identity = ProcessedId(handler.topic.name, handler.group, self._fixed_type or message.type, message.id)
+        return identity if handler.effects == "repeatable" else with_fingerprint(identity, compute_fingerprint(message))
 
     def _new_arguments(self, model: Any, delivery: Any, resource: Any) -> dict[str, Any]:
         """Return the arguments for one run, from an `Input` and a delivery, or from lists of them."""

@@ -15,10 +15,21 @@ from sqlalchemy.sql.expression import FunctionElement
 
 from reliamq.spi import ConfigurationError
 
-__all__ = ["BY_BYTES", "LARGE_BINARY", "MYSQL", "create_alone", "create_missing_tables", "has_table", "now_seconds"]
+__all__ = [
+    "BY_BYTES",
+    "LARGE_BINARY",
+    "MYSQL",
+    "OPTIONAL_COLUMN",
+    "create_alone",
+    "create_missing_tables",
+    "has_table",
+    "now_seconds",
+]
 
 MYSQL = {"mysql", "mariadb"}
 """SQLAlchemy's names for MySQL and MariaDB."""
+OPTIONAL_COLUMN = "reliamq_optional"
+"""The key in `Column.info` for a column that a new table gets, but an existing table may lack."""
 LARGE_BINARY = LargeBinary().with_variant(LONGBLOB(), *MYSQL)
 """The column type for message bodies."""
 BY_BYTES: dict[str, Any] = {
@@ -123,7 +134,7 @@ def _describe_missing(
     """Yield a description of each column, key and index that the table in the database lacks."""
     columns = {column["name"] for column in inspector.get_columns(table.name, schema)}
     for column in table.columns:
-        if column.name not in columns:
+        if column.name not in columns and OPTIONAL_COLUMN not in column.info:
             yield f"column {table.name}.{column.name}"
 
     key = [column.name for column in table.primary_key]

@@ -37,7 +37,7 @@ from reliamq.idempotency.inbox import limit_late_threads
 from reliamq.idempotency.late_threads import OUTAGE_PAUSE
 from reliamq.idempotency.lock_timeouts import mysql_lock_timeouts
 from reliamq.idempotency.lock_waits import LockTimeouts, LockWaits
-from reliamq.idempotency.statements import BuildInsert, touch_id
+from reliamq.idempotency.statements import BuildInsert, fingerprint_row, select_other_fingerprint, touch_id
 from reliamq.settings import Settings
 from reliamq.spi import ConfigurationError, EffectBusy, ProcessedId, TransactionRequired
 from reliamq.stores import require_database
@@ -100,6 +100,7 @@ class DjangoDriver(TransactionDriver):
         connection = connections[self._alias]
         with fresh_connections(), ExitStack() as atomic:
             insert, values = self._build_insert(identity, connection.vendor)
+            values |= fingerprint_row(identity)
             yield _AtomicTransaction(connection, identity, insert, values, self._waits.timeouts(), atomic)
 
     def is_conflict(self, error: Exception) -> bool:
@@ -197,6 +198,10 @@ class _AtomicTransaction(Transaction):
 
         if not is_stored:
             raise EffectBusy(OUTAGE_PAUSE, ID_DISAPPEARED)
+
+    def is_id_reused(self) -> bool:
+        with _translate_errors(self.connection):
+            return execute(self.connection, select_other_fingerprint(self.insert.table), **self.values)
 
     def report_recovered_commit(self, error: Exception) -> None:
         logger.warning("message %s is applied, but no on_commit callback ran: %s", self.identity.message_id, error)

@@ -19,12 +19,14 @@ from reliamq.database import has_table, open_engine, permanent_errors
 from reliamq.django.configuration import read_configuration
 from reliamq.django.statements import dialect_of
 from reliamq.idempotency import tables as idempotency
+from reliamq.idempotency.fingerprint_column import ADD_COLUMN
 from reliamq.outbox.table import BUCKETS, KEY_LOCKS, outbox_tables
 from reliamq.settings import TableSettings
 from reliamq.spi import ConfigurationError
 from reliamq.stores.optional_tables import is_optional
 
 __all__ = [
+    "AddFingerprintColumn",
     "CreateMissingTables",
     "check_migrated",
     "create_without_migrations",
@@ -58,6 +60,32 @@ class CreateMissingTables(Operation):
 
     def database_backwards(self, app_label: str, schema_editor: Any, from_state: object, to_state: object) -> None:
         """Keep the tables, because dropping them would lose messages, or let messages be applied twice."""
+
+
+class AddFingerprintColumn(CreateMissingTables):
+    """A migration operation that adds the column `fingerprint` to an inbox that was created without it."""
+
+    def describe(self) -> str:
+        return "Add the column fingerprint to the inbox of reliamq"
+
+    def database_forwards(self, app_label: str, schema_editor: Any, from_state: object, to_state: object) -> None:
+        configuration = read_configuration()
+        connection = schema_editor.connection
+        if connection.alias != configuration.alias:
+            return
+
+        names = configuration.settings.tables
+        inbox = idempotency.placed(idempotency.processed, names)
+        if any(table.name == inbox.name for table in missing_tables(connection, names)):
+            return
+
+        name = dialect_of(connection.vendor).identifier_preparer.format_table(inbox)
+        with connection.cursor() as cursor:
+            cursor.execute(f"SELECT * FROM {name} LIMIT 0")  # noqa: S608  # quoted
+            columns = [column[0] for column in cursor.description]
+
+        if "fingerprint" not in columns:
+            schema_editor.execute(ADD_COLUMN.format(table=name), params=None)
 
 
 def create_without_migrations(using: str, **_: object) -> None:

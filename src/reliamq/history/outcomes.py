@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import time
 from collections import defaultdict
-from collections.abc import AsyncIterator, Collection, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
@@ -37,6 +37,7 @@ from reliamq.history.evidence import EventRow, EvidenceReader, summarize_events
 from reliamq.history.groups import ELSEWHERE, Group, find_groups
 from reliamq.history.observation import Observation, Observer
 from reliamq.history.results import GroupOutcome, GroupState
+from reliamq.history.reused_ids import SETTLE_SECONDS, ReusedIds
 from reliamq.history.sources import RemoteSource, Source, Sources, open_sources
 from reliamq.history.spool import Spool
 from reliamq.history.tables import Event, Evidence
@@ -95,10 +96,15 @@ class Kind(NamedTuple):
 
 @dataclass(slots=True)
 class _Records:
-    """What the databases have about some messages in one group, by message id."""
+    """What the databases have about some messages in one group, by message id.
+
+    `handled_earlier` has the ids that were handled before their messages were sent. While such a message is in the
+    backlog, no worker has compared it with the first one.
+    """
 
     read_at: float
     handled: dict[str, Verdict] = field(default_factory=dict)
+    handled_earlier: set[str] = field(default_factory=set)
     events: dict[str, MessageEvents] = field(default_factory=dict)
 
 
@@ -124,6 +130,7 @@ class Tracker:
         self._listings: dict[str, GroupListing] = {}
         self._deploys: dict[str | None, Deploys] = {}  # by tenant
         self._expectations: dict[tuple[Group, Kind], Expectation] = {}
+        self._reused = ReusedIds()
         self._shared_leases: EvidenceReader | None = None
 
     @property
@@ -136,7 +143,7 @@ class Tracker:
     def notes(self) -> Sequence[str]:
         """What could not be read so far, and how to fix that."""
         lacking = [_describe_missing_tables(reader) for reader in self._readers.values() if reader.missing_tables]
-        return [*self.problems, *lacking]
+        return [*self.problems, *lacking, *self._reused.notes]
 
     async def outcomes(self, messages: Sequence[SentMessage]) -> Sequence[Sequence[GroupOutcome]]:
         """Return the state of each message in each group. Backlogs are read only if the databases leave doubt."""
@@ -318,12 +325,15 @@ class Tracker:
 
         verdicts: list[Verdict | None] = []
         for sending in sendings:
-            if (handled := records.handled.get(sending.id)) is not None:
+            handled = records.handled.get(sending.id)
+            if handled is not None and sending.id not in records.handled_earlier:
                 verdicts.append(handled)
                 continue
 
             own_view = view._replace(dead=dead[sending.id]) if view is not None and sending.id in dead else view
-            verdicts.append(decide(sending, expectation, records.events.get(sending.id, NO_EVENTS), own_view, now))
+            verdict = decide(sending, expectation, records.events.get(sending.id, NO_EVENTS), own_view, now)
+            may_be_pending = verdict is None or verdict.state in (GroupState.PENDING, GroupState.RETRYING)
+            verdicts.append(verdict if handled is None or may_be_pending else handled)
         return verdicts
 
     async def _read_records(self, group: Group, kind: Kind, sendings: Sequence[Sending]) -> _Records:
@@ -336,7 +346,10 @@ class Tracker:
             for reader in group.readers:
                 holder = await self._lease_reader(reader) if evidence is Evidence.LEASE else reader
                 found = await holder.processed(evidence, group.topic, group.name, kind.type, ids)
-                records.handled.update(_as_handled(found, group.retention_in(reader)))
+                handled = _as_handled(found, group.retention_in(reader))
+                reused = await self._reused.verdicts(holder, evidence, group.topic, group.name, kind.type, found)
+                records.handled.update({**handled, **reused})
+                records.handled_earlier.update(_handled_earlier(sendings, handled, reader.offset))
 
                 ids = [message_id for message_id in ids if message_id not in found]
                 if not ids:
@@ -368,6 +381,13 @@ def _as_handled(expiry_by_id: Mapping[str, float], retention: float | None) -> M
     if retention is None:
         return dict.fromkeys(expiry_by_id, Verdict(GroupState.HANDLED))
     return {id_: Verdict(GroupState.HANDLED, expires_at - retention) for id_, expires_at in expiry_by_id.items()}
+
+
+def _handled_earlier(sendings: Sequence[Sending], handled: Mapping[str, Verdict], offset: float) -> Iterator[str]:
+    for sending in sendings:
+        handled_at = handled[sending.id].at if sending.id in handled else None
+        if handled_at and sending.sent_at is not None and handled_at - offset < sending.sent_at - SETTLE_SECONDS:
+            yield sending.id
 
 
 def _doubt_if_unreadable(

@@ -72,7 +72,8 @@ class TableCleaner:
 
         # A worker that may not write to the table could commit no effect, so the first call raises NotPermitted
         if not self._writable:
-            insert_nothing = insert(table).from_select(table.columns.keys(), select(table).where(false()))
+            required = [column for column in table.columns if not column.nullable]
+            insert_nothing = insert(table).from_select(required, select(*required).where(false()))
             with permanent_errors(self._engine.url):
                 async with self._engine.begin() as connection:
                     await connection.execute(insert_nothing)

@@ -3,7 +3,7 @@
 A driver performs the individual steps. `reliamq.idempotency.TransactionGuard` decides their order, and owns everything
 that is the same for all libraries: retries after conflicts, threads, duplicates, and commits with an unknown outcome.
 
-    open ─► begin ── duplicate ───────────────────────────────────────────► confirm_replication
+    open ─► begin ── duplicate ───────────────────────────────────────────► confirm_replication ─► is_id_reused
               └─► the handler ─► commit ── outcome unknown ─► find_commit ─► confirm_replication
 
 The methods of a `Transaction` block, and are called from the thread that runs the handler. An `AsyncTransaction` has
@@ -75,6 +75,14 @@ class Transaction(ABC):
             EffectBusy: That could not be confirmed, or the processed id is gone, for example after a failover.
         """
 
+    def is_id_reused(self) -> bool:
+        """Return whether a duplicate's processed id is stored with a fingerprint, and that is not the message's own.
+
+        Raises:
+            EffectBusy: The database is unavailable.
+        """
+        return False
+
     def check_failure(self, error: Exception) -> None:  # noqa: B027  # optional
         """Raise DeadLetter if a part of the effect is committed, although the handler or `commit` raised `error`."""
 
@@ -124,6 +132,10 @@ class AsyncTransaction(ABC):
     @abstractmethod
     async def confirm_replication(self) -> None:
         """See `Transaction.confirm_replication`."""
+
+    async def is_id_reused(self) -> bool:
+        """See `Transaction.is_id_reused`."""
+        return False
 
     def report_recovered_commit(self, error: Exception) -> None:  # noqa: B027  # optional
         """See `Transaction.report_recovered_commit`."""

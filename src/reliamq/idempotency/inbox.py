@@ -27,19 +27,22 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
 from reliamq.database.native import NativeSource, run_blocking
+from reliamq.handlers.fingerprints import fingerprint_in
 from reliamq.idempotency.blockers import report_blockers
 from reliamq.idempotency.cleaning import TableCleaner
 from reliamq.idempotency.commits import RecentCommits
 from reliamq.idempotency.drivers import AsyncTransaction, AsyncTransactionDriver, Transaction, TransactionDriver
+from reliamq.idempotency.fingerprint_column import FingerprintColumn
 from reliamq.idempotency.late_threads import LateThreads, run_and_report
 from reliamq.idempotency.lock_waits import LockWait, LockWaits
 from reliamq.idempotency.native_driver import NativeDriver, is_native_batch
+from reliamq.idempotency.reused_ids import IdReused, ReuseLog, reuse_record
 from reliamq.idempotency.sqlalchemy_driver import IS_BATCH, SessionTransaction, SqlAlchemyDriver
 from reliamq.idempotency.statements import Row, insert_id, insert_id_on_postgresql, row_of
 from reliamq.idempotency.tables import placed, processed
 from reliamq.idempotency.versions import MAX_ATTEMPTS, backoff_seconds, retry_if
 from reliamq.settings import DEFAULT_TABLES, TableSettings
-from reliamq.spi import ConfigurationError, ProcessedId
+from reliamq.spi import ConfigurationError, EffectBusy, ProcessedId
 
 __all__ = ["TransactionGuard", "add_native_drivers", "apply_natively", "apply_natively_in_thread", "limit_late_threads"]
 
@@ -90,6 +93,8 @@ class TransactionGuard:
         self.commits = None if engine is None else RecentCommits(engine, self._table, keep=self._keep)
         self._threads = anyio.CapacityLimiter(threads)
         self._late = LateThreads(wait)
+        self._fingerprints = FingerprintColumn(self._table)
+        self._reuse_log = ReuseLog()
 
     async def apply(self, identity: ProcessedId, effect: Callable[[Any], Awaitable[None]]) -> bool:
         """See `reliamq.spi.EffectGuard.apply`."""
@@ -102,13 +107,35 @@ class TransactionGuard:
         identity: ProcessedId,
         effect: Callable[[Any], Awaitable[None]],
     ) -> bool:
-        def attempt(wait: LockWait) -> Awaitable[bool]:
+        def attempt(identity: ProcessedId, effect: Callable[[Any], Awaitable[None]], wait: LockWait) -> Awaitable[bool]:
             # After a conflict with another transaction, the whole handler runs again immediately (I4)
             return retry_if(partial(wait.may_rerun, is_conflict), partial(wait.transact, transact, identity, effect))
 
-        return self._note(identity, await self._waits.run(identity, attempt))
+        return await self._run(attempt, identity, effect, _no_effect_async)
 
-    def _note(self, identity: ProcessedId, applied: bool) -> bool:
+    async def _run(
+        self,
+        attempt: Callable[[ProcessedId, T, LockWait], Awaitable[bool]],
+        identity: ProcessedId,
+        effect: T,
+        no_effect: T,
+    ) -> bool:
+        """Make an attempt, and report a reused id. `no_effect` is an effect of the same kind that does nothing."""
+        identity = self._fingerprints.storable(identity)
+
+        try:
+            applied = await self._waits.run(identity, partial(attempt, identity, effect))
+        except IdReused:
+            self._reuse_log.write(identity)
+            await self._run(attempt, reuse_record(identity), no_effect, no_effect)
+            return False
+        except EffectBusy as error:
+            if not self._fingerprints.note_failure(identity, error):
+                raise
+            applied = None
+
+        if applied is None:  # outside `except`, so that the handler's errors are not chained to that one
+            return await self._run(attempt, identity, effect, no_effect)
         if applied and self.commits is not None:
             self.commits.add(identity)
         return applied
@@ -121,7 +148,7 @@ class TransactionGuard:
         # Leaving the block without a commit rolls back, also on cancellation
         async with AsyncSession(self._engine, expire_on_commit=False) as session:
             transaction = SessionTransaction(self._sqlalchemy, session.sync_session, identity)
-            if not await session.run_sync(lambda _: run_blocking(_begin(transaction))):
+            if not await session.run_sync(lambda _: run_blocking(_begin(transaction, identity))):
                 return False
 
             try:
@@ -144,8 +171,7 @@ class TransactionGuard:
         effect: Callable[[Any], None],
     ) -> bool:
         await self._late.wait_for(identity)
-        attempt = partial(self._run_thread, transact, is_conflict, identity, effect)
-        return self._note(identity, await self._waits.run(identity, attempt))
+        return await self._run(partial(self._run_thread, transact, is_conflict), identity, effect, lambda _: None)
 
     async def _run_thread(
         self,
@@ -197,7 +223,7 @@ class TransactionGuard:
     def transact(self, identity: ProcessedId, effect: Callable[[Any], None]) -> bool:
         """Commit the effect with its processed id in the current thread. Return False if the id already exists."""
         with self._driver.open(identity) as transaction:
-            if not run_blocking(_begin(transaction)):
+            if not run_blocking(_begin(transaction, identity)):
                 return False
 
             try:
@@ -275,7 +301,7 @@ async def _transact(
     driver: AsyncTransactionDriver, identity: ProcessedId, effect: Callable[[Any], Awaitable[None]]
 ) -> bool:
     async with driver.open(identity) as transaction:
-        if not await _begin(transaction):
+        if not await _begin(transaction, identity):
             return False
 
         await effect(transaction.lend())
@@ -301,6 +327,10 @@ def _retry_in_thread(is_conflict: Callable[[Exception], bool], transaction: Call
     return transaction()
 
 
+async def _no_effect_async(_: object) -> None:
+    return
+
+
 def _is_batch(resource: object) -> bool:
     return IS_BATCH in resource.info if isinstance(resource, Session) else is_native_batch(resource)
 
@@ -310,12 +340,14 @@ async def _step(result: Awaitable[T] | T) -> T:
     return await result if inspect.isawaitable(result) else result
 
 
-async def _begin(transaction: Transaction | AsyncTransaction) -> bool:
-    """Begin the transaction, or return False if the message is a duplicate whose effect is durable."""
+async def _begin(transaction: Transaction | AsyncTransaction, identity: ProcessedId) -> bool:
+    """Begin the transaction, or return False if the message is a duplicate whose effect is durable. Raises IdReused."""
     if await _step(transaction.begin()):
         return True
 
     await _step(transaction.confirm_replication())
+    if fingerprint_in(identity) is not None and await _step(transaction.is_id_reused()):
+        raise IdReused
     return False
 
 

@@ -23,7 +23,9 @@ import anyio.to_thread
 from sqlalchemy.exc import SQLAlchemyError
 
 from reliamq.database import is_about_values
+from reliamq.handlers.fingerprints import FINGERPRINT_BYTES, fingerprint_in
 from reliamq.idempotency.late_threads import OUTAGE_PAUSE, LateThreads, run_and_report
+from reliamq.idempotency.reused_ids import ReuseLog, reuse_record
 from reliamq.parts.credentials import CredentialsUnavailable
 from reliamq.spi import (
     EffectBusy,
@@ -76,6 +78,7 @@ class LeaseGuard:
         self._threads = anyio.CapacityLimiter(threads)
         self._running: dict[int, Running] = {}
         self._late = LateThreads(lease)
+        self._reuse_log = ReuseLog()
         self._stack = AsyncExitStack()
 
     async def __aenter__(self) -> Self:
@@ -116,9 +119,17 @@ class LeaseGuard:
 
         if isinstance(grant, LeaseGrant):
             return grant
-        if grant.done:
-            return None
-        raise EffectBusy(timedelta(seconds=grant.busy_seconds))
+        if not grant.done:
+            raise EffectBusy(timedelta(seconds=grant.busy_seconds))
+
+        if grant.result and _result_of(identity) not in (None, grant.result):
+            await self._report_reuse(identity)
+        return None
+
+    async def _report_reuse(self, identity: ProcessedId) -> None:
+        self._reuse_log.write(identity)
+        if (grant := await self._acquire(reuse_record(identity))) is not None:
+            await LeaseGuard._complete(self, grant)  # the guard of `call=` would only release it
 
     async def _run_and_complete(
         self, grant: LeaseGrant, effect: Callable[[Any], Awaitable[None]], *, is_cancellable: bool
@@ -141,7 +152,7 @@ class LeaseGuard:
     async def _complete(self, grant: LeaseGrant) -> None:
         """Record the effect as complete. Raises LeaseLost if another worker holds the lease, or the store's error."""
         try:
-            completed = await self._store.complete(grant, result=None, keep=self._keep)
+            completed = await self._store.complete(grant, result=_result_of(grant.identity), keep=self._keep)
         except BaseException as error:
             # Retry after a cancellation or a short outage, because an unrecorded effect would be repeated
             with anyio.CancelScope(shield=True):
@@ -167,7 +178,7 @@ class LeaseGuard:
 
             try:
                 with anyio.fail_after(deadline - anyio.current_time()):
-                    return await self._store.complete(grant, result=None, keep=self._keep)
+                    return await self._store.complete(grant, result=_result_of(grant.identity), keep=self._keep)
             except Exception as failure:
                 if anyio.current_time() + STORE_RETRY_SECONDS > deadline:
                     raise
@@ -256,6 +267,12 @@ class LeaseGuard:
 
         if not is_renewed and id(running) in self._running and not running.timeout.expired():
             running.timeout.reschedule(0)  # cancels the handler now
+
+
+def _result_of(identity: ProcessedId) -> bytes | None:
+    """Return the content of a completion record, which is the fingerprint of the message."""
+    fingerprint = fingerprint_in(identity)
+    return None if fingerprint is None else fingerprint.to_bytes(FINGERPRINT_BYTES, signed=True)
 
 
 def fencing_token(grant: LeaseGrant) -> FencingToken:

@@ -27,6 +27,7 @@ from reliamq.database.native.sql import literal, quoted
 from reliamq.database.replication import SHOW_WARNINGS, UnreplicatedCommit
 from reliamq.database.stale_plans import is_stale_plan
 from reliamq.handlers import DeadLetter
+from reliamq.handlers.fingerprints import fingerprint_in
 from reliamq.idempotency.drivers import ID_DISAPPEARED, AsyncTransaction, AsyncTransactionDriver
 from reliamq.idempotency.late_threads import OUTAGE_PAUSE
 from reliamq.idempotency.lock_timeouts import postgresql_lock_timeouts
@@ -100,21 +101,30 @@ class NativeDriver(AsyncTransactionDriver):
     def is_conflict(self, error: Exception) -> bool:
         return _state_of(error) in RETRIABLE_STATES or is_stale_plan(error)
 
-    def insert(self, identities: Sequence[ProcessedId]) -> str:
+    def insert(self, identities: Sequence[ProcessedId], *, has_fingerprints: bool) -> str:
         """Return the statement that inserts processed ids."""
         keys = [key_of(identity) for identity in identities]
         rows = [f"{', '.join(map(literal, key.values()))}, {self._expires_at}" for key in keys]
         limit_wait, after_wait = postgresql_lock_timeouts(self._waits.timeouts())
         rows[0] += f" + {SHOW_WARNINGS.name} + {limit_wait}"
-        values = "), (".join(rows)
         columns = ", ".join([*keys[0], "expires_at"])
+
+        if has_fingerprints:
+            rows = [f"{row}, {fingerprint_in(identity):d}" for row, identity in zip(rows, identities, strict=True)]
+            columns += ", fingerprint"
+
+        values = "), (".join(rows)
         return f"INSERT INTO {self._table} ({columns}) VALUES ({values}) RETURNING {after_wait}"  # noqa: S608  # quoted
 
     def touch(self, identity: ProcessedId) -> str:
         """Return a statement that rewrites a processed id, so that its commit waits for a standby."""
-        key = " AND ".join(f"{column} = {literal(value)}" for column, value in key_of(identity).items())
         change = f"expires_at = expires_at + 0.001 + {SHOW_WARNINGS.name}"
-        return f"UPDATE {self._table} SET {change} WHERE {key}"  # noqa: S608  # quoted
+        return f"UPDATE {self._table} SET {change} WHERE {_has_key(identity)}"  # noqa: S608  # quoted
+
+    def select_other_fingerprint(self, identity: ProcessedId) -> str:
+        """Return a query that finds a processed id if it is stored with another fingerprint."""
+        differs = f"fingerprint <> {fingerprint_in(identity):d}"
+        return f"SELECT 1 FROM {self._table} WHERE {_has_key(identity)} AND {differs}"  # noqa: S608  # quoted
 
 
 class _InboxTransaction(AsyncTransaction):
@@ -122,6 +132,7 @@ class _InboxTransaction(AsyncTransaction):
         self._driver = driver
         self._transaction = transaction
         self._identity = identity
+        self._has_fingerprints = fingerprint_in(identity) is not None
         self.other_ids: list[ProcessedId] = []  # of a batch
 
     def lend(self) -> Any:
@@ -135,7 +146,7 @@ class _InboxTransaction(AsyncTransaction):
     async def add_to_batch(self, identities: Sequence[ProcessedId]) -> None:
         if identities:
             self.other_ids += identities
-            await self._transaction.execute(self._driver.insert(identities))
+            await self._transaction.execute(self._driver.insert(identities, has_fingerprints=self._has_fingerprints))
 
     async def commit(self) -> None:
         try:
@@ -166,10 +177,17 @@ class _InboxTransaction(AsyncTransaction):
             reason = f"cannot confirm that the processed id is replicated: {_summarize(error)}"
             raise EffectBusy(OUTAGE_PAUSE, reason) from error
 
+    async def is_id_reused(self) -> bool:
+        try:
+            return await self._transaction.execute(self._driver.select_other_fingerprint(self._identity)) == "SELECT 1"
+        except Exception as error:  # driver errors have no common base class
+            reason = f"cannot read the processed id of a duplicate: {_summarize(error)}"
+            raise EffectBusy(OUTAGE_PAUSE, reason) from error
+
     async def _insert_id(self, *then: str) -> bool:
         """Begin a transaction with the processed id and more statements. Return False if the id exists."""
         driver = self._driver
-        insert = driver.insert([self._identity])
+        insert = driver.insert([self._identity], has_fingerprints=self._has_fingerprints)
 
         try:
             await self._transaction.begin(*driver.settings, insert, *then)
@@ -195,6 +213,10 @@ def is_native_batch(resource: object) -> bool:
     """Return whether a handler has received a native connection whose transaction covers several messages."""
     loan = loan_of(resource)
     return loan is not None and bool(loan.owner.other_ids)
+
+
+def _has_key(identity: ProcessedId) -> str:
+    return " AND ".join(f"{column} = {literal(value)}" for column, value in key_of(identity).items())
 
 
 def _state_of(error: Exception) -> str:

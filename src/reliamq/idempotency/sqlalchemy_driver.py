@@ -31,7 +31,14 @@ from reliamq.idempotency.fence import (
 from reliamq.idempotency.late_threads import OUTAGE_PAUSE
 from reliamq.idempotency.lock_timeouts import mysql_lock_timeouts
 from reliamq.idempotency.lock_waits import LockWaits
-from reliamq.idempotency.statements import BuildInsert, insert_id, row_of, touch_id
+from reliamq.idempotency.statements import (
+    BuildInsert,
+    fingerprint_row,
+    insert_id,
+    row_of,
+    select_other_fingerprint,
+    touch_id,
+)
 from reliamq.idempotency.tables import key_of
 from reliamq.idempotency.versions import is_conflict
 from reliamq.parts.credentials import CredentialsUnavailable
@@ -42,6 +49,7 @@ __all__ = ["IS_BATCH", "SessionTransaction", "SqlAlchemyDriver"]
 logger = logging.getLogger("reliamq.idempotency")
 
 IS_BATCH = "reliamq_is_batch"  # the key in `Session.info` of the processed ids after a batch's first
+HAS_FINGERPRINT = "reliamq_has_fingerprint"  # whether the first has one, so that the table has the column
 
 _fenced: WeakKeyDictionary[Session | Connection, ref[CommitFence]] = WeakKeyDictionary()
 """The sessions and connections that must not commit. Those of a failed handler stay here for as long as they exist."""
@@ -82,9 +90,15 @@ class SqlAlchemyDriver(TransactionDriver):
 
     def add_to_batch(self, session: Session, identities: Sequence[ProcessedId]) -> None:
         """Insert more processed ids in a transaction that has begun. Raises IntegrityError if one already exists."""
-        if identities:
-            session.info[IS_BATCH] = identities
-            session.execute(insert_id(self.table), [row_of(identity, self.keep) for identity in identities])
+        if not identities:
+            return
+
+        rows = [row_of(identity, self.keep) for identity in identities]
+        if session.info.get(HAS_FINGERPRINT):
+            rows = [row | fingerprint_row(identity) for row, identity in zip(rows, identities, strict=True)]
+
+        session.info[IS_BATCH] = identities
+        session.execute(insert_id(self.table), rows)
 
 
 class SessionTransaction(Transaction):
@@ -125,9 +139,13 @@ class SessionTransaction(Transaction):
         return True
 
     def _insert_id(self, connection: Connection) -> bool:
+        statement, row = self._driver.build_insert(self._identity, connection.dialect.name)
+        fingerprint = fingerprint_row(self._identity)
+        self._session.info[HAS_FINGERPRINT] = bool(fingerprint)
+
         with _lock_timeouts(connection, self._driver.waits):
             try:
-                connection.execute(*self._driver.build_insert(self._identity, connection.dialect.name)).close()
+                connection.execute(statement, row | fingerprint).close()
             except IntegrityError:  # only this statement has run, so no constraint of the user's raised it
                 return False
         return True
@@ -219,6 +237,16 @@ class SessionTransaction(Transaction):
 
         if not is_stored:
             raise EffectBusy(OUTAGE_PAUSE, ID_DISAPPEARED)
+
+    def is_id_reused(self) -> bool:
+        query = select_other_fingerprint(self._driver.table)
+        row = {**key_of(self._identity), **fingerprint_row(self._identity)}
+
+        try:
+            return _connect(self._session).scalar(query, row) is not None
+        except DBAPIError as error:
+            reason = str(error.orig).partition("\n")[0]
+            raise EffectBusy(OUTAGE_PAUSE, f"cannot read the processed id of a duplicate: {reason}") from error
 
 
 def _lock_timeouts(connection: Connection, waits: LockWaits) -> AbstractContextManager[None]:

@@ -4,18 +4,42 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import cache
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
-from sqlalchemy import Double, Insert, Integer, String, Table, Update, bindparam, func, insert, literal_column, update
+from sqlalchemy import (
+    Double,
+    Insert,
+    Integer,
+    Select,
+    String,
+    Table,
+    Update,
+    bindparam,
+    func,
+    insert,
+    literal_column,
+    select,
+    update,
+)
 
 from reliamq.database import now_seconds
 from reliamq.database.replication import SHOW_WARNINGS, touched
+from reliamq.handlers.fingerprints import fingerprint_in
 from reliamq.idempotency.lock_timeouts import postgresql_lock_timeouts
 from reliamq.idempotency.lock_waits import LockTimeouts
 from reliamq.idempotency.tables import key_of
 from reliamq.spi import ProcessedId
 
-__all__ = ["BuildInsert", "Row", "insert_id", "insert_id_on_postgresql", "row_of", "touch_id"]
+__all__ = [
+    "BuildInsert",
+    "Row",
+    "fingerprint_row",
+    "insert_id",
+    "insert_id_on_postgresql",
+    "row_of",
+    "select_other_fingerprint",
+    "touch_id",
+]
 
 Row: TypeAlias = dict[str, str | float]
 BuildInsert: TypeAlias = Callable[[ProcessedId, str], tuple[Insert, Row]]
@@ -25,6 +49,19 @@ BuildInsert: TypeAlias = Callable[[ProcessedId, str], tuple[Insert, Row]]
 def row_of(identity: ProcessedId, keep: float) -> Row:
     """Return the parameters of `insert_id` for a processed id that is kept for `keep` seconds."""
     return {**key_of(identity), "keep": keep}
+
+
+def fingerprint_row(identity: ProcessedId) -> Row:
+    """Return the additional parameter of `insert_id` that stores a fingerprint, if the processed id has one."""
+    fingerprint = fingerprint_in(identity)
+    return {} if fingerprint is None else {"fingerprint": fingerprint}
+
+
+@cache
+def select_other_fingerprint(table: Table) -> Select[Any]:
+    """Return a query that finds a processed id if it has another fingerprint. It takes the parameters of the insert."""
+    key = [column == bindparam(column.name) for column in table.primary_key]
+    return select(table.c.message_id).where(*key, table.c.fingerprint != bindparam("fingerprint"))
 
 
 @cache

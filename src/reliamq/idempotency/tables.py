@@ -8,10 +8,11 @@ from __future__ import annotations
 import time
 from functools import cache
 
-from sqlalchemy import BigInteger, Boolean, Column, Connection, Double, Engine, Index, MetaData, String, Table
+from sqlalchemy import BigInteger, Boolean, Column, Connection, Double, Engine, Index, Integer, MetaData, String, Table
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.database import BY_BYTES, LARGE_BINARY, create_alone, create_missing_tables, permanent_errors, renamed
+from reliamq.database.tables import OPTIONAL_COLUMN
 from reliamq.settings import DEFAULT_TABLES, TableSettings
 from reliamq.spi import ProcessedId
 
@@ -45,6 +46,7 @@ processed = Table(
     metadata,
     *_identity_columns(),
     Column("expires_at", Double, nullable=False),
+    Column("fingerprint", Integer, info={OPTIONAL_COLUMN: True}),
     Index("reliamq_processed_expiry", "expires_at"),
     **BY_BYTES,
 )

@@ -221,8 +221,16 @@ class OutboxStore(OutboxClaims, Protocol):
 # --- idempotency ------------------------------------------------------------------------------------------------------
 
 
+class _Fingerprinted:
+    """Has room for `reliamq.handlers.fingerprints`. That is no field, because stores build keys from the fields."""
+
+    __slots__ = ("_fingerprint",)
+
+    _fingerprint: int | None
+
+
 @value
-class ProcessedId:
+class ProcessedId(_Fingerprinted):
     """The deduplication key of an effect: one message of a topic, handled by one group (I1).
 
     Attributes:

@@ -15,6 +15,7 @@ from sqlalchemy import Engine
 from sqlalchemy.ext.asyncio import AsyncEngine
 from sqlalchemy.orm import Session
 
+from reliamq.handlers.fingerprints import fingerprint_in, with_fingerprint
 from reliamq.idempotency import TransactionGuard
 from reliamq.idempotency.inbox import add_native_drivers
 from reliamq.idempotency.late_threads import OUTAGE_PAUSE
@@ -277,4 +278,6 @@ def _with_tenant(identity: ProcessedId) -> ProcessedId:
     tenant_db = CURRENT.get()
     if tenant_db is None:
         return identity
-    return replace(identity, message_id=id_of_tenant(tenant_db.tenant.name, identity.message_id))
+
+    prefixed = replace(identity, message_id=id_of_tenant(tenant_db.tenant.name, identity.message_id))
+    return with_fingerprint(prefixed, fingerprint_in(identity))

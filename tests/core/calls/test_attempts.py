@@ -131,7 +131,7 @@ async def test_no_transaction_and_no_connection_is_held_during_the_call(server: 
         # This would wait for a transaction that has inserted the message's id, and on SQLite for any writer
         async with payments.app.transaction() as session:
             values = {"id": delivery.message.id, "type": delivery.message.type}
-            insert = "INSERT INTO reliamq_processed VALUES ('unordered', 'payments', :type, :id, 0)"
+            insert = "INSERT INTO reliamq_processed VALUES ('unordered', 'payments', :type, :id, 0, NULL)"
             await session.execute(text(insert), values)
             await session.execute(text("DELETE FROM reliamq_processed WHERE message_id = :id"), values)
         return receipt

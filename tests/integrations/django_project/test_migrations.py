@@ -99,7 +99,7 @@ def test_every_schema_change_has_a_migration() -> None:
     statements = [*map(CreateTable, tables), *(CreateIndex(index) for table in tables for index in table.indexes)]
     words = " ".join(sorted(map(str, statements))).split()
 
-    assert hashlib.sha256(" ".join(words).encode()).hexdigest()[:12] == "73ca75020e9a"
+    assert hashlib.sha256(" ".join(words).encode()).hexdigest()[:12] == "92dc1474a802"
 
 
 @pytest.mark.soak
