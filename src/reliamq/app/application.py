@@ -28,6 +28,7 @@ from reliamq.app.worker import Worker
 from reliamq.brokers import brokers_of
 from reliamq.consuming import DeadLetterDesk
 from reliamq.consuming.dead_letters import BeforeRemoval
+from reliamq.durability.checkpoints import LossReporters
 from reliamq.extensions import Extension
 from reliamq.handlers.connections import ASYNC_CONNECTIONS, require_connection_name
 from reliamq.history import History, Reconciliation, ReconciliationStatus
@@ -112,6 +113,7 @@ class Reliamq(Lifecycle):
             tenants=tenants,
         )
         self._health = HealthMonitor(self._poll_gauges)
+        self._loss_reporters = LossReporters()
 
     def __repr__(self) -> str:
         return f"<Reliamq on {self._environment} with topics {', '.join(self.topics) or '(none)'}>"
@@ -233,6 +235,7 @@ class Reliamq(Lifecycle):
                 brokers=brokers,
                 instrument=self._instrument,
                 health=self._health,
+                reporters=self._loss_reporters,
                 stop=stop,
             )
 
@@ -297,6 +300,7 @@ class Reliamq(Lifecycle):
             registry=registry,
             guards=self._create_guards(registry.all_handlers(), databases),
             features=self._features,
+            reporters=self._loss_reporters,
             stop=stop,
         )
         await worker.run(self._health)

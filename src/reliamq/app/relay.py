@@ -10,7 +10,8 @@ import anyio
 from reliamq.app.features import Features
 from reliamq.app.registry import Registry
 from reliamq.brokers import Brokers, Instrument
-from reliamq.monitoring import HealthMonitor
+from reliamq.durability.checkpoints import LossReporters
+from reliamq.monitoring import HealthMonitor, Listener, observe_publisher
 from reliamq.spi import Publisher
 from reliamq.stores import Databases, OutboxOpener, require_database
 from reliamq.telemetry import otel
@@ -29,14 +30,19 @@ async def run_relays(
     brokers: Brokers,
     instrument: Instrument,
     health: HealthMonitor,
+    reporters: LossReporters,
     stop: anyio.Event,
 ) -> None:
     """Relay messages until `stop` is set. See `reliamq.Reliamq.run_relay`."""
+    from reliamq.monitoring.relay_checkpoints import RelayCheckpoints
     from reliamq.outbox.rejections import error_privacy  # it loads SQLAlchemy
 
     settings = databases.settings
+    own_topics = [name for name, topic in registry.topics.items() if topic.foreign is None]
+    checkpoints = RelayCheckpoints(brokers, databases, own_topics, reporters)
 
     def instrument_and_trace(publisher: Publisher, system: str) -> Publisher:
+        publisher = observe_publisher(publisher, system, [Listener(published=checkpoints.record)])
         return traced(instrument(publisher, system), system, continues=settings.traces == "continue")
 
     @asynccontextmanager
@@ -61,4 +67,5 @@ async def run_relays(
         relays = databases.relays(open_outbox)
         await stack.enter_async_context(health.running([relays.health], stop))
         with privacy, otel.quiet():  # `quiet` keeps the relay's statements out of traces
-            await relays.run(publishing(), stop)
+            async with checkpoints.running():
+                await relays.run(publishing(), stop)

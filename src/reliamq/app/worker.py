@@ -20,6 +20,7 @@ from reliamq.consuming.hung_threads import HungThreads
 from reliamq.consuming.observer import Observer
 from reliamq.consuming.pause_state import PauseState
 from reliamq.consuming.rate_limiter import RateLimitStore
+from reliamq.durability.checkpoints import LossReporters
 from reliamq.extensions import WorkerContext
 from reliamq.handlers.handler import call_of
 from reliamq.monitoring import (
@@ -30,6 +31,7 @@ from reliamq.monitoring import (
     observe_dead_letters,
     observe_subscription,
 )
+from reliamq.monitoring.recent_losses import RecentLosses
 from reliamq.settings import Settings
 from reliamq.spi import Backend, DeadLetters, EffectGuard, Subscription, return_topic
 from reliamq.stores import Databases
@@ -61,6 +63,7 @@ class Worker:
         registry: Registry,
         guards: Guards,
         features: Features,
+        reporters: LossReporters,
         stop: anyio.Event,
     ) -> None:
         self._settings = settings
@@ -71,8 +74,10 @@ class Worker:
         self._registry = registry
         self._guards = guards
         self._extensions = features.extensions
+        self._reporters = reporters
         self._stop = stop
 
+        self._losses = RecentLosses(databases, reporters)
         self._listeners = features.listeners()
         self._crash_isolation = CrashIsolation()
         self._hung_threads = HungThreads()
@@ -118,6 +123,8 @@ class Worker:
                 components,
                 groups_with_inbox=with_inbox,
                 transactions=guards.get("transaction"),
+                reporters=self._reporters,
+                losses=self._losses,
             )
             await stack.enter_async_context(monitoring)
 
@@ -168,6 +175,7 @@ class Worker:
             self._databases,
             self._registry.handlers.keys(),
             self._listeners.append,
+            self._losses,
         )
         for extension in self._extensions:
             await stack.enter_async_context(extension.running(context))

@@ -10,6 +10,7 @@ from typing import Any
 from reliamq.handlers import Handler
 from reliamq.handlers.handler import HandlerFactory
 from reliamq.monitoring import Listener
+from reliamq.monitoring.recent_losses import RecentLosses
 from reliamq.runtime.clock import Clock
 from reliamq.settings import Settings
 from reliamq.spi import Backend, Confirmation, Message, TopicSpec
@@ -65,6 +66,7 @@ class WorkerContext:
         databases: The application's database, or those of its tenants. `for_each` works with both.
         groups: The topic and the name of each group that the worker runs.
         add_listener: Adds a listener for this worker only. Call it while entering `Extension.running`.
+        losses: Tells a handler whether its database has lost data.
     """
 
     settings: Settings
@@ -72,6 +74,7 @@ class WorkerContext:
     databases: Databases
     groups: Collection[tuple[str, str]]
     add_listener: Callable[[Listener], None]
+    losses: RecentLosses
 
     def runs_group(self, name: str) -> bool:
         """Return whether the worker runs a consumer group on any topic."""

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable, Collection, Mapping
+from collections.abc import AsyncIterator, Collection, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 
 from reliamq.brokers import Brokers
-from reliamq.durability.checkpoints import CheckpointMonitor, DatabaseLossReporter
+from reliamq.durability.checkpoints import CheckpointMonitor, LossReporters
+from reliamq.monitoring.recent_losses import RecentLosses, checkpoints_in
+from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.polling import poll
 from reliamq.runtime.tasks import background_tasks
 from reliamq.settings import Settings
@@ -36,6 +38,8 @@ async def monitoring_checkpoints(
     *,
     groups_with_inbox: Collection[GroupKey],
     transactions: EffectGuard | None,
+    reporters: LossReporters,
+    losses: RecentLosses,
 ) -> AsyncIterator[None]:
     """Monitor the checkpoints of a worker's groups, and the commits of its handlers, during the block.
 
@@ -46,20 +50,13 @@ async def monitoring_checkpoints(
         components: The health state of each group.
         groups_with_inbox: The groups that keep processed ids or leases in the application's database.
         transactions: The guard of transactional handlers, if there are any.
+        reporters: Log a loss of a database.
+        losses: Is given the monitors and the main database.
     """
-    reporters: dict[str | None, DatabaseLossReporter] = {}
-
-    def reporter_of(tenant: str | None) -> DatabaseLossReporter:
-        return reporters.setdefault(tenant, DatabaseLossReporter(tenant))
-
-    def flush_reports() -> None:
-        for reporter in reporters.values():
-            reporter.flush()
-
     durable_brokers = [broker for broker in brokers.backends() if broker.capabilities.survives_restart]
 
     async with AsyncExitStack() as stack:
-        stack.callback(flush_reports)
+        stack.callback(reporters.flush)
 
         for broker in durable_brokers:
             groups = {
@@ -75,21 +72,21 @@ async def monitoring_checkpoints(
 
                 engine = await stack.enter_async_context(open_engine(settings.database))
                 database = DatabaseCheckpoints(engine, settings.tables, broker.url)
+                losses.main = DatabaseCheckpoints(engine, settings.tables)
 
-            monitor = CheckpointMonitor(broker, groups, database, groups_with_inbox, reporter_of(None))
+            monitor = CheckpointMonitor(broker, groups, database, groups_with_inbox, reporters.of(None))
+            losses.monitors.append(monitor)
             await stack.enter_async_context(monitor.running())
 
         if durable_brokers and transactions is not None:
-            verify = partial(_verify_commits, databases, transactions, reporter_of)
+            verify = partial(_verify_commits, databases, transactions, reporters)
             verifying = poll(verify, VERIFY_INTERVAL_SECONDS, initial_delay=VERIFY_INTERVAL_SECONDS)
             await stack.enter_async_context(background_tasks(verifying, name="reliamq commits"))
 
         yield
 
 
-async def _verify_commits(
-    databases: Databases, guard: EffectGuard, reporter_of: Callable[[str | None], DatabaseLossReporter]
-) -> None:
+async def _verify_commits(databases: Databases, guard: EffectGuard, reporters: LossReporters) -> None:
     # One tenant at a time, so that handlers lose at most one connection
     for tenant, inbox in databases.inbox_guards(guard).items():
         commits = inbox.commits
@@ -104,4 +101,12 @@ async def _verify_commits(
             continue
 
         if loss is not None:
-            reporter_of(tenant).report(loss)
+            reporters.of(tenant).report(loss)
+            await _record_loss(databases, tenant)
+
+
+async def _record_loss(databases: Databases, tenant: str | None) -> None:
+    try:
+        await (await checkpoints_in(databases, tenant)).record_loss()
+    except Exception as error:
+        logger.warning("cannot record the loss, so saga timeouts may not be held back: %s", summarize_error(error))

@@ -17,7 +17,8 @@ class Checkpoints(Protocol):
     second, and the storage must not grow with the number of writes.
 
     Both methods end in bounded time. They take declared groups as distinct (topic, group) pairs, and the topics may be
-    external. After an error, reliamq closes this object and opens another.
+    external. A relay passes a declared topic with a name of its own, which is not a declared group. After an error,
+    reliamq closes this object and opens another.
     """
 
     async def read(self, groups: Sequence[tuple[str, str]]) -> Sequence[int]:

@@ -113,6 +113,7 @@ class TenantDatabases(Databases):
         return dict(results.items())
 
     def relays(self, open_outbox: OutboxOpener | None = None) -> Relays:
+        self._is_refreshing = True  # the relays refresh the list
         return TenantRelays(self._directory, self.settings, self.outbox)
 
     async def for_transaction(self, tenant: str | None) -> SessionSource:

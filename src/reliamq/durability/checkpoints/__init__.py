@@ -8,10 +8,11 @@ application's database, write it to the broker, and *confirm* it in the database
 
 A broker whose checkpoint is below the confirmed one has lost data, and so has a database whose reserved checkpoint is
 below the broker's. Reserved checkpoints are odd. A worker without a database writes even ones, which say nothing about
-any database.
+any database. Relays do the same for their outbox, which takes the place of a group.
 
 A checkpoint is the time in Unix milliseconds, unless a clock has stepped. Detection depends only on their order.
 """
 
+from reliamq.durability.checkpoints.losses import LossReporters as LossReporters
 from reliamq.durability.checkpoints.monitor import CheckpointMonitor as CheckpointMonitor
 from reliamq.durability.checkpoints.reporting import DatabaseLossReporter as DatabaseLossReporter

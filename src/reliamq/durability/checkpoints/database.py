@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Callable, Mapping, Sequence
+import secrets
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from hashlib import sha256
+from typing import Any, TypeVar
 
-from sqlalchemy import case, insert, select, update
+from sqlalchemy import Connection, case, insert, inspect as inspect_schema, select, update
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from reliamq.database import READING, lacks_table, now_seconds, permanent_errors
-from reliamq.durability.checkpoints.state import DatabaseState, GroupKey
+from reliamq.durability.checkpoints.state import DatabaseState, GroupKey, RecordedLoss
 from reliamq.idempotency.tables import lock, placed
 from reliamq.idempotency.versions import retry_on_conflict
 from reliamq.outbox.transaction_settings import set_idle_timeout
@@ -22,8 +24,16 @@ from reliamq.spi import ConfigurationError
 
 __all__ = ["DatabaseCheckpoints"]
 
+T = TypeVar("T")
+
 PREFIX = "reliamq-checkpoint/"
+OUTBOX_ID = f"{PREFIX}outbox-id"
+LAST_LOSS = f"{PREFIX}last-loss"
 TIMEOUT_SECONDS = 10.0
+
+
+class BeingRestored(Exception):
+    """The table has no primary key yet. A row that is inserted now could make the restore of a dump fail."""
 
 
 class DatabaseCheckpoints:
@@ -32,7 +42,7 @@ class DatabaseCheckpoints:
     The column `until` of a reserved checkpoint holds its lead; see `DatabaseState`.
     """
 
-    def __init__(self, engine: AsyncEngine, tables: TableSettings, broker_url: str) -> None:
+    def __init__(self, engine: AsyncEngine, tables: TableSettings, broker_url: str = "") -> None:
         if engine.dialect.name != "sqlite":  # at a stricter level, concurrent workers would fail or deadlock
             engine = engine.execution_options(isolation_level="READ COMMITTED")
         self._engine = engine
@@ -45,61 +55,87 @@ class DatabaseCheckpoints:
             async with asyncio.timeout(TIMEOUT_SECONDS), self._reading.connect() as connection:
                 return await self._read(connection, groups, locks=False)
 
-    async def reserve(self, groups: Sequence[GroupKey], above: int, inspect: Callable[[DatabaseState], None]) -> int:
+    async def reserve(self, groups: Sequence[GroupKey], above: int, inspect: Callable[[DatabaseState], bool]) -> int:
         """Reserve the next checkpoint for the groups, and return it once the commit is durable.
 
         Args:
             groups: The consumer groups.
             above: The new checkpoint exceeds this value and every stored checkpoint of the groups.
-            inspect: Called with the state that is about to be overwritten, even if the commit then fails.
+            inspect: Called with the state that is about to be overwritten, even if the commit then fails. It returns
+                whether the database has lost data, which the same transaction then records.
         """
-        attempt = partial(self._reserve, groups, above, inspect)
-
-        with permanent_errors(self._engine.url):
-            async with asyncio.timeout(TIMEOUT_SECONDS):
-                try:
-                    return await retry_on_conflict(attempt)
-                except IntegrityError:  # another worker has just inserted the first rows
-                    return await retry_on_conflict(attempt)
+        return await self._write(partial(self._reserve, groups, above, inspect))
 
     async def confirm(self, groups: Sequence[GroupKey], value: int) -> None:
         """Record that the broker has stored a checkpoint that `reserve` returned."""
         table = self._table
         names = [self._confirmed_name(group) for group in groups]
         advance = update(table).where(table.c.name.in_(names), table.c.token < value).values(token=value)
+        await self._write(lambda connection: connection.execute(advance))
 
-        async def attempt() -> None:
-            async with self._engine.begin() as connection:
-                await set_idle_timeout(connection)
-                await connection.execute(advance)
+    async def outbox_id(self) -> int:
+        """Return the random number that identifies the database's outbox. The first call stores it."""
 
+        async def read_or_insert(connection: AsyncConnection) -> int:
+            stored: int | None = await connection.scalar(select(self._table.c.token).filter_by(name=OUTBOX_ID))
+            if stored is None:
+                stored = secrets.randbits(62)
+                await self._insert(connection, [{"name": OUTBOX_ID, "token": stored, "until": 0}])
+            return stored
+
+        return await self._write(read_or_insert)
+
+    async def record_loss(self) -> None:
+        """Record that a loss of the database was noticed now."""
+        await self._write(self._record_loss)
+
+    async def read_loss(self) -> RecordedLoss | None:
+        """Return the latest recorded loss, if there is one."""
+        query = select(self._table.c.token, now_seconds().label("now")).where(self._table.c.name == LAST_LOSS)
         with permanent_errors(self._engine.url):
-            async with asyncio.timeout(TIMEOUT_SECONDS):
-                await retry_on_conflict(attempt)
+            async with asyncio.timeout(TIMEOUT_SECONDS), self._reading.connect() as connection:
+                row = (await connection.execute(query)).first()
+        return None if row is None else RecordedLoss(row.token / 1000, float(row.now) - row.token / 1000)
 
     def is_permanent(self, error: Exception) -> bool:
         """Return whether an error means that the table or a permission is missing."""
         return isinstance(error, ConfigurationError) or lacks_table(error, self._table.name)
 
-    async def _reserve(self, groups: Sequence[GroupKey], above: int, inspect: Callable[[DatabaseState], None]) -> int:
+    async def _write(self, change: Callable[[AsyncConnection], Awaitable[T]]) -> T:
+        async def attempt() -> T:
+            async with self._engine.begin() as connection:
+                await set_idle_timeout(connection)
+                return await change(connection)
+
+        with permanent_errors(self._engine.url):
+            async with asyncio.timeout(TIMEOUT_SECONDS):
+                try:
+                    return await retry_on_conflict(attempt)
+                except IntegrityError:  # another process has just inserted the same row
+                    return await retry_on_conflict(attempt)
+
+    async def _reserve(
+        self,
+        groups: Sequence[GroupKey],
+        above: int,
+        inspect: Callable[[DatabaseState], bool],
+        connection: AsyncConnection,
+    ) -> int:
         table = self._table
+        state = await self._read(connection, groups, locks=True)
+        if inspect(state):
+            await self._record_loss(connection)
 
-        async with self._engine.begin() as connection:
-            await set_idle_timeout(connection)
-            state = await self._read(connection, groups, locks=True)
-            inspect(state)
+        highest = max([above, *state.reserved.values(), *state.confirmed.values()])
+        value = max(highest + 1, int(state.now * 1000)) | 1
+        lead = max(state.lead, value / 1000 - state.now)
 
-            highest = max([above, *state.reserved.values(), *state.confirmed.values()])
-            value = max(highest + 1, int(state.now * 1000)) | 1
-            lead = max(state.lead, value / 1000 - state.now)
+        await self._insert_missing(connection, groups, state)
 
-            await self._insert_missing(connection, groups, state)
-
-            # A row that was missing when the others were locked may have a higher value by now
-            token = case((table.c.token < value, value), else_=table.c.token)
-            names = [self._reserved_name(group) for group in groups]
-            await connection.execute(update(table).where(table.c.name.in_(names)).values(token=token, until=lead))
-
+        # A row that was missing when the others were locked may have a higher value by now
+        token = case((table.c.token < value, value), else_=table.c.token)
+        names = [self._reserved_name(group) for group in groups]
+        await connection.execute(update(table).where(table.c.name.in_(names)).values(token=token, until=lead))
         return value
 
     async def _insert_missing(
@@ -109,7 +145,22 @@ class DatabaseCheckpoints:
         names += [self._confirmed_name(group) for group in groups if group not in state.confirmed]
         if names:
             rows = [{"name": name, "token": 0, "until": 0} for name in sorted(names)]
-            await connection.execute(insert(self._table), rows)
+            await self._insert(connection, rows)
+
+    async def _record_loss(self, connection: AsyncConnection) -> None:
+        now = float((await connection.execute(select(now_seconds()))).scalar_one())
+        token = int(now * 1000)
+        if not (await connection.execute(update(self._table).filter_by(name=LAST_LOSS).values(token=token))).rowcount:
+            await self._insert(connection, [{"name": LAST_LOSS, "token": token, "until": 0}])
+
+    async def _insert(self, connection: AsyncConnection, rows: Sequence[Mapping[str, Any]]) -> None:
+        if connection.dialect.name == "postgresql" and not await connection.run_sync(self._has_primary_key):
+            raise BeingRestored(f"{self._table.name} has no primary key, so its restore is not complete")
+        await connection.execute(insert(self._table), rows)
+
+    def _has_primary_key(self, connection: Connection) -> bool:
+        schema = connection.schema_for_object(self._table)
+        return bool(inspect_schema(connection).get_pk_constraint(self._table.name, schema)["constrained_columns"])
 
     async def _read(self, connection: AsyncConnection, groups: Sequence[GroupKey], *, locks: bool) -> DatabaseState:
         table = self._table

@@ -11,6 +11,7 @@ from functools import partial
 from math import inf
 from typing import TYPE_CHECKING
 
+from reliamq.durability.checkpoints.losses import describe_gap, find_database_loss, subject_of
 from reliamq.durability.checkpoints.reporting import DatabaseLossReporter
 from reliamq.durability.checkpoints.state import DatabaseState, GroupKey
 from reliamq.parts.data_loss import DatabaseLoss, report_data_loss
@@ -35,7 +36,7 @@ SHUTDOWN_SECONDS = 2.0
 
 
 class CheckpointMonitor:
-    """Monitors the consumer groups of one worker on one broker. Its failures never affect consumption.
+    """Monitors the consumer groups of a worker, or the outbox of a relay, on one broker. Its failures stop neither.
 
     Args:
         backend: The broker.
@@ -70,6 +71,7 @@ class CheckpointMonitor:
         self._activity = {group: component.active_at for group, component in components.items()}
         self._reported: dict[GroupKey, int] = {}
         self._has_reserved = False
+        self._has_read_broker = False
         self._lacks_database = False
         self._read_all_at = -inf
         self._failing: set[str] = set()
@@ -77,17 +79,36 @@ class CheckpointMonitor:
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         """Monitor during the block. After a clean exit, write a final checkpoint for the next worker."""
-        async with background_tasks(self._run(), name="reliamq checkpoints"):
+        async with background_tasks(self.run(), name="reliamq checkpoints"):
             yield
+            await self.finish()
 
-            if self._broker is not None and self._active_groups():
-                try:
-                    async with asyncio.timeout(SHUTDOWN_SECONDS):
-                        await self._check(self._broker)
-                except Exception as error:  # the previous checkpoint stays valid
-                    logger.debug("cannot write the last checkpoint: %r", error)
+    @property
+    def is_working(self) -> bool:
+        """Whether checkpoints are kept in both the database and the broker."""
+        return self._has_reserved and not self._failing
 
-    async def _run(self) -> None:
+    async def may_have_unrecorded_loss(self) -> bool:
+        """Return whether the database is behind, or has not been compared with the broker yet. Raises its errors."""
+        if self._database is None or self._lacks_database or "broker" in self._failing:
+            return False
+        if not self._has_read_broker:
+            return True
+
+        reserved = dict(self._reserved)
+        return bool(self._find_database_losses(reserved, await self._database.read(self._groups)))
+
+    async def finish(self) -> None:
+        """Write a final checkpoint for the next process, while `run` is still running."""
+        if self._broker is not None and self._active_groups():
+            try:
+                async with asyncio.timeout(SHUTDOWN_SECONDS):
+                    await self._check(self._broker)
+            except Exception as error:  # the previous checkpoint stays valid
+                logger.debug("cannot write the last checkpoint: %r", error)
+
+    async def run(self) -> None:
+        """Monitor until cancelled."""
         backoff = RetryDelay(first=0.5, ceiling=5.0)
         while True:
             try:
@@ -130,6 +151,7 @@ class CheckpointMonitor:
         reads_all = started >= self._read_all_at + IDLE_READ_SECONDS
         groups = self._groups if reads_all else sorted(due)
         stored = dict(zip(groups, await broker.read(groups), strict=True))
+        self._has_read_broker = True
 
         for group, value in stored.items():
             if value < expected[group]:
@@ -232,24 +254,17 @@ class CheckpointMonitor:
             self._expected[group] = max(self._expected[group], value)
         return True
 
-    def _compare_database(self, reserved: Mapping[GroupKey, int], state: DatabaseState) -> None:
-        """Report a database that lacks a checkpoint that was reserved before its state was read."""
+    def _compare_database(self, reserved: Mapping[GroupKey, int], state: DatabaseState) -> bool:
+        """Report a database that lacks a checkpoint that was reserved before its state was read, and return True."""
         self._lead = max(self._lead, state.lead)
-
-        for group, expected in reserved.items():
-            stored = state.reserved.get(group, 0)
-            if stored >= expected or group not in self._groups_with_inbox:
-                continue
-
-            survived_until = stored / 1000 - self._lead if stored else None
-            loss = DatabaseLoss(
-                subject=_subject(group),
-                evidence=_evidence(stored, expected),
-                survived_until=survived_until and min(survived_until, state.now),
-                age_seconds=state.now - expected / 1000,
-                noticed_at=state.now,
-            )
+        losses = self._find_database_losses(reserved, state)
+        for loss in losses:
             self._reporter.report(loss)
+        return bool(losses)
+
+    def _find_database_losses(self, reserved: Mapping[GroupKey, int], state: DatabaseState) -> list[DatabaseLoss]:
+        groups = [group for group in reserved if group in self._groups_with_inbox]
+        return [loss for group in groups if (loss := find_database_loss(group, reserved[group], state, self._lead))]
 
     def _local_time(self) -> float:
         """Return Unix time, without any step forward that the clock has made since the start."""
@@ -261,7 +276,7 @@ class CheckpointMonitor:
 
         self._reported[group] = expected
         since = stored / 1000 - self._lead if stored else None
-        report_data_loss(logger, _subject(group), _evidence(stored, expected), since=since)
+        report_data_loss(logger, subject_of(group), describe_gap(stored, expected), since=since)
 
     def _database_failed(self, database: DatabaseCheckpoints, error: Exception) -> bool:
         """Log a failure, and return whether this worker has to keep checkpoints without the database."""
@@ -275,11 +290,3 @@ class CheckpointMonitor:
         if store not in self._failing:
             self._failing.add(store)
             logger.warning("%s: %s: %s", problem, type(error).__name__, str(error).partition("\n")[0])
-
-
-def _subject(group: GroupKey) -> str:
-    return "topic '{}', group '{}'".format(*group)
-
-
-def _evidence(stored: int, expected: int) -> str:
-    return f"its checkpoint went back by {(expected - stored) / 1000:.1f} s" if stored else "its checkpoint is gone"

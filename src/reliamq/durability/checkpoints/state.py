@@ -3,10 +3,25 @@
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-__all__ = ["DatabaseState", "GroupKey"]
+__all__ = ["OUTBOX_GROUP", "DatabaseState", "GroupKey", "RecordedLoss", "is_outbox"]
 
 GroupKey = tuple[str, str]
 """A topic and a consumer group."""
+OUTBOX_GROUP = "reliamq-outbox-"
+"""The prefix of the names that take the place of a group in the checkpoints of relays."""
+
+
+def is_outbox(group: GroupKey) -> bool:
+    """Return whether a checkpoint belongs to an outbox."""
+    return group[1].startswith(OUTBOX_GROUP)
+
+
+@dataclass(frozen=True, slots=True)
+class RecordedLoss:
+    """When a process last noticed that the database had lost data, and how long ago that was, by its clock."""
+
+    noticed_at: float
+    age_seconds: float
 
 
 @dataclass(frozen=True, slots=True)

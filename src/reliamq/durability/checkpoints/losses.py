@@ -1,0 +1,58 @@
+"""Describes the losses that checkpoints reveal."""
+
+from __future__ import annotations
+
+from reliamq.durability.checkpoints.reporting import DatabaseLossReporter
+from reliamq.durability.checkpoints.state import DatabaseState, GroupKey, is_outbox
+from reliamq.parts.data_loss import DatabaseLoss
+
+__all__ = ["LossReporters", "describe_gap", "find_database_loss", "subject_of"]
+
+OUTBOX_ADVICE = (
+    ". Consumers may have applied messages of lost transactions, so advance the database's sequences past the lost "
+    "values"
+)
+
+
+class LossReporters:
+    """The reporter of each database. A worker and a relay in one process share them, and so report a loss once."""
+
+    def __init__(self) -> None:
+        self._by_tenant: dict[str | None, DatabaseLossReporter] = {}
+
+    def of(self, tenant: str | None) -> DatabaseLossReporter:
+        """Return the reporter of a tenant's database, or for None that of the main database."""
+        return self._by_tenant.setdefault(tenant, DatabaseLossReporter(tenant))
+
+    def flush(self) -> None:
+        """Log the delayed reports now."""
+        for reporter in self._by_tenant.values():
+            reporter.flush()
+
+
+def find_database_loss(group: GroupKey, expected: int, state: DatabaseState, lead: float) -> DatabaseLoss | None:
+    """Return a loss if the database lacks a checkpoint that was reserved before `state` was read."""
+    stored = state.reserved.get(group, 0)
+    if stored >= expected:
+        return None
+
+    return DatabaseLoss(
+        subject=subject_of(group),
+        evidence=describe_gap(stored, expected) + (OUTBOX_ADVICE if is_outbox(group) else ""),
+        survived_until=min(stored / 1000 - lead, state.now) if stored else None,
+        age_seconds=state.now - expected / 1000,
+        noticed_at=state.now,
+    )
+
+
+def subject_of(group: GroupKey) -> str:
+    """Return the owner of a checkpoint, for a report."""
+    topic, name = group
+    if is_outbox(group):
+        return f"the relay of topic '{topic}'" if topic else "the relay"
+    return f"topic '{topic}', group '{name}'"
+
+
+def describe_gap(stored: int, expected: int) -> str:
+    """Return the evidence of a loss, for a report."""
+    return f"its checkpoint went back by {(expected - stored) / 1000:.1f} s" if stored else "its checkpoint is gone"

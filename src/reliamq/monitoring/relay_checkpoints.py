@@ -1,0 +1,146 @@
+"""Runs a relay's monitors, which detect a restored broker or database even if no worker runs (S5).
+
+On each broker, the outbox has a checkpoint like that of a consumer group. Its name has a random number that is stored
+in the database, so that the relays of one outbox share it, and other services on the same topic do not.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Collection
+from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
+
+import anyio
+from sqlalchemy.ext.asyncio import AsyncEngine
+
+from reliamq.brokers import Brokers
+from reliamq.database import open_engine
+from reliamq.durability.checkpoints import CheckpointMonitor, LossReporters
+from reliamq.durability.checkpoints.database import DatabaseCheckpoints
+from reliamq.durability.checkpoints.monitor import BUSY_INTERVAL_SECONDS, IDLE_WRITE_SECONDS, SHUTDOWN_SECONDS
+from reliamq.durability.checkpoints.outboxes import OutboxCheckpoints
+from reliamq.durability.checkpoints.state import OUTBOX_GROUP
+from reliamq.monitoring.listeners import PublishedBatch
+from reliamq.monitoring.recent_losses import checkpoints_in
+from reliamq.runtime.backoff import RetryDelay
+from reliamq.runtime.errors import summarize_error
+from reliamq.runtime.polling import poll
+from reliamq.runtime.tasks import background_tasks
+from reliamq.spi import KeepsCheckpoints
+from reliamq.stores import Databases
+from reliamq.telemetry.health import ComponentHealth
+
+__all__ = ["RelayCheckpoints"]
+
+logger = logging.getLogger("reliamq.checkpoints")
+
+OUTBOXES_PER_ROUND = 5
+"""Limits the load that many busy tenants cause. The others wait for a later round."""
+
+
+class RelayCheckpoints:
+    """Monitors the databases and the brokers of a relay. Its failures never affect sending.
+
+    Args:
+        brokers: The application's brokers.
+        databases: Its databases.
+        topics: Its topics, except external ones. On each broker, the first by name holds the checkpoint.
+        reporters: Log a loss of a database.
+    """
+
+    def __init__(
+        self, brokers: Brokers, databases: Databases, topics: Collection[str], reporters: LossReporters
+    ) -> None:
+        self._brokers = brokers
+        self._databases = databases
+        self._topics = sorted(topics)
+        self._reporters = reporters
+        self._activity = ComponentHealth("the relay")
+        self._monitors: list[CheckpointMonitor] = []
+        self._active_outboxes: dict[str | None, None] = {}  # the longest waiting first
+        self._failing: set[str | None] = set()
+
+    def record(self, batch: PublishedBatch) -> None:
+        """Note that the relay has sent a batch, all of which comes from one outbox."""
+        self._activity.made_progress()
+        if batch.messages:
+            self._active_outboxes.update(dict.fromkeys(self._databases.owners_of(batch.messages[0])))
+
+    @asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        """Monitor during the block. After a clean exit, write final checkpoints for the next relay."""
+        databases = self._databases
+        settings = databases.settings
+        is_durable = any(broker.capabilities.survives_restart for broker in self._brokers.backends())
+        if not is_durable or not databases.has_outbox:
+            yield
+            return
+
+        async with AsyncExitStack() as stack:
+            stack.callback(self._reporters.flush)
+
+            main = None
+            if settings.database is not None:
+                engine = await stack.enter_async_context(open_engine(settings.database))
+                main = DatabaseCheckpoints(engine, settings.tables) if databases.has_tenants else None
+                await stack.enter_async_context(
+                    background_tasks(self._run_monitors(engine), name="reliamq checkpoints")
+                )
+
+            outboxes = OutboxCheckpoints(partial(checkpoints_in, databases), main, self._reporters)
+            advancing = poll(partial(self._advance, outboxes), BUSY_INTERVAL_SECONDS)
+            async with background_tasks(advancing, name="reliamq outbox checkpoints"):
+                yield
+
+            with anyio.move_on_after(SHUTDOWN_SECONDS):
+                await asyncio.gather(*(monitor.finish() for monitor in self._monitors))
+                while databases.has_tenants and self._active_outboxes:
+                    await self._advance(outboxes)
+
+    async def _run_monitors(self, engine: AsyncEngine) -> None:
+        tables = self._databases.settings.tables
+        name = f"{OUTBOX_GROUP}{await self._wait_for_outbox_id(DatabaseCheckpoints(engine, tables)):x}"
+
+        for broker in self._brokers.backends():
+            topic = next((topic for topic in self._topics if self._brokers.backend_for(topic) is broker), None)
+            if topic is not None and broker.capabilities.survives_restart and isinstance(broker, KeepsCheckpoints):
+                groups = {(topic, name): self._activity}
+                database = DatabaseCheckpoints(engine, tables, broker.url)
+                self._monitors.append(CheckpointMonitor(broker, groups, database, groups, self._reporters.of(None)))
+
+        async with background_tasks(*(monitor.run() for monitor in self._monitors), name="reliamq checkpoints"):
+            await anyio.sleep_forever()
+
+    async def _wait_for_outbox_id(self, database: DatabaseCheckpoints) -> int:
+        delay = RetryDelay(first=0.5, ceiling=5.0)
+        while True:
+            try:
+                return await database.outbox_id()
+            except Exception as error:
+                self._warn_once(None, error)
+                await asyncio.sleep(IDLE_WRITE_SECONDS if database.is_permanent(error) else delay.longer())
+
+    async def _advance(self, outboxes: OutboxCheckpoints) -> None:
+        if any(monitor.is_working for monitor in self._monitors):
+            self._active_outboxes.pop(None, None)
+
+        for tenant in list(self._active_outboxes)[:OUTBOXES_PER_ROUND]:
+            del self._active_outboxes[tenant]
+            try:
+                await outboxes.advance(tenant)
+            except asyncio.CancelledError:
+                self._active_outboxes[tenant] = None  # for the final round
+                raise
+            except Exception as error:  # the next batch from this outbox tries again
+                self._warn_once(tenant, error)
+            else:
+                self._failing.discard(tenant)
+
+    def _warn_once(self, tenant: str | None, error: Exception) -> None:
+        if tenant not in self._failing:
+            self._failing.add(tenant)
+            outbox = "the outbox" if tenant is None else f"tenant '{tenant}'"
+            text = "cannot keep the checkpoints of %s in the database, so a restore may go unnoticed: %s"
+            logger.warning(text, outbox, summarize_error(error))

@@ -1,0 +1,143 @@
+"""A relay reports a restored database or broker, although no worker runs."""
+
+import logging
+
+import anyio
+import pytest
+
+from reliamq import Tenant, outbox
+from reliamq.spi import NotPermitted
+from tests.core.history.reconciling import Order, Service
+from tests.support.servers.restorable import RestorableFile
+from tests.support.tenants import sql
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.anyio
+
+
+def restorable_database(folder):
+    (folder / "database").mkdir()
+    database = RestorableFile(folder / "database")
+    database.url = database.url.replace("embedded:", "sqlite:")
+    return database
+
+
+def publisher(folder, name="shop", **settings):
+    return Service(folder, name, groups=["billing"], durability="development", **settings)
+
+
+def reports(caplog, server):
+    return [message for message in caplog.messages if f"the {server} has lost data" in message]
+
+
+async def place(shop, tenant=None):
+    async with shop.app.transaction(tenant=tenant) as session:
+        outbox.add(session, shop.orders, Order())
+
+
+async def keep_busy(shop, tenant=None, rounds=3):
+    """Place orders until the checkpoints have changed several times."""
+    seen = set()
+
+    async def has_changed():
+        await place(shop, tenant)
+        await anyio.sleep(0.1)  # limits the rate of messages
+        seen.update(await sql(shop.database, f"SELECT max(token) FROM reliamq_lock WHERE token < {2**53}"))
+        return len(seen) >= rounds
+
+    await eventually(has_changed)
+
+
+async def test_a_restarted_relay_reports_a_restored_database(tmp_path, caplog):
+    database = restorable_database(tmp_path)
+    shop = publisher(tmp_path, database=database.url)
+    async with shop.running(shop.app.run_relay):
+        await eventually(lambda: sql(shop.database, "SELECT 1 FROM reliamq_lock"))
+        await anyio.to_thread.run_sync(database.snapshot)
+        await keep_busy(shop, rounds=2)
+    assert not reports(caplog, "database")
+
+    database.restore()
+    shop = publisher(tmp_path, database=database.url)
+    async with shop.running(shop.app.run_relay):
+        (report,) = await eventually(lambda: reports(caplog, "database"))
+
+    assert "advance the database's sequences" in report
+    assert not reports(caplog, "broker")
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("is_permitted", [True, False])
+async def test_a_running_relay_reports_a_restored_database(is_permitted, tmp_path, caplog, monkeypatch):
+    def refuse(backend):
+        raise NotPermitted(backend.url, "checkpoints", "grant it")
+
+    database = restorable_database(tmp_path)
+    shop = publisher(tmp_path, database=database.url)
+    if not is_permitted:
+        monkeypatch.setattr(type(shop.app.backend), "checkpoints", refuse)
+    await shop.start()
+    database.snapshot()
+
+    async with shop.running(shop.app.run_relay):
+        await keep_busy(shop)
+        await anyio.to_thread.run_sync(database.restore)
+        await keep_busy(shop)
+
+    assert len(reports(caplog, "database")) == 1
+
+
+@pytest.mark.full
+async def test_a_restarted_relay_reports_the_restored_database_of_a_tenant(tmp_path, caplog):
+    database = restorable_database(tmp_path)
+    tenants = [Tenant("north", database=database.url), Tenant("south", database=f"sqlite:///{tmp_path}/south.db")]
+
+    async def run():
+        shop = publisher(tmp_path, tenants=lambda: tenants)
+        async with shop.running(shop.app.run_relay):
+            await place(shop, "south")
+            await keep_busy(shop, "north", rounds=4)
+
+    await run()
+    database.snapshot()
+    await run()
+    assert not reports(caplog, "database")
+
+    database.restore()
+    await run()
+
+    (report,) = reports(caplog, "database")
+    assert "tenant 'north'" in report
+
+
+@pytest.mark.full
+async def test_a_broker_that_is_restored_while_the_consumer_is_stopped_is_reported(broker, tmp_path, caplog):
+    shop = publisher(tmp_path, broker=broker.url)
+    await shop.start()
+    await anyio.to_thread.run_sync(broker.snapshot)
+    async with shop.running(shop.app.run_relay):
+        await eventually(lambda: sql(shop.database, f"SELECT 1 FROM reliamq_lock WHERE token < {2**53}"))
+        await keep_busy(shop)
+    assert not reports(caplog, "broker")
+
+    await anyio.to_thread.run_sync(broker.restore)
+    shop = publisher(tmp_path, broker=broker.url)
+    async with shop.running(shop.app.run_relay):
+        await eventually(lambda: reports(caplog, "broker"))
+
+    assert not reports(caplog, "database")
+
+
+@pytest.mark.full
+async def test_several_relays_and_services_on_one_topic_report_nothing(tmp_path, caplog):
+    async def run(name):
+        for _ in range(2):
+            shop = publisher(tmp_path, name)
+            async with shop.running(shop.app.run_relay):
+                await keep_busy(shop)
+
+    async with anyio.create_task_group() as tasks:
+        for name in ("shop", "shop", "kiosk"):
+            tasks.start_soon(run, name)
+
+    assert [record.getMessage() for record in caplog.records if record.levelno >= logging.ERROR] == []
