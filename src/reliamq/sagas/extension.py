@@ -118,7 +118,7 @@ class SagaExtension(Extension):
             return nullcontext()
 
         for saga in sagas:
-            self._runners[saga.name] = SagaRunner(saga._definition, worker.settings, worker.clock)
+            self._runners[saga.name] = SagaRunner(saga._definition, worker.settings, worker.clock, worker.losses)
 
         retentions = {saga.name: _retention_of(saga, worker.settings) for saga in sagas}
         return cleaning(retentions, worker.databases, worker.clock)

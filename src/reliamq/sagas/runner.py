@@ -10,9 +10,11 @@ from datetime import timedelta
 from functools import partial
 from typing import Any
 
+import anyio.from_thread
 from sqlalchemy.ext.asyncio import AsyncSession
 
 from reliamq.consuming.postponed import Postponed
+from reliamq.monitoring.recent_losses import RecentLosses
 from reliamq.runtime.clock import Clock
 from reliamq.runtime.outage_log import OutageLog
 from reliamq.runtime.text import visible
@@ -21,6 +23,7 @@ from reliamq.sagas.definition import Definition, Route
 from reliamq.sagas.message_ids import with_instance_ids
 from reliamq.sagas.ordering import EarlyOrder
 from reliamq.sagas.records import SagaTimeout
+from reliamq.sagas.restore_hold import RestoreHold
 from reliamq.sagas.step_log import StepLog
 from reliamq.sagas.storage import InstanceStore, SagaTransaction, SessionTransaction
 from reliamq.sagas.tables import saga_tables
@@ -47,7 +50,8 @@ MAX_BLOCKING_DELAY_SECONDS = 15.0
 class SagaRunner:
     """Runs the steps of one saga in a worker."""
 
-    def __init__(self, definition: Definition, settings: Settings, clock: Clock) -> None:
+    def __init__(self, definition: Definition, settings: Settings, clock: Clock, losses: RecentLosses) -> None:
+        self.hold = RestoreHold(definition.name, losses, clock)
         self._definition = definition
         self._tables = saga_tables(settings.tables)
         self._clock = clock
@@ -82,10 +86,16 @@ class SagaRunner:
         self._step_log.write(saga_id, step)
         self._stop_timers(message)
 
-    def handle_timeout(self, transaction: SagaTransaction, due: SagaTimeout, message: Message) -> None:
-        """Apply a due timeout to its instance. The caller commits, or rolls back after an exception."""
+    def handle_timeout(
+        self, transaction: SagaTransaction, due: SagaTimeout, message: Message, held: Postponed | None
+    ) -> None:
+        """Apply a due timeout to its instance, or raise `held` if it is still pending. The caller commits."""
         store = InstanceStore(transaction, self._tables, self._definition, due.saga_id)
         record, now = store.lock()
+
+        pending = None if record is None else record.timeouts.get(due.type)
+        if held is not None and pending is not None and pending.id == due.timeout_id:
+            raise held
 
         try:
             step = Decider(self._definition, due.saga_id, record, self._clock.shared(now)).on_timeout(due)
@@ -161,16 +171,14 @@ def handler_functions(
     def handle_message(route: Route, transaction: SagaTransaction, model: object, message: Message) -> None:
         get_runner().handle_message(route, transaction, model, message)
 
-    def handle_timeout(transaction: SagaTransaction, due: SagaTimeout, message: Message) -> None:
-        get_runner().handle_timeout(transaction, due, message)
-
-    entries: list[tuple[Topic[Any], type, Handle]] = [
-        (route.topic, route.model, partial(handle_message, route)) for route in definition.routes.values()
-    ]
-    entries.append((definition.timeout_topic, SagaTimeout, handle_timeout))
-
-    for topic, model, handle in entries:
+    entries: list[tuple[Topic[Any], type, Callable[..., Any]]] = []
+    for route in definition.routes.values():
+        handle = partial(handle_message, route)
         function = _in_session(handle) if current_transaction is None else _in_thread(handle, current_transaction)
+        entries.append((route.topic, route.model, function))
+    entries.append((definition.timeout_topic, SagaTimeout, _timeout_handler(get_runner, current_transaction)))
+
+    for topic, model, function in entries:
         function.__annotations__["model"] = model
         # Dead letters and the dashboard then name the handler `saga.NAME.TYPE`
         function.__module__ = definition.group
@@ -192,6 +200,25 @@ def _in_thread(handle: Handle, current_transaction: CurrentTransaction) -> Calla
             handle(transaction, model, delivery.message)
 
     return handler
+
+
+def _timeout_handler(
+    get_runner: Callable[[], SagaRunner], current_transaction: CurrentTransaction | None
+) -> Callable[..., Any]:
+    """The hold is decided in the open transaction, so that no restore can fall between that and the step."""
+    if current_transaction is None:
+
+        async def in_session(model: Any, delivery: Delivery, session: AsyncSession) -> None:
+            held = await get_runner().hold.postponement(delivery.message)
+            await _in_session(partial(get_runner().handle_timeout, held=held))(model, delivery, session)
+
+        return in_session
+
+    def handle(transaction: SagaTransaction, due: SagaTimeout, message: Message) -> None:
+        held = anyio.from_thread.run(get_runner().hold.postponement, message)
+        get_runner().handle_timeout(transaction, due, message, held)
+
+    return _in_thread(handle, current_transaction)
 
 
 def _timer_key(message: Message) -> tuple[str | None, str, str, str]:

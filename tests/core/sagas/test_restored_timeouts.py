@@ -1,0 +1,94 @@
+"""A timeout that a lost step had cancelled waits for the repair."""
+
+from datetime import timedelta
+
+import anyio
+import pytest
+from pydantic import BaseModel
+
+from reliamq import Saga, SagaContext
+from tests.core.checkpoints.test_relays import restorable_database
+from tests.core.history.reconciling import Order, Refund, Service
+from tests.support.tenants import sql
+from tests.support.waiting import eventually
+
+pytestmark = [pytest.mark.anyio, pytest.mark.full]
+
+MAKE_DUE = "UPDATE reliamq_outbox_later SET due_at = 0"
+CHECKPOINT = f"SELECT max(token) FROM reliamq_lock WHERE token < {2**53}"
+
+
+class Expired(BaseModel):
+    pass
+
+
+class State(BaseModel):
+    pass
+
+
+def create_service(folder, url):
+    service = Service(folder, database=url)
+    saga = Saga("returns", State)
+
+    @saga.start(service.orders, id=lambda order: order.account)
+    def start(order: Order, saga: SagaContext) -> State:
+        saga.set_timeout(Expired(), timedelta(hours=1))
+        return State()
+
+    @saga.on(service.orders, id=lambda refund: refund.account)
+    def refund(refund: Refund, state: State, saga: SagaContext) -> None:
+        service.effects.append((saga.id, "refunded"))
+        saga.complete()
+
+    @saga.timeout
+    def expire(timeout: Expired, state: State, saga: SagaContext) -> None:
+        service.effects.append((saga.id, "expired"))
+        saga.complete()
+
+    service.app.include_saga(saga)
+    return service
+
+
+@pytest.mark.parametrize("is_restarted", [True, False], ids=["restarted", "running"])
+async def test_overdue_timeouts_wait_for_the_repair_but_not_forever(is_restarted, tmp_path, caplog):
+    database = restorable_database(tmp_path)
+    service = create_service(tmp_path, database.url)
+    await service.send(["order-1"], Order(account="ada"))
+    await service.send(["order-2"], Order(account="bob"))
+    await service.work()
+    await service.send(["refund-1"], Refund(account="ada"))
+    await sql(database.url, MAKE_DUE)
+    database.snapshot()
+    await service.work()
+
+    async def restore():
+        await anyio.to_thread.run_sync(database.restore)
+        await service.send([])
+
+    service = create_service(tmp_path, database.url)
+    if is_restarted:
+        await restore()
+    (checkpoint,) = await sql(database.url, CHECKPOINT)
+
+    async with service.running(service.app.run_worker):
+        if not is_restarted:
+            await eventually(lambda: sql(database.url, f"{CHECKPOINT} HAVING max(token) > {checkpoint}"))
+            await restore()
+
+        async with service.running(service.app.run_relay):
+            await eventually(lambda: service.effects or "are held back for" in caplog.text)
+            assert service.effects == []
+
+    service = create_service(tmp_path, database.url)  # a process that has not noticed the loss itself
+    async with service.running(service.app.run_worker), service.running(service.app.run_relay):
+        await service.app.reconcile(repair=True)
+        await service.orders.publish(Order(account="eve"))
+        await eventually(lambda: sql(database.url, "SELECT 1 FROM reliamq_outbox_later"))
+        await sql(database.url, MAKE_DUE)
+        await eventually(lambda: len(service.effects) >= 2)
+        assert sorted(service.effects) == [("ada", "refunded"), ("eve", "expired")]
+
+        await sql(database.url, "UPDATE reliamq_lock SET token = token - 600000 WHERE name LIKE '%last-loss'")
+        await eventually(lambda: ("bob", "expired") in service.effects)
+
+    assert len(service.effects) == 3
