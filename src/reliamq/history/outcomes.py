@@ -22,6 +22,8 @@ from reliamq.history.context import HistoryContext
 from reliamq.history.decision import (
     MISSING,
     NO_EVENTS,
+    PENDING,
+    UNLISTED_RETRIES,
     BrokerView,
     Expectation,
     MessageEvents,
@@ -307,7 +309,8 @@ class Tracker:
 
     async def handled(self, group: Group, kind: Kind, ids: Sequence[str]) -> Collection[str]:
         """Return those of at most `PAGE` ids that a group has a record of handling. The broker is not contacted."""
-        return (await self._read_records(group, kind, [Sending(message_id, None) for message_id in ids])).handled
+        records = await self._read_records(group, kind, [Sending(message_id, None) for message_id in ids])
+        return {message_id for message_id, verdict in records.handled.items() if not verdict.is_open}
 
     async def _has_processed_any(self, group: Group, message_type: str) -> bool:
         for reader in group.readers:
@@ -332,8 +335,10 @@ class Tracker:
 
             own_view = view._replace(dead=dead[sending.id]) if view is not None and sending.id in dead else view
             verdict = decide(sending, expectation, records.events.get(sending.id, NO_EVENTS), own_view, now)
-            may_be_pending = verdict is None or verdict.state in (GroupState.PENDING, GroupState.RETRYING)
-            verdicts.append(verdict if handled is None or may_be_pending else handled)
+            if handled is not None and verdict is not None:
+                may_be_in_backlog = verdict.is_open and verdict not in (MISSING, UNLISTED_RETRIES)
+                verdict = PENDING if may_be_in_backlog else handled
+            verdicts.append(verdict)
         return verdicts
 
     async def _read_records(self, group: Group, kind: Kind, sendings: Sequence[Sending]) -> _Records:

@@ -10,11 +10,12 @@ from functools import partial
 from hashlib import sha256
 from typing import Any, TypeVar
 
-from sqlalchemy import Connection, case, insert, inspect as inspect_schema, select, update
+from sqlalchemy import case, insert, select, update
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from reliamq.database import READING, lacks_table, now_seconds, permanent_errors
+from reliamq.database.restores import require_restored
 from reliamq.durability.checkpoints.state import DatabaseState, GroupKey, RecordedLoss
 from reliamq.idempotency.tables import lock, placed
 from reliamq.idempotency.versions import retry_on_conflict
@@ -30,10 +31,6 @@ PREFIX = "reliamq-checkpoint/"
 OUTBOX_ID = f"{PREFIX}outbox-id"
 LAST_LOSS = f"{PREFIX}last-loss"
 TIMEOUT_SECONDS = 10.0
-
-
-class BeingRestored(Exception):
-    """The table has no primary key yet. A row that is inserted now could make the restore of a dump fail."""
 
 
 class DatabaseCheckpoints:
@@ -154,13 +151,8 @@ class DatabaseCheckpoints:
             await self._insert(connection, [{"name": LAST_LOSS, "token": token, "until": 0}])
 
     async def _insert(self, connection: AsyncConnection, rows: Sequence[Mapping[str, Any]]) -> None:
-        if connection.dialect.name == "postgresql" and not await connection.run_sync(self._has_primary_key):
-            raise BeingRestored(f"{self._table.name} has no primary key, so its restore is not complete")
+        await connection.run_sync(require_restored, self._table)  # the row could collide with one from a dump
         await connection.execute(insert(self._table), rows)
-
-    def _has_primary_key(self, connection: Connection) -> bool:
-        schema = connection.schema_for_object(self._table)
-        return bool(inspect_schema(connection).get_pk_constraint(self._table.name, schema)["constrained_columns"])
 
     async def _read(self, connection: AsyncConnection, groups: Sequence[GroupKey], *, locks: bool) -> DatabaseState:
         table = self._table
