@@ -31,7 +31,7 @@ def charge(reply: Reserved | SoldOut, state: Checkout, saga: SagaContext) -> Non
         undo("the article is sold out", state, saga)
     else:
         command = Charge(order=reply.order, cents=state.placed.cents, card=state.placed.card)
-        saga.send(charges, command, id=f"charge-{saga.id}")
+        saga.send(charges, command)
         saga.set_timeout(PaymentOverdue(), state.placed.pay_within)
         state.status = "charging"
 
@@ -72,7 +72,7 @@ def release_late_reservation(reply: Reserved | SoldOut, state: Checkout, saga: S
 @checkout.after_completion(payments, id=order_of)
 def refund_late_payment(reply: Paid | Declined, state: Checkout, saga: SagaContext) -> None:
     if isinstance(reply, Paid):
-        saga.send(charges, Refund(order=reply.order, charge=reply.charge), id=f"refund-{reply.charge}")
+        saga.send(charges, Refund(order=reply.order, charge=reply.charge))
 
 
 @checkout.after_completion(cancellations, id=order_of)
