@@ -15,7 +15,7 @@ from reliamq.history.decision import MARGIN_SECONDS, MISSING, Expectation, Perio
 from reliamq.history.evidence import EvidenceReader, GroupRow
 from reliamq.history.tables import REFRESH_SECONDS, SIGHTING_SECONDS, WHOLE_GROUP, Evidence
 
-__all__ = ["ELSEWHERE", "HANDLER_REMOVED", "NO_HANDLER", "WITHOUT_RECORD", "Group", "find_groups"]
+__all__ = ["ELSEWHERE", "HANDLER_REMOVED", "NO_EVENT", "NO_HANDLER", "WITHOUT_RECORD", "Group", "find_groups"]
 
 STALE_SECONDS = REFRESH_SECONDS + MARGIN_SECONDS
 """No worker was running this long after the `last_seen_at` of its rows."""

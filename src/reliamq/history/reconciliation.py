@@ -19,6 +19,7 @@ from reliamq.brokers.groups import UncheckedGroup
 from reliamq.history.context import HistoryContext
 from reliamq.history.decision import MARGIN_SECONDS, Verdict
 from reliamq.history.evidence import DATABASE_ERRORS, EvidenceReader
+from reliamq.history.groups import NO_EVENT
 from reliamq.history.outcomes import NO_GROUP, Kind, Tracker, open_tracker
 from reliamq.history.repair import Repair
 from reliamq.history.repeats import describe_repeats
@@ -38,6 +39,8 @@ Moment = datetime | timedelta
 
 MAX_LISTED_IDS = 1000
 """The length of `GroupTotals.missing_ids`."""
+EARLY_EVENT_SECONDS = 5.0
+"""A fast handler can record its event this long before the relay records the sent row."""
 NOT_KEPT = (
     "sent rows are not kept, so there is nothing to reconcile; set outbox.keep, such as '1d', to keep the rows that "
     "are sent from then on"
@@ -166,10 +169,19 @@ class Reconciler:
                 self._count(self._key_of(tenant, topic, "", None), its_rows, [NO_GROUP] * len(its_rows))
 
             for group in groups:
-                key = self._key_of(tenant, topic, group.name, group.service)
-                self._count(key, its_rows, await self._tracker.verdicts(group, kind, sendings))
+                counted, verdicts = self._without_expired(its_rows, await self._tracker.verdicts(group, kind, sendings))
+                if counted:
+                    self._count(self._key_of(tenant, topic, group.name, group.service), counted, verdicts)
 
             self._unchecked |= dict.fromkeys(await self._tracker.unchecked(tenant, topic))
+
+    def _without_expired(
+        self, rows: Sequence[SentRow], verdicts: Sequence[Verdict]
+    ) -> tuple[Sequence[SentRow], Sequence[Verdict]]:
+        """Leave out expired rows without an event. Events are kept as long as rows, and either can be deleted first."""
+        limit = self._kept_since + EARLY_EVENT_SECONDS
+        kept = [index for index, row in enumerate(rows) if row.sent_at >= limit or verdicts[index] is not NO_EVENT]
+        return [rows[index] for index in kept], [verdicts[index] for index in kept]
 
     def _key_of(self, tenant: str | None, topic: str, group: str, service: str | None) -> _Key:
         """Return the key of a group's totals, and create them if they are new."""

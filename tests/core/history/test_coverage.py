@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
@@ -118,6 +118,18 @@ async def test_consumed_and_external_topics_are_not_covered_and_raise_no_alarm(t
     status = await next_status(shop)
 
     assert (status.topics, status.unknown, status.unchecked) == ((), 0, ())
+
+
+@pytest.mark.full
+async def test_a_row_that_awaits_deletion_is_not_unknown_because_its_event_has_expired_first(tmp_path: Path) -> None:
+    shop = Service(tmp_path, history={"keep": "1d"}).handle("billing", effects="repeatable")
+    await shop.send(["a"])
+    await shop.work()
+    await sql(shop.database, "DELETE FROM reliamq_history_event")
+
+    for hours, unknown in [(23, 1), (1, 0)]:
+        await shop.age(hours * 3600)
+        assert (await shop.app.reconcile(since=timedelta(days=2))).unknown == unknown
 
 
 @pytest.mark.full
