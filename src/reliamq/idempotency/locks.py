@@ -17,6 +17,7 @@ from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.database import now_seconds
+from reliamq.database.restores import require_restored
 from reliamq.idempotency.tables import lock, next_token, placed
 from reliamq.idempotency.versions import retry_on_conflict
 from reliamq.parts.holding import held
@@ -59,6 +60,7 @@ class SqlLock:
                 query = select(table.c.token, table.c.owner, left).where(table.c.name == name)
                 row = (await connection.execute(query.with_for_update())).one_or_none()
                 if row is None:
+                    await connection.run_sync(require_restored, table)
                     token = next_token()
                     await connection.execute(insert(table).values(name=name, token=token, **values))
                     return token

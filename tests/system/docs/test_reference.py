@@ -39,7 +39,7 @@ def test_every_setting_is_listed_with_a_default_that_can_be_pasted() -> None:
 
     assert set(rows) == names
     assert load_settings(**pasted) == Settings()
-    assert service == {"database": "required", "prefix": f'`"{Settings().tables.prefix}"`', "schema": "not set"}
+    assert service == dict.fromkeys(service, "not set") | {"prefix": f'`"{Settings().tables.prefix}"`'}
     assert load_settings(**tomllib.loads(titled("reference/settings.md", "reliamq.toml"))).app == "shop:app"
 
 

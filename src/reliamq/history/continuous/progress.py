@@ -69,7 +69,7 @@ class Progress:
         cursors: For each kind of repeated check, the start of the segment with which it continues.
         cycle_ends: For each kind of repeated check, the time at which it starts over with the oldest segment.
         debts: For each kind of repeated check, by how many rows it has exceeded its budget.
-        witnesses: The newest inbox and lease rows of the other services. See `reliamq.history.continuous.witnesses`.
+        witnesses: What shows a restore of a database. See `reliamq.history.continuous.restores`.
     """
 
     checked_until: float

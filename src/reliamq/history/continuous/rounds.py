@@ -13,11 +13,11 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 
-from sqlalchemy import func, select
+from sqlalchemy import func, or_, select
 
 from reliamq.history.continuous.coverage import Coverage, find_coverage
 from reliamq.history.continuous.progress import Progress, Segment, SegmentState
-from reliamq.history.continuous.witnesses import renew_witnesses
+from reliamq.history.continuous.restores import RestoreWatch
 from reliamq.history.outcomes import Tracker
 from reliamq.history.reconciliation import Reconciler
 from reliamq.history.results import Reconciliation
@@ -78,6 +78,7 @@ class Round:
 
     Attributes:
         progress: The state.
+        restores: Withdraws the results that a restore has invalidated.
     """
 
     def __init__(
@@ -101,6 +102,7 @@ class Round:
         self._prefix = "" if source.tenant is None else f"tenant '{source.tenant}': "
         self._checked: set[float] = set()  # the starts of the segments that this round has checked
         self.progress = progress or Progress(checked_until=self._kept_since)
+        self.restores = RestoreWatch(settings, self.progress)
 
     async def run(self, *, has_new_consumers: bool) -> None:
         """Check as much as the budgets and the time allow. Raises the errors of the outbox's database."""
@@ -110,15 +112,17 @@ class Round:
         if self.progress.checked_until > self._now:  # the clock has stepped back, so new rows would be left out
             self.progress.rewind(self._horizon)
 
+        await self.restores.start(await self._tracker.readers(self._source.tenant))
         await self._detect_late_rows()
         if self._may_repair:
             await self._repair()
 
         new_rows = await self._check_new()
+        await self._check_withdrawn()
         for budget in (RECHECK, UNKNOWN, SWEEP):
             await self._check_again(budget, new_rows)
 
-        await self._detect_restores()  # last, so that the new witnesses cover the effects that this round has seen
+        await self.restores.finish(self._checked)
         self.progress.compact()
 
     async def coverage(self) -> Coverage:
@@ -142,39 +146,33 @@ class Round:
         progress.checked_until = max(progress.checked_until, self._kept_since)
 
     async def _detect_late_rows(self) -> None:
-        """Go back if a range has gained rows since its check, because the commit of a relay was delayed."""
+        """Go back if a range has gained rows since its check, from a delayed commit of a relay or a restore."""
         since = self._horizon - max(LATE_COMMIT_SECONDS, 3 * self._every)
         recent = [segment for segment in self.progress.segments if segment.end > since]
 
         if recent and await self._count(recent[0].start, recent[-1].end) > sum(segment.size for segment in recent):
             self.progress.rewind(recent[0].start)
 
-    async def _detect_restores(self) -> None:
-        if not await self._tracker.sources.others(self._source.tenant):
-            return
-
-        readers = await self._tracker.readers(self._source.tenant)
-        services = [
-            reader.source
-            for reader in readers
-            if isinstance(reader.source, Source) and reader.source.service is not None and not reader.problem
-        ]
-
-        for service in await renew_witnesses(self.progress.witnesses, services):
-            text = "%sthe database of service '%s' has lost data; checking all sent rows again"
-            logger.error(text, self._prefix, service)
-            self.progress.rewind(self._kept_since)
+        empty = [segment for segment in self.progress.segments if not segment.size and segment.end <= since]
+        if empty and await self._has_rows(empty):
+            self.restores.withdraw()
 
     # --- choosing the segments -------------------------------------------------------------------------------------
 
     async def _repair(self) -> None:
         """Republish what an earlier round found missing too, oldest first, so that each key keeps its order."""
-        due = [segment for segment in self.progress.segments if segment.missing and segment.repair_after <= self._now]
-
-        for segment in due:
-            rest: Segment | None = segment
+        for segment in self.restores.repairable():
+            rest = segment if segment.missing and segment.repair_after <= self._now else None
             while rest is not None and self._has_time:
                 rest = self.progress.update(rest, await self._check(rest, repair=True))
+
+    async def _check_withdrawn(self) -> None:
+        """Renew the results after a restore, without a budget. The newest come first, because they have the loss."""
+        while (rest := self.restores.next_withdrawn()) is not None:
+            while rest is not None:
+                rest = self.progress.update(rest, await self._check(rest))
+            if not self._has_time:
+                break
 
     async def _check_new(self) -> int:
         """Check the messages that no round has checked yet, and return their number."""
@@ -235,6 +233,7 @@ class Round:
 
         reconciler = self._create_reconciler()
         await reconciler.check(_as_datetime(old.start), _as_datetime(end), self._source.tenant)
+        repair = repair and reconciler.missing > 0 and await self.restores.allows_repair()
         if repair:
             await reconciler.repair()
 
@@ -268,6 +267,12 @@ class Round:
         sent_at = outbox_tables(self._source.tables).sent.c.sent_at
         async with self._source.reading.connect() as connection:
             return await connection.scalar(select(func.count()).where(sent_at >= start, sent_at < end)) or 0
+
+    async def _has_rows(self, segments: list[Segment]) -> bool:
+        sent_at = outbox_tables(self._source.tables).sent.c.sent_at
+        ranges = [select(sent_at).where(sent_at >= segment.start, sent_at < segment.end) for segment in segments]
+        async with self._source.reading.connect() as connection:
+            return bool(await connection.scalar(select(or_(*[rows.exists() for rows in ranges]))))
 
     def _log(self, result: Reconciliation, *, is_news: bool, was_repaired: bool) -> None:
         for totals in result.groups:

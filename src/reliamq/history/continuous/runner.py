@@ -83,7 +83,8 @@ class _Runner:
                 current = Round(self._context.settings, source, tracker, create_reconciler, stored.progress, stored.now)
                 await current.run(has_new_consumers=await observe_groups(self._context, tracker, source, stored.now))
                 coverage = await current.coverage()
-                await store_progress(source, current.progress, coverage, is_complete=not tracker.problems)
+                is_complete = current.restores.is_settled and not tracker.problems
+                await store_progress(source, current.progress, coverage, is_complete=is_complete)
 
                 if current.progress.unknown and coverage.unchecked:
                     self._unchecked_log.warning("not checked: %s", "; ".join(describe_unchecked(coverage.unchecked)))

@@ -10,11 +10,13 @@ from sqlalchemy import Table, insert, select, update
 from sqlalchemy.ext.asyncio import AsyncConnection
 
 from reliamq.database import now_seconds, permanent_errors
+from reliamq.database.restores import require_restored
 from reliamq.history.continuous.coverage import Coverage
 from reliamq.history.continuous.progress import Progress
 from reliamq.history.sources import Source
 from reliamq.history.status import STATUS_ROW
 from reliamq.history.tables import history_tables
+from reliamq.outbox.table import outbox_tables
 
 __all__ = ["Stored", "load_progress", "store_progress"]
 
@@ -44,6 +46,7 @@ async def load_progress(source: Source) -> Stored:
 
     with permanent_errors(source.engine.url):
         async with source.reading.connect() as connection:
+            await connection.run_sync(require_restored, table)
             row = (await connection.execute(select(table).where(table.c.name == PROGRESS_ROW))).one_or_none()
             now = float(await connection.scalar(select(now_seconds())) or 0.0)
 
@@ -76,6 +79,7 @@ async def store_progress(source: Source, progress: Progress, coverage: Coverage,
             await _put(connection, table, STATUS_ROW, json.dumps(status), renews_time=is_complete)
             for name, state in coverage.rows.items():
                 await _put(connection, table, name, state, renews_time=True)
+            await connection.run_sync(require_restored, table, outbox_tables(source.tables).sent)
 
 
 async def _put(connection: AsyncConnection, table: Table, name: str, state: str, *, renews_time: bool) -> None:

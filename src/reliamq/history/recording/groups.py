@@ -13,6 +13,7 @@ from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import AsyncConnection
 
 from reliamq.database import now_seconds, permanent_errors
+from reliamq.database.restores import require_restored
 from reliamq.history.recording.descriptions import Description, GroupKey
 from reliamq.history.sources import Source
 from reliamq.history.tables import (
@@ -120,6 +121,7 @@ async def _write(source: Source, groups: Sequence[DeclaredGroup]) -> None:
 
     async with source.engine.begin() as connection:
         stored = await _read(connection, table, {group.key[0] for group in groups}, lock=True)
+        await connection.run_sync(require_restored, table)
 
         # Taken before the database's clock, so that a time that is derived from both is never too early
         started = time.monotonic()

@@ -15,6 +15,7 @@ from sqlalchemy import insert, select
 from sqlalchemy.exc import DBAPIError, IntegrityError
 
 from reliamq.database import now_seconds, permanent_errors
+from reliamq.database.restores import require_restored
 from reliamq.handlers import Handler
 from reliamq.history.sources import Source
 from reliamq.history.store import NOTICE_PREFIX
@@ -85,3 +86,4 @@ async def _insert_missing(source: Source, notices: Mapping[str, str]) -> None:
     if rows := [{"name": name, "state": notices[name]} for name in sorted(notices.keys() - stored)]:
         async with source.engine.begin() as connection:
             await connection.execute(insert(table).values(checked_at=now_seconds()), rows)
+            await connection.run_sync(require_restored, table, history_tables(source.tables).group)
