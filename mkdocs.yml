@@ -114,6 +114,7 @@ nav:
           - operations/pausing.md
           - operations/reconciliation.md
           - operations/recovery.md
+          - operations/resending.md
           - operations/loss-detection.md
           - operations/troubleshooting.md
   - Brokers:

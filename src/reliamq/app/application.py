@@ -27,7 +27,7 @@ from reliamq.app.relay import run_relays
 from reliamq.app.worker import Worker
 from reliamq.brokers import brokers_of
 from reliamq.consuming import DeadLetterDesk
-from reliamq.consuming.dead_letters import BeforeRemoval
+from reliamq.consuming.dead_letters import BeforeRemoval, RepeatCheck
 from reliamq.durability.checkpoints import LossReporters
 from reliamq.extensions import Extension
 from reliamq.handlers.connections import ASYNC_CONNECTIONS, require_connection_name
@@ -50,7 +50,6 @@ from reliamq.spi import (
     FencingToken,
     IdempotencyStore,
     OutboxClaims,
-    OutboxStore,
 )
 from reliamq.spi.arguments import need
 from reliamq.stores import Databases
@@ -62,6 +61,8 @@ from reliamq.tenancy import Tenants, check_tenants
 if TYPE_CHECKING:  # an application without a database starts faster without SQLAlchemy
     from sqlalchemy.ext.asyncio import AsyncSession
 
+    from reliamq.history.extension import HistoryExtension
+    from reliamq.outbox import SqlOutboxStore
     from reliamq.sagas import Saga
     from reliamq.sagas.runner import CurrentTransaction
 
@@ -197,13 +198,13 @@ class Reliamq(Lifecycle):
         connection_class = require_connection_name("transaction: connection", connection, ASYNC_CONNECTIONS)
         return sessions_of(self).native_transaction(connection_class, tenant)
 
-    def outbox_store(self, *, tenant: str | None = None) -> AbstractAsyncContextManager[OutboxStore]:
+    def outbox_store(self, *, tenant: str | None = None) -> AbstractAsyncContextManager[SqlOutboxStore]:
         """Open the outbox, to inspect, resend or remove its rows.
 
         Args:
             tenant: The tenant whose outbox to open.
         """
-        return _open_outbox(databases_of(self), tenant)
+        return _open_outbox(databases_of(self), self._features.history, tenant)
 
     async def run_relay(self, stop: anyio.Event, *, store: OutboxClaims | None = None) -> None:
         """Send the messages in the outbox, or in the outboxes of all tenants, until `stop` is set (O1–O8).
@@ -309,10 +310,15 @@ class Reliamq(Lifecycle):
     async def dead_letters(self) -> AsyncIterator[DeadLetterDesk]:
         """Open the dead-letter queue, to list, replay or drop messages. Replaying needs an open application."""
         async with self.backend.dead_letters() as dead_letters, self._recording_removals() as before_removal:
-            yield DeadLetterDesk(dead_letters, self._publish_stored, before_removal, self._recipients)
+            yield DeadLetterDesk(
+                dead_letters, self._publish_stored, before_removal, self._recipients, self._repeat_check()
+            )
 
     def _recipients(self) -> Recipients:
         return Recipients(self.backend, self.topics, self.specs(), self.handlers)
+
+    def _repeat_check(self) -> RepeatCheck:
+        return self._features.history.find_repeats
 
     def _recording_removals(self) -> AbstractAsyncContextManager[BeforeRemoval]:
         return self._features.history.recording_removals()
@@ -453,6 +459,10 @@ def status_reader(app: Reliamq) -> AbstractAsyncContextManager[Callable[[], Awai
 
 
 @asynccontextmanager
-async def _open_outbox(databases: Databases, tenant: str | None) -> AsyncIterator[OutboxStore]:
+async def _open_outbox(
+    databases: Databases, history: HistoryExtension, tenant: str | None
+) -> AsyncIterator[SqlOutboxStore]:
     async with databases:
-        yield await databases.open_outbox(tenant)
+        store = await databases.open_outbox(tenant)
+        store._replay_selectively = partial(history.replay_selectively, tenant)
+        yield store

@@ -10,6 +10,7 @@ import typer
 from reliamq.cli.target import APP_METAVAR, TARGET_HELP, ApplicationCommand
 
 __all__ = [
+    "AllowRepeats",
     "App",
     "HealthFile",
     "HealthPort",
@@ -85,6 +86,12 @@ MessageId = Annotated[str, typer.Argument(metavar="MESSAGE_ID", help="Id of the 
 Json = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 Limit = Annotated[int, typer.Option(min=1, help="Maximum number of results.")]
 TenantName = Annotated[str | None, typer.Option("--tenant", help="The tenant, if the application has tenants.")]
+AllowRepeats = Annotated[
+    bool,
+    typer.Option(
+        "--allow-repeats", help="Also send the messages that could take effect twice. --yes does not imply this."
+    ),
+]
 Yes = Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")]
 
 

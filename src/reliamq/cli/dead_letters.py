@@ -6,7 +6,6 @@ groups, unless the user names another topic or group.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
 from functools import partial
 from typing import Annotated, Any
@@ -15,7 +14,8 @@ import typer
 
 from reliamq.app import Reliamq
 from reliamq.cli.application import check_topic, load_shared_app
-from reliamq.cli.arguments import App, Ids, Json, Limit, MessageId, Reveal, Yes, command_group
+from reliamq.cli.arguments import AllowRepeats, App, Ids, Json, Limit, MessageId, Reveal, Yes, command_group
+from reliamq.cli.progress import progress_printer
 from reliamq.cli.runner import run_async
 from reliamq.cli.terminal import (
     confirm,
@@ -43,8 +43,6 @@ TargetGroup = Annotated[
 SelectAll = Annotated[
     bool, typer.Option("--all", help="All dead letters of the application that match --topic and --group.")
 ]
-
-PROGRESS_INTERVAL_SECONDS = 2.0
 
 
 @commands.command("list")
@@ -77,10 +75,12 @@ def replay(
     select_all: SelectAll = False,
     yes: Yes = False,
     to_group: TargetGroup = None,
+    allow_repeats: AllowRepeats = False,
 ) -> None:
     """Redeliver dead letters to the groups in which they failed, with their original ids.
 
-    A dead letter is deleted once the broker has confirmed its replay. It stays if no handler would receive it.
+    A dead letter is deleted once the broker has confirmed its replay. It stays if no handler would receive it, or if
+    it could take effect twice, for example because it is older than the inbox window.
     """
     require_ids_or_all(ids, select_all)
     application = load_shared_app(app)
@@ -92,7 +92,9 @@ def replay(
 
         progress = _progress_printer(len(records))
         queue = DeadLetterQueue(application)
-        return await queue.replay(records, together=select_all, progress=progress, to_group=to_group)
+        return await queue.replay(
+            records, together=select_all, progress=progress, to_group=to_group, allow_repeats=allow_repeats
+        )
 
     typer.echo(f"{run_async(replay_selected)} replayed")
 
@@ -121,16 +123,8 @@ def drop(
 
 
 def _progress_printer(total: int) -> ProgressCallback:
-    """Return a callback that prints the progress at most every two seconds."""
-    printed_at = time.monotonic()
-
-    def print_progress(done: int) -> None:
-        nonlocal printed_at
-        if time.monotonic() - printed_at >= PROGRESS_INTERVAL_SECONDS:
-            printed_at = time.monotonic()
-            print_notice(f"{done} of {total}")
-
-    return print_progress
+    show_progress = progress_printer()
+    return lambda done: show_progress(f"{done} of {total}")
 
 
 async def _select(

@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from reliamq.app import Reliamq, databases_of
-from reliamq.cli.application import check_topic, load_app
+from reliamq.cli.application import load_app
 from reliamq.cli.arguments import App, Ids, Json, Limit, MessageId, Reveal, TenantName, Yes, command_group
+from reliamq.cli.outbox_replay import replay
 from reliamq.cli.runner import run_async
 from reliamq.cli.terminal import (
     EXIT_ERROR,
@@ -25,10 +26,10 @@ from reliamq.cli.terminal import (
     print_records,
     require_ids_or_all,
 )
-from reliamq.cli.times import SINCE_FORMATS, format_time, parse_since, parse_time
+from reliamq.cli.times import format_time
 from reliamq.operations.failures import ParkedMessages
 from reliamq.runtime.errors import summarize_error
-from reliamq.spi import KeptWindow, OutboxStatus, ParkedRow
+from reliamq.spi import OutboxStatus, ParkedRow
 
 if TYPE_CHECKING:  # these load SQLAlchemy
     from reliamq.outbox import SqlOutboxStore
@@ -180,42 +181,7 @@ def _summary(parked_row: ParkedRow) -> dict[str, object]:
     }
 
 
-@commands.command()
-def replay(
-    app: App,
-    since: Annotated[str, typer.Option(metavar="TIME", help=f"Rows sent at or after this time: {SINCE_FORMATS}.")],
-    until: Annotated[str | None, typer.Option(metavar="TIME", help="Only rows sent before this time.")] = None,
-    topic: Annotated[str | None, typer.Option(help="Only this topic.")] = None,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Show what would be sent, and change nothing.")] = False,
-    yes: Yes = False,
-    tenant: TenantName = None,
-) -> None:
-    """Resend retained rows after a broker has lost data. Consumer groups skip the messages they already processed.
-
-    The outbox.keep setting is the retention period. A running relay sends the rows. Handlers with repeatable effects
-    run again.
-    """
-    start = parse_since(since)
-    end = None if until is None else parse_time("--until", until)
-    application = load_app(app)
-
-    async def find_window() -> KeptWindow:
-        async with application.outbox_store(tenant=tenant) as store:
-            return await store.kept(since=start, until=end, topic=topic)
-
-    window = run_async(find_window)
-    _print_window(application, window, topic)
-    if dry_run or not window.rows:
-        typer.echo(f"{window.rows} would be replayed" if dry_run else "0 replayed")
-        return
-
-    async def replay_window() -> int:
-        # Use the window that was shown, because a relative time such as 2h moves on during the prompt
-        async with application.outbox_store(tenant=tenant) as store:
-            return await store.replay(since=window.since, until=window.until, topic=topic)
-
-    confirm(f"Send {window.rows} rows again?", yes)
-    typer.echo(f"{run_async(replay_window)} replayed")
+commands.command()(replay)
 
 
 @commands.command("create-indexes")
@@ -257,27 +223,3 @@ def create_indexes(
 
 def _print_statement(statement: str) -> None:
     typer.echo(f"{statement};")
-
-
-def _print_window(app: Reliamq, window: KeptWindow, topic: str | None) -> None:
-    if not window.rows and topic is not None:
-        check_topic(app, topic)
-
-    if window.since < window.complete_from:
-        print_notice(f"rows sent before {format_time(window.complete_from)} have expired (outbox.keep)")
-    if window.oldest_sent_at is None:
-        print_notice("no sent rows are retained")
-    elif window.since < window.oldest_sent_at:
-        print_notice(f"the oldest retained row was sent at {format_time(window.oldest_sent_at)}")
-
-    if window.rows:
-        rows = [
-            {
-                "topic": kept.topic,
-                "rows": kept.rows,
-                "from": format_time(kept.first_sent_at),
-                "to": format_time(kept.last_sent_at),
-            }
-            for kept in window.topics
-        ]
-        print_records(("topic", "rows", "first sent", "last sent"), rows)

@@ -7,6 +7,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import redirect_stdout
 from dataclasses import asdict
+from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Annotated
 
@@ -15,7 +16,9 @@ import typer
 from reliamq.brokers.groups import describe_unchecked
 from reliamq.cli.application import load_shared_app
 from reliamq.cli.arguments import Json, Target, Yes
+from reliamq.cli.progress import progress_printer
 from reliamq.cli.runner import run_async
+from reliamq.cli.target import with_target
 from reliamq.cli.terminal import EXIT_ERROR, confirm, print_notice
 from reliamq.cli.times import SINCE_FORMATS, format_time, parse_since, parse_time
 from reliamq.history.results import GroupTotals, Reconciliation
@@ -61,12 +64,13 @@ def reconcile(
 
     async def run() -> Reconciliation:
         async with open_reconciler(app._features.history.snapshot()) as reconciler:
+            reconciler.on_progress = progress_printer()
             await reconciler.check(start, end, tenant)
             reconciler.explain_range()
             await reconciler.note_repeats()
             checked = reconciler.result()
             if not as_json:
-                _print_text(reconciler, checked)
+                _print_text(reconciler, checked, target)
             for note in checked.notes:
                 print_notice(note)
 
@@ -95,13 +99,17 @@ def reconcile(
         raise typer.Exit(EXIT_UNVERIFIED)
 
 
-def _print_text(reconciler: Reconciler, result: Reconciliation) -> None:
+def _print_text(reconciler: Reconciler, result: Reconciliation, target: str) -> None:
+    from reliamq.history.replay.commands import advice_for_unknown
+
     for totals in result.groups:
         terms = [f"{count} {state}" for state in STATES if (count := getattr(totals, state))]
         typer.echo(visible(f"{_label(totals)}: {totals.sent} sent = {' + '.join(terms)}"))
 
         for reason in totals.unknown_reasons:
             typer.echo(visible(f"  unknown: {reason}"))
+        if totals.replay_command or (totals.unknown and not result.is_complete):
+            typer.echo(visible(f"  {advice_for_unknown(totals, partial(with_target, target))}"))
         for ids in _in_pages(reconciler.missing_ids(totals)):
             typer.echo("\n".join(f"  missing: {visible(message_id)}" for message_id in ids))
 

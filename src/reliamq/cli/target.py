@@ -12,6 +12,7 @@ Only Typer is imported at the top, so that `--help` is fast.
 
 from __future__ import annotations
 
+import shlex
 import sys
 from collections.abc import Iterator, Sequence
 from copy import copy
@@ -22,7 +23,7 @@ from typing import Annotated, Any
 import typer
 from typer.core import TyperCommand
 
-__all__ = ["APP_METAVAR", "TARGET_HELP", "ApplicationCommand", "configured_target"]
+__all__ = ["APP_METAVAR", "TARGET_HELP", "ApplicationCommand", "configured_target", "with_target"]
 
 APP_METAVAR = "MODULE:APP"
 TARGET_HELP = "The application, such as shop:app. Default: the setting 'app'."
@@ -151,6 +152,13 @@ def configured_target() -> str | None:
         return load_settings().app
     except ConfigurationError as error:
         fail(str(error))
+
+
+def with_target(target: str, command: str) -> str:
+    """Return a `reliamq` command line without positional arguments, as it must be typed for an application."""
+    if target.startswith("reliamq.django."):
+        return f"python manage.py {command}"
+    return command.replace(" --", f" {shlex.quote(target)} --", 1)
 
 
 def _starts_with_application(ctx: Any, first: str, configured: str | None) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from contextlib import aclosing
 from functools import partial
 
@@ -19,10 +19,17 @@ from reliamq.spi import (
 )
 from reliamq.spi.arguments import need
 
-__all__ = ["BeforeRemoval", "DeadLetterDesk"]
+__all__ = ["BeforeRemoval", "DeadLetterDesk", "RepeatCheck"]
 
 logger = logging.getLogger("reliamq.consuming")
 READ_ATTEMPTS = 3
+MAY_REPEAT = (
+    "a replay could apply it twice, because {}; if it has had no effect, replay it with --allow-repeats "
+    "(allow_repeats=True in Python, 'Allow repeats' in a browser), and otherwise drop it"
+)
+
+RepeatCheck = Callable[[Sequence[DeadLetterRecord], str | None], Awaitable[Mapping[int, str]]]
+"""Takes dead letters and `to_group`, and returns why some of them could take effect twice, by index."""
 
 
 async def _do_nothing(records: Sequence[DeadLetterRecord], *, is_replayed: bool) -> None:
@@ -37,6 +44,7 @@ class DeadLetterDesk:
         publish: Publishes a message, and raises an error unless the broker confirms it.
         before_removal: Records drops and replays.
         recipients: Creates the check that a handler would receive the messages of a replay.
+        find_repeats: Finds the dead letters that the inbox may not deduplicate.
     """
 
     def __init__(
@@ -45,7 +53,9 @@ class DeadLetterDesk:
         publish: Publish,
         before_removal: BeforeRemoval = _do_nothing,
         recipients: Callable[[], RecipientCheck] | None = None,
+        find_repeats: RepeatCheck | None = None,
     ) -> None:
+        self._find_repeats = find_repeats
         self._recipients = recipients
         self._before_removal = before_removal
         self._dead_letters = dead_letters
@@ -84,6 +94,7 @@ class DeadLetterDesk:
         together: bool = False,
         progress: Callable[[int], None] | None = None,
         to_group: str | None = None,
+        allow_repeats: bool = False,
     ) -> int:
         """Redeliver messages, with their original ids, to the groups that dead-lettered them.
 
@@ -98,20 +109,27 @@ class DeadLetterDesk:
             together: Whether different keys are sent concurrently, which is much faster.
             progress: Called with the number of messages confirmed so far.
             to_group: The group that receives the messages instead, for example because their handler has moved there.
+            allow_repeats: Also replay the messages that could take effect twice, such as those that are older than
+                the inbox window.
 
         Returns:
             The number of replayed messages.
 
         Raises:
-            Unroutable: No handler would receive some messages. They stay dead letters, and the others are replayed.
+            Unroutable: No handler would receive some messages, or they could take effect twice. They stay dead
+                letters, and the others are replayed.
             Rejected: The broker rejected a message.
             Unconfirmed: The broker did not confirm a message.
             StoreUnavailable: See `drop`.
         """
         is_valid = to_group is None or (isinstance(to_group, str) and to_group != "")
         need(is_valid, "replay: to_group", "the name of a consumer group", to_group)
+        need(isinstance(allow_repeats, bool), "replay: allow_repeats", "True or False", allow_repeats)
 
         problems = await _read_retries().run(partial(self._find_problems, records, to_group))
+        if self._find_repeats is not None and not allow_repeats:
+            for index, reason in (await self._find_repeats(records, to_group)).items():
+                problems.setdefault(index, MAY_REPEAT.format(reason))
         accepted = [record for index, record in enumerate(records) if index not in problems]
 
         replay = Replay(self._dead_letters, self._publish, self._before_removal, _running_total(progress), to_group)

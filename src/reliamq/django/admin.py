@@ -119,8 +119,11 @@ class _FailuresAdmin(admin.ModelAdmin):
 
     def _run(self, request: HttpRequest, action: _Action, selected: Sequence[Entry[Any]]) -> None:
         to_group = request.POST.get("to_group", "").strip() if action.takes_group else ""
-        options = {"to_group": to_group} if to_group else {}
+        options: dict[str, object] = {"to_group": to_group} if to_group else {}
         change = f"{action.past_tense.capitalize()} to group {to_group}" if to_group else action.past_tense.capitalize()
+        if action.takes_group and request.POST.get("allow_repeats") == "true":
+            options["allow_repeats"] = True
+            change += ", allowing repeats"
 
         try:
             count = run_operation(partial(action.run, [entry.record for entry in selected], **options))

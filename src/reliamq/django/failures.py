@@ -14,7 +14,7 @@ import anyio
 from reliamq.app import Reliamq
 from reliamq.app.recipients import Recipients
 from reliamq.cli.errors import describe_error
-from reliamq.consuming.dead_letters import BeforeRemoval
+from reliamq.consuming.dead_letters import BeforeRemoval, RepeatCheck
 from reliamq.django.project import app
 from reliamq.operations.failures import DeadLetterQueue, ParkedMessages
 from reliamq.parts.identity import qualified_id
@@ -111,9 +111,11 @@ async def list_dead_letters() -> Sequence[Entry[DeadLetterRecord]]:
     ]
 
 
-async def replay(records: Sequence[DeadLetterRecord], to_group: str | None = None) -> int:
+async def replay(
+    records: Sequence[DeadLetterRecord], to_group: str | None = None, *, allow_repeats: bool = False
+) -> int:
     """Redeliver messages to the groups in which they failed, or to `to_group`, and return how many."""
-    return await DeadLetterQueue(_RequestApp()).replay(records, to_group=to_group)
+    return await DeadLetterQueue(_RequestApp()).replay(records, to_group=to_group, allow_repeats=allow_repeats)
 
 
 async def drop_dead_letters(records: Sequence[DeadLetterRecord]) -> int:
@@ -147,6 +149,9 @@ class _RequestApp(Reliamq):
 
     def specs(self) -> Sequence[TopicSpec]:
         return app.specs()
+
+    def _repeat_check(self) -> RepeatCheck:
+        return app._repeat_check()
 
     def _recording_removals(self) -> AbstractAsyncContextManager[BeforeRemoval]:
         return app._recording_removals()

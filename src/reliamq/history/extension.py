@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from reliamq.history.recording.removals import RemovalRecorder
     from reliamq.history.recording.upkeep import Upkeep
     from reliamq.history.tables import Evidence
+    from reliamq.outbox.sent import ReplayRequest
 
 __all__ = ["HistoryExtension"]
 
@@ -79,6 +80,18 @@ class HistoryExtension(Extension):
             from reliamq.history.status import read_status
 
             return await read_status(databases)
+
+    async def replay_selectively(self, tenant: str | None, request: ReplayRequest) -> int | None:
+        """See `reliamq.history.replay.store.replay_selectively`."""
+        from reliamq.history.replay.store import replay_selectively
+
+        return await replay_selectively(self.snapshot(), tenant, request)
+
+    async def find_repeats(self, records: Sequence[DeadLetterRecord], to_group: str | None) -> Mapping[int, str]:
+        """See `reliamq.history.replay.dead_letters.find_repeats`."""
+        from reliamq.history.replay.dead_letters import find_repeats
+
+        return await find_repeats(self.snapshot(), records, to_group)
 
     # --- hooks -----------------------------------------------------------------------------------------------------
 

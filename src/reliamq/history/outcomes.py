@@ -45,7 +45,7 @@ from reliamq.history.spool import Spool
 from reliamq.history.tables import Event, Evidence
 from reliamq.spi import GroupListing
 
-__all__ = ["NO_GROUP", "PAGE", "Kind", "SentMessage", "Tracker", "open_tracker"]
+__all__ = ["NO_GROUP", "OTHER_GROUP", "PAGE", "Kind", "SentMessage", "Tracker", "open_tracker"]
 
 PAGE = 2000
 """The largest number of messages in one query."""

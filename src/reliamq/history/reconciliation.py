@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 import math
 from collections import Counter, defaultdict
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, closing
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
@@ -23,6 +23,7 @@ from reliamq.history.groups import NO_EVENT
 from reliamq.history.outcomes import NO_GROUP, Kind, Tracker, open_tracker
 from reliamq.history.repair import Repair
 from reliamq.history.repeats import describe_repeats
+from reliamq.history.replay.commands import ReplayCommand
 from reliamq.history.results import GroupState, GroupTotals, Reconciliation
 from reliamq.history.sent_rows import SentRow, read_outbox_state, read_sent_rows, sendings_of
 from reliamq.history.spool import Spool
@@ -59,6 +60,7 @@ class _Counts:
 
     service: str | None
     missing_list: int
+    replay: ReplayCommand
     states: Counter[GroupState] = field(default_factory=Counter)
     unknown_reasons: dict[str, None] = field(default_factory=dict)
     repaired: int = 0
@@ -75,12 +77,14 @@ class Reconciler:
             `sent_at` of the oldest message that is pending, missing, or unknown for a temporary reason. If a database
             could not be read, it is the start of the range, or 0 if even that is unknown. A tenant without such a
             message has no entry. A single outbox has the key None.
+        on_progress: Is called often, with a description of the progress.
     """
 
     def __init__(
         self, context: HistoryContext, tracker: Tracker, spool: Spool, *, skips_external: bool = False
     ) -> None:
         self.open_since: dict[str | None, float] = {}
+        self.on_progress: Callable[[str], None] = lambda _: None
         self._context = context
         self._tracker = tracker
         self._spool = spool
@@ -91,6 +95,7 @@ class Reconciler:
         self._unchecked: dict[UncheckedGroup, None] = {}
         self._notes: dict[str, None] = {}
         self._has_failed = False
+        self._checked_rows = 0
         self._since = math.inf
         self._until = -math.inf
         self._kept_since = -math.inf
@@ -142,6 +147,10 @@ class Reconciler:
 
         async for rows in read_sent_rows(source, start, end, with_creation_time=was_replayed):
             await self._check_page(readers[0], rows)
+            self._checked_rows += len(rows)
+            if rows:
+                reached = datetime.fromtimestamp(rows[-1].sent_at, UTC).isoformat(timespec="seconds")
+                self.on_progress(f"checked {self._checked_rows} rows, up to those sent at {reached}")
 
         # An unreadable service may have groups that are not declared here
         if any(reader.problem is not None for reader in readers):
@@ -166,12 +175,18 @@ class Reconciler:
             if not groups and self._context.is_external(topic):
                 self._note(f"topic '{topic}' is external, and other programs' consumers cannot be checked")
             elif not groups:  # a broker confirms a message only for a topic that has a group
-                self._count(self._key_of(tenant, topic, "", None), its_rows, [NO_GROUP] * len(its_rows))
+                key = self._key_of(tenant, topic, "", None)
+                self._count(key, its_rows, [NO_GROUP] * len(its_rows))
+                for row in its_rows:
+                    self._counts[key].replay.include(row.sent_at, may_repeat=True)
 
             for group in groups:
                 counted, verdicts = self._without_expired(its_rows, await self._tracker.verdicts(group, kind, sendings))
                 if counted:
-                    self._count(self._key_of(tenant, topic, group.name, group.service), counted, verdicts)
+                    key = self._key_of(tenant, topic, group.name, group.service)
+                    self._count(key, counted, verdicts)
+                    expectation = await self._tracker.expectation_of(group, kind)
+                    self._counts[key].replay.include_unknown(counted, verdicts, expectation, outbox.offset)
 
             self._unchecked |= dict.fromkeys(await self._tracker.unchecked(tenant, topic))
 
@@ -187,7 +202,8 @@ class Reconciler:
         """Return the key of a group's totals, and create them if they are new."""
         key = _Key(tenant, topic, group)
         if key not in self._counts:
-            self._counts[key] = _Counts(service, self._spool.new_list())
+            replay = ReplayCommand(tenant, topic, "" if self._context.is_external(topic) else group)
+            self._counts[key] = _Counts(service, self._spool.new_list(), replay)
         return key
 
     def _count(self, key: _Key, rows: Sequence[SentRow], verdicts: Sequence[Verdict]) -> None:
@@ -269,6 +285,7 @@ class Reconciler:
         try:
             for page in self._spool.missing(counts.missing_list):
                 await repair.republish(page)
+                self.on_progress(f"{subject}: sent {repair.republished} of {counts.states[GroupState.MISSING]}")
         except DATABASE_ERRORS as error:  # they include the errors of publishing
             self._note(f"{subject}: the repair has stopped; run it again after fixing this: {summarize_error(error)}")
         finally:
@@ -324,6 +341,7 @@ class Reconciler:
             repaired=counts.repaired,
             missing_ids=tuple(islice(self._missing_ids(key), MAX_LISTED_IDS)),
             unknown_reasons=tuple(counts.unknown_reasons),
+            replay_command=None if self._tracker.problems else counts.replay.text(),
         )
 
     def _describe_large_backlogs(self, keys: Sequence[_Key]) -> Iterator[str]:

@@ -19,6 +19,7 @@ from reliamq.history.sources import Source
 from reliamq.history.tables import Event
 from reliamq.outbox.claims.rows import COLUMNS, outbox_row
 from reliamq.outbox.table import outbox_tables
+from reliamq.parts.replays import as_replayed
 from reliamq.runtime.tasks import end_tasks, run_shielded
 from reliamq.spi import CLAIM_BYTES, Message, PublishError
 from reliamq.topics.tenant import of_tenant
@@ -32,7 +33,7 @@ class Repair:
     Args:
         context: The application, which must be open.
         source: The outbox.
-        group: The name of the group.
+        group: The name of the group. If it is empty, all groups receive the messages.
 
     Attributes:
         republished: How many messages the broker has confirmed.
@@ -49,19 +50,26 @@ class Repair:
         self._group = group
         self._sent = outbox_tables(source.tables).sent
 
-    async def republish(self, missing: Sequence[tuple[int, str]]) -> None:
+    async def republish(self, missing: Sequence[tuple[int, str]]) -> Sequence[tuple[int, str]]:
         """Republish the messages with these positions and ids. Those of one key are sent in the order of positions.
 
         After an error or a cancellation, no message was sent before an earlier one of its key had been confirmed.
+
+        Returns:
+            Those of `missing` whose rows were found.
 
         Raises:
             PublishError: The broker did not confirm a message.
             OSError: The database is unreachable. This may also be a SQLAlchemy error.
         """
         republished_before = self.republished
-        for positions in _split_by_size(await self._sizes(missing)):
+        sizes = await self._sizes(missing)
+        for positions in _split_by_size(sizes):
             await self._publish(await self._load(positions))
         self.vanished += len(missing) - (self.republished - republished_before)
+
+        ids = dict(missing)
+        return [(position, ids[position]) for position, _ in sizes]
 
     async def _sizes(self, missing: Sequence[tuple[int, str]]) -> Sequence[tuple[int, int]]:
         """Return the position and the body size of each row that still exists."""
@@ -82,8 +90,12 @@ class Repair:
             rows = await connection.execute(query)
 
         tenant = self._source.tenant
-        messages = [replace(outbox_row(row).message, only_group=self._group) for row in rows]
-        return messages if tenant is None else [of_tenant(tenant, message) for message in messages]
+        messages = [outbox_row(row).message for row in rows]
+        if tenant is not None:
+            messages = [of_tenant(tenant, message) for message in messages]
+        return [
+            replace(message, only_group=self._group) if self._group else as_replayed(message) for message in messages
+        ]
 
     async def _publish(self, messages: Sequence[Message]) -> None:
         """Publish different keys concurrently, and record what the broker has confirmed."""
@@ -103,7 +115,8 @@ class Repair:
                     return
 
                 self.republished += 1
-                events.append(EventRecord.from_message(Event.REPAIRED, message, self._group, keep))
+                if self._group:
+                    events.append(EventRecord.from_message(Event.REPAIRED, message, self._group, keep))
 
         senders = [asyncio.create_task(publish_in_order(chain)) for chain in _group_by_key(messages)]
         try:

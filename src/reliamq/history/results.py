@@ -172,6 +172,8 @@ class GroupTotals:
         repaired: How many of the missing messages this run has republished.
         missing_ids: The ids of the first missing messages. The list is incomplete if it is shorter than `missing`.
         unknown_reasons: Why messages are unknown, and which settings would reveal their state.
+        replay_command: The command that sends the unknown messages again, without its `MODULE:APP`. It is None if
+            there are none, or if a server could not be read.
     """
 
     topic: str
@@ -189,6 +191,7 @@ class GroupTotals:
     repaired: int = 0
     missing_ids: Sequence[str] = ()
     unknown_reasons: Sequence[str] = ()
+    replay_command: str | None = None
 
 
 @dataclass(frozen=True, slots=True)

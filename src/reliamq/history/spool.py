@@ -62,6 +62,11 @@ class Spool:
         with self._connection:
             self._connection.executemany("INSERT OR REPLACE INTO missing VALUES (?, ?, ?)", rows)
 
+    def count_missing(self, number: int) -> int:
+        """Return the length of a list of missing messages."""
+        (count,) = self._connection.execute("SELECT count(*) FROM missing WHERE list = ?", (number,)).fetchone()
+        return int(count)
+
     def missing(self, number: int) -> Iterator[Sequence[tuple[int, str]]]:
         """Yield the positions and ids in a list of missing messages in pages, ordered by position."""
         query = "SELECT position, id FROM missing WHERE list = ? AND position > ? ORDER BY position LIMIT ?"

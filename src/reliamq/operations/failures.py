@@ -102,6 +102,7 @@ class DeadLetterQueue:
         together: bool = False,
         progress: ProgressCallback | None = None,
         to_group: str | None = None,
+        allow_repeats: bool = False,
     ) -> int:
         """Redeliver messages to the groups in which they failed, and return how many (C5).
 
@@ -112,10 +113,13 @@ class DeadLetterQueue:
             together: Replay different keys concurrently. Each key stays in order.
             progress: Called as the broker confirms messages.
             to_group: The group that receives the messages instead.
+            allow_repeats: Also replay the messages that could take effect twice.
         """
         app = self._app
         async with nullcontext() if app.is_open else app, app.dead_letters() as queue:
-            return await queue.replay(records, together=together, progress=progress, to_group=to_group)
+            return await queue.replay(
+                records, together=together, progress=progress, to_group=to_group, allow_repeats=allow_repeats
+            )
 
     async def drop(self, records: Sequence[DeadLetterRecord], *, progress: ProgressCallback | None = None) -> int:
         """Delete dead letters permanently, and return how many still existed."""

@@ -7,6 +7,7 @@ original id and position. Sent rows therefore do not slow down claims, and cost 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -22,13 +23,23 @@ from reliamq.outbox.transaction_settings import set_idle_timeout
 from reliamq.spi import ConfigurationError, KeptTopic, KeptWindow, OutboxRow
 from reliamq.spi.arguments import check_time, need
 
-__all__ = ["SentRows", "move_on_postgresql"]
+__all__ = ["ReplayRequest", "SentRows", "move_on_postgresql"]
 
 Moment = datetime | timedelta
 """A point in time, or how long ago it was."""
 
 MESSAGE = [column.name for column in SentMessage.__table__.columns if column.name != "sent_at"]
 SENT = [*MESSAGE, "sent_at"]
+
+
+@dataclass(frozen=True, slots=True)
+class ReplayRequest:
+    """The arguments of `SqlOutboxStore.replay`, with the range resolved to fixed times."""
+
+    window: KeptWindow
+    topic: str | None
+    group: str | None
+    allow_repeats: bool
 
 
 class SentRows:

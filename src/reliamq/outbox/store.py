@@ -8,7 +8,7 @@ lock and no transaction while it waits for the broker.
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import Any
@@ -28,7 +28,7 @@ from reliamq.outbox.clock_steps import ClockSteps, retry_seconds
 from reliamq.outbox.delayed import LaterRows
 from reliamq.outbox.positions import CHUNK, remove, without_reused_positions
 from reliamq.outbox.rejections import report_parked
-from reliamq.outbox.sent import SentRows
+from reliamq.outbox.sent import ReplayRequest, SentRows
 from reliamq.outbox.settlement import release_leases, settle_unchanged
 from reliamq.outbox.table import BUCKETS, OutboxTables, add_missing_leases, outbox_tables
 from reliamq.outbox.transaction_settings import set_idle_timeout
@@ -36,11 +36,16 @@ from reliamq.outbox.wakeup import was_woken
 from reliamq.parts.replays import as_replayed
 from reliamq.settings import DEFAULT_TABLES, TableSettings
 from reliamq.spi import CLAIM_BYTES, ConfigurationError, KeptWindow, OutboxRow, OutboxStatus, ParkedRow, Rejection
+from reliamq.spi.arguments import need
 
 __all__ = ["SqlOutboxStore"]
 
 logger = logging.getLogger("reliamq.outbox")
 MAX_ERROR_CHARACTERS = 2_000
+UNCHECKED_REPLAY = (
+    "this store has no application, so its replay also sends the messages that groups have dropped or no longer "
+    "deduplicate; use app.outbox_store(), or pass allow_repeats=True"
+)
 
 
 class SqlOutboxStore:
@@ -86,6 +91,9 @@ class SqlOutboxStore:
         self._idle = True
         self._replays = 0
         self._permissions_checked = False
+
+        # Set by the application, which knows the groups. It returns None if all rows may be queued for all of them
+        self._replay_selectively: Callable[[ReplayRequest], Awaitable[int | None]] | None = None
 
     # --- sending ---------------------------------------------------------------------------------------------------
 
@@ -363,10 +371,49 @@ class SqlOutboxStore:
         return await self._sent_rows().window(since, until, topic)
 
     async def replay(
-        self, *, since: datetime | timedelta, until: datetime | timedelta | None = None, topic: str | None = None
+        self,
+        *,
+        since: datetime | timedelta,
+        until: datetime | timedelta | None = None,
+        topic: str | None = None,
+        group: str | None = None,
+        allow_repeats: bool = False,
     ) -> int:
-        """See `reliamq.spi.OutboxStore.replay`."""
-        replayed = await self._sent_rows().replay(since, until, topic)
+        """Send the retained rows of a time range again, and return how many (O7).
+
+        The store from `Reliamq.outbox_store` first checks what each group has done with the messages. If a copy is
+        harmless for every group, it queues all rows, as `reliamq.spi.OutboxStore.replay` describes. Otherwise it
+        publishes only what each group may need, as `reliamq outbox replay` does; after an error, call it again.
+
+        A store that you construct yourself knows no groups. It queues all rows, and warns unless repeats are allowed.
+
+        Args:
+            since: The start of the range, as a time or as a duration before now.
+            until: The end of the range, in the same form.
+            topic: Replay only the rows of this topic.
+            group: Replay only to this consumer group.
+            allow_repeats: Also send the messages that a group may have handled, dropped or skipped without a record.
+
+        Raises:
+            OutboxError: Some messages were held back or could not be sent. The others were sent.
+            ConfigurationError: Sent rows are not retained, or an argument is invalid.
+        """
+        need(isinstance(allow_repeats, bool), "replay: allow_repeats", "True or False", allow_repeats)
+        sent_rows = self._sent_rows()
+
+        if self._replay_selectively is not None:
+            window = await sent_rows.window(since, until, topic)
+            published = await self._replay_selectively(ReplayRequest(window, topic, group, allow_repeats))
+            if published is not None:
+                return published
+            since = window.since
+            until = window.until
+        else:
+            need(group is None, "replay: group", "None unless the store is from app.outbox_store()", group)
+            if not allow_repeats:
+                logger.warning(UNCHECKED_REPLAY)
+
+        replayed = await sent_rows.replay(since, until, topic)
         self._claims.reset()
         return replayed
 

@@ -82,7 +82,8 @@ class WorkerSettings(Section):
         stop_deadline: The grace period for running handlers when the worker stops (C8).
         processed_window: How long the inbox retains processed ids (I5). It must cover the sum of `replay_horizon`,
             `outbox.keep` and all retry delays. Unless it is set, it grows to that sum, in whole days.
-        replay_horizon: The maximum age at which you expect to replay a dead letter. Older ones are not rejected.
+        replay_horizon: The maximum age at which you expect to replay a dead letter. One that is older than
+            `processed_window` needs `--allow-repeats`.
         unknown_patience: How long a message of an unknown type waits for a worker with a newer version (C14).
     """
 

@@ -205,6 +205,9 @@ class OutboxStore(OutboxClaims, Protocol):
         The messages keep their ids and sequence numbers. The rows of a key are sent in their original order, before its
         pending rows. A row is skipped if a row with the same id is already pending.
 
+        Every group receives them. So the store from `Reliamq.outbox_store` does this only if that cannot repeat what a
+        group has settled; see `reliamq.outbox.SqlOutboxStore.replay`.
+
         If the call is cancelled, either everything is stored or nothing.
 
         Args:

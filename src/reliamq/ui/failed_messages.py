@@ -56,16 +56,19 @@ class FailedMessages(Protocol):
         ...
 
 
-def failed_messages_in(place: Place, app: Reliamq, to_group: str | None = None) -> FailedMessages:
-    return _DeadLetters(app, to_group) if place == "dead-letters" else _ParkedRows(app)
+def failed_messages_in(
+    place: Place, app: Reliamq, to_group: str | None = None, *, allow_repeats: bool = False
+) -> FailedMessages:
+    return _DeadLetters(app, to_group, allow_repeats) if place == "dead-letters" else _ParkedRows(app)
 
 
 class _DeadLetters:
     is_truncated = False
 
-    def __init__(self, app: Reliamq, to_group: str | None) -> None:
+    def __init__(self, app: Reliamq, to_group: str | None, allow_repeats: bool) -> None:
         self._queue = DeadLetterQueue(app)
         self._to_group = to_group
+        self._allow_repeats = allow_repeats
 
     async def scan(self) -> AsyncGenerator[Sequence[FailedMessage], None]:
         async with aclosing(self._queue.scan()) as pages:
@@ -74,7 +77,9 @@ class _DeadLetters:
 
     async def resend(self, messages: Sequence[FailedMessage], progress: ProgressCallback) -> None:
         records = [failed.record for failed in messages]
-        await self._queue.replay(records, together=True, progress=progress, to_group=self._to_group)
+        await self._queue.replay(
+            records, together=True, progress=progress, to_group=self._to_group, allow_repeats=self._allow_repeats
+        )
 
     async def drop(self, messages: Sequence[FailedMessage], progress: ProgressCallback) -> None:
         await self._queue.drop([failed.record for failed in messages], progress=progress)

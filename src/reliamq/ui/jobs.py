@@ -50,6 +50,7 @@ class Order(Filter):
     until: AwareDatetime | None = Field(default=None, description="From the count. Later failures are not affected.")
     count: int | None = Field(default=None, ge=0, description="From the count. If more match, the job does nothing.")
     to_group: str = Field(default="", description="Replay to this group instead of the one in which a message failed.")
+    allow_repeats: bool = Field(default=False, description="Also replay dead letters that could take effect twice.")
 
     @model_validator(mode="after")
     def _check_consistency(self) -> Self:
@@ -190,7 +191,7 @@ class JobRunner:
         Returns:
             The refs of all messages that the scan found, or nothing if this batch has processed them all.
         """
-        source = failed_messages_in(order.place, self._app, order.to_group or None)
+        source = failed_messages_in(order.place, self._app, order.to_group or None, allow_repeats=order.allow_repeats)
         batch = _Batch(order, non_sensitive_topics(self._app), allowed_refs)
         done_before = job.done
 

@@ -43,7 +43,7 @@ def retention(folder: Path) -> None:
 
 @pytest.fixture
 def sent(folder: Path) -> Sent:
-    """A function that adds retained rows to a topic, given their ages in hours."""
+    """A function that adds retained rows to a topic, given their ages in hours. They predate every group."""
 
     def sent(topic: Topic[Order], *hours: float) -> None:
         anyio.run(_send, f"sqlite:///{folder}/database.db", topic, hours)
@@ -70,11 +70,16 @@ def status(run: Run) -> dict[str, object]:
     return json.loads(done.stdout)
 
 
+def lag(run: Run) -> int:
+    groups = json.loads(run("status", "orders:app", "--json").stdout)["groups"]
+    return sum(group["unfinished"] for group in groups)
+
+
 def test_a_dry_run_counts_the_rows_and_changes_nothing(run: Run, sent: Sent) -> None:
     sent(orders, 3, 1, 0.5)
     sent(letters, 1)
 
-    done = run("outbox", "replay", "--since", "2h", "--dry-run", "--app", "orders:app")
+    done = run("outbox", "replay", "--since", "2h", "--dry-run", "--allow-repeats", "--app", "orders:app")
 
     assert done.returncode == 0, done.stderr
     first, second, last = done.stdout.splitlines()
@@ -83,23 +88,24 @@ def test_a_dry_run_counts_the_rows_and_changes_nothing(run: Run, sent: Sent) -> 
     ages = [datetime.now(UTC) - datetime.fromisoformat(written) for written in second.split("\t")[2:]]
     assert [round(age.total_seconds() / 3600, 1) for age in ages] == [1.0, 0.5]
     assert last == "3 would be replayed"
-    assert done.stderr == ""
+    assert "older kept rows" in done.stderr
+    assert "group 'g': 2 to send, of which 2 may repeat" in done.stderr
     assert status(run)["kept"] == 4
 
 
 def test_a_replay_needs_confirmation(run: Run, sent: Sent) -> None:
     sent(orders, 1)
 
-    refused = run("outbox", "replay", "--since", "2h", "--app", "orders:app", input="n\n")
-    unanswered = run("outbox", "replay", "--since", "2h", "--app", "orders:app", input="")
-    untouched = status(run)
-    agreed = run("outbox", "replay", "--since", "2h", "--app", "orders:app", input="y\n")
+    refused = run("outbox", "replay", "--since", "2h", "--app", "orders:app", "--allow-repeats", input="n\n")
+    unanswered = run("outbox", "replay", "--since", "2h", "--app", "orders:app", "--allow-repeats", input="")
+    untouched = lag(run)
+    agreed = run("outbox", "replay", "--since", "2h", "--app", "orders:app", "--allow-repeats", input="y\n")
 
     assert (refused.returncode, unanswered.returncode, agreed.returncode) == (1, 1, 0)
     assert "Send 1 rows again? [y/N]" in agreed.stdout
     assert agreed.stdout.endswith("1 replayed\n")
-    assert (untouched["waiting"], untouched["kept"]) == (0, 1)
-    assert (status(run)["waiting"], status(run)["kept"]) == (1, 0)
+    assert (untouched, lag(run)) == (0, 1)
+    assert status(run)["waiting"] == 0  # new messages do not wait in the outbox
 
 
 @pytest.mark.full
@@ -109,11 +115,22 @@ def test_since_until_and_topic_select_the_rows(run: Run, sent: Sent) -> None:
     since = (datetime.now(UTC) - timedelta(hours=4)).isoformat()
 
     done = run(
-        "outbox", "replay", "--since", since, "--until", "2h", "--topic", "orders", "--yes", "--app", "orders:app"
+        "outbox",
+        "replay",
+        "--since",
+        since,
+        "--until",
+        "2h",
+        "--topic",
+        "orders",
+        "--yes",
+        "--allow-repeats",
+        "--app",
+        "orders:app",
     )
 
     assert (done.returncode, done.stdout.splitlines()[-1]) == (0, "1 replayed"), done.stderr
-    assert (status(run)["waiting"], status(run)["kept"]) == (1, 3)
+    assert lag(run) == 1
 
 
 def test_the_status_has_the_count_and_the_age_of_retained_rows(run: Run, sent: Sent) -> None:
@@ -130,10 +147,10 @@ def test_the_status_has_the_count_and_the_age_of_retained_rows(run: Run, sent: S
 def test_a_range_that_starts_before_the_retention_period_gives_a_warning(run: Run, sent: Sent) -> None:
     sent(orders, 20, 1)
 
-    done = run("outbox", "replay", "--since", "3d", "--dry-run", "--app", "orders:app")
+    done = run("outbox", "replay", "--since", "3d", "--dry-run", "--allow-repeats", "--app", "orders:app")
 
     assert done.stdout.endswith("2 would be replayed\n"), done.stderr
-    expired, oldest = done.stderr.splitlines()
+    expired, oldest, *_ = done.stderr.splitlines()
     assert expired.startswith("reliamq: rows sent before ")
     assert expired.endswith("have expired (outbox.keep)")
     assert oldest.startswith("reliamq: the oldest retained row was sent at ")
@@ -149,7 +166,7 @@ def test_an_empty_range_needs_no_confirmation(run: Run, sent: Sent) -> None:
     outside = run("outbox", "replay", "--since", "2h", "--topic", "orders", "--app", "orders:app")
 
     assert (empty.returncode, empty.stdout, empty.stderr) == (0, "0 replayed\n", "reliamq: no sent rows are retained\n")
-    assert (outside.returncode, outside.stdout, outside.stderr) == (0, "0 replayed\n", "")
+    assert (outside.returncode, outside.stdout) == (0, "0 replayed\n")
 
 
 @pytest.mark.full

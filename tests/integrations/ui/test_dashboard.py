@@ -398,3 +398,20 @@ async def test_a_dead_letter_without_a_handler_stays_until_it_is_replayed_to_ano
             dashboard, await start_job(dashboard, action="replay", scope="all", to_group="billing")
         )
         assert (job["state"], job["done"], await shop.dead_letter_ids()) == ("done", 2, [])
+
+
+@pytest.mark.full
+async def test_a_dead_letter_older_than_the_inbox_window_stays_until_repeats_are_allowed(tmp_path: Path) -> None:
+    shop = Shop(tmp_path, groups=["shipping"])
+    letter = shop.dead_letter(1, group="shipping", handler="ship")
+    old = replace(letter.message, time=letter.message.time.replace(year=2020))
+    await shop.add_dead_letters([replace(letter, message=old)])
+
+    async with operator_client(shop.app) as dashboard:
+        job = await wait_for_job(dashboard, await start_job(dashboard, action="replay", scope="all"))
+        assert (job["state"], "Allow repeats" in job["trouble"]) == ("failed", True)
+
+        job = await wait_for_job(
+            dashboard, await start_job(dashboard, action="replay", scope="all", allow_repeats=True)
+        )
+        assert (job["state"], await shop.dead_letter_ids()) == ("done", [])

@@ -16,12 +16,15 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
+import anyio
 from sqlalchemy import text
 
-from reliamq.database import open_sync_engine
+from reliamq.database import open_engine, open_sync_engine
+from reliamq.outbox import SqlOutboxStore
 from tests import ROOT
 from tests.support.forked_cli import run_forked
 from tests.support.waiting import wait_until
@@ -38,6 +41,13 @@ SHIPPED = "shipped"
 
 def copy_example(folder: Path) -> Path:
     return Path(shutil.copytree(EXAMPLE, folder / "checkout", ignore=shutil.ignore_patterns("*.db*", "*cache*")))
+
+
+async def queue_sent_rows(url: str) -> None:
+    """Use a store without an application, because a replay that knows the groups sends no duplicates."""
+    day = timedelta(days=1)
+    async with open_engine(url) as engine:
+        await SqlOutboxStore(engine, keep=day).replay(since=day, allow_repeats=True)
 
 
 @dataclass(frozen=True)
@@ -131,7 +141,7 @@ class Trial:
 
     def _duplicate_all_messages(self) -> None:
         for service in SERVICES:
-            self._reliamq("outbox", "replay", f"{service}:app", "--since", "1d", "--yes")
+            anyio.run(queue_sent_rows, self._databases[service])
 
     def _reliamq(self, *arguments: str) -> str:
         done = run_forked(

@@ -103,7 +103,9 @@ anyio.run(main)
 def shop(tmp_path: Path) -> Path:
     """A folder with the application `shop:app`, which keeps sent rows as the recovery page advises."""
     (tmp_path / "shop.py").write_text(SHOP)
-    (tmp_path / "reliamq.toml").write_text(SETTINGS + untitled("operations/recovery.md", "toml", "[outbox]"))
+    (tmp_path / "reliamq.toml").write_text(
+        SETTINGS + untitled("operations/recovery.md", "toml", "profile").partition("[")[0]
+    )
     return tmp_path
 
 
@@ -139,7 +141,8 @@ def test_the_commands_for_dead_letters_and_recovery_send_messages_again(shop: Pa
     assert outbox_counts(shop) == (1, 0)
 
     run_page(shop, "operations/recovery.md")
-    assert outbox_counts(shop) == (6, 0)
+    assert run_page(shop, "operations/resending.md")[-1].endswith(" replayed\n")
+    assert outbox_counts(shop) == (1, 0)
 
 
 @pytest.mark.full("tutorial")

@@ -18,11 +18,13 @@ from sqlalchemy import func, or_, select
 from reliamq.history.continuous.coverage import Coverage, find_coverage
 from reliamq.history.continuous.progress import Progress, Segment, SegmentState
 from reliamq.history.continuous.restores import RestoreWatch
+from reliamq.history.continuous.unknown_log import UnknownLog
 from reliamq.history.outcomes import Tracker
 from reliamq.history.reconciliation import Reconciler
 from reliamq.history.results import Reconciliation
 from reliamq.history.sources import Source
 from reliamq.outbox.table import outbox_tables
+from reliamq.parts.data_loss import REPAIR_COMMAND
 from reliamq.runtime.backoff import exponential_delay
 from reliamq.settings import Settings
 
@@ -75,6 +77,7 @@ class Round:
         create_reconciler: Returns a new reconciler on that tracker.
         progress: The state after the last round, or None.
         now: The time of the outbox's database.
+        unknown_log: Logs unknown messages. It outlives the round.
 
     Attributes:
         progress: The state.
@@ -89,7 +92,9 @@ class Round:
         create_reconciler: Callable[[], Reconciler],
         progress: Progress | None,
         now: float,
+        unknown_log: UnknownLog,
     ) -> None:
+        self._unknown_log = unknown_log
         self._source = source
         self._tracker = tracker
         self._create_reconciler = create_reconciler
@@ -241,6 +246,8 @@ class Round:
         open_since = reconciler.open_since.get(self._source.tenant)
         new = Segment(old.start, end, size, result.missing, result.unknown, open_since)
         self._log(result, is_news=new.missing > old.missing, was_repaired=repair and new.missing > 0)
+        if new.unknown:
+            self._unknown_log.report(result)
 
         if open_since is None:
             return new
@@ -279,8 +286,8 @@ class Round:
             subject = f"{self._prefix}topic '{totals.topic}', group '{totals.group}'"
             if totals.missing and is_news:
                 ids = ", ".join(totals.missing_ids[:MAX_LOGGED_IDS])
-                text = "%s: %d sent messages are missing, such as %s; list them with 'reliamq reconcile'"
-                logger.error(text, subject, totals.missing, ids)
+                text = "%s: %d sent messages are missing, such as %s; to recover them, run '%s' in this application"
+                logger.error(text, subject, totals.missing, ids, REPAIR_COMMAND)
             if totals.missing and was_repaired:
                 logger.warning("%s: republished %d of %d missing messages", subject, totals.repaired, totals.missing)
 

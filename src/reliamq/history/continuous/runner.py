@@ -13,6 +13,7 @@ from reliamq.history.context import HistoryContext
 from reliamq.history.continuous.coverage import observe_groups
 from reliamq.history.continuous.rounds import Round
 from reliamq.history.continuous.storage import Stored, load_progress, store_progress
+from reliamq.history.continuous.unknown_log import UnknownLog
 from reliamq.history.outcomes import Tracker, open_tracker
 from reliamq.history.reconciliation import Reconciler
 from reliamq.history.spool import Spool
@@ -43,6 +44,7 @@ def reconciling(context: HistoryContext) -> AbstractAsyncContextManager[None]:
 class _Runner:
     def __init__(self, context: HistoryContext) -> None:
         self._context = context
+        self._unknown_log = UnknownLog()
         self._outage_log = OutageLog(logger)
         self._unchecked_log = OutageLog(logger)
 
@@ -80,7 +82,15 @@ class _Runner:
 
             stored = await load_progress(source)
             if self._is_due(stored):
-                current = Round(self._context.settings, source, tracker, create_reconciler, stored.progress, stored.now)
+                current = Round(
+                    self._context.settings,
+                    source,
+                    tracker,
+                    create_reconciler,
+                    stored.progress,
+                    stored.now,
+                    self._unknown_log,
+                )
                 await current.run(has_new_consumers=await observe_groups(self._context, tracker, source, stored.now))
                 coverage = await current.coverage()
                 is_complete = current.restores.is_settled and not tracker.problems

@@ -55,13 +55,15 @@ def rows() -> set[tuple[str, str, bool]]:
     return {(row.topic, row.message_id, row.parked_at is not None) for row in sql(select(TABLES["outbox"]))}
 
 
-def add_dead_letters(*ids: str, group: str = "accounting") -> None:
+def add_dead_letters(*ids: str, group: str = "accounting", **fields: object) -> None:
     record = DeadLetterRecord(orders.message(PLACED), group, "charge", MARKUP, MARKUP, 8, datetime.now(UTC), "1")
 
     async def add() -> None:
         await app.declare()
         async with app.backend.dead_letters() as store:
-            records = [replace(record, message=orders.message(PLACED, id=message_id)) for message_id in ids]
+            records = [
+                replace(record, message=replace(orders.message(PLACED, id=message_id), **fields)) for message_id in ids
+            ]
             await store.add(records, deadline=anyio.current_time() + 60)
 
     anyio.run(add)
@@ -162,6 +164,13 @@ class AdminTests(Case):
 
         recorded = {(row.event, row.group_name) for row in sql(select(TABLES["history_event"]))}
         assert recorded == {("dropped", "accounting"), ("replayed", other)}
+
+    def test_a_dead_letter_older_than_the_inbox_window_stays_until_repeats_are_allowed(self) -> None:
+        add_dead_letters("m1", time=datetime(2020, 1, 1, tzinfo=UTC))
+        self.log_in("view_deadletter", "replay_deadletter")
+
+        assert "could apply it twice" in self.text(DEAD, action="replay", chosen=self.keys(DEAD))
+        assert "1 replayed." in self.text(DEAD, action="replay", chosen=self.keys(DEAD), allow_repeats="true")
 
     def test_a_replay_needs_neither_schema_ids_nor_the_clients_of_topics(self) -> None:
         documents = Topic("documents", OrderPlaced, groups=["archive"], serializer=JsonSchema())
