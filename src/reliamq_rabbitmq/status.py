@@ -37,6 +37,8 @@ __all__ = ["GroupStats", "QueueStats", "RabbitmqStatus", "open_status"]
 logger = logging.getLogger("reliamq.rabbitmq")
 REPORT_TIMEOUT_SECONDS = 1.0
 """How long to wait for consumers' reports. Consumers of version 0.1 and those on blocked connections never reply."""
+LISTING_TIMEOUT_SECONDS = 4.0
+"""The same for reports with message ids. Workers are busy after a loss, and no repair can start without them."""
 MAX_DEAD_LETTERS_TO_SCAN = 1_000
 """All groups share one dead-letter queue, so counting by group means reading it. A longer queue is not read."""
 SCAN_TIMEOUT_SECONDS = 3.0
@@ -205,7 +207,7 @@ class RabbitmqStatus:
                 channel.consume(queue, prefetch=None, on_delivery=on_report, cancelled=all_reported.set), seconds
             )
             with suppress(TimeoutError):  # for example, a resource alarm blocks publishing
-                async with asyncio.timeout(REPORT_TIMEOUT_SECONDS):
+                async with asyncio.timeout(LISTING_TIMEOUT_SECONDS if with_ids else REPORT_TIMEOUT_SECONDS):
                     writer = await self._pool.get(time.monotonic() + seconds)
                     body = status_request(queue, with_ids=with_ids)
                     requests = [Outgoing(exchange, "", JSON, NO_HEADERS, body) for exchange in by_exchange]
