@@ -7,6 +7,7 @@ from datetime import UTC, datetime, timedelta
 from tests.system.chaos.deployment import APPLICATION
 from tests.system.chaos.faults.definition import Scene
 from tests.system.chaos.history import read_history
+from tests.system.chaos.infrastructure.commands import SetupError
 from tests.system.chaos.judge import Judge
 from tests.system.chaos.laboratory import STEADY_SECONDS
 from tests.system.chaos.reconciliation import ReconciliationJudge
@@ -15,6 +16,7 @@ from tests.system.chaos.result import Result
 LONGEST_HOLD_SECONDS = 50
 STALL_SECONDS = 100
 """Without any progress for this long after healing, the system counts as stalled."""
+MAX_FAILED_REPAIRS = 5
 REACTION_SECONDS = 8
 """How long the operator waits for the reports of the other groups."""
 
@@ -31,8 +33,8 @@ class Experiment:
         self._fault = fault
         self._scene = Scene(self._deployment, laboratory.timeline, random.Random(f"{seed}/{fault.name}"))
         self._reconciliation = ReconciliationJudge(laboratory, self._scene, self.result, self.began_at)
-        self._replayed_since = None
-        self._before_the_fault = f"{datetime.now(UTC) - timedelta(seconds=30):%Y-%m-%dT%H:%M:%SZ}"
+        self._repaired_at = self.began_at
+        self._failed_repairs = 0
 
     def run(self):
         judge = Judge(self._laboratory, self._scene, self.result, self.began_at)
@@ -59,7 +61,7 @@ class Experiment:
             pause = history.longest_pause(started_at, ended_at, timed=expected.timed_progress)
             self.result.pause_seconds = round(pause, 1)
 
-        # Otherwise each later replay would repeat the deployment's whole history, which takes minutes.
+        # Otherwise each later reconciliation would check the deployment's whole history.
         if not self.result.failures:
             self._deployment.expire_sent_messages(created_before=verified_until)
 
@@ -94,7 +96,7 @@ class Experiment:
         progressed_at = time.monotonic()
 
         while True:
-            if self._replay_if_reported():
+            if self._repair_if_reported():
                 cutoff = progressed_at = time.monotonic()
                 fewest_pending = None
 
@@ -109,24 +111,25 @@ class Experiment:
                 progressed_at = time.monotonic()
             time.sleep(1)
 
-    def _replay_if_reported(self):
-        """Run the command that the log names, and again if a later report goes further back."""
-        if not self._scene.losses or not self._laboratory.loss_reports(self.began_at):
-            return False
-        if self._replayed_since is None:
-            time.sleep(REACTION_SECONDS)
-            self._reconciliation.check_before_replay()
-        elif self._earliest_reported_time() >= self._replayed_since:
+    def _repair_if_reported(self):
+        """Run the command that the log names, and again after a later report or if a server could not be read."""
+        reports = self._laboratory.loss_reports(self._repaired_at)
+        if not self._scene.losses or not reports or self._failed_repairs >= MAX_FAILED_REPAIRS:
             return False
 
-        since = self._earliest_reported_time()
-        output = self._deployment.command("outbox", "replay", "--since", since, "--yes", "--app", APPLICATION)
-        self._note(f"OPERATOR reliamq outbox replay --since {since}: {output}")
-        self._replayed_since = since
-        self.result.replayed = True
+        time.sleep(REACTION_SECONDS)
+        if not self.result.replayed:
+            self._reconciliation.check_before_repair()
+            self.result.replayed = True
+
+        started_at = time.monotonic()
+        arguments = reports[-1].repair_arguments
+        try:
+            output = self._deployment.command(*arguments.split(), "--yes", "--app", APPLICATION)
+            self._repaired_at = started_at
+        except SetupError as error:
+            output = str(error)
+            self._failed_repairs += 1
+
+        self._note(f"OPERATOR reliamq {arguments}: {output.splitlines()[-1]}")
         return True
-
-    def _earliest_reported_time(self):
-        """A report that cannot tell the time leaves it to the operator, who knows when there last was no backlog."""
-        times = [line.replay_since for line in self._laboratory.loss_reports(self.began_at)]
-        return min(self._before_the_fault if reported == "TIME" else reported for reported in times)

@@ -59,7 +59,7 @@ class Laboratory:
 
     def loss_reports(self, since):
         lines = [line for monitor in self.monitors.values() for line in monitor.lines_since(since)]
-        return [line for line in lines if line.replay_since]
+        return [line for line in lines if line.repair_arguments]
 
     def application_pids(self):
         return {host: set(host.pids()) for host in [*self.monitors, self.deployment.producer]}

@@ -13,7 +13,7 @@ PROBE_SECONDS = 1
 LIVENESS_FAILURES = 10
 """After so many failed probes in a row, an orchestrator would restart the process."""
 
-_LOSS_REPORT = re.compile(r"has lost data.*'reliamq reconcile --repair --since ([^ ']+)'", re.DOTALL)
+_LOSS_REPORT = re.compile(r"has lost data.*'reliamq (reconcile --repair[^']*)'", re.DOTALL)
 
 
 @dataclass(frozen=True)
@@ -24,8 +24,8 @@ class LogLine:
     message: str
 
     @property
-    def replay_since(self):
-        """The argument of the replay command if this line reports a loss, or None."""
+    def repair_arguments(self):
+        """The arguments of the repair command if this line reports a loss, or None."""
         match = _LOSS_REPORT.search(self.message)
         return match and match[1]
 

@@ -104,7 +104,7 @@ class ReconciliationJudge:
         self._result = result
         self._began_at = began_at
 
-    def check_before_replay(self):
+    def check_before_repair(self):
         """Wait until reconciliation lists exactly the sent messages that have no effect."""
         started_at = time.monotonic()
         expected = read_expected_effects(self._deployment)

@@ -13,7 +13,7 @@ class Result:
         produced: Messages times the groups that receive them.
         lost: Effects that are missing after the recovery, without a report or although no guarantee allows it.
         reported_lost: Directly published messages, and orders, that a server lost and reliamq reported.
-        replayed: Whether the log asked for `reliamq outbox replay`, and the suite ran it.
+        replayed: Whether the log named a command that resends messages, and the suite ran it.
         duplicated: Transactional effects that happened more than once.
         repeated: Effects of the lease handler that happened more than once, which its guarantee allows.
         resume_seconds: From the end of the fault until every key of every stream had an effect again.
@@ -23,7 +23,7 @@ class Result:
         log_lines_per_minute: Of the noisiest process, in its noisiest minute.
         reconciliations: How often reconciliation finished during the cell; 0 for a result from before it existed.
         false_alarms: Effects that it reported as missing although they were not lost.
-        reconciled_missing: Effects that it listed as missing before the replay.
+        reconciled_missing: Effects that it listed as missing before that command.
         failures: Why the cell failed. Missing a time target is not a failure.
     """
 

@@ -22,8 +22,8 @@ KINDS = ["order", "charge", *(kind for groups in EFFECTS.values() for kind in gr
 """Each order must have exactly one effect of each of these kinds, and no other."""
 CONSEQUENCES = {"invoice": "booking", "started": "charge", "paid": "payout"}
 
-REPAIR_SECONDS = 10
-"""A repair is logged when it has ended. This long before that, its messages may already be pending again."""
+RECORDING_SECONDS = 10
+"""A relay or a repair records what it has sent afterwards, up to this much later."""
 
 
 class Effect(NamedTuple):
@@ -76,6 +76,7 @@ class Check:
     dead: int = 0
     is_complete: bool = True
     reasons: Sequence[str] = ()
+    commands: Sequence[str] = ()
     notes: Sequence[str] = ()
 
     @property
@@ -152,7 +153,7 @@ def find_losses(gaps, repairs, lost_at):
     """Return the messages from before a fault that took effect only after a repair, or never, and until when."""
     repaired_at = defaultdict(lambda: math.inf)
     for repair in sorted(repairs, key=lambda repair: repair.at):
-        repaired_at.setdefault((repair.topic, repair.group), max(lost_at, repair.at - REPAIR_SECONDS))
+        repaired_at.setdefault((repair.topic, repair.group), max(lost_at, repair.at - RECORDING_SECONDS))
 
     return [
         gap._replace(until=until)
@@ -171,10 +172,16 @@ def false_all_clears(checks, gaps, losses):
             return True
 
         # A relay may not have committed the rows of the latest messages yet.
-        committed = [gap for gap in gaps if gap.message.at < check.started_at - REPAIR_SECONDS]
+        committed = [gap for gap in gaps if gap.message.at < check.started_at - RECORDING_SECONDS]
         return check.is_complete and check.count(committed) > check.missing + check.unknown + check.pending + check.dead
 
     return [check for check in checks if is_false(check)]
+
+
+def without_advice(checks):
+    """Return the completed runs of `reconcile` that report unknown messages without a reason and a command."""
+    undecided = [check for check in checks if check.is_complete and check.unknown and not check.is_continuous]
+    return [check for check in undecided if not (check.reasons and check.commands)]
 
 
 def false_alarms(checks):

@@ -2,7 +2,6 @@
 
 import json
 import os
-import re
 import signal
 import sys
 import time
@@ -41,8 +40,6 @@ LINKS = {
         services.billing.database = "postgresql://postgres@billing-db/postgres"
     """,
 }
-
-_REPAIR = re.compile(r"topic '([^']+)', group '([^']+)'.*: republished [1-9]")
 
 
 class Service:
@@ -175,9 +172,9 @@ class Chain:
         return [(line.at + self._epoch, line) for line in lines]
 
     def repairs(self, since):
-        return [
-            Repair(*match.groups(), at) for at, line in self.log_lines(since) if (match := _REPAIR.search(line.message))
-        ]
+        query = "SELECT topic, group_name, happened_at FROM reliamq_history_event WHERE event = 'repaired'"
+        repairs = [Repair(*row) for service in self.services for row in service.query(query)]
+        return [repair for repair in repairs if repair.at > since]
 
     def _configure(self, service, *hosts):
         addresses = f"""

@@ -1,6 +1,7 @@
 """Runs one cell of the chain: a backlog, a fault in the middle of a rolling restart, and the recovery."""
 
 import math
+import shlex
 import time
 from collections import Counter
 from contextlib import ExitStack, contextmanager
@@ -43,7 +44,7 @@ class ChainExperiment:
         chain.restart_instance(chain.billing.hosts[1])
 
         cutoff = time.time()
-        if self._wait_for_effects(cutoff):
+        if self._wait_for_effects(cutoff) or (self._resolve_unknown() and self._wait_for_effects(cutoff)):
             self.result.recovery_seconds = round(time.time() - healed_at)
             self._note("RECOVERED")
             self._wait_for_all_clear(healed_at)
@@ -95,6 +96,16 @@ class ChainExperiment:
             time.sleep(POLL_SECONDS)
         return True
 
+    def _resolve_unknown(self):
+        """Run the commands that reconciliation gives for its unknown messages, and return whether it gives any."""
+        for service in self._chain.services:
+            runs = [check for check in service.checks(self.began_at) if check.is_complete and not check.is_continuous]
+            for command in runs[-1].commands if runs else []:
+                output = self._chain.command(service, *shlex.split(command)[1:], "--yes")
+                self._note(f"OPERATOR in {service.name}: {command}: {output}")
+                self.result.operator_commands += 1
+        return self.result.operator_commands > 0
+
     def _wait_for_all_clear(self, healed_at):
         """Wait until both kinds of check have cleared each service. A late duplicate has arrived by then."""
         recovered_at = time.time()
@@ -141,6 +152,9 @@ class ChainExperiment:
 
     def _judge_reports(self, checks, gaps, lost_at):
         self.result.checks = len(checks)
+        if silent := checker.without_advice(checks):
+            self._fail(f"{len(silent)} checks give no command for their unknown messages: {self._describe(silent)}")
+
         losses = []
         if lost_at < math.inf:
             checks = [check for check in checks if check.started_at > lost_at]

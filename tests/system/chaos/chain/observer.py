@@ -54,6 +54,7 @@ async def reconcile(app):
         "dead": sum(totals.dead for totals in result.groups),
         "is_complete": result.is_complete,
         "reasons": sorted({reason for totals in result.groups for reason in totals.unknown_reasons}),
+        "commands": [totals.replay_command for totals in result.groups if totals.replay_command],
         "notes": [note for note in result.notes if not any(text in note for text in ROUTINE_NOTES)],
     }
 

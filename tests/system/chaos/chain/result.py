@@ -16,6 +16,7 @@ class ChainResult:
         duplicated: Surplus effects, including charges.
         double_charges: Surplus charges at the provider.
         checks: Runs of `reconcile` and results of continuous reconciliation.
+        operator_commands: Commands that were needed because lost messages stayed unknown.
         recovery_seconds: From the end of the fault until every earlier order had all its effects.
     """
 
@@ -32,6 +33,7 @@ class ChainResult:
     checks: int = 0
     false_all_clears: int = 0
     false_alarms: int = 0
+    operator_commands: int = 0
     recovery_seconds: float | None = None
     failures: list[str] = field(default_factory=list)
 
@@ -44,6 +46,7 @@ class ChainResult:
             f"duplicated {self.duplicated}",
             f"charged twice {self.double_charges}",
             f"{self.checks} checks",
+            f"{self.operator_commands} operator commands",
             *([] if self.recovery_seconds is None else [f"recovered in {self.recovery_seconds:.0f} s"]),
         ]
         return f"{self.fault}: {'FAILED' if self.failures else 'ok'} ({', '.join(figures)}; took {self.seconds:.0f} s)"

@@ -58,13 +58,13 @@ def _totals(results):
         "Effects expected": total("produced"),
         "Lost silently, or not recovered": total("lost"),
         "Transactional effects duplicated": total("duplicated"),
-        "Out of order, without a replay": out_of_order(replayed=False),
-        "Out of order, after a replay": out_of_order(replayed=True),
+        "Out of order, without a resend": out_of_order(replayed=False),
+        "Out of order, after a resend": out_of_order(replayed=True),
         "Lost by a server and reported: direct publishes and orders": total("reported_lost"),
         "Effects of the lease handler repeated": total("repeated"),
         "Reconciliations run": total("reconciliations"),
         "False alarms of reconciliation": total("false_alarms"),
-        "Missing effects that reconciliation listed before a replay": total("reconciled_missing"),
+        "Missing effects that reconciliation listed before a resend": total("reconciled_missing"),
         "Cells where `/readyz` was wrong": sum(not result.readiness_true for result in results),
         "Slowest `/readyz` to fail": f"{max(unready, default=0):.0f} s",
         "Cells where no warning named the cause": sum(result.cause_logged is False for result in results),
@@ -84,6 +84,7 @@ def _chain_totals(results):
         "Cards charged twice": "double_charges",
         "Reconciliations run": "checks",
         "Reconciliations that overlooked a loss": "false_all_clears",
+        "Commands that an operator had to run for unknown messages": "operator_commands",
         "Alarms without a loss": "false_alarms",
     }
     rows = {
@@ -98,7 +99,9 @@ def _chain_matrix(results):
     def describe(result):
         if result is None:
             return "not run"
-        return "**FAILED**" if result.failures else f"{result.recovery_seconds} s ({result.lost_by_fault})"
+        if result.failures:
+            return "**FAILED**"
+        return f"{result.recovery_seconds} s ({result.lost_by_fault})" + (" **U**" if result.operator_commands else "")
 
     header = ["Fault", "Name", *(broker_class(broker).title for broker in CHAIN_BROKERS)]
     rows = [
