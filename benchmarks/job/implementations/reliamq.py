@@ -1,4 +1,4 @@
-"""reliamq with default settings. The last release also imports this module, and runs `with_sessions`."""
+"""reliamq, by default with default settings. The last release also imports this module, and runs `with_sessions`."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import anyio
 import asyncpg
@@ -67,25 +68,30 @@ async def place_with_psycopg(app: Reliamq, orders: Topic[Order], order: Order) -
 
 
 def create_app(
-    servers: Servers, handler: Callable[..., Awaitable[None]], *, driver: str = "", batch: Batch | None = None
+    servers: Servers,
+    handler: Callable[..., Awaitable[None]],
+    *,
+    driver: str = "",
+    batch: Batch | None = None,
+    **settings: Any,
 ) -> tuple[Reliamq, Topic[Order]]:
     database = servers.database.replace("://", f"+{driver}://") if driver else servers.database
-    app = Reliamq(Settings(broker=servers.broker, database=database, uvloop=False))
+    app = Reliamq(Settings(broker=servers.broker, database=database, uvloop=False, **settings))
     orders = app.topic(servers.topic, Order, key=lambda order: order.account)
     app.handler(orders, group="bench", effects="transaction", batch=batch)(handler)
     return app, orders
 
 
 @asynccontextmanager
-async def with_sessions(servers: Servers, *, driver: str = "") -> AsyncIterator[PlaceOrder]:
-    app, orders = create_app(servers, apply_with_session, driver=driver)
+async def with_sessions(servers: Servers, *, driver: str = "", **settings: Any) -> AsyncIterator[PlaceOrder]:
+    app, orders = create_app(servers, apply_with_session, driver=driver, **settings)
     async with app, _running(app.run_relay, app.run_worker):
         yield partial(place_with_session, app, orders)
 
 
 @asynccontextmanager
-async def with_asyncpg(servers: Servers, *, batches: bool = False) -> AsyncIterator[PlaceOrder]:
-    app, orders = create_app(servers, apply_with_asyncpg, batch=Batch() if batches else None)
+async def with_asyncpg(servers: Servers, *, batches: bool = False, **settings: Any) -> AsyncIterator[PlaceOrder]:
+    app, orders = create_app(servers, apply_with_asyncpg, batch=Batch() if batches else None, **settings)
     async with app, _running(app.run_relay, app.run_worker):
         yield partial(place_with_asyncpg, app, orders)
 
