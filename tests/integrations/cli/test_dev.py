@@ -327,6 +327,9 @@ def test_dev_logs_each_outcome_protects_the_dashboard_and_reloads(folder: Path, 
             assert client.base_url.host == "127.0.0.1"
             assert client.get("/").status_code == 200
             assert client.get("/", headers={"host": "shop.example"}).status_code == 401
+            wait_until(
+                lambda: "invoices" in client.get("/search", params={"q": "invoice-1"}, follow_redirects=True).text
+            )
             assert client.post("/pause", data={"group": "billing"}).status_code == 401
             assert client.post("/pause", data={"group": "billing"}, auth=("ada", password)).status_code == 303
 
@@ -348,6 +351,7 @@ def test_dev_logs_each_outcome_protects_the_dashboard_and_reloads(folder: Path, 
     assert lines("dead-lettered") == [f"{card} attempt=2 error=ValueError", f"{order} attempt=2 {error}"]
     assert lines("published") == ["topic=invoices type=Order id=invoice-1"]
     assert "secret" not in dev.output
+    assert "cannot be repaired" not in dev.output
     assert "\x1b" not in dev.output
     assert 'shop.py", line' in dev.output  # the traceback
 
@@ -455,6 +459,15 @@ def test_the_dashboard_and_reloading_work_while_the_broker_is_down(folder: Path)
 
 
 # --- refusals --------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.full
+def test_an_application_that_cannot_keep_sent_rows_runs_without_them(folder: Path) -> None:
+    with dev_in(folder, "--no-ui", RELIAMQ_WORKER__PROCESSED_WINDOW="170h") as dev:
+        dev.wait_for(READY)
+        assert dev.stop() == 0
+
+    assert "sent messages are not kept, so the search will not find them" in dev.output
 
 
 @pytest.mark.full

@@ -19,6 +19,7 @@ from reliamq.brokers import brokers_of
 from reliamq.cli.application import load_app, log_to_stderr
 from reliamq.cli.arguments import LogLevelOption
 from reliamq.cli.dev.channel import EXIT_REFUSED, Loaded, receive_password, send_report
+from reliamq.cli.dev.history import run_with_history
 from reliamq.cli.dev.imports import ImportReporter
 from reliamq.cli.dev.message_log import MessageLog
 from reliamq.cli.errors import describe_transient_error
@@ -135,7 +136,7 @@ def _run(app: Reliamq, dashboard: AbstractAsyncContextManager[None]) -> int:
     async def serve_all() -> None:
         asyncio.get_running_loop().set_default_executor(NonBlockingExecutor())
         async with dashboard:  # it also runs while the broker is down
-            await serve(app, partial(_work, app), describe_transient_error)
+            await run_with_history(app, partial(serve, app, partial(_work, app), describe_transient_error))
 
     try:
         run_async(serve_all, uvloop=app.settings.uvloop)
