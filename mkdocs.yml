@@ -113,6 +113,7 @@ nav:
           - operations/dead-letters.md
           - operations/pausing.md
           - operations/reconciliation.md
+          - operations/production-profile.md
           - operations/recovery.md
           - operations/resending.md
           - operations/loss-detection.md

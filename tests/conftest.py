@@ -1,5 +1,6 @@
 """Configures the test run, and loads the fixtures that every test may use."""
 
+import logging
 import os
 import shutil
 import signal
@@ -99,6 +100,12 @@ def _mount_table_outside_linux(tmp_path_factory: pytest.TempPathFactory) -> None
         mounts = tmp_path_factory.mktemp("proc") / "mounts"
         mounts.write_text("/dev/disk / ext4 rw 0 0\n")
         check_file_system.__defaults__ = (mounts,)
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _without_recovery_warning() -> None:
+    """Let tests with default settings expect no warning. Those of the warning itself lower the level again."""
+    logging.getLogger("reliamq.recovery").setLevel(logging.ERROR)
 
 
 @pytest.fixture(scope="session")

@@ -12,7 +12,7 @@ from datetime import timedelta
 
 import anyio
 
-from reliamq.parts.pending import Listing, TopicGroup
+from reliamq.parts.pending import Listing, NewListing, TopicGroup
 from reliamq.spi import (
     Capabilities,
     ConfigurationError,
@@ -123,7 +123,11 @@ class EmbeddedBackend:
 
     async def list_pending(self, groups: Sequence[TopicGroup]) -> Mapping[TopicGroup, Listing]:
         """List the messages that groups have not finished; see `reliamq.spi.ListsPending`."""
-        return await list_pending(self._database, groups)
+        return await self.scan_pending(groups, Listing)
+
+    async def scan_pending(self, groups: Sequence[TopicGroup], new_listing: NewListing) -> Mapping[TopicGroup, Listing]:
+        """See `reliamq.parts.pending.ScansPending`."""
+        return await list_pending(self._database, groups, new_listing)
 
     @asynccontextmanager
     async def checkpoints(self) -> AsyncIterator[EmbeddedCheckpoints]:

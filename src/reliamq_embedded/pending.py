@@ -1,55 +1,88 @@
-"""Lists the messages that a group has not finished; see `reliamq.spi.pending`."""
+"""Lists the messages that a group has not finished; see `reliamq.spi.pending`.
+
+A message is pending if it is beyond the group's cursor, or has a delivery. It keeps its sequence number until it is
+finished, so reading in pages by that number misses no message.
+"""
 
 from __future__ import annotations
 
-import json
 import sqlite3
 from collections.abc import Mapping, Sequence
+from typing import Any
 
-from reliamq.parts.pending import MAX_LISTED_MESSAGES, Listing, TopicGroup
+from reliamq.parts.pending import Listing, NewListing, TopicGroup
 from reliamq_embedded.database import Database
 
 __all__ = ["list_pending"]
 
-# One statement, so that it reads one snapshot
-PENDING = """
-    SELECT
-        max(0, t.last - g.cursor - :limit) + max(0, (SELECT count(*) FROM delivery WHERE group_id = g.id) - :limit),
-        (
-            SELECT json_group_array(id) FROM message
-            WHERE seq > g.cursor AND seq <= min(t.last, g.cursor + :limit) AND coalesce(only_group, g.name) = g.name
-        ),
-        (
-            SELECT json_group_array(json_array(m.id, d.failures))
-            FROM (SELECT seq, failures FROM delivery WHERE group_id = g.id LIMIT :limit) d
-            JOIN message m ON m.seq = d.seq
-        )
+PAGE_SIZE = 2000
+
+GROUP = """
+    SELECT g.id, g.cursor, t.last, (SELECT count(*) FROM delivery WHERE group_id = g.id)
     FROM group_ g
     JOIN topic t ON t.id = g.topic_id
     WHERE t.name = :topic AND g.name = :group
 """
+DELIVERED = """
+    SELECT d.seq, m.id, d.failures
+    FROM delivery d
+    JOIN message m ON m.seq = d.seq
+    WHERE d.group_id = :group_id AND d.position > :after AND d.position = d.seq
+    ORDER BY d.position LIMIT :limit
+"""
+# A non-blocking retry moves a delivery to another position, so these are read after the others
+MOVED = """
+    SELECT d.seq, m.id, d.failures
+    FROM delivery d INDEXED BY delivery_moved
+    JOIN message m ON m.seq = d.seq
+    WHERE d.group_id = :group_id AND d.seq > :after AND d.position <> d.seq
+    ORDER BY d.seq LIMIT :limit
+"""
+UNREAD = """
+    SELECT seq, id, 0 FROM message
+    WHERE seq > :after AND seq <= :last AND coalesce(only_group, :group) = :group
+    ORDER BY seq LIMIT :limit
+"""
 
 
-async def list_pending(database: Database, groups: Sequence[TopicGroup]) -> Mapping[TopicGroup, Listing]:
+async def list_pending(
+    database: Database, groups: Sequence[TopicGroup], new_listing: NewListing
+) -> Mapping[TopicGroup, Listing]:
     """See `reliamq.spi.ListsPending.list_pending`."""
-
-    def job(connection: sqlite3.Connection) -> dict[TopicGroup, Listing]:
-        found = {(topic, group): _list_group(connection, topic, group) for topic, group in groups}
-        return {key: listing for key, listing in found.items() if listing is not None}
-
     if database.is_missing:
         return {}
+
     async with database.opened():
-        return await database.read(job)
+        found = {(topic, group): await _list_group(database, topic, group, new_listing()) for topic, group in groups}
+    return {key: listing for key, listing in found.items() if listing is not None}
 
 
-def _list_group(connection: sqlite3.Connection, topic: str, group: str) -> Listing | None:
-    row = connection.execute(PENDING, {"topic": topic, "group": group, "limit": MAX_LISTED_MESSAGES}).fetchone()
-    if row is None:
+async def _list_group(database: Database, topic: str, group: str, listing: Listing) -> Listing | None:
+    rows = await _read(database, GROUP, topic=topic, group=group)
+    if not rows:
         return None
 
-    unlisted, unread, delivered = row
-    listing = Listing(ids=set(json.loads(unread)), unlisted=unlisted)
-    for message_id, failures in json.loads(delivered):
-        listing.add(message_id, is_retrying=failures > 0)
+    ((group_id, cursor, last, delivered),) = rows
+    if listing.may_read(max(0, last - cursor) + delivered):
+        await _add_pages(database, listing, DELIVERED, after=0, group_id=group_id)
+        await _add_pages(database, listing, MOVED, after=0, group_id=group_id)
+        await _add_pages(database, listing, UNREAD, after=cursor, last=last, group=group)
     return listing
+
+
+async def _add_pages(database: Database, listing: Listing, query: str, *, after: int, **values: object) -> None:
+    while rows := await _read(database, query, after=after, limit=PAGE_SIZE, **values):
+        if not listing.may_read(len(rows)):
+            return
+
+        listing.count_read(len(rows), 0)
+        for _, message_id, failures in rows:
+            listing.add(message_id, is_retrying=failures > 0)
+        after = rows[-1][0]
+
+
+async def _read(database: Database, query: str, **values: object) -> Sequence[Any]:
+    def job(connection: sqlite3.Connection) -> Sequence[Any]:
+        return connection.execute(query, values).fetchall()
+
+    return await database.read(job)

@@ -9,7 +9,7 @@ from functools import partial
 from typing import TypeVar
 
 from reliamq.parts.backend import NetworkBackend
-from reliamq.parts.pending import Listing, TopicGroup
+from reliamq.parts.pending import Listing, NewListing, TopicGroup
 from reliamq.spi import Capabilities, Durability, GroupListing, Publisher, Subscription
 from reliamq_kafka.catalog.checkpoints import KafkaCheckpoints, open_checkpoints
 from reliamq_kafka.catalog.dead_letters import open_dead_letters
@@ -64,7 +64,11 @@ class KafkaBackend(NetworkBackend[KafkaSettings]):
 
     async def list_pending(self, groups: Sequence[TopicGroup]) -> Mapping[TopicGroup, Listing]:
         """List the messages that groups have not finished; see `reliamq.spi.ListsPending`."""
-        return await list_pending(self.settings, groups)
+        return await self.scan_pending(groups, Listing)
+
+    async def scan_pending(self, groups: Sequence[TopicGroup], new_listing: NewListing) -> Mapping[TopicGroup, Listing]:
+        """See `reliamq.parts.pending.ScansPending`."""
+        return await list_pending(self.settings, groups, new_listing)
 
     async def read_identity(self) -> str:
         """Return the identity of the cluster's data; see `reliamq.spi.KnowsIdentity`."""

@@ -7,14 +7,13 @@ committed offsets are read first, and the ends of all logs afterwards.
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections import defaultdict
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
 from aiokafka.errors import KafkaError, OffsetOutOfRangeError
 
-from reliamq.parts.pending import Listing, TopicGroup
+from reliamq.parts.pending import Listing, NewListing, TopicGroup
 from reliamq_kafka.catalog.deletions import DeletionReader, Deletions
 from reliamq_kafka.catalog.internal_topics import DELAYS_TOPIC
 from reliamq_kafka.catalog.permissions import MissingAcl, not_permitted
@@ -54,10 +53,12 @@ class _Remainder:
         return unfinished[index] if index < len(unfinished) else max(offset, self.progress.known)
 
 
-async def list_pending(settings: KafkaSettings, groups: Sequence[TopicGroup]) -> Mapping[TopicGroup, Listing]:
+async def list_pending(
+    settings: KafkaSettings, groups: Sequence[TopicGroup], new_listing: NewListing
+) -> Mapping[TopicGroup, Listing]:
     """See `reliamq.spi.ListsPending.list_pending`."""
     async with open_admin(settings) as admin:
-        lister = _Lister(admin, settings)
+        lister = _Lister(admin, settings, new_listing)
         try:
             await wait_for_topics(admin, list({topic for topic, _ in groups}))
             for _ in range(MAX_ATTEMPTS - 1):
@@ -80,7 +81,8 @@ def _required_acls(groups: Sequence[TopicGroup]) -> list[MissingAcl]:
 
 
 class _Lister:
-    def __init__(self, admin: Admin, settings: KafkaSettings) -> None:
+    def __init__(self, admin: Admin, settings: KafkaSettings, new_listing: NewListing) -> None:
+        self._new_listing = new_listing
         self._admin = admin
         self._settings = settings
 
@@ -93,13 +95,9 @@ class _Lister:
         listings = await map_concurrently(
             lambda key: self._list_group(key[0], key[1], declared[key], deletions), declared
         )
-        retries, unlisted_retries = await self._list_delayed_retries(delay_positions, deletions)
-
-        for key, listing in zip(declared, listings, strict=True):
-            listing.unlisted_retries = unlisted_retries
-            for message_id in retries.get(key, ()):
-                listing.add(message_id, is_retrying=True)
-        return dict(zip(declared, listings, strict=True))
+        by_group = dict(zip(declared, listings, strict=True))
+        await self._add_delayed_retries(by_group, delay_positions, deletions)
+        return by_group
 
     # --- committed offsets -----------------------------------------------------------------------------------------
 
@@ -140,7 +138,7 @@ class _Lister:
     # --- records ---------------------------------------------------------------------------------------------------
 
     async def _list_group(self, topic: str, group: str, positions: Positions, deletions: Deletions) -> Listing:
-        listing = Listing()
+        listing = self._new_listing()
         deleted = deletions.get((topic, group))
         async for record, remainder in self._unfinished_records(topic, positions, listing):
             position = remainder.log.partition, record.offset, record.timestamp
@@ -153,18 +151,21 @@ class _Lister:
                 listing.add(_id_of(record), is_retrying=attempts.failures > 0)
         return listing
 
-    async def _list_delayed_retries(
-        self, positions: Positions, deletions: Deletions
-    ) -> tuple[Mapping[TopicGroup, Sequence[str]], int]:
-        """Return the ids in the delay topic for each group, and how many of its records were not read."""
-        limits = Listing()
-        retries = defaultdict[TopicGroup, list[str]](list)
+    async def _add_delayed_retries(
+        self, listings: Mapping[TopicGroup, Listing], positions: Positions, deletions: Deletions
+    ) -> None:
+        """Add the ids in the delay topic to their groups' listings, and count the records that were not read."""
+        limits = self._new_listing()
         async for record, remainder in self._unfinished_records(DELAYS_TOPIC, positions, limits):
             with suppress(KeyError, ValueError):  # skip a record that reliamq did not write
                 delayed = DelayState.read(record.headers)
-                if not delayed.is_discarded(deletions, remainder.log.partition, record.offset, record.timestamp):
-                    retries[delayed.topic, delayed.group].append(_id_of(record))
-        return retries, limits.unlisted
+                listing = listings.get((delayed.topic, delayed.group))
+                position = remainder.log.partition, record.offset, record.timestamp
+                if listing is not None and not delayed.is_discarded(deletions, *position):
+                    listing.add(_id_of(record), is_retrying=True)
+
+        for listing in listings.values():
+            listing.unlisted_retries = limits.unlisted
 
     async def _unfinished_records(
         self, topic: str, positions: Positions, listing: Listing

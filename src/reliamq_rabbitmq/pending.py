@@ -45,16 +45,12 @@ async def list_pending(settings: RabbitmqSettings, groups: Sequence[TopicGroup])
             later = await _observe(status, specs)
             delay_queues += await status.read_queues(DELAY_QUEUES)
 
-    listings = {key: _merge([earlier.get(key, stats), stats], delay_queues) for key, stats in later.items()}
+    observations = {key: [earlier.get(key, stats), stats] for key, stats in later.items()}
+    doubts = {key: doubt for key in later if (doubt := _doubt_about_counts(observations[key], delay_queues))}
+    if idle := {key: queues for key in later if key not in doubts and (queues := _idle_queues(later[key]))}:
+        doubts.update(await _find_unavailable(settings, idle))
 
-    unconfirmed = {
-        key: queues
-        for key, listing in listings.items()
-        if isinstance(listing, Listing) and not listing.unlisted and (queues := _idle_queues(later[key]))
-    }
-    if unconfirmed:
-        listings.update(await _find_unavailable(settings, unconfirmed))
-    return listings
+    return {key: _merge(observations[key], delay_queues, doubts.get(key)) for key in later}
 
 
 async def _observe(status: RabbitmqStatus, specs: Sequence[TopicSpec]) -> Mapping[TopicGroup, GroupStats]:
@@ -62,24 +58,35 @@ async def _observe(status: RabbitmqStatus, specs: Sequence[TopicSpec]) -> Mappin
     return {(group.topic, group.name): group for group in groups}
 
 
-def _merge(observations: Sequence[GroupStats], delay_queues: Sequence[QueueStats]) -> Listing | str:
+def _merge(observations: Sequence[GroupStats], delay_queues: Sequence[QueueStats], doubt: str | None) -> Listing | str:
     listing = Listing(unlisted_retries=sum(queue.ready for queue in delay_queues))
+    ready = 0
+    held = 0  # by consumers that report no ids
+
     for stats in observations:
         partitions = [partition for report in stats.reports for partition in report.partitions]
-        without_ids = sum(partition.messages for partition in partitions if partition.failures_by_id is None)
-        listing.unlisted = max(listing.unlisted, without_ids + sum(queue.ready for queue in stats.queues))
+        ready = max(ready, sum(queue.ready for queue in stats.queues))
+        held = max(held, sum(partition.messages for partition in partitions if partition.failures_by_id is None))
 
         for partition in partitions:
             for message_id, failures in (partition.failures_by_id or {}).items():
                 listing.add(message_id, is_retrying=failures > 0)
 
-    if listing.unlisted:  # any message may be pending, so the other counts do not matter
-        return listing
+    listing.unlisted = ready + held
+    if doubt is not None:  # if any message may be pending anyway, the doubt only concerns their number
+        return listing if listing.unlisted else doubt
+
+    listing.max_unlisted = listing.unlisted + listing.unlisted_retries
+    return listing
+
+
+def _doubt_about_counts(observations: Sequence[GroupStats], delay_queues: Sequence[QueueStats]) -> str | None:
+    """Return why the counts may be too low, or None."""
     if not all(map(_is_fully_reported, observations)):
         return NOT_REPORTED
 
     queues = [*delay_queues, *(queue for stats in observations for queue in stats.queues)]
-    return SLOW_QUEUE if any(queue.may_have_timed_out for queue in queues) else listing
+    return SLOW_QUEUE if any(queue.may_have_timed_out for queue in queues) else None
 
 
 def _is_fully_reported(stats: GroupStats) -> bool:

@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any
 
 from reliamq.parts.backend import NetworkBackend
-from reliamq.parts.pending import Listing, TopicGroup
+from reliamq.parts.pending import Listing, NewListing, TopicGroup
 from reliamq.spi import Capabilities, Durability, Foreign, GroupListing, Message, Rejection
 from reliamq_redis.catalog.checkpoints import RedisCheckpoints, open_checkpoints
 from reliamq_redis.catalog.dead_letters import open_dead_letters
@@ -51,7 +51,11 @@ class RedisBackend(NetworkBackend[RedisSettings]):
 
     async def list_pending(self, groups: Sequence[TopicGroup]) -> Mapping[TopicGroup, Listing]:
         """List the messages that groups have not finished; see `reliamq.spi.ListsPending`."""
-        return await list_pending(self.settings, groups)
+        return await self.scan_pending(groups, Listing)
+
+    async def scan_pending(self, groups: Sequence[TopicGroup], new_listing: NewListing) -> Mapping[TopicGroup, Listing]:
+        """See `reliamq.parts.pending.ScansPending`."""
+        return await list_pending(self.settings, groups, new_listing)
 
     def checkpoints(self) -> AbstractAsyncContextManager[RedisCheckpoints]:
         """Open the checkpoints, which the core uses to detect a restore or a lossy failover."""

@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import Any
 
 from reliamq.parts.paging import pages_of
-from reliamq.parts.pending import MAX_LISTED_MESSAGES, Listing, TopicGroup
+from reliamq.parts.pending import MAX_LISTED_MESSAGES, Listing, NewListing, TopicGroup
 from reliamq_redis.catalog.names import PartitionKeys
 from reliamq_redis.catalog.topics import read_config, read_stream_groups
 from reliamq_redis.settings import RedisSettings
@@ -31,11 +31,16 @@ FIXED_ARRAY = 0x90
 FIXED_STRING = 0xA0
 
 
-async def list_pending(settings: RedisSettings, groups: Sequence[TopicGroup]) -> Mapping[TopicGroup, Listing]:
+async def list_pending(
+    settings: RedisSettings, groups: Sequence[TopicGroup], new_listing: NewListing
+) -> Mapping[TopicGroup, Listing]:
     """See `reliamq.spi.ListsPending.list_pending`."""
     async with open_servers(settings) as servers:
         try:
-            found = {(topic, group): await _GroupLister(servers, topic, group).read() for topic, group in groups}
+            found = {
+                (topic, group): await _GroupLister(servers, topic, group, new_listing()).read()
+                for topic, group in groups
+            }
         except (*CLIENT_ERRORS, ValueError, KeyError) as error:
             raise translate_error(settings, "listing the pending messages", error) from error
 
@@ -43,11 +48,11 @@ async def list_pending(settings: RedisSettings, groups: Sequence[TopicGroup]) ->
 
 
 class _GroupLister:
-    def __init__(self, servers: Servers, topic: str, group: str) -> None:
+    def __init__(self, servers: Servers, topic: str, group: str, listing: Listing) -> None:
         self._servers = servers
         self._topic = topic
         self._group = group
-        self._listing = Listing()
+        self._listing = listing
 
     async def read(self) -> Listing | None:
         """Return the group's listing, or None if the group is not declared."""
@@ -73,9 +78,17 @@ class _GroupLister:
         primary = await self._servers.primary_for(key)
         return await self._servers.call_blocking(primary, (command, key, *arguments), 0)
 
+    def _may_read_all(self, reply: Sequence[object]) -> bool:
+        """Return whether a reply was not truncated, and the listing allows reading all entries that it names."""
+        if len(reply) <= MAX_LISTED_MESSAGES:
+            return self._listing.may_read(len(reply))
+
+        self._listing.unlisted += len(reply)
+        return False
+
     async def _add_delivered(self, keys: PartitionKeys) -> None:
         rows = await self._call("XPENDING", keys.stream, keys.consumer_group, "-", "+", MAX_LISTED_MESSAGES + 1)
-        if not self._listing.may_read(len(rows)):
+        if not self._may_read_all(rows):
             return
 
         attempts = pairs_of(await self._call("HGETALL", keys.attempts))
@@ -95,7 +108,7 @@ class _GroupLister:
 
     async def _add_postponed(self, keys: PartitionKeys) -> None:
         names = await self._call("ZRANGE", keys.delayed, 0, MAX_LISTED_MESSAGES)
-        if not self._listing.may_read(len(names)):
+        if not self._may_read_all(names):
             return
 
         for page in pages_of(names, PAGE_SIZE):

@@ -55,6 +55,7 @@ from reliamq.spi.arguments import need
 from reliamq.stores import Databases
 from reliamq.stores.leases import DEFAULT_LOCK_LEASE, check_lock_arguments, require_lease_store
 from reliamq.stores.pauses import Paused, Pauses
+from reliamq.stores.relay_store import WithoutCleaning
 from reliamq.telemetry.health import ComponentHealth, Health
 from reliamq.tenancy import Tenants, check_tenants
 
@@ -212,7 +213,7 @@ class Reliamq(Lifecycle):
         Args:
             stop: Ends the relay.
             store: Replaces the configured outbox. It is rejected with tenants, because its messages would lack their
-                tenant names.
+                tenant names. Its own `clean` decides when its sent rows expire.
         """
         need(store is None or self.tenants is None, "run_relay: store", "None if there are tenants", store)
 
@@ -223,8 +224,14 @@ class Reliamq(Lifecycle):
                 if not await self._startup.wait_until_connected(stop):
                     return
 
-        def open_outbox() -> AbstractAsyncContextManager[OutboxClaims]:
-            return self.outbox_store() if store is None else nullcontext(store)
+        @asynccontextmanager
+        async def open_outbox() -> AsyncIterator[OutboxClaims]:
+            if store is not None:
+                yield store
+                return
+
+            async with self.outbox_store() as configured:
+                yield WithoutCleaning(configured)
 
         brokers = self._brokers_for_publishing()
         async with databases_of(self) as databases:

@@ -11,7 +11,7 @@ from reliamq.brokers.contract import Brokers
 from reliamq.runtime.errors import summarize_error
 from reliamq.spi import Backend, ConfigurationError, GroupListing, ListsGroups, ReliamqError, TopicSpec, return_topic
 
-__all__ = ["UncheckedGroup", "describe_unchecked", "find_other_groups", "list_groups", "unlisted_groups"]
+__all__ = ["Unavailable", "UncheckedGroup", "describe_unchecked", "find_other_groups", "list_groups", "unlisted_groups"]
 
 TIMEOUT_SECONDS = 10.0
 SECONDS_PER_TOPIC = 0.2
@@ -32,6 +32,10 @@ class UncheckedGroup:
     topic: str
     group: str | None
     reason: str
+
+
+class Unavailable(GroupListing):
+    """A listing that is empty because of an outage, so that a later one may succeed."""
 
 
 async def list_groups(brokers: Brokers, topics: Iterable[str]) -> Mapping[str, GroupListing]:
@@ -60,9 +64,11 @@ async def _list(backend: Backend, topics: Sequence[str]) -> Mapping[str, GroupLi
         async with asyncio.timeout(seconds):
             return await _list_permitted(backend, topics)
     except TimeoutError:
-        return _failed(topics, f"the broker did not respond within {seconds:.0f} s")
+        return dict.fromkeys(
+            topics, Unavailable(incomplete_reason=f"the broker did not respond within {seconds:.0f} s")
+        )
     except (ReliamqError, OSError) as error:
-        return _failed(topics, summarize_error(error))
+        return dict.fromkeys(topics, Unavailable(incomplete_reason=summarize_error(error)))
 
 
 async def _list_permitted(backend: ListsGroups, topics: Sequence[str]) -> Mapping[str, GroupListing]:

@@ -74,9 +74,9 @@ def reconcile(
             for note in checked.notes:
                 print_notice(note)
 
-            if repair and checked.missing:
+            if repair and reconciler.missing:
                 with redirect_stdout(sys.stderr):  # stdout may be a file
-                    confirm(f"Republish {checked.missing} missing messages?", yes, interactive_only=True)
+                    confirm(f"Republish {reconciler.missing} missing messages?", yes, interactive_only=True)
                 await reconciler.repair()
 
             result = reconciler.result()

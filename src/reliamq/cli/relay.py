@@ -20,6 +20,7 @@ from reliamq.cli.terminal import fail
 from reliamq.runtime.tasks import background_tasks
 from reliamq.settings import masked
 from reliamq.spi import OutboxClaims, OutboxRow, Rejection
+from reliamq.stores.relay_store import WithoutCleaning
 from reliamq.telemetry.health import Health
 
 __all__ = ["relay", "relay_health", "run_relay"]
@@ -68,7 +69,7 @@ async def run_relay(app: Reliamq, stop: anyio.Event) -> None:
         return
 
     async with app.outbox_store() as store:
-        counted = _CountingStore(store)
+        counted = _CountingStore(WithoutCleaning(store))
         logger.info("relaying from %s to %s", masked(app.settings.database or ""), masked(app.backend.url))
         try:
             async with background_tasks(report_periodically(counted.report)):

@@ -7,14 +7,15 @@ that a message is gone only if the lag is zero.
 from __future__ import annotations
 
 import asyncio
-import math
+import time
 from collections import defaultdict
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import dataclass, replace
+from functools import partial
 
 from reliamq.brokers import Brokers, open_group_reader
-from reliamq.parts.pending import TopicGroup
+from reliamq.parts.pending import Listing, ScansPending, TopicGroup
 from reliamq.spi import (
     Backend,
     BrokerUnavailable,
@@ -26,7 +27,7 @@ from reliamq.spi import (
     TopicSpec,
 )
 
-__all__ = ["Backlog", "BacklogReader", "open_backlog"]
+__all__ = ["Backlog", "BacklogReader", "Collect", "Unsupported", "open_backlog"]
 
 TIMEOUT_SECONDS = 20.0
 SECONDS_PER_GROUP = 2.0
@@ -38,26 +39,56 @@ class Backlog:
     """What a group may still receive from one topic, observed after `BacklogReader.read` was called.
 
     Attributes:
-        total: The number of messages that are pending, in flight or waiting for a retry. Zero is never an estimate.
-        oldest_seconds: Infinite if the broker could not list the backlog, so that any message may be in it. Otherwise
-            0, and `hidden` counts the whole backlog.
-        hidden: An upper bound of the number of pending messages that `oldest_seconds` does not cover.
-        hidden_ids: The ids of all these messages, or None if the broker cannot list some non-blocking retries.
-        is_declared: False if the broker has no such group, so that nothing is pending.
         pending_ids: The ids that are known to be in the backlog, even if the list is incomplete.
         retrying_ids: Those of `pending_ids` that have had a failed attempt.
+        unlisted: About how many more messages are pending. Unless it is 0, any message may be among them.
+        unlisted_retries: An upper bound of the non-blocking retries that the broker cannot list.
+        max_unlisted: A certain upper bound of all pending messages that are not listed, or None.
+        is_declared: False if the broker has no such group, so that nothing is pending.
     """
 
-    total: int
-    oldest_seconds: float
-    hidden: int
-    hidden_ids: frozenset[str] | None
-    is_declared: bool
     pending_ids: frozenset[str] = frozenset()
     retrying_ids: frozenset[str] = frozenset()
+    unlisted: int = 0
+    unlisted_retries: int = 0
+    max_unlisted: int | None = None
+    is_declared: bool = True
+
+    @property
+    def is_listed(self) -> bool:
+        """Whether the broker has named every pending message."""
+        return not (self.unlisted or self.unlisted_retries)
 
 
-UNDECLARED = Backlog(0, 0.0, 0, frozenset(), is_declared=False)
+UNDECLARED = Backlog(is_declared=False)
+
+Collect = Callable[[str, bool], None]
+"""Receives the id of a pending message, and whether the message has had a failed attempt."""
+
+
+class Unsupported(str):
+    """A reason why a backlog is unknown that lasts until the configuration changes, unlike an outage."""
+
+    __slots__ = ()
+
+
+class _Scan(Listing):
+    """A listing that passes its ids on instead of holding them, and is limited only by time."""
+
+    def __init__(self, collect: Collect, deadline: float) -> None:
+        super().__init__()
+        self._collect = collect
+        self._deadline = deadline
+
+    def add(self, message_id: str, *, is_retrying: bool = False) -> None:
+        self._collect(message_id, is_retrying)
+
+    def may_read(self, remaining: int = 1) -> bool:
+        if time.monotonic() < self._deadline:
+            return True
+
+        self.unlisted += remaining
+        return False
 
 
 class BacklogReader:
@@ -87,17 +118,35 @@ class BacklogReader:
             backlogs.update(found)
         return backlogs
 
-    async def _read_broker(self, backend: Backend, groups: Sequence[TopicGroup]) -> Mapping[TopicGroup, Backlog | str]:
-        seconds = TIMEOUT_SECONDS + SECONDS_PER_GROUP * len(groups)
+    def can_scan(self, topic: str) -> bool:
+        """Return whether the broker of a topic can read a backlog that is too long for `read`."""
+        return isinstance(self._brokers.backend_for(topic), ScansPending)
+
+    async def scan(self, topic: str, group: str, collect: Collect, seconds: float) -> Backlog | str:
+        """Pass the ids in a backlog to `collect`. The result only counts what was not read within `seconds`."""
+        backend = self._brokers.backend_for(topic)
+        return (await self._read_broker(backend, [(topic, group)], collect, seconds))[topic, group]
+
+    async def _read_broker(
+        self, backend: Backend, groups: Sequence[TopicGroup], collect: Collect | None = None, scan_seconds: float = 0.0
+    ) -> Mapping[TopicGroup, Backlog | str]:
+        seconds = TIMEOUT_SECONDS + SECONDS_PER_GROUP * len(groups) + scan_seconds
+        listings: Mapping[TopicGroup, PendingListing | str]
         try:
             async with asyncio.timeout(seconds):
-                if isinstance(backend, ListsPending):
+                if collect is not None and isinstance(backend, ScansPending):
+                    listings = await backend.scan_pending(
+                        groups, partial(_Scan, collect, time.monotonic() + scan_seconds)
+                    )
+                elif isinstance(backend, ListsPending):
                     listings = await backend.list_pending(groups)
                 else:
                     listings = await self._count_pending(backend, groups)
         except TimeoutError:
             return dict.fromkeys(groups, f"the broker did not report its backlog within {seconds:g} s")
-        except (BrokerUnavailable, ConfigurationError) as error:
+        except ConfigurationError as error:
+            return dict.fromkeys(groups, Unsupported(f"the broker did not report its backlog: {error}"))
+        except BrokerUnavailable as error:
             return dict.fromkeys(groups, f"the broker did not report its backlog: {error}")
 
         return {key: self._interpret(backend, key[0], listings.get(key)) for key in groups}
@@ -112,7 +161,7 @@ class BacklogReader:
             statuses = await read_groups()
 
         if statuses is None:
-            return dict.fromkeys(groups, f"backend '{backend.name}' does not report consumer lag")
+            return dict.fromkeys(groups, Unsupported(f"backend '{backend.name}' does not report consumer lag"))
         return {(status.topic, status.group): _listing_of(status) for status in statuses}
 
     def _interpret(self, backend: Backend, topic: str, listing: PendingListing | str | None) -> Backlog | str:
@@ -124,30 +173,27 @@ class BacklogReader:
         if topic not in self._specs:
             return _describe_unknown_topic(topic)
         if not backend.capabilities.shared_between_processes:
-            return "the broker is in the memory of another process; use a broker in a file or on a server"
+            return Unsupported("the broker is in the memory of another process; use a broker in a file or on a server")
         return UNDECLARED
 
 
 def _describe_unknown_topic(topic: str) -> str:
-    return f"this application does not know which broker has topic '{topic}'; define the topic in it"
+    return Unsupported(f"this application does not know which broker has topic '{topic}'; define the topic in it")
 
 
 def _listing_of(status: GroupStatus) -> PendingListing | str:
     if not status.unfinished and "unfinished" in status.estimates:
-        return "the broker reports only an estimate of the group's lag"
+        return Unsupported("the broker reports only an estimate of the group's lag")
     return PendingListing(unlisted=status.unfinished)
 
 
 def _backlog_of(listing: PendingListing) -> Backlog:
-    ids = frozenset(listing.ids)
     return Backlog(
-        total=len(ids) + listing.unlisted + listing.unlisted_retries,
-        oldest_seconds=math.inf if listing.unlisted else 0.0,
-        hidden=len(ids) + listing.unlisted_retries,
-        hidden_ids=None if listing.unlisted_retries else ids,
-        is_declared=True,
-        pending_ids=ids,
+        pending_ids=frozenset(listing.ids),
         retrying_ids=frozenset(listing.retrying_ids),
+        unlisted=listing.unlisted,
+        unlisted_retries=listing.unlisted_retries,
+        max_unlisted=listing.max_unlisted if isinstance(listing, Listing) else None,
     )
 
 

@@ -17,9 +17,12 @@ from reliamq.history.backlog import Backlog
 from reliamq.history.results import FailedAttempt, GroupState
 
 __all__ = [
+    "EXPIRED",
     "MARGIN_SECONDS",
+    "MAYBE_PENDING",
     "MISSING",
     "NO_EVENTS",
+    "PENDING_OR_LOST",
     "BrokerView",
     "Expectation",
     "MessageEvents",
@@ -47,12 +50,14 @@ class Verdict(NamedTuple):
         at: The Unix time at which the message was handled, dead-lettered or dropped, if that is known.
         detail: See `GroupOutcome.detail`.
         is_open: Whether the message still has to be checked again, because it may be or become missing.
+        is_unlisted: Whether the message is unknown because it may be in a backlog that the broker has only counted.
     """
 
     state: GroupState
     at: float | None = None
     detail: str = ""
     is_open: bool = False
+    is_unlisted: bool = False
 
 
 def may_be_same_type(first: str, second: str) -> bool:
@@ -77,9 +82,20 @@ NO_SENT_ROW = unknown(
     "the message has no sent row; set outbox.keep, and publish with outbox.add instead of topic.publish"
 )
 EXPIRED = unknown("the inbox row may have expired; raise worker.processed_window in the service that runs the group")
+MAYBE_PENDING = Verdict(
+    GroupState.UNKNOWN,
+    detail="the broker cannot list the whole backlog; check again when the group has caught up",
+    is_open=True,
+    is_unlisted=True,
+)
+PENDING_OR_LOST = MAYBE_PENDING._replace(
+    detail="the broker only counts the backlog, so the message is pending or lost; check again when the group has "
+    "caught up"
+)
+"""If more messages have this verdict than the backlog holds, the excess is certainly lost."""
 UNLISTED_RETRIES = unknown(
-    "the broker does not list the messages in non-blocking retries; set history.keep in the service that runs the "
-    "group, or check again when the retries are over",
+    "the broker does not list the messages in non-blocking retries, and history.keep has not recorded one for this "
+    "message; check again when the retries are over, or use 'reliamq outbox replay' after a known loss",
     is_temporary=True,
 )
 RETIRED = unknown(
@@ -241,12 +257,17 @@ def decide(
         return absence
     if not backlog.is_declared and sending.sent_at > expectation.retired_after:
         return RETIRED
+
+    has_expired = now > expectation.recorded_until(sending.earliest)
+    if backlog.unlisted and expectation.has_records:
+        is_countable = absence is MISSING and not has_expired and backlog.max_unlisted is not None
+        return PENDING_OR_LOST if is_countable else MAYBE_PENDING
     if absence is not MISSING:
         return absence
-    if backlog.hidden and backlog.hidden_ids is None:
+    if backlog.unlisted_retries:
         return UNLISTED_RETRIES
 
-    return EXPIRED if now > expectation.recorded_until(sending.earliest) else MISSING
+    return EXPIRED if has_expired else MISSING
 
 
 def _find_in_backlog(
@@ -258,11 +279,11 @@ def _find_in_backlog(
         return waiting
     if not expectation.has_records:  # so it may just as well have been handled
         return None
-    if backlog.hidden_ids is None and backlog.hidden and events.retry_at > observed_at:
+    if backlog.unlisted_retries and events.retry_at > observed_at:
         return RETRYING
     if sending.sent_at is None:
         return None
 
-    # The listing lacks what was sent, replayed or repaired after it, and part of a backlog that is too large
+    # The listing lacks what was sent, replayed or repaired after it
     last_sent_at = max(sending.sent_at, events.resent_at)
-    return waiting if last_sent_at >= observed_at - backlog.oldest_seconds else None
+    return waiting if last_sent_at >= observed_at else None

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, nullcontext
 from datetime import datetime, timedelta
 from importlib import import_module
 from typing import TYPE_CHECKING
@@ -13,9 +13,10 @@ from reliamq.consuming.dead_letters import BeforeRemoval
 from reliamq.extensions import AppContext, DatabaseGauges, Extension, Listener, WorkerContext
 from reliamq.history.context import HistoryContext
 from reliamq.history.results import History, Reconciliation, ReconciliationStatus
+from reliamq.runtime.tasks import background_tasks
 from reliamq.settings import Settings, TableSettings
 from reliamq.settings.durations import as_setting
-from reliamq.spi import ConfigurationError, DeadLetterRecord
+from reliamq.spi import ConfigurationError, DeadLetterRecord, Finding, Severity
 from reliamq.stores import Databases
 
 if TYPE_CHECKING:
@@ -30,6 +31,16 @@ if TYPE_CHECKING:
 __all__ = ["HistoryExtension"]
 
 MIN_KEEP_MARGIN = timedelta(minutes=1)
+NO_OUTBOX = Finding(
+    Severity.NOTE,
+    "recovery",
+    "database",
+    "not set",
+    "for an outbox",
+    "This application keeps no record of its messages, so it cannot repair a loss on the broker.",
+    'To make losses repairable, publish with outbox.add, and set profile = "production" in each publisher.',
+    "O7",
+)
 
 
 class HistoryExtension(Extension):
@@ -38,6 +49,7 @@ class HistoryExtension(Extension):
     def __init__(self, app: AppContext) -> None:
         self._app = app
         self._brokers: Brokers | None = None
+        self._has_checked_readiness = False
 
     # --- queries ---------------------------------------------------------------------------------------------------
 
@@ -139,6 +151,7 @@ class HistoryExtension(Extension):
                 )
             if databases.has_outbox and worker.settings.history.keep:
                 await stack.enter_async_context(self._recording_attempts(worker))
+            await stack.enter_async_context(self._checking_readiness(databases))
             if worker.settings.reconcile.every:
                 await stack.enter_async_context(self._reconciling())
             yield
@@ -150,9 +163,32 @@ class HistoryExtension(Extension):
                 if databases.settings.outbox.keep:
                     await stack.enter_async_context(upkeep.listing_groups(self._app.topics))
                 await stack.enter_async_context(upkeep.running())
+            await stack.enter_async_context(self._checking_readiness(databases))
+            if databases.has_outbox and databases.settings.outbox.keep:
+                from reliamq.history.retention import expiring_sent_rows
+
+                await stack.enter_async_context(expiring_sent_rows(self.snapshot()))
             if databases.settings.reconcile.every:
                 await stack.enter_async_context(self._reconciling())
             yield
+
+    async def audit(self, settings: Settings) -> Sequence[Finding]:
+        if not self._app.create_databases().has_outbox:
+            return [NO_OUTBOX] if self._app.topics else []
+
+        from reliamq.history.readiness import audit_recovery
+
+        return await audit_recovery(self.snapshot())
+
+    def _checking_readiness(self, databases: Databases) -> AbstractAsyncContextManager[None]:
+        """Warn once if a loss could not be repaired. Startup does not wait, because other services may be down."""
+        if self._has_checked_readiness or not databases.has_outbox:
+            return nullcontext()
+
+        from reliamq.history.readiness import warn_at_startup
+
+        self._has_checked_readiness = True
+        return background_tasks(warn_at_startup(self.snapshot()), name="reliamq recovery check")
 
     def gauges(self, settings: Settings) -> Sequence[DatabaseGauges]:
         if not settings.reconcile.every:

@@ -10,19 +10,24 @@ import time
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, replace
+from functools import partial
 
-from reliamq.history.backlog import Backlog, BacklogReader
+from reliamq.history.backlog import Backlog, BacklogReader, Collect, Unsupported
 from reliamq.history.context import HistoryContext
 from reliamq.history.decision import Verdict, may_be_same_type
 from reliamq.history.results import GroupState
 from reliamq.history.spool import Spool
 from reliamq.parts.paging import scan_of
 from reliamq.runtime.errors import summarize_error
-from reliamq.spi import BrokerUnavailable, DeadLetterRecord, ReliamqError
+from reliamq.spi import BrokerUnavailable, ConfigurationError, DeadLetterRecord, ReliamqError
 
-__all__ = ["Observation", "Observer"]
+__all__ = ["BACKGROUND_SCAN_SECONDS", "Observation", "Observer"]
 
-NOT_LISTED = "the backlog of an external topic is not listed"
+NOT_LISTED = Unsupported("the backlog of an external topic is not listed")
+SCAN_SECONDS = 600.0
+"""The time limit for reading one long backlog. The messages that were not read by then are unknown."""
+BACKGROUND_SCAN_SECONDS = 20.0
+LOOKUP_SCAN_SECONDS = 3.0
 MAX_FINDS = 3
 """The dead letters of more messages than this are found with one scan, because a broker may scan for each find."""
 
@@ -49,20 +54,36 @@ class Observer:
 
     Attributes:
         problems: What could not be read.
+        scan_limit: For how many seconds one long backlog is read.
+        scanned_seconds: The time that long backlogs have taken so far.
     """
 
     def __init__(self, context: HistoryContext, backlogs: BacklogReader, spool: Spool | None) -> None:
         self.problems: dict[str, None] = {}
+        self.scan_limit = LOOKUP_SCAN_SECONDS if spool is None else SCAN_SECONDS
+        self.scanned_seconds = 0.0
         self._context = context
         self._backlogs = backlogs
         self._spool = spool
         self._outages: dict[str, str] = {}  # by the broker's URL
-        self._too_large: set[tuple[str, str]] = set()
-        self._spooled: dict[tuple[str, str, int], tuple[Observation, int | None]] = {}
+        self._unlisted: set[tuple[str, str]] = set()
+        self._spooled: dict[tuple[str, str, int], tuple[Observation, int]] = {}
 
-    def is_too_large(self, topic: str, group: str) -> bool:
+    def is_unlisted(self, topic: str, group: str) -> bool:
         """Return whether the broker could not list a group's backlog when it was observed."""
-        return (topic, group) in self._too_large
+        return (topic, group) in self._unlisted
+
+    @property
+    def has_counted_backlogs(self) -> bool:
+        """Whether the length of a backlog is known, but not its messages."""
+        return any(self.max_unlisted(topic, group) for topic, group in self._unlisted)
+
+    def max_unlisted(self, topic: str, group: str) -> int | None:
+        """Return how many messages a group's backlog had at most beyond the listed ones, or None if that is unknown."""
+        backlogs = [observation.backlog for key, (observation, _) in self._spooled.items() if key[:2] == (topic, group)]
+        bounds = [None if isinstance(backlog, str) else backlog.max_unlisted for backlog in backlogs]
+        known = [bound for bound in bounds if bound is not None]
+        return max(known) if known and known == bounds else None
 
     async def observe(
         self, topic: str, group: str, message_type: str, ids: Sequence[str], round_number: int
@@ -80,22 +101,22 @@ class Observer:
             self._spooled[key] = await self._observe_group(topic, group, self._spool)
 
         observation, number = self._spooled[key]
-        if number is None:
-            return observation
-
         found = self._spool.find_dead(number, message_type, ids)
-        return replace(observation, dead={id_: Verdict(GroupState.DEAD, died_at) for id_, died_at in found.items()})
+        return replace(
+            observation,
+            backlog=_with_scanned(observation.backlog, self._spool.find_pending(number, ids)),
+            dead={id_: Verdict(GroupState.DEAD, died_at) for id_, died_at in found.items()},
+        )
 
-    async def _observe_group(self, topic: str, group: str, spool: Spool) -> tuple[Observation, int | None]:
-        """Return the observation, and the number of the list with the group's dead letters if it has any."""
+    async def _observe_group(self, topic: str, group: str, spool: Spool) -> tuple[Observation, int]:
+        """Return the observation, and the number of the lists with the group's dead letters and its long backlog."""
+        number = spool.new_list()
         started_at = time.monotonic()
-        backlog = await self._read_backlog(topic, group)
+        backlog = await self._read_backlog(topic, group, partial(spool.add_pending, number))
 
-        number = None
         try:
             async with aclosing(self._dead_letters(topic, group, None)) as pages:
                 async for page in pages:
-                    number = number or spool.new_list()
                     spool.add_dead(number, page)
         except (ReliamqError, OSError) as error:
             backlog = self._without_dead_letters(backlog, topic, error)
@@ -103,10 +124,16 @@ class Observer:
         return Observation(started_at, time.monotonic(), backlog, {}), number
 
     async def _observe_messages(self, topic: str, group: str, message_type: str, ids: Sequence[str]) -> Observation:
-        started_at = time.monotonic()
-        backlog = await self._read_backlog(topic, group)
-
         wanted = set(ids)
+        scanned: dict[str, bool] = {}
+
+        def collect(message_id: str, is_retrying: bool) -> None:
+            if message_id in wanted:
+                scanned[message_id] = is_retrying or scanned.get(message_id, False)
+
+        started_at = time.monotonic()
+        backlog = _with_scanned(await self._read_backlog(topic, group, collect), scanned)
+
         records: list[DeadLetterRecord] = []
         try:
             async with aclosing(self._dead_letters(topic, group, ids if len(ids) <= MAX_FINDS else None)) as pages:
@@ -136,18 +163,25 @@ class Observer:
                 async for page in pages:
                     yield page
 
-    async def _read_backlog(self, topic: str, group: str) -> Backlog | str:
+    async def _read_backlog(self, topic: str, group: str, collect: Collect) -> Backlog | str:
+        """Return a group's backlog. The ids of a long one go to `collect` instead."""
         spec = self._context.spec_of(topic)
         if spec is not None and spec.foreign is not None:  # no verdict depends on it, so it is not a problem
             return NOT_LISTED
 
         backlog = (await self._backlogs.read([(topic, group)]))[topic, group]
-        if isinstance(backlog, str):
-            return self._report(f"topic '{topic}': {backlog}")
+        if isinstance(backlog, Backlog) and not backlog.is_listed and self._backlogs.can_scan(topic):
+            started_at = time.monotonic()
+            backlog = await self._backlogs.scan(topic, group, collect, self.scan_limit)
+            self.scanned_seconds += time.monotonic() - started_at
 
-        if backlog.oldest_seconds:
-            self._too_large.add((topic, group))
-        return backlog
+        if isinstance(backlog, Backlog):
+            if backlog.unlisted:
+                self._unlisted.add((topic, group))
+            return backlog
+
+        problem = self._report(f"topic '{topic}': {backlog}")
+        return Unsupported(problem) if isinstance(backlog, Unsupported) else problem
 
     def _without_dead_letters(self, backlog: Backlog | str, topic: str, error: Exception) -> str:
         if isinstance(backlog, str) and backlog != NOT_LISTED:  # most likely for the same reason, which was reported
@@ -157,8 +191,17 @@ class Observer:
 
         if isinstance(error, BrokerUnavailable):
             self._outages[self._context.brokers.backend_for(topic).url] = problem
-        return problem
+        return Unsupported(problem) if isinstance(error, ConfigurationError) else problem
 
     def _report(self, problem: str) -> str:
         self.problems[problem] = None
         return problem
+
+
+def _with_scanned(backlog: Backlog | str, scanned: Mapping[str, bool]) -> Backlog | str:
+    """Return a long backlog with the ids that its scan has found, each with whether it is being retried."""
+    if isinstance(backlog, str) or not scanned:
+        return backlog
+
+    retrying = frozenset(message_id for message_id, is_retrying in scanned.items() if is_retrying)
+    return replace(backlog, pending_ids=frozenset(scanned), retrying_ids=retrying)

@@ -23,6 +23,7 @@ from reliamq.history.decision import (
     MISSING,
     NO_EVENTS,
     PENDING,
+    PENDING_OR_LOST,
     UNLISTED_RETRIES,
     BrokerView,
     Expectation,
@@ -239,7 +240,7 @@ class Tracker:
             if reason is None and not group.has_service:
                 has_vanished = listing.incomplete_reason is None and group.name not in listing.names
                 reason = VANISHED if has_vanished else ELSEWHERE.detail
-            if reason is None and self.observer.is_too_large(topic, group.name):
+            if reason is None and self.observer.is_unlisted(topic, group.name):
                 reason = ONLY_COUNTED
             if reason is not None:
                 unchecked.append(UncheckedGroup(topic, group.name, reason))
@@ -289,7 +290,7 @@ class Tracker:
             observed = self._decide(remaining, expectation, records, observation)
             for index, verdict in zip(doubtful, observed, strict=True):
                 verdicts[index] = verdict
-            doubtful = [index for index in doubtful if verdicts[index] is MISSING]
+            doubtful = [index for index in doubtful if verdicts[index] in (MISSING, PENDING_OR_LOST)]
 
         # With an observation, every message has a verdict
         decided: Sequence[Verdict] = [verdict for verdict in verdicts if verdict is not None]
@@ -404,7 +405,7 @@ def _doubt_if_unreadable(
         return verdicts
 
     doubt = unknown(problem, is_temporary=True)
-    return [doubt if verdict.state in states else verdict for verdict in verdicts]
+    return [doubt if verdict.state in states or verdict is PENDING_OR_LOST else verdict for verdict in verdicts]
 
 
 def _describe_missing_tables(reader: EvidenceReader) -> str:

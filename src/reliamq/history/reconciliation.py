@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, closing
 from dataclasses import dataclass, field
@@ -20,13 +20,14 @@ from reliamq.history.context import HistoryContext
 from reliamq.history.decision import MARGIN_SECONDS, Verdict
 from reliamq.history.evidence import DATABASE_ERRORS, EvidenceReader
 from reliamq.history.groups import NO_EVENT
-from reliamq.history.outcomes import NO_GROUP, Kind, Tracker, open_tracker
+from reliamq.history.outcomes import NO_GROUP, Tracker, open_tracker
 from reliamq.history.repair import Repair
 from reliamq.history.repeats import describe_repeats
 from reliamq.history.replay.commands import ReplayCommand
 from reliamq.history.results import GroupState, GroupTotals, Reconciliation
-from reliamq.history.sent_rows import SentRow, read_outbox_state, read_sent_rows, sendings_of
+from reliamq.history.sent_rows import SentRow, by_kind, read_outbox_state, read_sent_rows, sendings_of
 from reliamq.history.spool import Spool
+from reliamq.history.unlisted import UnlistedMessages
 from reliamq.runtime.errors import summarize_error
 from reliamq.spi import ConfigurationError
 from reliamq.spi.arguments import check_time, need
@@ -61,6 +62,7 @@ class _Counts:
     service: str | None
     missing_list: int
     replay: ReplayCommand
+    unlisted: UnlistedMessages
     states: Counter[GroupState] = field(default_factory=Counter)
     unknown_reasons: dict[str, None] = field(default_factory=dict)
     repaired: int = 0
@@ -158,17 +160,13 @@ class Reconciler:
 
     async def _check_page(self, outbox: EvidenceReader, rows: Sequence[SentRow]) -> None:
         tenant = outbox.source.tenant
-        rows_by_kind = defaultdict[tuple[str, str, str | None], list[SentRow]](list)
-        for row in rows:
-            rows_by_kind[row.topic, row.type, row.only_group].append(row)
-
-        for (topic, message_type, only_group), its_rows in rows_by_kind.items():
+        for kind, its_rows in by_kind(rows, tenant).items():
+            topic = kind.topic
             if self._skips_external and self._context.is_external(topic):  # no check can ever decide its messages
                 continue
 
             self._topics_with_rows.add(topic)
             (await self._tracker.deploys(tenant)).note_sent(topic, its_rows[-1].sent_at)
-            kind = Kind(topic, message_type, tenant, only_group, service=None)
             sendings = sendings_of(its_rows, tenant, outbox.offset)
 
             groups = await self._tracker.groups(tenant, topic)
@@ -203,7 +201,7 @@ class Reconciler:
         key = _Key(tenant, topic, group)
         if key not in self._counts:
             replay = ReplayCommand(tenant, topic, "" if self._context.is_external(topic) else group)
-            self._counts[key] = _Counts(service, self._spool.new_list(), replay)
+            self._counts[key] = _Counts(service, self._spool.new_list(), replay, UnlistedMessages(self._spool))
         return key
 
     def _count(self, key: _Key, rows: Sequence[SentRow], verdicts: Sequence[Verdict]) -> None:
@@ -222,6 +220,8 @@ class Reconciler:
                 (row.position, row.message_id) for row, verdict in still_open if verdict.state is GroupState.MISSING
             ]
             self._spool.add_missing(counts.missing_list, missing)
+
+            counts.unlisted.add(rows, verdicts)
 
     def explain_range(self) -> None:
         """Add notes about the messages that the checked range cannot include."""
@@ -246,7 +246,7 @@ class Reconciler:
 
     @property
     def missing(self) -> int:
-        """The number of missing messages that the checks have found in all groups."""
+        """The number of missing messages whose ids the checks have found in all groups."""
         return sum(counts.states[GroupState.MISSING] for counts in self._counts.values())
 
     async def note_repeats(self) -> Sequence[str]:
@@ -301,7 +301,7 @@ class Reconciler:
     def result(self) -> Reconciliation:
         """Return the totals of all checks and repairs so far."""
         keys = sorted(self._counts, key=lambda key: (key.tenant or "", key.topic, key.group))
-        notes = [*self._tracker.notes, *self._notes, *self._describe_large_backlogs(keys)]
+        notes = [*self._tracker.notes, *self._notes, *self._describe_losses_without_ids(keys)]
 
         now = datetime.now(UTC).timestamp()  # for an application without any tenant
         since, until = (self._since, self._until) if math.isfinite(self._since) else (now, now)
@@ -325,6 +325,7 @@ class Reconciler:
     def _totals(self, key: _Key) -> GroupTotals:
         counts = self._counts[key]
         states = counts.states
+        lost = self._lost_without_ids(key)
         return GroupTotals(
             key.topic,
             key.group,
@@ -336,20 +337,28 @@ class Reconciler:
             dead=states[GroupState.DEAD],
             dropped=states[GroupState.DROPPED],
             pending=states[GroupState.PENDING] + states[GroupState.RETRYING],
-            missing=states[GroupState.MISSING],
-            unknown=states[GroupState.UNKNOWN],
+            missing=states[GroupState.MISSING] + lost,
+            unknown=states[GroupState.UNKNOWN] - lost,
             repaired=counts.repaired,
             missing_ids=tuple(islice(self._missing_ids(key), MAX_LISTED_IDS)),
             unknown_reasons=tuple(counts.unknown_reasons),
             replay_command=None if self._tracker.problems else counts.replay.text(),
         )
 
-    def _describe_large_backlogs(self, keys: Sequence[_Key]) -> Iterator[str]:
-        for topic, group in dict.fromkeys((key.topic, key.group) for key in keys):
-            if self._tracker.observer.is_too_large(topic, group):
+    @property
+    def unlisted(self) -> int:
+        """How many of the unknown messages may just be in a backlog that the broker cannot list, which is normal."""
+        return sum(counts.unlisted.count - self._lost_without_ids(key) for key, counts in self._counts.items())
+
+    def _lost_without_ids(self, key: _Key) -> int:
+        return self._counts[key].unlisted.lost(self._tracker.observer.max_unlisted(key.topic, key.group))
+
+    def _describe_losses_without_ids(self, keys: Sequence[_Key]) -> Iterator[str]:
+        for key in keys:
+            if lost := self._lost_without_ids(key):
                 yield (
-                    f"topic '{topic}', group '{group}': the broker cannot list the whole backlog, so lost messages "
-                    "count as pending; check again when the group has caught up"
+                    f"topic '{key.topic}', group '{key.group}': at least {lost} messages are missing, because more are "
+                    "unhandled than the backlog holds; they can be listed and repaired when the group has caught up"
                 )
 
     def _note(self, text: str) -> None:

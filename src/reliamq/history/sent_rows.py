@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
+from collections import defaultdict
+from collections.abc import AsyncIterator, Mapping, Sequence
 from datetime import datetime, timedelta
 from typing import NamedTuple
 
@@ -10,13 +11,13 @@ from sqlalchemy import func, null, or_, select
 
 from reliamq.database import now_seconds
 from reliamq.history.decision import Sending
-from reliamq.history.outcomes import PAGE
+from reliamq.history.outcomes import PAGE, Kind
 from reliamq.history.sources import Source
 from reliamq.outbox.sent import SentRows
 from reliamq.outbox.table import outbox_tables
 from reliamq.topics.tenant import id_of_tenant
 
-__all__ = ["SentRow", "read_outbox_state", "read_sent_rows", "sendings_of"]
+__all__ = ["SentRow", "by_kind", "read_outbox_state", "read_sent_rows", "sendings_of"]
 
 
 class SentRow(NamedTuple):
@@ -66,6 +67,14 @@ async def read_sent_rows(
         last = rows[-1]
         is_later = or_(sent.sent_at > last.sent_at, sent.position > last.position)
         page = query.where(sent.sent_at >= last.sent_at, is_later)
+
+
+def by_kind(rows: Sequence[SentRow], tenant: str | None) -> Mapping[Kind, Sequence[SentRow]]:
+    """Divide rows into those that can be checked together."""
+    found = defaultdict[tuple[str, str, str | None], list[SentRow]](list)
+    for row in rows:
+        found[row.topic, row.type, row.only_group].append(row)
+    return {Kind(topic, type_, tenant, only_group, None): same for (topic, type_, only_group), same in found.items()}
 
 
 def sendings_of(rows: Sequence[SentRow], tenant: str | None, offset: float) -> Sequence[Sending]:

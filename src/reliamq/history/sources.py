@@ -22,7 +22,7 @@ from reliamq.stores import Databases
 if TYPE_CHECKING:  # it needs httpx, which is optional
     from reliamq.history.remote.client import ServiceClient
 
-__all__ = ["RemoteSource", "Source", "Sources", "open_sources", "prepared_source"]
+__all__ = ["RemoteSource", "Source", "Sources", "open_sources", "prepared_source", "require_file"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,13 +121,13 @@ class Sources:
     async def _open_engine(self, name: str, url: str) -> AsyncEngine:
         try:
             engine = await self._stack.enter_async_context(open_engine(url))
-            _require_file(engine.url)
+            require_file(engine.url)
         except ConfigurationError as error:
             return _failing_engine(name, error)
         return engine
 
 
-def _require_file(url: URL) -> None:
+def require_file(url: URL) -> None:
     """Raise ConfigurationError if a URL names a SQLite file that does not exist, because connecting would create it."""
     if url.get_backend_name() != "sqlite":
         return

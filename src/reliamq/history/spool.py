@@ -13,7 +13,7 @@ PAGE = 500
 
 
 class Spool:
-    """Numbered lists of dead letters and of missing messages.
+    """Numbered lists of dead letters, of pending messages and of missing messages.
 
     They are in a private SQLite database, which creates its file only when it outgrows its cache of 2 MB, and deletes
     the file when it is closed. Each call takes at most milliseconds, so it runs in the event loop.
@@ -26,6 +26,7 @@ class Spool:
             PRAGMA temp_store = FILE;
             PRAGMA journal_mode = OFF;
             CREATE TABLE dead (list, id, type, died_at, PRIMARY KEY (list, id, type)) WITHOUT ROWID;
+            CREATE TABLE pending (list, id, is_retrying, PRIMARY KEY (list, id, is_retrying)) WITHOUT ROWID;
             CREATE TABLE missing (list, position, id, PRIMARY KEY (list, position)) WITHOUT ROWID;
             """
         )
@@ -55,6 +56,22 @@ class Spool:
         query = f"SELECT id, died_at FROM dead WHERE list = ? AND type IN (?, x'') AND id IN ({placeholders})"  # noqa: S608
         found = self._connection.execute(query, (number, _encode(message_type), *map(_encode, ids)))
         return {message_id.decode(): died_at for message_id, died_at in found}
+
+    def add_pending(self, number: int, message_id: str, is_retrying: bool = False) -> None:
+        """Add the id of a message that is or may be pending."""
+        row = (number, _encode(message_id), is_retrying)
+        self._connection.execute("INSERT OR IGNORE INTO pending VALUES (?, ?, ?)", row)
+
+    def find_pending(self, number: int, ids: Sequence[str]) -> Mapping[str, bool]:
+        """Return those of `ids` that are in a list of pending messages, and whether each is being retried."""
+        placeholders = ", ".join("?" * len(ids))
+        query = f"SELECT id, max(is_retrying) FROM pending WHERE list = ? AND id IN ({placeholders}) GROUP BY id"  # noqa: S608
+        found = self._connection.execute(query, (number, *map(_encode, ids)))
+        return {message_id.decode(): bool(is_retrying) for message_id, is_retrying in found}
+
+    def count_pending(self, number: int) -> int:
+        """Return the length of a list of pending messages."""
+        return int(self._connection.execute("SELECT count(*) FROM pending WHERE list = ?", (number,)).fetchone()[0])
 
     def add_missing(self, number: int, messages: Iterable[tuple[int, str]]) -> None:
         """Add the outbox positions and the ids of missing messages."""

@@ -26,7 +26,7 @@ from reliamq.logkit.status import LogStatus
 from reliamq.logkit.subscription import LogSubscription
 from reliamq.parts.backend import check_lease
 from reliamq.parts.closing import close_in_time
-from reliamq.parts.pending import TopicGroup
+from reliamq.parts.pending import Listing, NewListing, TopicGroup
 from reliamq.parts.rules import Rule
 from reliamq.parts.shares import present
 from reliamq.spi import (
@@ -132,10 +132,14 @@ class LogBackend:
 
     async def list_pending(self, groups: Sequence[TopicGroup]) -> Mapping[TopicGroup, PendingListing]:
         """List the messages that groups have not finished; see `reliamq.spi.ListsPending`."""
+        return await self.scan_pending(groups, Listing)
+
+    async def scan_pending(self, groups: Sequence[TopicGroup], new_listing: NewListing) -> Mapping[TopicGroup, Listing]:
+        """See `reliamq.parts.pending.ScansPending`."""
         # Not the shared log, which keeps state for each position from which a consumer may continue to read
         log = self.make_log()
         try:
-            return await list_pending(log, groups)
+            return await list_pending(log, groups, new_listing)
         finally:
             await close_in_time(log.aclose(), self.url)
 

@@ -12,26 +12,26 @@ from reliamq.logkit.catalog import read_declaration, read_progress, scan_notes, 
 from reliamq.logkit.codec import encode_name, message_of, place_of, retry_state_of, unpack_record
 from reliamq.logkit.contract import Log, Record
 from reliamq.logkit.partition import Progress
-from reliamq.parts.pending import Listing, TopicGroup
+from reliamq.parts.pending import Listing, NewListing, TopicGroup
 
 
-async def list_pending(log: Log, groups: Sequence[TopicGroup]) -> Mapping[TopicGroup, Listing]:
+async def list_pending(log: Log, groups: Sequence[TopicGroup], new_listing: NewListing) -> Mapping[TopicGroup, Listing]:
     """See `reliamq.spi.ListsPending.list_pending`."""
     declarations = {topic: await read_declaration(log, topic) for topic in {topic for topic, _ in groups}}
     return {
-        (topic, group): await _GroupLister(log, topic, group).read(declaration.partitions)
+        (topic, group): await _GroupLister(log, topic, group, new_listing()).read(declaration.partitions)
         for topic, group in groups
         if (declaration := declarations[topic]) is not None and encode_name(group) in declaration.groups
     }
 
 
 class _GroupLister:
-    def __init__(self, log: Log, topic: str, group: str) -> None:
+    def __init__(self, log: Log, topic: str, group: str, listing: Listing) -> None:
         self._log = log
         self._topic = topic
         self._log_name = encode_name(topic)
         self._group = group
-        self._listing = Listing()
+        self._listing = listing
 
     async def read(self, partitions: int) -> Listing:
         notes = await read_progress(self._log, self._topic, encode_name(self._group), range(partitions))
@@ -67,10 +67,13 @@ class _GroupLister:
     async def _add_partition(self, partition: int, progress: Progress, end: int) -> None:
         open_positions = set(progress.open)
         after = progress.finished
+        available = 0
 
-        # Without a record to return, `Log.read` would wait for one
-        while after < end and (await self._log.measure(self._log_name, partition, after)).count:
-            if not self._listing.may_read():
+        while after < end:
+            # Without a record to return, `Log.read` would wait for one. Counting is too slow to repeat for each page
+            if available <= 0 or after <= progress.top:
+                available = (await self._log.measure(self._log_name, partition, after)).count
+            if not available or not self._listing.may_read():
                 return
 
             records = await self._log.read(self._log_name, partition, after)
@@ -84,6 +87,7 @@ class _GroupLister:
             self._listing.count_read(len(unfinished), sum(len(record.body) for record in records))
             for record in unfinished:
                 self._add_record(record, progress)
+            available -= len(records)
             after = _skip_finished(progress, records[-1].position)
 
     def _add_record(self, record: Record, progress: Progress) -> None:

@@ -141,9 +141,22 @@ class SentRows:
         expired = select(sent.c.position).where(is_old).order_by(sent.c.sent_at)
         async with self._reading.connect() as connection:
             positions = (await connection.scalars(expired.limit(limit))).all()
+        return await self.delete_expired(positions)
+
+    async def expired_before(self) -> float | None:
+        """Return the Unix time before which rows are older than `keep`, or None if there is no such row."""
+        query = select(func.min(self._tables.sent.c.sent_at), now_seconds() - self._keep)
+        async with self._reading.connect() as connection:
+            oldest, cutoff = (await connection.execute(query)).one()
+        return None if oldest is None or oldest >= cutoff else float(cutoff)
+
+    async def delete_expired(self, positions: Sequence[int]) -> int:
+        """Delete those of the rows at `positions` that are older than `keep`, and return how many."""
         if not positions:  # avoids taking a write lock
             return 0
 
+        sent = self._tables.sent
+        is_old = sent.c.sent_at <= now_seconds() - self._keep
         async with self._engine.begin() as connection:
             await set_idle_timeout(connection)
             # Check the age again, because a row may have been replayed and sent in the meantime

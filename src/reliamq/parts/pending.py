@@ -2,23 +2,30 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from typing import Protocol, runtime_checkable
 
 from reliamq.spi import PendingListing
 
-__all__ = ["MAX_LISTED_BYTES", "MAX_LISTED_MESSAGES", "Listing", "TopicGroup"]
+__all__ = ["MAX_LISTED_BYTES", "MAX_LISTED_MESSAGES", "Listing", "NewListing", "ScansPending", "TopicGroup"]
 
 MAX_LISTED_MESSAGES = 10_000
 MAX_LISTED_BYTES = 64 * 2**20
-"""A backlog with more messages or more bytes is only counted."""
+"""A backlog with more messages or more bytes is only counted, unless it is scanned."""
 
 TopicGroup = tuple[str, str]
 
 
 @dataclass(slots=True)
 class Listing(PendingListing):
-    """A listing that tracks how much was read from the broker to fill it."""
+    """A listing that tracks how much was read from the broker to fill it.
 
+    Attributes:
+        max_unlisted: A certain upper bound of the pending messages that are not in `ids`, retries included, or None.
+    """
+
+    max_unlisted: int | None = None
     _records_read: int = 0
     _bytes_read: int = 0
 
@@ -39,3 +46,15 @@ class Listing(PendingListing):
 
         self.unlisted += remaining
         return False
+
+
+NewListing = Callable[[], Listing]
+
+
+@runtime_checkable
+class ScansPending(Protocol):
+    """A backend that can read a backlog of any length in pages."""
+
+    async def scan_pending(self, groups: Sequence[TopicGroup], new_listing: NewListing) -> Mapping[TopicGroup, Listing]:
+        """Like `reliamq.spi.ListsPending.list_pending`, but the caller's listings store the ids and set the limits."""
+        ...

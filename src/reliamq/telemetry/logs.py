@@ -40,6 +40,7 @@ LOGGER_NAMES = (
     "reliamq.pausing",
     "reliamq.postgresql",
     "reliamq.rabbitmq",
+    "reliamq.recovery",
     "reliamq.redis",
     "reliamq.relay",
     "reliamq.run",

@@ -20,6 +20,7 @@ from reliamq.runtime.tasks import background_tasks, end_tasks
 from reliamq.settings import Settings
 from reliamq.spi import Publisher
 from reliamq.stores import relay_options
+from reliamq.stores.relay_store import WithoutCleaning
 from reliamq.telemetry.health import ComponentHealth
 from reliamq.tenancy.database import TenantDatabase
 from reliamq.tenancy.directory import TenantDirectory
@@ -153,7 +154,7 @@ class TenantRelays:
         settings = self._settings
 
         shared = Shared(self._send_lock, database.background_slots, lambda: database.tenant_count)
-        store = self._create_store(await tenant_db.engine())
+        store = WithoutCleaning(self._create_store(await tenant_db.engine()))
         options = relay_options(settings)
         state.relay = TenantRelay(store, publisher, tenant_db.tenant.name, shared, pulse=state.health, **options)
 

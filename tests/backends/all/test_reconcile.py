@@ -47,6 +47,11 @@ async def shop(private_broker, tmp_path, topic):
     return shop
 
 
+def is_decided(result):
+    """Return whether the only unknown messages are those in a backlog that RabbitMQ has counted."""
+    return all("only counts the backlog" in reason for totals in result.groups for reason in totals.unknown_reasons)
+
+
 def messages(group, numbers):
     return {(group, str(number)) for number in numbers}
 
@@ -72,11 +77,11 @@ async def test_exactly_the_lost_messages_are_listed_and_repaired(private_broker,
 
     # No worker runs. RabbitMQ cannot list the restored backlog, so any message may be in it.
     expected = set() if (broker.name, loss) == ("rabbitmq", "restore") else lost
-    assert missing_in(await shop.reconcile_until()) == expected
+    assert missing_in(await shop.reconcile_until(is_decided)) == expected
 
     # New messages may reuse the positions of the lost ones
     await shop.send(range(16, 20))
-    unhandled = await shop.reconcile_until()
+    unhandled = await shop.reconcile_until(is_decided)
     assert missing_in(unhandled) == (set() if broker.name == "rabbitmq" else lost)
 
     await shop.drain()
@@ -107,7 +112,10 @@ async def test_a_backlog_and_a_paused_group_raise_no_alarm(shop):
     async def check(pending):
         def has_pending(result):
             assert not result.missing
-            return {totals.group: totals.pending for totals in result.groups} == pending
+            return (
+                is_decided(result)
+                and {totals.group: totals.pending + totals.unknown for totals in result.groups} == pending
+            )
 
         await shop.reconcile_until(has_pending)
 
@@ -128,7 +136,11 @@ async def test_a_long_retry_raises_no_alarm(private_broker, shop, is_blocking):
     def pending_and_unknown(result):
         assert not result.missing
         (ledger,) = [totals for totals in result.groups if totals.group == "ledger"]
-        return ledger.pending, ledger.unknown
+        return (
+            (ledger.pending + ledger.unknown, 0)
+            if is_blocking and is_decided(result)
+            else (ledger.pending, ledger.unknown)
+        )
 
     # RabbitMQ cannot list its delay queues
     expected = (0, 1) if private_broker.name == "rabbitmq" and not is_blocking else (waiting, 0)

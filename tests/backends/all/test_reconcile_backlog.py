@@ -1,6 +1,5 @@
 """Each broker lists the messages that a group may still receive, because reconciliation reports all others as lost."""
 
-import math
 from dataclasses import replace
 from datetime import timedelta
 
@@ -53,9 +52,11 @@ async def wait_for_backlog(stage, condition, group="g"):
 
 
 def may_deliver(backlog, message):
-    if isinstance(backlog, str) or backlog.oldest_seconds == math.inf or backlog.hidden_ids is None:
-        return True
-    return message.id in backlog.hidden_ids
+    return isinstance(backlog, str) or not backlog.is_listed or message.id in backlog.pending_ids
+
+
+def size_of(backlog):
+    return len(backlog.pending_ids) + backlog.unlisted + backlog.unlisted_retries
 
 
 def ids(*messages):
@@ -71,7 +72,7 @@ async def test_the_backlog_has_exactly_the_unfinished_messages(stage):
     await stage.publish(*messages, replayed)
 
     assert not (await read(stage, "undeclared")).is_declared
-    unread = await wait_for_backlog(stage, lambda backlog: backlog.total >= len(messages))
+    unread = await wait_for_backlog(stage, lambda backlog: size_of(backlog) >= len(messages))
     assert all(may_deliver(unread, message) for message in messages)
     assert unread.pending_ids == (ids(*messages) if is_listed else set())
 
@@ -80,7 +81,7 @@ async def test_the_backlog_has_exactly_the_unfinished_messages(stage):
         await consumer.settle(Retry(taken[blocked.id], HOUR), Ack(taken[finished.id]))
         held = await wait_for_backlog(stage, lambda backlog: backlog.pending_ids == ids(blocked, running, *postponed))
         assert held.retrying_ids == ids(blocked)
-        assert held.oldest_seconds == 0
+        assert held.unlisted == 0
 
         await consumer.settle(*(Retry(taken[message.id], HOUR, keep_order=False) for message in postponed))
         await consumer.settle(Ack(taken[running.id]))
@@ -89,13 +90,11 @@ async def test_the_backlog_has_exactly_the_unfinished_messages(stage):
         assert waiting.retrying_ids == retrying
         assert all(may_deliver(waiting, message) for message in (blocked, *postponed))
 
-    stopped = await wait_for_backlog(stage, lambda backlog: backlog.total > 0)
+    stopped = await wait_for_backlog(stage, lambda backlog: size_of(backlog) > 0)
     assert all(may_deliver(stopped, message) for message in (blocked, *postponed))
 
     await stage.handle(len(messages) + 1, "other")
-    drained = await wait_for_backlog(
-        stage, lambda backlog: backlog.oldest_seconds == 0 and not backlog.pending_ids, "other"
-    )
+    drained = await wait_for_backlog(stage, lambda backlog: backlog.unlisted == 0 and not backlog.pending_ids, "other")
     assert drained.is_declared
 
 
@@ -105,13 +104,12 @@ async def test_the_backlog_has_exactly_the_unfinished_messages(stage):
 @pytest.mark.parametrize("stage", ["embedded", *broker_params("redis", "postgresql")], indirect=True)
 async def test_any_message_may_be_in_a_backlog_that_is_too_long_to_list(stage, monkeypatch, limit, value):
     monkeypatch.setattr(pending, limit, value)
-    monkeypatch.setattr("reliamq_embedded.pending.MAX_LISTED_MESSAGES", 3)
     await stage.declare()
     await stage.publish(*stage.numbered(5))
 
-    backlog = await wait_for_backlog(stage, lambda backlog: backlog.total > 0)
+    backlog = await wait_for_backlog(stage, lambda backlog: size_of(backlog) > 0)
 
-    assert backlog.oldest_seconds == math.inf
+    assert backlog.unlisted
 
 
 @pytest.mark.soak
@@ -132,7 +130,7 @@ async def test_a_long_retry_stays_in_the_backlog_until_it_is_redelivered(stage):
             assert may_deliver(await read(stage), message)
             await anyio.sleep(0.2)
 
-    backlog = await wait_for_backlog(stage, lambda backlog: backlog.total > 0)  # an old message in a new record
+    backlog = await wait_for_backlog(stage, lambda backlog: size_of(backlog) > 0)  # an old message in a new record
     assert may_deliver(backlog, message)
 
 
@@ -174,7 +172,7 @@ async def test_consumer_lag_proves_that_a_message_is_gone_only_if_it_is_exactly_
         return await read(local, backend=BackendWithStatus(local.backend, status))
 
     assert not may_deliver(await backlog_for(), local.message())
-    assert (await backlog_for(unfinished=1, oldest_seconds=0.1)).oldest_seconds == math.inf
+    assert (await backlog_for(unfinished=1, oldest_seconds=0.1)).unlisted
     assert "only an estimate" in await backlog_for(estimates=frozenset({"unfinished"}))
     assert "does not report consumer lag" in await read(local, backend=ThirdPartyBackend(local.backend))
 
@@ -199,4 +197,4 @@ async def test_a_queue_without_a_quorum_is_not_reported_as_empty(breakable_rabbi
     backlog = await read(stage)
 
     # If the surviving node leads the queue, it still counts the message
-    assert "no quorum" in backlog if isinstance(backlog, str) else backlog.total == 1
+    assert "no quorum" in backlog if isinstance(backlog, str) else size_of(backlog) == 1

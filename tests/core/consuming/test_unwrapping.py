@@ -236,4 +236,4 @@ async def test_another_transform_with_downloads_needs_no_object_store(tmp_path: 
     app.topic("orders", Order, claim_check=Store())
 
     async with app:
-        assert not await audit_all(app)
+        assert {finding.subject for finding in await audit_all(app)} == {"recovery"}

@@ -11,6 +11,7 @@ from random import Random
 from reliamq.history.backlog import Backlog
 from reliamq.history.decision import (
     MISSING,
+    PENDING_OR_LOST,
     BrokerView,
     Expectation,
     MessageEvents,
@@ -25,7 +26,7 @@ from reliamq.history.results import GroupState
 from tests.support.tiers import examples
 
 NOW = 10_000.0
-EMPTY = Backlog(0, 0.0, 0, frozenset(), is_declared=True)
+EMPTY = Backlog()
 
 
 @dataclass(frozen=True)
@@ -56,11 +57,9 @@ def random_case(seed: int) -> Case:
     unlisted = 5 * rarely()
     unlisted_retries = 2 * rarely()
     backlog = Backlog(
-        total=len(ids) + unlisted + unlisted_retries,
-        oldest_seconds=math.inf if unlisted else 0.0,
-        hidden=len(ids) + unlisted_retries,
-        hidden_ids=None if unlisted_retries else ids,
-        is_declared=True,
+        unlisted=unlisted,
+        unlisted_retries=unlisted_retries,
+        max_unlisted=None if rarely() else unlisted + unlisted_retries,
         pending_ids=ids,
         retrying_ids=ids if rarely(0.5) else frozenset(),
     )
@@ -104,7 +103,7 @@ def is_provably_lost(case: Case, margin: float) -> bool:
     was_expected = [period for period in case.expectation.periods if period.start <= sent_at][-1].verdict is MISSING
     is_retired = not backlog.is_declared and sent_at > case.expectation.retired_after
     is_accounted_for = case.view.dead is not None or case.events.dropped is not None or "m" in backlog.pending_ids
-    is_listing_complete = backlog.total == len(backlog.pending_ids)
+    is_listing_complete = not backlog.unlisted and not backlog.unlisted_retries
     precedes_listing = max(sent_at, case.events.resent_at) < case.view.observed_at
     is_retained = NOW - min(sent_at, case.sending.first_sent_at or sent_at) + margin <= case.expectation.retention
     return all([was_expected, not is_retired, not is_accounted_for, is_listing_complete, precedes_listing, is_retained])
@@ -155,3 +154,13 @@ def test_a_message_that_was_repaired_after_the_listing_is_pending() -> None:
         if case.verdict.state is GroupState.MISSING:
             repaired = replace(case, events=MessageEvents(resent_at=case.view.observed_at))
             assert repaired.verdict.state is GroupState.PENDING, case
+
+
+def test_an_unlisted_backlog_makes_no_message_pending_and_counts_only_those_that_are_otherwise_lost() -> None:
+    assert any(case.verdict is PENDING_OR_LOST for case in cases())
+
+    for case in cases():
+        if isinstance(backlog := case.view.backlog, Backlog):
+            listed = replace(case, view=case.view._replace(backlog=replace(backlog, unlisted=0, unlisted_retries=0)))
+            assert case.verdict.state is not GroupState.PENDING or listed.verdict.state is GroupState.PENDING, case
+            assert case.verdict is not PENDING_OR_LOST or is_provably_lost(listed, margin=0), case

@@ -18,7 +18,6 @@ from reliamq.history.backlog import BacklogReader
 from reliamq.history.outcomes import SentMessage, open_tracker
 from reliamq.history.results import GroupState
 from reliamq.testing import run
-from reliamq_embedded import pending
 from tests.core.history.reconciling import Order, Refund, Service, counts_of, reasons_of, totals_of
 from tests.support.databases import MYSQL, database_url
 from tests.support.tenants import sql
@@ -263,17 +262,6 @@ async def test_long_retries_are_pending_and_delayed_messages_are_not_counted(sho
     await shop.age(HOUR)
 
     assert await shop.counts() == {"handled": 1, "pending": 1}
-
-
-@pytest.mark.full
-async def test_a_backlog_that_is_too_large_to_list_is_pending(shop: Service, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pending, "MAX_LISTED_MESSAGES", 1)
-    await shop.send(["a", "b", "c"])
-
-    result = await shop.app.reconcile()
-
-    assert counts_of(result) == {"pending": 3}
-    assert "cannot list the whole backlog" in result.notes[0]
 
 
 @pytest.mark.full

@@ -218,7 +218,7 @@ def make_app(plan: Plan, backend: Backend | None = None) -> tuple[Reliamq, Topic
         broker=plan.broker,
         database=plan.database,
         worker=WorkerSettings(lease=LEASE, prefetch=50, stop_deadline=timedelta(seconds=10)),
-        outbox=OutboxSettings(),
+        outbox=OutboxSettings(keep=timedelta(0)),
         reconcile=ReconcileSettings(),
         relay=RelaySettings(lease=LEASE, poll=timedelta(milliseconds=20), batch=200),
     )

@@ -15,6 +15,7 @@ from datetime import UTC, datetime
 
 from sqlalchemy import func, or_, select
 
+from reliamq.history.continuous.counting import count_unlisted_losses
 from reliamq.history.continuous.coverage import Coverage, find_coverage
 from reliamq.history.continuous.progress import Progress, Segment, SegmentState
 from reliamq.history.continuous.restores import RestoreWatch
@@ -103,7 +104,7 @@ class Round:
         self._now = now
         self._horizon = _to_milliseconds(now - DELAY_SECONDS)
         self._kept_since = _to_milliseconds(now - settings.outbox.keep.total_seconds())
-        self._deadline = time.monotonic() + max(self._every, MIN_ROUND_SECONDS)
+        self._deadline = time.monotonic() - tracker.observer.scanned_seconds + max(self._every, MIN_ROUND_SECONDS)
         self._prefix = "" if source.tenant is None else f"tenant '{source.tenant}': "
         self._checked: set[float] = set()  # the starts of the segments that this round has checked
         self.progress = progress or Progress(checked_until=self._kept_since)
@@ -111,6 +112,8 @@ class Round:
 
     async def run(self, *, has_new_consumers: bool) -> None:
         """Check as much as the budgets and the time allow. Raises the errors of the outbox's database."""
+        had_missing = bool(self.progress.missing)
+        await self._include_held_rows()
         self._expire()
         if has_new_consumers:
             self.progress.rewind(self._kept_since)
@@ -127,6 +130,11 @@ class Round:
         for budget in (RECHECK, UNKNOWN, SWEEP):
             await self._check_again(budget, new_rows)
 
+        reconciler = self._create_reconciler()
+        counted = await count_unlisted_losses(self.progress, reconciler, self._tracker.observer, self._source.tenant)
+        if counted is not None:
+            self._log(counted, is_news=not had_missing, was_repaired=False)
+
         await self.restores.finish(self._checked)
         self.progress.compact()
 
@@ -135,12 +143,25 @@ class Round:
         is_caught_up = self.progress.checked_until >= self._horizon
         return await find_coverage(self._tracker, self._source.tenant, self._kept_since, is_caught_up=is_caught_up)
 
+    async def _include_held_rows(self) -> None:
+        """Extend the range to the rows that relays hold beyond `outbox.keep`."""
+        sent_at = outbox_tables(self._source.tables).sent.c.sent_at
+        async with self._source.reading.connect() as connection:
+            oldest = await connection.scalar(select(func.min(sent_at)))
+        if oldest is None:
+            return
+
+        progress = self.progress
+        self._kept_since = min(self._kept_since, _to_milliseconds(oldest))
+        if oldest < (progress.segments[0].start if progress.segments else progress.checked_until):
+            progress.rewind(self._kept_since)
+
     def _expire(self) -> None:
         progress = self.progress
         expired = progress.expire(self._kept_since)
-        unverified = [segment for segment in expired if segment.is_open]
 
-        if unverified or (expired and progress.checked_until < self._kept_since):
+        # Relays check a row before they delete it, unless they have an older version or lack a permission
+        if unverified := [segment for segment in expired if segment.missing]:
             logger.warning(
                 "%ssent rows from before %s have expired before they were verified, including %d missing messages; "
                 "raise outbox.keep",
@@ -225,7 +246,8 @@ class Round:
 
     @property
     def _has_time(self) -> bool:
-        return time.monotonic() < self._deadline
+        # A longer pause after the round pays for long backlogs
+        return time.monotonic() - self._tracker.observer.scanned_seconds < self._deadline
 
     # --- checking one segment --------------------------------------------------------------------------------------
 
@@ -244,8 +266,8 @@ class Round:
 
         result = reconciler.result()
         open_since = reconciler.open_since.get(self._source.tenant)
-        new = Segment(old.start, end, size, result.missing, result.unknown, open_since)
-        self._log(result, is_news=new.missing > old.missing, was_repaired=repair and new.missing > 0)
+        new = Segment(old.start, end, size, result.missing, result.unknown - reconciler.unlisted, open_since)
+        self._log(result, is_news=new.missing > old.missing, was_repaired=repair and reconciler.missing > 0)
         if new.unknown:
             self._unknown_log.report(result)
 
@@ -253,7 +275,7 @@ class Round:
             return new
         if not result.is_complete:  # an unreachable server makes missing messages unknown, but does not bring them back
             new = replace(new, missing=max(new.missing, old.missing) if end >= old.end else new.missing)
-        if repair and result.missing:
+        if repair and reconciler.missing:
             delay = exponential_delay(self._every, steps=old.repairs + 1, ceiling=MAX_REPAIR_DELAY_SECONDS)
             return replace(new, repairs=old.repairs + 1, repair_after=self._now + delay)
         return replace(new, repairs=old.repairs, repair_after=old.repair_after)
@@ -284,7 +306,12 @@ class Round:
     def _log(self, result: Reconciliation, *, is_news: bool, was_repaired: bool) -> None:
         for totals in result.groups:
             subject = f"{self._prefix}topic '{totals.topic}', group '{totals.group}'"
-            if totals.missing and is_news:
+            if totals.missing and is_news and not totals.missing_ids:
+                text = (
+                    "%s: at least %d messages are missing; they can be listed and repaired when the group has caught up"
+                )
+                logger.error(text, subject, totals.missing)
+            elif totals.missing and is_news:
                 ids = ", ".join(totals.missing_ids[:MAX_LOGGED_IDS])
                 text = "%s: %d sent messages are missing, such as %s; to recover them, run '%s' in this application"
                 logger.error(text, subject, totals.missing, ids, REPAIR_COMMAND)

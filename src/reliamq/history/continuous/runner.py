@@ -14,6 +14,7 @@ from reliamq.history.continuous.coverage import observe_groups
 from reliamq.history.continuous.rounds import Round
 from reliamq.history.continuous.storage import Stored, load_progress, store_progress
 from reliamq.history.continuous.unknown_log import UnknownLog
+from reliamq.history.observation import BACKGROUND_SCAN_SECONDS
 from reliamq.history.outcomes import Tracker, open_tracker
 from reliamq.history.reconciliation import Reconciler
 from reliamq.history.spool import Spool
@@ -30,6 +31,9 @@ logger = logging.getLogger("reliamq.history")
 
 LOCK_NAME = "reliamq-reconciliation"
 LOCK_LEASE = timedelta(seconds=30)
+PAUSE_FACTOR = 10
+"""After reading a long backlog, a process pauses this many times as long, so that its workers can catch up."""
+MAX_PAUSE_SECONDS = 180.0
 DUE_FRACTION = 0.9
 """A round is due slightly early, so that the process that ran the last one does not miss its next turn."""
 
@@ -48,10 +52,11 @@ class _Runner:
         self._outage_log = OutageLog(logger)
         self._unchecked_log = OutageLog(logger)
 
-    async def check_all(self) -> None:
-        """Run a round for each outbox that is due. The connections are closed afterwards."""
+    async def check_all(self) -> float:
+        """Run a round for each outbox that is due, close the connections, and return the seconds to pause."""
         with closing(Spool()) as spool:
             async with open_tracker(self._context, spool) as tracker:
+                tracker.observer.scan_limit = BACKGROUND_SCAN_SECONDS
                 create_reconciler = partial(Reconciler, self._context, tracker, spool, skips_external=True)
                 for tenant in await tracker.sources.tenants():
                     try:
@@ -61,6 +66,9 @@ class _Runner:
 
                 if tracker.notes:
                     self._outage_log.warning("reconciliation is incomplete: %s", "; ".join(tracker.notes))
+
+        pause = min(PAUSE_FACTOR * tracker.observer.scanned_seconds, MAX_PAUSE_SECONDS)
+        return max(self._context.settings.reconcile.every.total_seconds(), pause)
 
     def log_error(self, error: Exception, tenant: str | None = None) -> None:
         """Log why a round has failed."""

@@ -17,7 +17,7 @@ from sqlalchemy import MetaData
 
 from reliamq.app import Reliamq, databases_of
 from reliamq.backends import open_backend
-from reliamq.settings import ObjectStoreSettings, ReconcileSettings, Settings
+from reliamq.settings import ObjectStoreSettings, OutboxSettings, ReconcileSettings, Settings
 from reliamq.spi import Durability, Publisher, StoreUnavailable
 from reliamq.spi.arguments import need
 from reliamq.testing.staging._tenants import TenantOutboxes, TenantSandbox
@@ -174,6 +174,7 @@ class Plan:
             "registry": broker.schema_registry,
             "object_store": broker.object_store,
             "services": {},
+            "outbox": OutboxSettings(keep=own.outbox.keep),  # explicit, so that startup does not warn about 0
             "reconcile": ReconcileSettings(every=timedelta(0)),
             "durability": Durability.DEVELOPMENT,
             "tables": own.tables.model_copy(update={"schema": None}),
