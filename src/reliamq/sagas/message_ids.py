@@ -22,7 +22,7 @@ from reliamq.sagas.records import InstanceRecord
 from reliamq.sagas.storage import InstanceStore
 from reliamq.spi import Message
 from reliamq.topics import type_name
-from reliamq.topics.derived_ids import active_run, content_of, derive_id, values_in
+from reliamq.topics.derived_ids import active_run, content_of, derive_id, is_derived_id, timestamp_in, values_in
 
 __all__ = ["with_instance_ids"]
 
@@ -55,7 +55,13 @@ def with_instance_ids(
     if not contents or (history := store.read_history(before.steps)) is None:
         return step
 
-    start_id, used = history
+    # A chosen id can be reused for a different start. The ids that were derived from it also depend on its content
+    first_id, follow_ups = history[0]
+    start_id = first_id if timestamp_in(first_id) else min(filter(is_derived_id, follow_ups), default=None)
+    if start_id is None:
+        return step
+
+    used = {message_id for _, sent in history for message_id in sent}
     return replace(step, messages=_assign(step.messages, contents, (start_id, definition.name, saga_id), used))
 
 

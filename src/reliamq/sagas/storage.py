@@ -122,15 +122,15 @@ class InstanceStore:
         *columns, now = row
         return _to_record(columns), float(now)
 
-    def read_history(self, steps: int) -> tuple[str, set[str]] | None:
-        """Return the id of the message that started the locked instance, and the ids of the messages that it has sent.
+    def read_history(self, steps: int) -> Sequence[tuple[str, Sequence[str]]] | None:
+        """Return, for each step of the locked instance, the id of its message and the ids that it has sent.
 
         Return None if the history lacks any of its `steps`, so that an id may have been used without a record.
         """
         rows = self._transaction.fetch_all(_history(self._tables), self._where)
         if len(rows) != steps:
             return None
-        return rows[0][0], {message["id"] for _, sent in rows for message in json.loads(sent)}
+        return [(cause_id, [message["id"] for message in json.loads(sent)]) for cause_id, sent in rows]
 
     def write(self, step: Step, *, topic: str, message_type: str, message_id: str) -> None:
         """Write the locked instance, its history, its messages and its timeouts. The keywords describe the cause."""

@@ -140,11 +140,13 @@ async def test_a_message_keeps_its_id_if_its_cause_returns_with_another_serial_n
     assert await checkout.handle([checkout.events.message(Progress(step="invoice-90"), id=cause_id)]) == first
 
 
-async def test_a_new_instance_with_the_id_of_an_expired_one_sends_new_messages():
+@pytest.mark.parametrize("start_id", [None, "order-41"])
+async def test_a_new_instance_with_the_id_of_a_former_one_sends_new_messages(start_id):
     checkout = Checkout(lambda event, state: {})
+    checkout.start = checkout.events.message(Placed(), id=start_id)
     first = await checkout.handle([checkout.events.message(Progress(step="paid"))])
 
-    checkout.start = checkout.events.message(Placed())
+    checkout.start = checkout.events.message(Placed(address="2 Side Street"), id=start_id)
     second = await checkout.handle([checkout.events.message(Progress(step="paid"))])
 
     assert len(first | second) == 6

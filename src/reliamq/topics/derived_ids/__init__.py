@@ -6,7 +6,7 @@ derivation is a stored format: a change would repeat the effects of every recove
 
 from reliamq.parts.identity import is_derived_id
 from reliamq.topics.derived_ids.content import content_of, values_in
-from reliamq.topics.derived_ids.hashing import derive_id
+from reliamq.topics.derived_ids.hashing import derive_id, timestamp_in
 from reliamq.topics.derived_ids.risks import RepeatRisk, risks_of
 from reliamq.topics.derived_ids.runs import HandlerRun, Origin, active_run, current_run, in_own_transaction, named_id
 
@@ -22,5 +22,6 @@ __all__ = [
     "is_derived_id",
     "named_id",
     "risks_of",
+    "timestamp_in",
     "values_in",
 ]
