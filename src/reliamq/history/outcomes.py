@@ -20,6 +20,7 @@ from reliamq.database import open_engine
 from reliamq.history.backlog import open_backlog
 from reliamq.history.context import HistoryContext
 from reliamq.history.decision import (
+    MAYBE_PENDING,
     MISSING,
     NO_EVENTS,
     PENDING,
@@ -338,7 +339,8 @@ class Tracker:
             verdict = decide(sending, expectation, records.events.get(sending.id, NO_EVENTS), own_view, now)
             if handled is not None and verdict is not None:
                 may_be_in_backlog = verdict.is_open and verdict not in (MISSING, UNLISTED_RETRIES)
-                verdict = PENDING if may_be_in_backlog else handled
+                waiting = MAYBE_PENDING if verdict.is_unlisted else PENDING
+                verdict = waiting if may_be_in_backlog else handled
             verdicts.append(verdict)
         return verdicts
 

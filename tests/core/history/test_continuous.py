@@ -357,7 +357,7 @@ def test_the_state_stays_small_and_keeps_its_totals() -> None:
     ("options", "error"),
     [
         ({"reconcile": {"every": "1m"}}, "sent rows are not kept, so there is nothing to reconcile; set outbox.keep"),
-        ({"reconcile": {"every": "1h"}, "outbox": {"keep": "1h"}}, "could expire between two checks; .* 2:01:00"),
+        ({"reconcile": {"every": "1h"}, "outbox": {"keep": "1h"}}, "could expire between two checks; .*3h"),
         ({"reconcile": {"every": "1m"}, "database": None}, "reconcile.every needs a database"),
         ({"history": {"keep": "1h"}, "database": None}, "history.keep needs a database"),
     ],

@@ -30,8 +30,9 @@ async def run_with_history(app: Reliamq, run: Callable[[], Awaitable[None]]) -> 
     app.settings = settings.model_copy(update=sections)
     try:
         await run()
-    except ConfigurationError as error:
+    except* ConfigurationError as errors:
         # The inbox window may be too short, or the database user may not create the table
+        error = errors.exceptions[0]
         if app.settings.outbox.keep == settings.outbox.keep or "outbox.keep" not in str(error):
             raise
         print_notice(f"sent messages are not kept, so the search will not find them: {error}")
