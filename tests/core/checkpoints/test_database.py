@@ -66,6 +66,7 @@ async def snapshot_with_a_backlog(ledger, database):
         await ledger.wait_until_sent()
     with connected(database.url) as connection:
         connection.execute(text("UPDATE reliamq_outbox_sent SET sent_at = sent_at - 1800"))
+        connection.execute(text("UPDATE reliamq_history_group SET first_seen_at = first_seen_at - 1800"))
 
     async with ledger.running(worker=False):
         await ledger.add_to_outbox([4])
