@@ -20,6 +20,7 @@ from pathlib import Path
 import anyio
 
 from reliamq.database import open_engine
+from reliamq.outbox import SqlOutboxStore
 from reliamq.topics import Topic
 from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 from tests.support.waiting import eventually
@@ -59,7 +60,9 @@ async def take_over(shop: Shop) -> None:
     """Requeue the parked order, replay the dead letters, and replay the kept outbox rows."""
     async with shop.app.outbox_store() as store:
         assert await store.requeue(None) == 1
-        assert await store.replay(since=timedelta(hours=1)) > 0
+    # A store without an application, because the application's own leaves out what the groups have handled
+    async with open_engine(str(shop.app.settings.database)) as engine:
+        assert await SqlOutboxStore(engine, keep=shop.app.settings.outbox.keep).replay(since=timedelta(hours=1)) > 0
     async with shop.app.dead_letters() as queue:
         dead = await queue.list(topic=shop.orders.name)
         assert {record.message.key for record in dead} == {b"dead"}
