@@ -17,7 +17,7 @@ from reliamq.history.decision import MessageEvents, Verdict
 from reliamq.history.results import FailedAttempt, GroupState
 from reliamq.history.sources import RemoteSource, Source
 from reliamq.history.sql_store import SqlStore
-from reliamq.history.store import EvidenceStore, Notice, StoredGroup
+from reliamq.history.store import EvidenceStore, Notice, StoredEvent, StoredGroup
 from reliamq.history.tables import FORMER_WINDOW, Event, Evidence
 from reliamq.runtime.errors import summarize_error
 from reliamq.spi import ReliamqError
@@ -111,7 +111,8 @@ class EvidenceReader:
     async def load(self) -> None:
         """Read the clock and the groups."""
         self.offset = await self._read(self._measure_offset, 0.0)
-        rows = [self._group_row(row) for row in await self._read(self._store.groups, ())]
+        stored: Sequence[StoredGroup] = await self._read(self._store.groups, ())
+        rows = [self._group_row(row) for row in stored]
         self.groups = [row for row in rows if not row.message_type.startswith(FORMER_WINDOW)]
         self.former_windows = [row for row in rows if row.message_type.startswith(FORMER_WINDOW)]
 
@@ -158,7 +159,7 @@ class EvidenceReader:
 
     async def events(self, topic: str, group: str, ids: Sequence[str]) -> Sequence[EventRow]:
         """Return the events of these messages in a group, including those of kinds that this version does not know."""
-        records = await self._read(lambda: self._store.events(topic, group, ids), ())
+        records: Sequence[StoredEvent] = await self._read(lambda: self._store.events(topic, group, ids), ())
         return [EventRow._make((*astuple(record), self.offset)) for record in records]
 
     async def notices(self, prefix: str) -> Sequence[Notice]:

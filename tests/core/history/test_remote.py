@@ -162,7 +162,8 @@ NONSENSE = [
 ]
 
 
-@pytest.mark.parametrize("failing_kind", ["processed", *full("has_tenants", "now", "groups", "events")])
+@pytest.mark.full
+@pytest.mark.parametrize("failing_kind", ["has_tenants", "now", "groups", "processed", "events"])
 async def test_a_service_without_a_valid_answer_makes_messages_unknown(
     tmp_path: Path, failing_kind: str, caplog: pytest.LogCaptureFixture
 ) -> None:
