@@ -8,6 +8,7 @@ topic's messages by `seq` alone. So a message that needs its own row under a kno
 from __future__ import annotations
 
 import json
+import logging
 import sqlite3
 from collections.abc import Sequence
 from functools import cached_property
@@ -21,6 +22,15 @@ from reliamq_embedded.retention import HAS_NO_DELIVERY
 from reliamq_embedded.rows import LEASED, REQUEUED, columns_of, insert_messages, number_in_topic
 
 __all__ = ["READ_GROUPS", "DuplicateResolver", "delete_finished_copies"]
+
+logger = logging.getLogger(__name__)
+
+WRAPPED = "application/vnd.reliamq."
+"""Starts the content types of encrypted bodies and claim checks, which may differ although the messages are equal."""
+REUSED = (
+    "topic '%s': message %r was not stored, because its id is reused: the broker has a message with this id and "
+    "another key or body; unless it only repeats that message, publish it again with a new id"
+)
 
 READ_GROUPS = "SELECT g.name, g.id, g.cursor FROM group_ g JOIN topic t ON t.id = g.topic_id WHERE t.name = ?"
 
@@ -95,9 +105,12 @@ class DuplicateResolver:
         if stored.seq != seq and is_derived_id(message.id) and (time := rfc3339(message.time)) != stored.time:
             stored = self._store_in(_namespace(*identity_of(message), time), message, seq)
 
-        if stored.seq != seq and not self._has_content_of(stored, message):  # a worker reports the reused id
-            content = (fingerprint_of(message), None if message.key is None else message.key.hex())
-            stored = self._store_in(_namespace(*identity_of(message), *content), message, seq)
+        if stored.seq != seq and not self._has_content_of(stored, message):
+            if message.sequence is not None:  # from an outbox. A worker records the reused id for reconciliation
+                content = (fingerprint_of(message), None if message.key is None else message.key.hex())
+                stored = self._store_in(_namespace(*identity_of(message), *content), message, seq)
+            elif not is_dead_letter_replay(message) and not message.content_type.startswith(WRAPPED):
+                logger.error(REUSED, self._topic, message.id)
 
         if stored.seq != seq and is_dead_letter_replay(message):  # the stored row lacks the header of a replay
             stored = self._store_in(_namespace(self._topic, message.only_group, fingerprint_of(message)), message, seq)

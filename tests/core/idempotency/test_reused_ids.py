@@ -99,6 +99,17 @@ async def test_an_id_that_is_reused_within_a_backlog_is_reported(tmp_path, caplo
     assert len(logged(caplog, "its id is reused")) == len(shop.effects) == 1
 
 
+@pytest.mark.full
+@pytest.mark.parametrize(("topic", "errors"), [({}, 1), ({"encryption": Keyring({"a": b"k" * 32})}, 0)])
+async def test_the_embedded_broker_stores_a_directly_published_id_once(topic, errors, tmp_path, caplog):
+    shop = Service(tmp_path, groups=["billing"], topic=topic)
+    async with shop.app:
+        confirmations = [await shop.orders.publish(Order(account=name), id="1") for name in ("ada", "ada", "eve")]
+
+    assert [confirmation.duplicate for confirmation in confirmations] == [False, True, True]
+    assert len(logged(caplog, "its id is reused")) == errors
+
+
 @pytest.mark.parametrize(("driver", "connection_class"), INBOXES)
 async def test_every_inbox_compares_the_messages_of_a_batch(driver, connection_class, request, tmp_path, caplog):
     shop = Service(tmp_path, database=database_url(request, driver, tmp_path))
