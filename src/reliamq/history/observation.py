@@ -62,6 +62,7 @@ class Observer:
         self.problems: dict[str, None] = {}
         self.scan_limit = LOOKUP_SCAN_SECONDS if spool is None else SCAN_SECONDS
         self.scanned_seconds = 0.0
+        self._listed_seconds = 0.0
         self._context = context
         self._backlogs = backlogs
         self._spool = spool
@@ -85,6 +86,10 @@ class Observer:
         known = [bound for bound in bounds if bound is not None]
         return max(known) if known and known == bounds else None
 
+    def working_time(self) -> float:
+        """Return a monotonic time that leaves out long backlogs, and the observations that later checks reuse."""
+        return time.monotonic() - self.scanned_seconds - self._listed_seconds
+
     async def observe(
         self, topic: str, group: str, message_type: str, ids: Sequence[str], round_number: int
     ) -> Observation:
@@ -98,7 +103,9 @@ class Observer:
             return await self._observe_messages(topic, group, message_type, ids)
 
         if key not in self._spooled:
+            started_at = self.working_time()
             self._spooled[key] = await self._observe_group(topic, group, self._spool)
+            self._listed_seconds += self.working_time() - started_at
 
         observation, number = self._spooled[key]
         found = self._spool.find_dead(number, message_type, ids)

@@ -11,12 +11,15 @@ import uuid
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from sqlalchemy.ext.asyncio import AsyncSession
 
 from reliamq import ConfigurationError, Reliamq, Settings, Tenant, outbox
+from reliamq.history import observation, outcomes
+from reliamq.history.backlog import BacklogReader
 from reliamq.history.continuous import rounds
 from reliamq.history.continuous.progress import MAX_SEGMENTS, Progress, Segment
 from reliamq.history.reconciliation import Reconciler
@@ -368,3 +371,33 @@ async def test_settings_that_cannot_work_are_refused_at_startup(
     with pytest.raises(ConfigurationError, match=error):
         async with Reliamq(Settings(**{"broker": broker, "database": url, **options})):
             pass
+
+
+@pytest.mark.full
+async def test_a_slow_broker_does_not_limit_a_round_to_one_segment(
+    url: str, broker: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    delays: list[float] = []
+    read = BacklogReader.read
+
+    async def read_slowly(reader: BacklogReader, groups: Any) -> Any:
+        delays.append(3600)
+        return await read(reader, groups)
+
+    for module in (observation, outcomes):
+        monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: time.monotonic() + sum(delays)))
+    monkeypatch.setattr(BacklogReader, "read", read_slowly)
+    monkeypatch.setattr(rounds, "SEGMENT_ROWS", 1)
+
+    shop = Service(url, broker, every=timedelta(minutes=10))
+    async with shop.app:
+        async with running(shop.app.run_worker):
+            await shop.wait_for_status(lambda status: True)
+        await sql(url, "DELETE FROM reliamq_history_progress")
+        for number in range(8):
+            await shop.lose(number)
+
+        async with running(shop.app.run_worker):
+            status = await shop.wait_for_status(lambda status: True)
+
+    assert status.missing == 8

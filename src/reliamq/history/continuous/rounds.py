@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import logging
 import math
-import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
@@ -104,7 +103,7 @@ class Round:
         self._now = now
         self._horizon = _to_milliseconds(now - DELAY_SECONDS)
         self._kept_since = _to_milliseconds(now - settings.outbox.keep.total_seconds())
-        self._deadline = time.monotonic() - tracker.observer.scanned_seconds + max(self._every, MIN_ROUND_SECONDS)
+        self._deadline = tracker.observer.working_time() + max(self._every, MIN_ROUND_SECONDS)
         self._prefix = "" if source.tenant is None else f"tenant '{source.tenant}': "
         self._checked: set[float] = set()  # the starts of the segments that this round has checked
         self.progress = progress or Progress(checked_until=self._kept_since)
@@ -247,7 +246,7 @@ class Round:
     @property
     def _has_time(self) -> bool:
         # A longer pause after the round pays for long backlogs
-        return time.monotonic() - self._tracker.observer.scanned_seconds < self._deadline
+        return self._tracker.observer.working_time() < self._deadline
 
     # --- checking one segment --------------------------------------------------------------------------------------
 
