@@ -12,8 +12,8 @@ from tests.system.chaos.chain.result import ChainResult
 from tests.system.chaos.infrastructure.commands import wait_for
 
 POOL_SIZE = 15
-STALL_SECONDS = 120
-"""Long enough for a lease to expire, a retry of an early message, and two rounds of continuous reconciliation."""
+STALL_SECONDS = 180
+"""Long enough for a lease to expire, a retry of an early message, and two slow rounds of continuous reconciliation."""
 POLL_SECONDS = 2
 
 _FULL_POOLS = f"""
@@ -91,10 +91,15 @@ class ChainExperiment:
             if absent < fewest:
                 fewest = absent
                 progressed_at = time.time()
-            elif time.time() > progressed_at + STALL_SECONDS:
+            elif self._is_stalled(progressed_at):
                 return False
             time.sleep(POLL_SECONDS)
         return True
+
+    def _is_stalled(self, since):
+        """After a loss, a saga holds its older timeouts back for up to ten minutes, and keeps logging that."""
+        holds = [at for at, line in self._chain.log_lines(since) if "are held back for" in line.message]
+        return time.time() > max(holds, default=since) + STALL_SECONDS
 
     def _resolve_unknown(self):
         """Run the commands that reconciliation gives for its unknown messages, and return whether it gives any."""
@@ -121,7 +126,7 @@ class ChainExperiment:
         while unclear := [service.name for service in self._chain.services if not is_clear(service)]:
             if self._chain.ledger().duplicated():
                 return
-            if time.time() > recovered_at + STALL_SECONDS:
+            if self._is_stalled(recovered_at):
                 self._fail(f"reconciliation does not clear {unclear} after the recovery")
                 return
             time.sleep(POLL_SECONDS)

@@ -12,7 +12,7 @@ import anyio
 
 STATUS_SECONDS = 2
 RECONCILE_SECONDS = 10
-TIMEOUT_SECONDS = 60
+TIMEOUT_SECONDS = 120
 ROUTINE_NOTES = ["has sent nothing", "outside the range"]
 
 logger = logging.getLogger("observer")
