@@ -81,7 +81,7 @@ chaos: install-servers
 chaos-page: $(VENV)/.installed-dev
 	$(BIN)/python -m tests.system.chaos.publishing
 
-# Shows that the suite fails when the fixes of three silent losses are disabled.
+# Shows that the suite fails when the fixes of three silent losses and of a double charge are disabled.
 chaos-regressions: install-servers
 	$(BIN)/python -m tests.system.chaos.regressions
 

@@ -1,6 +1,6 @@
 """Checks that the suite detects known bugs: ``python -m tests.system.chaos.regressions [NAME...]``
 
-Each regression disables a fix in a copy of the source, and runs the cell that must then fail with missing effects.
+Each regression disables a fix in a copy of the source, and runs the cell that must then find missing or double effects.
 """
 
 import argparse
@@ -35,12 +35,13 @@ class Patch:
 
 @dataclass(frozen=True)
 class Regression:
-    """A bug, the cell that detects it, and the patches that bring it back."""
+    """A bug, the cell that detects it, the patches that bring it back, and the count in the result that shows it."""
 
     description: str
     broker: str
     fault: str
     patches: list[Patch]
+    symptom: str = "lost"
 
 
 OVERWRITE_OLDER_PROGRESS = [
@@ -73,11 +74,18 @@ REGRESSIONS = {
         "unreplicated-commits",
         [TRUST_VISIBLE_COMMITS],
     ),
+    "random-ids": Regression(
+        "a step that runs again sends its messages under new ids, so cards are charged twice",
+        "redis",
+        "chain-failover",
+        [Patch("reliamq/outbox/messages.py", "if (run := active_run()) is None:", "if True:")],
+        symptom="double_charges",
+    ),
 }
 
 
 def is_detected(name, seed):
-    """Run a regression's cell on patched source, and return whether it fails with lost or stalled messages."""
+    """Run a regression's cell on patched source, and return whether it fails with the bug's symptom."""
     regression = REGRESSIONS[name]
     folder = OUTPUT / "regressions" / name
     say(f"{name}: {regression.description}")
@@ -96,9 +104,10 @@ def is_detected(name, seed):
         say(f"  - {failure}")
 
     # Any other failure, such as one of the suite itself, says nothing about this bug.
-    verdict = "detected" if result.lost else "NOT DETECTED"
+    has_symptom = getattr(result, regression.symptom) > 0
+    verdict = "detected" if has_symptom else "NOT DETECTED"
     say(f"  {verdict}; logs: {folder / regression.fault}")
-    return result.lost > 0
+    return has_symptom
 
 
 def main():
