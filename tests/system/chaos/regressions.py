@@ -78,7 +78,13 @@ REGRESSIONS = {
         "a step that runs again sends its messages under new ids, so cards are charged twice",
         "redis",
         "chain-failover",
-        [Patch("reliamq/outbox/messages.py", "if (run := active_run()) is None:", "if True:")],
+        [
+            Patch(
+                "reliamq/topics/derived_ids/runs.py",
+                "return None if run is None or run.is_over else run",
+                "return None",
+            )
+        ],
         symptom="double_charges",
     ),
 }
