@@ -354,10 +354,10 @@ class Tracker:
             for reader in group.readers:
                 holder = await self._lease_reader(reader) if evidence is Evidence.LEASE else reader
                 found = await holder.processed(evidence, group.topic, group.name, kind.type, ids)
-                handled = _as_handled(found, group.retention_in(reader))
+                processed = _as_handled(found, group.retention_in(reader))
                 reused = await self._reused.verdicts(holder, evidence, group.topic, group.name, kind.type, found)
-                records.handled.update({**handled, **reused})
-                records.handled_earlier.update(_handled_earlier(sendings, handled, reader.offset))
+                records.handled.update({**processed, **reused})
+                records.handled_earlier.update(_handled_earlier(sendings, processed, reader.offset))
 
                 ids = [message_id for message_id in ids if message_id not in found]
                 if not ids:
