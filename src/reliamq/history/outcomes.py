@@ -364,9 +364,9 @@ class Tracker:
                     return records
 
         for message_id, rows in (await self._read_events(group, kind, ids)).items():
-            handled = [row for row in rows if row.event == Event.HANDLED and row.message_type == kind.type]
-            if handled:
-                records.handled[message_id] = Verdict(GroupState.HANDLED, min(row.happened_at for row in handled))
+            times = [row.happened_at for row in rows if row.event == Event.HANDLED and row.message_type == kind.type]
+            if times:
+                records.handled[message_id] = Verdict(GroupState.HANDLED, min(times))
             else:
                 records.events[message_id] = summarize_events(rows)
         return records

@@ -347,10 +347,11 @@ def test_the_state_stays_small_and_keeps_its_totals() -> None:
     for number in range(1000):
         since = progress.checked_until
         is_lost = number % 7 == 3
-        progress.append(Segment(since, since + 1.001, 10**9, int(is_lost), 2 * is_lost, since if is_lost else None))
+        unknown = 2 if number >= 500 else 0
+        progress.append(Segment(since, since + 1.001, 10**9, int(is_lost), unknown, since if is_lost else None))
         progress.compact()
 
-    assert (len(progress.segments), progress.missing, progress.unknown) == (MAX_SEGMENTS, 143, 286)
+    assert (len(progress.segments), progress.missing, progress.unknown) == (MAX_SEGMENTS, 143, 1000)
     assert progress.verified_until == pytest.approx(start + 3.003, abs=0.001)
     assert len(progress.to_json()) < 32_000
     assert Progress.from_json(progress.to_json()) == progress

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from tests.core.history.reconciling import Service
-from tests.integrations.ui.conftest import operator_client
+from tests.integrations.ui.conftest import operator_client, poll_page
 
 pytestmark = pytest.mark.anyio
 HTML = {"accept": "text/html"}
@@ -17,6 +17,7 @@ async def test_the_groups_of_other_services_and_a_check_that_never_ran_are_named
     await shop.start()
 
     async with operator_client(shop.app) as dashboard:
+        await poll_page(dashboard, "/", lambda page: page["history"])  # the captions appear with the charts
         overview = (await dashboard.get("/", headers=HTML)).text
         assert "in all groups" not in overview.lower()
         assert 'Reconciliation <span class="badge warn">not checked</span>' in overview
