@@ -10,8 +10,10 @@ from __future__ import annotations
 import argparse
 import asyncio
 import gc
+import multiprocessing
 import time
 from collections.abc import Mapping
+from concurrent.futures import ProcessPoolExecutor
 from contextlib import ExitStack, suppress
 from itertools import pairwise
 from typing import Any, NamedTuple
@@ -26,7 +28,6 @@ from benchmarks.job.implementations import reliamq
 from benchmarks.job.observer import PROGRESS, observing
 from benchmarks.job.turn import LoadGenerator
 from benchmarks.job.workload import THROUGHPUT, Servers
-from benchmarks.measuring import in_own_process
 
 KEEP_SECONDS = 90
 WARMUP_SECONDS = 115
@@ -36,7 +37,7 @@ ROUNDS = 4
 CPU = "µs of CPU per order"
 IMPLEMENTATIONS = {"session": reliamq.with_sessions, "asyncpg": reliamq.with_asyncpg}
 SETTINGS: Mapping[str, Mapping[str, Any]] = {
-    "default": {},
+    "default": {"outbox": {"keep": 0}},
     "production": {"profile": "production", "outbox": {"keep": KEEP_SECONDS}},
 }
 BYTES_PER_ROW = "SELECT pg_total_relation_size('{0}') / count(*) FROM {0}"
@@ -121,13 +122,15 @@ def _measure(kind: str, profile: str, database: str, start: float) -> Figures:
     return asyncio.run(_run_job(kind, profile, database, start))
 
 
-async def _compare(kind: str, databases: Mapping[str, str]) -> Figures:
+def _compare(kind: str, databases: Mapping[str, str]) -> Figures:
     start = time.time()
-    jobs = [in_own_process(_measure, kind, profile, database, start) for profile, database in databases.items()]
-
     figures = Figures()
-    for result in await asyncio.gather(*jobs):
-        figures.update(result)
+
+    with ProcessPoolExecutor(len(databases), multiprocessing.get_context("spawn")) as pool:
+        jobs = [pool.submit(_measure, kind, profile, database, start) for profile, database in databases.items()]
+        for job in jobs:
+            figures.update(job.result())
+
     for metric in (THROUGHPUT, CPU):
         figures[f"{metric}: production ÷ default"] = figures.ratios(f"{metric}: production", f"{metric}: default")
     return figures
@@ -145,7 +148,7 @@ def main() -> None:
             server = stack.enter_context(run_postgresql(port=port, fsync="on", track_commit_timestamp="on"))
             databases[profile] = stack.enter_context(server.fresh_database())
 
-        asyncio.run(_compare(arguments.kind, databases)).show()
+        _compare(arguments.kind, databases).show()
 
 
 if __name__ == "__main__":

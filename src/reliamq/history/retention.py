@@ -1,7 +1,6 @@
 """Deletes the sent rows that are older than `outbox.keep`, except those that a repair may still need (O7).
 
-A row is *held* while its message is pending or missing in any group, or while an outage leaves that open. The check is
-that of reconciliation, but it stores no state and does not need `reconcile.every`.
+`reliamq.history.holds` finds these. It stores no state, and does not need `reconcile.every`.
 """
 
 from __future__ import annotations
@@ -9,25 +8,20 @@ from __future__ import annotations
 import logging
 import time
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import AbstractAsyncContextManager, closing
 from dataclasses import dataclass, field
 
 from sqlalchemy.ext.asyncio import AsyncEngine
 
-from reliamq.brokers.groups import Unavailable
-from reliamq.history.backlog import Unsupported
 from reliamq.history.context import HistoryContext
-from reliamq.history.decision import EXPIRED, Sending, Verdict
-from reliamq.history.groups import Group
+from reliamq.history.holds import Hold, HoldFinder, Need
 from reliamq.history.observation import BACKGROUND_SCAN_SECONDS
-from reliamq.history.outcomes import PAGE, Kind, Tracker, open_tracker
-from reliamq.history.results import GroupState
-from reliamq.history.sent_rows import SentRow, by_kind, read_sent_rows, sendings_of
+from reliamq.history.outcomes import PAGE, Tracker, open_tracker
+from reliamq.history.sent_rows import SentRow, read_sent_rows
 from reliamq.history.spool import Spool
 from reliamq.outbox.sent import SentRows
 from reliamq.outbox.table import outbox_tables
-from reliamq.parts.data_loss import REPAIR_COMMAND
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.log_throttle import LogThrottle
 from reliamq.runtime.polling import poll
@@ -44,10 +38,8 @@ PASSES_PER_KEEP = 6
 PAUSE_FACTOR = 20
 """Each pass checks the held rows again. The pause after it is at least this many times as long as that took."""
 WARNING_INTERVAL_SECONDS = 600.0
-
-PENDING = "are still pending; start the group's workers, or delete the group if it is retired"
-MAYBE_PENDING = "may be in a backlog that the broker cannot list; let the group catch up, or delete it if it is retired"
-MISSING = f"are missing; run '{REPAIR_COMMAND}'"
+MIN_DOUBT_SECONDS = 3600.0
+"""A shorter outage never ends a hold, because the rows may have been certainly pending just before it."""
 
 
 def expiring_sent_rows(context: HistoryContext) -> AbstractAsyncContextManager[None]:
@@ -58,17 +50,18 @@ def expiring_sent_rows(context: HistoryContext) -> AbstractAsyncContextManager[N
 
 @dataclass(slots=True)
 class _Tally:
-    """What one pass has done in all outboxes. `reasons` counts the held rows by subject and reason."""
+    """What one pass has done in all outboxes. `reasons` counts the held rows by reason."""
 
     checked: int = 0
     held: int = 0
-    reasons: Counter[tuple[str, str]] = field(default_factory=Counter)
+    reasons: Counter[Hold] = field(default_factory=Counter)
 
 
 class _Expiry:
     def __init__(self, context: HistoryContext) -> None:
         self._context = context
         self._keep = context.settings.outbox.keep
+        self._doubtful_since: dict[str, float] = {}  # by subject, on the monotonic clock
         self._throttle = LogThrottle(WARNING_INTERVAL_SECONDS)
         self.interval = min(
             max(self._keep.total_seconds() / PASSES_PER_KEEP, MIN_INTERVAL_SECONDS), MAX_INTERVAL_SECONDS
@@ -88,11 +81,13 @@ class _Expiry:
                     except Exception as error:  # one tenant's failure must not affect the others
                         self.log_error(error, tenant)
 
-        for (subject, reason), count in tally.reasons.items():
-            text = (
-                f"{subject}: {count} sent rows are held beyond outbox.keep, and take disk space, because their messages"
-            )
-            self._warn(f"{text} {reason}", key=(subject, reason))
+        for hold, count in tally.reasons.items():
+            if count and hold.need is not Need.AFTER_RESTORE:
+                text = f"{hold.subject}: {count} sent rows are held beyond outbox.keep, and take disk space"
+                self._warn(f"{text}, because their messages {hold.reason}", key=hold)
+
+        doubtful = {hold.subject for hold in tally.reasons if hold.need is Need.POSSIBLE}
+        self._doubtful_since = {subject: self._doubtful_since.get(subject, started_at) for subject in doubtful}
 
         repeated_seconds = (time.monotonic() - started_at) * tally.held / max(tally.checked, PAGE)
         return max(self.interval, PAUSE_FACTOR * max(repeated_seconds, tracker.observer.scanned_seconds))
@@ -102,7 +97,7 @@ class _Expiry:
         prefix = "" if tenant is None else f"tenant '{tenant}': "
         self._warn(f"{prefix}cannot delete expired sent rows; will retry: {summarize_error(error)}")
 
-    def _warn(self, text: str, *, key: tuple[str, str] | None = None) -> None:
+    def _warn(self, text: str, *, key: Hold | None = None) -> None:
         if self._throttle.admit(key or text):
             logger.warning("%s", text)
 
@@ -117,77 +112,33 @@ class _Expiry:
         if (cutoff := await table.expired_before()) is None:
             return
 
+        finder = HoldFinder(self._context, tracker, self._warn)
         async for rows in read_sent_rows(source, 0.0, cutoff, with_creation_time=False):
             try:
-                held = await self._find_held(tracker, tenant, rows, tally)
+                holds = await finder.find(rows, tenant, cutoff)
             except NotPermitted as error:  # the user of a relay needs no access to the inbox
                 self._warn(f"sent rows expire even if their messages are pending: {summarize_error(error)}")
-                held = set()
+                holds = {}
+
+            held: set[int] = set()
+            for hold, candidates in holds.items():
+                positions = [row.position for row in self._within_limit(hold, candidates, cutoff)]
+                held.update(positions)
+                tally.reasons[hold] += len(positions)
 
             await table.delete_expired([row.position for row in rows if row.position not in held])
             tally.checked += len(rows)
             tally.held += len(held)
 
-    async def _find_held(
-        self, tracker: Tracker, tenant: str | None, rows: Sequence[SentRow], tally: _Tally
-    ) -> set[int]:
-        """Return the positions of the rows that must stay."""
-        readers = await tracker.readers(tenant)
-        unreadable = next((reader.problem for reader in readers if reader.problem is not None), None)
-        held: set[int] = set()
+    def _within_limit(self, hold: Hold, rows: Sequence[SentRow], cutoff: float) -> Sequence[SentRow]:
+        """Return the rows that a hold may keep. A lasting doubt keeps none that is older than the inbox window."""
+        now = time.monotonic()
+        if hold.need is not Need.POSSIBLE or now - self._doubtful_since.get(hold.subject, now) < MIN_DOUBT_SECONDS:
+            return rows
 
-        for kind, its_rows in by_kind(rows, tenant).items():
-            # A server that cannot be read may know further groups
-            listing = await tracker.listing(kind.topic)
-            outage = listing.incomplete_reason if isinstance(listing, Unavailable) else unreadable
-            if outage is not None:
-                held.update(row.position for row in its_rows)
-                tally.reasons[f"topic '{kind.topic}'", _unchecked(outage)] += len(its_rows)
-                continue
-
-            sendings = sendings_of(its_rows, tenant, readers[0].offset)
-            for group in await tracker.groups(tenant, kind.topic):
-                for index, reason in (await self._reasons_to_hold(tracker, group, kind, sendings)).items():
-                    held.add(its_rows[index].position)
-                    tally.reasons[_subject(group), reason] += 1
-        return held
-
-    async def _reasons_to_hold(
-        self, tracker: Tracker, group: Group, kind: Kind, sendings: Sequence[Sending]
-    ) -> Mapping[int, str]:
-        """Return why a group still needs messages, by their indexes."""
-        verdicts = await tracker.verdicts(group, kind, sendings)
-        reasons = {index: _describe(verdict) for index, verdict in enumerate(verdicts) if verdict.is_open}
-        undecided = [
-            index
-            for index, verdict in enumerate(verdicts)
-            if verdict.state is GroupState.UNKNOWN and not verdict.is_open
-        ]
-        if not undecided or self._context.is_external(kind.topic):
-            return reasons
-
-        # Without records, a message is finished once the broker shows that it no longer has it
-        backlog = (await tracker.observer.observe(group.topic, group.name, kind.type, (), 0)).backlog
-        if isinstance(backlog, Unsupported):
-            self._warn(f"group '{group.name}': sent rows expire even if their messages are pending: {backlog}")
-        elif isinstance(backlog, str):
-            reasons |= dict.fromkeys(undecided, _unchecked(backlog))
-        elif backlog.unlisted:
-            reasons |= dict.fromkeys(undecided, MAYBE_PENDING)
-        elif EXPIRED in verdicts:
-            self._warn(f"{_subject(group)}: sent rows expire although their messages may be lost: {EXPIRED.detail}")
-        return reasons
-
-
-def _subject(group: Group) -> str:
-    return f"topic '{group.topic}', group '{group.name}'"
-
-
-def _unchecked(reason: str) -> str:
-    return f"cannot be checked: {reason}"
-
-
-def _describe(verdict: Verdict) -> str:
-    if verdict.state is GroupState.UNKNOWN:
-        return MAYBE_PENDING if verdict.is_unlisted else _unchecked(verdict.detail)
-    return MISSING if verdict.state is GroupState.MISSING else PENDING
+        limit = cutoff - (self._context.settings.worker.processed_window - self._keep).total_seconds()
+        recent = [row for row in rows if row.sent_at >= limit]
+        if len(recent) < len(rows):
+            text = f"{hold.subject}: sent rows that are older than worker.processed_window are no longer held"
+            self._warn(f"{text}, although their messages {hold.reason}")
+        return recent

@@ -118,3 +118,16 @@ async def test_a_counted_backlog_that_is_being_consumed_raises_no_alarm(create_s
 
     async with shop.running(shop.app.run_worker):
         await eventually(is_handled)
+
+
+@pytest.mark.parametrize("create_shop", ["embedded"], indirect=True)
+async def test_a_message_that_stays_unlisted_for_hours_raises_the_unknown_alert(create_shop, monkeypatch):
+    monkeypatch.setattr("reliamq.parts.pending.MAX_LISTED_MESSAGES", 0)
+    monkeypatch.setattr("reliamq.history.continuous.runner.BACKGROUND_SCAN_SECONDS", 0)
+    shop = create_shop()
+    await send(shop, 2)
+    await shop.age(7200)
+
+    watcher = create_shop(reconcile={"every": "200ms"})
+    async with watcher.running(watcher.app.run_relay):
+        await next_status(shop, lambda status: status.unknown == 2)

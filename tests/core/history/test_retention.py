@@ -1,12 +1,13 @@
 """O7: a sent row outlives `outbox.keep` for as long as a repair may need it."""
 
+import uuid
 from datetime import timedelta
 from pathlib import Path
 from random import Random
 from typing import Any
 
 import pytest
-from sqlalchemy import text
+from sqlalchemy import make_url, text
 
 from reliamq import Tenant
 from reliamq.spi import BrokerUnavailable
@@ -54,6 +55,7 @@ async def test_pending_and_missing_messages_stay_repairable(
     assert counts_of(await shop.app.reconcile(since=WEEK, repair=True)) == {"pending": 1, "missing": 1}
     await shop.work()
     assert sorted(message_id for _, message_id in shop.effects) == ["handled", "lost", "pending"]
+    await shop.age(2 * DAY)
     assert await expire(shop, "lost") == set()
 
 
@@ -95,6 +97,65 @@ async def test_no_row_expires_while_the_broker_cannot_say_what_is_pending(
 
 
 @pytest.mark.full
+async def test_a_message_that_was_handled_late_can_be_repaired_after_a_restore(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    shop = Service(tmp_path).handle("billing")
+    await shop.send(["early"])
+    await shop.work()
+    await shop.send(["late"])
+    await shop.age(2 * DAY)
+    await shop.work()
+
+    assert await expire(shop, "early") == {"late"}
+    assert "are held" not in caplog.text
+
+    await sql(shop.database, "DELETE FROM reliamq_processed")
+    assert counts_of(await shop.app.reconcile(since=WEEK)) == {"missing": 1}
+
+
+@pytest.mark.full
+async def test_a_lasting_doubt_holds_rows_only_for_the_inbox_window(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("reliamq.history.retention.MIN_DOUBT_SECONDS", 0.1)
+    monkeypatch.setattr("reliamq.history.retention.MAX_INTERVAL_SECONDS", 0.1)
+    shop = Service(tmp_path, services={"gone": {"database": f"sqlite:///{tmp_path}/gone.db"}}).handle("billing")
+    shop.postponed = {"pending"}
+    await shop.send(["old", "pending", "recent"])
+    await shop.work(retrying=1)
+    await shop.age(20 * DAY)
+    await sql(
+        shop.database, f"UPDATE reliamq_outbox_sent SET sent_at = sent_at + {18 * DAY} WHERE message_id = 'recent'"
+    )
+
+    assert await expire(shop, "old") == {"pending", "recent"}
+    assert "are no longer held, although their messages cannot be checked" in caplog.text
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("kind", ["psycopg"])
+async def test_a_relay_without_access_to_the_history_tables_deletes_by_age(
+    kind: str, request: pytest.FixtureRequest, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    owner = Service(tmp_path, database=database_url(request, kind, tmp_path)).handle("billing")
+    await owner.send(["pending"])
+    await owner.age(2 * DAY)
+    user = f"user_{uuid.uuid4().hex[:8]}"
+    await sql(
+        owner.database,
+        f"CREATE USER {user}",
+        f"GRANT ALL ON ALL TABLES IN SCHEMA public TO {user}",
+        f"GRANT ALL ON ALL SEQUENCES IN SCHEMA public TO {user}",
+        f"REVOKE ALL ON reliamq_history_group, reliamq_history_event, reliamq_history_progress FROM {user}",
+    )
+
+    url = make_url(owner.database).set(username=user).render_as_string(hide_password=False)
+    assert await expire(Service(tmp_path, database=url).handle("billing"), "pending") == set()
+    assert "sent rows expire even if their messages are pending" in caplog.text
+
+
+@pytest.mark.full
 async def test_continuous_reconciliation_repairs_a_held_row(tmp_path: Path) -> None:
     shop = Service(tmp_path).handle("billing")
     await shop.send(["lost"])
@@ -118,6 +179,7 @@ async def test_each_tenant_holds_its_own_rows(tmp_path: Path) -> None:
     await shop.send(["b"], tenant="bolt")
     for url in urls.values():
         await sql(url, f"UPDATE reliamq_outbox_sent SET sent_at = sent_at - {2 * DAY}")
+        await sql(url, f"UPDATE reliamq_processed SET expires_at = expires_at - {2 * DAY}")
 
     assert await expire(shop, "a", "acme") == set()
     assert await expire(shop, "a", "bolt") == {"b"}

@@ -40,6 +40,8 @@ OVERHEAD_ROWS = 500
 """What checking a segment costs in addition to its rows."""
 MIN_ROUND_SECONDS = 5.0
 MAX_REPAIR_DELAY_SECONDS = 3600.0
+MAX_UNLISTED_SECONDS = 3600.0
+"""Until this age, a message that may be in a backlog that is only counted raises no alarm."""
 MAX_LOGGED_IDS = 5
 
 
@@ -265,7 +267,9 @@ class Round:
 
         result = reconciler.result()
         open_since = reconciler.open_since.get(self._source.tenant)
-        new = Segment(old.start, end, size, result.missing, result.unknown - reconciler.unlisted, open_since)
+        is_overdue = open_since is not None and self._now - open_since > MAX_UNLISTED_SECONDS
+        unknown = result.unknown if is_overdue else result.unknown - reconciler.unlisted
+        new = Segment(old.start, end, size, result.missing, unknown, open_since)
         self._log(result, is_news=new.missing > old.missing, was_repaired=repair and reconciler.missing > 0)
         if new.unknown:
             self._unknown_log.report(result)

@@ -34,6 +34,8 @@ LOCK_LEASE = timedelta(seconds=30)
 PAUSE_FACTOR = 10
 """After reading a long backlog, a process pauses this many times as long, so that its workers can catch up."""
 MAX_PAUSE_SECONDS = 180.0
+SECONDS_PER_TENANT = 1.0
+"""Stretches the profile's interval, so that the rounds of many idle tenants take only a few percent of a core."""
 DUE_FRACTION = 0.9
 """A round is due slightly early, so that the process that ran the last one does not miss its next turn."""
 
@@ -48,6 +50,7 @@ def reconciling(context: HistoryContext) -> AbstractAsyncContextManager[None]:
 class _Runner:
     def __init__(self, context: HistoryContext) -> None:
         self._context = context
+        self._interval = context.settings.reconcile.every.total_seconds()
         self._unknown_log = UnknownLog()
         self._outage_log = OutageLog(logger)
         self._unchecked_log = OutageLog(logger)
@@ -58,7 +61,9 @@ class _Runner:
             async with open_tracker(self._context, spool) as tracker:
                 tracker.observer.scan_limit = BACKGROUND_SCAN_SECONDS
                 create_reconciler = partial(Reconciler, self._context, tracker, spool, skips_external=True)
-                for tenant in await tracker.sources.tenants():
+                tenants = await tracker.sources.tenants()
+                self._interval = self._interval_for(len(tenants))
+                for tenant in tenants:
                     try:
                         await self._check(tenant, tracker, create_reconciler)
                     except Exception as error:  # one tenant's failure must not affect the others
@@ -68,7 +73,13 @@ class _Runner:
                     self._outage_log.warning("reconciliation is incomplete: %s", "; ".join(tracker.notes))
 
         pause = min(PAUSE_FACTOR * tracker.observer.scanned_seconds, MAX_PAUSE_SECONDS)
-        return max(self._context.settings.reconcile.every.total_seconds(), pause)
+        return max(self._interval, pause)
+
+    def _interval_for(self, outboxes: int) -> float:
+        settings = self._context.settings.reconcile
+        if "every" in settings.model_fields_set:
+            return settings.every.total_seconds()
+        return max(settings.every.total_seconds(), min(SECONDS_PER_TENANT * outboxes, MAX_PAUSE_SECONDS))
 
     def log_error(self, error: Exception, tenant: str | None = None) -> None:
         """Log why a round has failed."""
@@ -112,4 +123,4 @@ class _Runner:
             return True
 
         age = abs(stored.now - stored.checked_at)  # the clock may have stepped back
-        return age >= DUE_FRACTION * self._context.settings.reconcile.every.total_seconds()
+        return age >= DUE_FRACTION * self._interval
