@@ -75,4 +75,6 @@ async def _run_audit(loaded: Reliamq | None, broker: str | None, database: str |
         app.settings = app.settings.model_copy(update={"brokers": {}})
 
     database_only = loaded is None and not app.settings.broker_urls and database is not None
-    return await (audit_databases(app) if database_only else audit_all(app))
+    findings = await (audit_databases(app) if database_only else audit_all(app))
+    # Servers that are named on the command line belong to no application, whose recovery could be judged
+    return [finding for finding in findings if not overrides or finding.subject != "recovery"]
