@@ -211,8 +211,7 @@ async def test_a_deposit_that_is_delivered_twice_is_credited_once(load: Load) ->
         assert await column(program.app, "SELECT balance FROM accounts") == [5]
 
 
-@pytest.mark.parametrize("beginning", ["await receipts.publish", "async with app.transaction()"])
-async def test_a_message_with_a_derived_id_takes_effect_once(load: Load, beginning: str) -> None:
+async def test_the_message_of_a_retried_handler_takes_effect_once(load: Load) -> None:
     program = load("apply_deposits")
     app = Reliamq()
     triggers = app.topic("triggers", Trigger)
@@ -220,10 +219,10 @@ async def test_a_message_with_a_derived_id_takes_effect_once(load: Load, beginni
     deposit = program.Deposit(account="ada", amount=5)
     app.handler(receipts, group="balances", effects="transaction")(program.credit)
 
-    @app.handler(triggers, group="receipts", effects="lease")
-    async def publish_and_fail_once(trigger: Trigger, delivery: Delivery) -> None:
-        names = {"app": app, "receipts": receipts, "receipt": deposit, "delivery": delivery}
-        await run_snippet("guides/idempotency.md", beginning, **names)
+    @app.handler(triggers, group="receipts", effects="transaction")
+    async def publish_and_fail_once(trigger: Trigger, delivery: Delivery, session: AsyncSession) -> None:
+        names = {"session": session, "receipts": receipts, "receipt": deposit}
+        await run_snippet("guides/idempotency.md", "outbox.add(session, receipts", **names)
         if delivery.attempt == 1:
             raise ConnectionError
 
