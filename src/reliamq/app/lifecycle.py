@@ -33,7 +33,7 @@ from reliamq.handlers import Handler
 from reliamq.handlers.handler import HandlerFactory
 from reliamq.monitoring import metrics_listener, observe_publisher
 from reliamq.settings import Settings
-from reliamq.settings.derived import with_derived_values
+from reliamq.settings.model import with_derived_values
 from reliamq.spi import (
     Backend,
     ConfigurationError,

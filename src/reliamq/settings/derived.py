@@ -6,15 +6,12 @@ A derived value does not count as set, so it is derived again when a value that 
 from __future__ import annotations
 
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 from reliamq.settings.durations import DAY, TEN_YEARS, round_up
 from reliamq.settings.section import Section
 
-if TYPE_CHECKING:
-    from reliamq.settings.model import Settings
-
-__all__ = ["DEFAULT_WINDOW", "derive_sections", "with_defaults", "with_derived_values"]
+__all__ = ["DEFAULT_WINDOW", "derive_sections", "with_defaults"]
 
 DEFAULT_WINDOW = timedelta(days=14)
 PRODUCTION_KEEP = timedelta(days=3)
@@ -24,14 +21,8 @@ PRODUCTION_EVERY = timedelta(seconds=15)
 SectionT = TypeVar("SectionT", bound=Section)
 
 
-def with_derived_values(settings: Settings, retry_period: timedelta) -> Settings:
-    """Return the settings for an application whose retries may take `retry_period`."""
-    changes = derive_sections(settings, retry_period)
-    return settings.model_copy(update=changes) if changes else settings
-
-
-def derive_sections(settings: Settings, retry_period: timedelta = timedelta(0)) -> dict[str, Section]:
-    """Return, by name, the sections that the derived values change."""
+def derive_sections(settings: Any, retry_period: timedelta = timedelta(0)) -> dict[str, Section]:
+    """Return, by name, the sections of a `Settings` that the derived values change."""
     sections: dict[str, Section] = {}
     outbox = settings.outbox
 
@@ -55,4 +46,9 @@ def with_defaults(section: SectionT, **defaults: Any) -> SectionT:
     changes = {
         name: value for name, value in defaults.items() if name not in explicit and value != getattr(section, name)
     }
-    return section.model_construct(set(explicit), **{**dict(section), **changes}) if changes else section
+    if not changes:
+        return section
+
+    section_class: Any = type(section)
+    changed: SectionT = section_class.model_construct(set(explicit), **{**dict(section), **changes})
+    return changed

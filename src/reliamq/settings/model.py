@@ -58,6 +58,7 @@ __all__ = [
     "UiSettings",
     "WorkerSettings",
     "load_settings",
+    "with_derived_values",
 ]
 
 # The upper bounds catch mistakes, such as milliseconds given as seconds
@@ -484,6 +485,12 @@ class Settings(BaseSettings):
 def load_settings(**arguments: object) -> Settings:
     """Create `Settings` from arguments whose names are only known at run time."""
     return Settings(**cast("dict[str, Any]", arguments))
+
+
+def with_derived_values(settings: Settings, retry_period: timedelta) -> Settings:
+    """Return the settings for an application whose retries may take `retry_period`."""
+    changes = derive_sections(settings, retry_period)
+    return settings.model_copy(update=changes) if changes else settings
 
 
 def _file_of(url: str | None) -> str | None:
