@@ -27,7 +27,7 @@ from reliamq.app.relay import run_relays
 from reliamq.app.worker import Worker
 from reliamq.brokers import brokers_of
 from reliamq.consuming import DeadLetterDesk
-from reliamq.consuming.dead_letters import BeforeRemoval, RepeatCheck
+from reliamq.consuming.dead_letters import AfterDrop, BeforeRemoval, RepeatCheck
 from reliamq.durability.checkpoints import LossReporters
 from reliamq.extensions import Extension
 from reliamq.handlers.connections import ASYNC_CONNECTIONS, require_connection_name
@@ -318,7 +318,12 @@ class Reliamq(Lifecycle):
         """Open the dead-letter queue, to list, replay or drop messages. Replaying needs an open application."""
         async with self.backend.dead_letters() as dead_letters, self._recording_removals() as before_removal:
             yield DeadLetterDesk(
-                dead_letters, self._publish_stored, before_removal, self._recipients, self._repeat_check()
+                dead_letters,
+                self._publish_stored,
+                before_removal,
+                self._recipients,
+                self._repeat_check(),
+                self._after_drop(),
             )
 
     def _recipients(self) -> Recipients:
@@ -326,6 +331,9 @@ class Reliamq(Lifecycle):
 
     def _repeat_check(self) -> RepeatCheck:
         return self._features.history.find_repeats
+
+    def _after_drop(self) -> AfterDrop:
+        return self._features.history.suppress_copies
 
     def _recording_removals(self) -> AbstractAsyncContextManager[BeforeRemoval]:
         return self._features.history.recording_removals()

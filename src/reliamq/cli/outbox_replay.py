@@ -38,9 +38,9 @@ def replay(
 ) -> None:
     """Resend retained rows to the groups that may have lost them. Use 'reliamq reconcile --repair' first.
 
-    A group gets no message that it is known to have handled, dead-lettered, dropped or skipped. Repeatable handlers run
-    again for the others. Exit code 1: messages were held back, because they could take effect twice. Exit code 2: a
-    server could not be read, or a message could not be sent.
+    A group gets no message that it is known to have handled, dead-lettered, dropped or skipped. Only repeatable
+    handlers get handled messages again. Exit code 1: messages were held back, because they could take effect twice, or
+    the broker cannot list all groups. Exit code 2: a server could not be read, or a message could not be sent.
     """
     from reliamq.history.replay.outbox import open_replay
     from reliamq.outbox.sent import ReplayRequest

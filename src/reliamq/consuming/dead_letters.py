@@ -19,7 +19,7 @@ from reliamq.spi import (
 )
 from reliamq.spi.arguments import need
 
-__all__ = ["BeforeRemoval", "DeadLetterDesk", "RepeatCheck"]
+__all__ = ["AfterDrop", "BeforeRemoval", "DeadLetterDesk", "RepeatCheck"]
 
 logger = logging.getLogger("reliamq.consuming")
 READ_ATTEMPTS = 3
@@ -30,6 +30,7 @@ MAY_REPEAT = (
 
 RepeatCheck = Callable[[Sequence[DeadLetterRecord], str | None], Awaitable[Mapping[int, str]]]
 """Takes dead letters and `to_group`, and returns why some of them could take effect twice, by index."""
+AfterDrop = Callable[[Sequence[DeadLetterRecord]], Awaitable[None]]
 
 
 async def _do_nothing(records: Sequence[DeadLetterRecord], *, is_replayed: bool) -> None:
@@ -45,6 +46,7 @@ class DeadLetterDesk:
         before_removal: Records drops and replays.
         recipients: Creates the check that a handler would receive the messages of a replay.
         find_repeats: Finds the dead letters that the inbox may not deduplicate.
+        after_drop: Makes groups skip later copies of dropped messages.
     """
 
     def __init__(
@@ -54,7 +56,9 @@ class DeadLetterDesk:
         before_removal: BeforeRemoval = _do_nothing,
         recipients: Callable[[], RecipientCheck] | None = None,
         find_repeats: RepeatCheck | None = None,
+        after_drop: AfterDrop | None = None,
     ) -> None:
+        self._after_drop = after_drop
         self._find_repeats = find_repeats
         self._recipients = recipients
         self._before_removal = before_removal
@@ -165,7 +169,10 @@ class DeadLetterDesk:
             StoreUnavailable: `history.keep` or `reconcile.every` is set, and the database cannot record the removal.
         """
         await self._before_removal(records, is_replayed=False)
-        return await remove_from(self._dead_letters, records, _running_total(progress))
+        removed = await remove_from(self._dead_letters, records, _running_total(progress))
+        if removed and self._after_drop is not None:
+            await self._after_drop(records)
+        return removed
 
 
 def _read_retries() -> LimitedRetries:

@@ -14,7 +14,7 @@ import anyio
 from reliamq.app import Reliamq
 from reliamq.app.recipients import Recipients
 from reliamq.cli.errors import describe_error
-from reliamq.consuming.dead_letters import BeforeRemoval, RepeatCheck
+from reliamq.consuming.dead_letters import AfterDrop, BeforeRemoval, RepeatCheck
 from reliamq.django.project import app
 from reliamq.operations.failures import DeadLetterQueue, ParkedMessages
 from reliamq.parts.identity import qualified_id
@@ -152,6 +152,9 @@ class _RequestApp(Reliamq):
 
     def _repeat_check(self) -> RepeatCheck:
         return app._repeat_check()
+
+    def _after_drop(self) -> AfterDrop:
+        return app._after_drop()
 
     def _recording_removals(self) -> AbstractAsyncContextManager[BeforeRemoval]:
         return app._recording_removals()

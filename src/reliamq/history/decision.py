@@ -181,6 +181,11 @@ class Expectation:
     windows: Sequence[Window] = ()
     unchanged_since: float = math.inf
 
+    @property
+    def is_repeatable(self) -> bool:
+        """Whether the group is known to have a handler that runs for every copy of a message."""
+        return self.retention == math.inf and self.unchanged_since < math.inf
+
     def recorded_until(self, sent_at: float) -> float:
         """Return the local time until which no record of a message expires, given when it was first sent."""
         limits = [window.seconds for window in self.windows if sent_at < window.until]

@@ -13,6 +13,7 @@ from reliamq.consuming.dead_letters import BeforeRemoval
 from reliamq.extensions import AppContext, DatabaseGauges, Extension, Listener, WorkerContext
 from reliamq.history.context import HistoryContext
 from reliamq.history.results import History, Reconciliation, ReconciliationStatus
+from reliamq.parts.identity import is_derived_id
 from reliamq.runtime.tasks import background_tasks
 from reliamq.settings import Settings, TableSettings
 from reliamq.settings.durations import as_setting
@@ -104,6 +105,13 @@ class HistoryExtension(Extension):
         from reliamq.history.replay.dead_letters import find_repeats
 
         return await find_repeats(self.snapshot(), records, to_group)
+
+    async def suppress_copies(self, records: Sequence[DeadLetterRecord]) -> None:
+        """See `reliamq.history.dropped_ids.suppress_copies`."""
+        if follow_ups := [record for record in records if is_derived_id(record.message.id)]:
+            from reliamq.history.dropped_ids import suppress_copies
+
+            await suppress_copies(self.snapshot(), follow_ups)
 
     # --- hooks -----------------------------------------------------------------------------------------------------
 

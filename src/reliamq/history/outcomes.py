@@ -37,7 +37,8 @@ from reliamq.history.decision import (
     unknown,
 )
 from reliamq.history.deploys import Deploys, load_deploys
-from reliamq.history.evidence import EventRow, EvidenceReader, summarize_events
+from reliamq.history.dropped_ids import find_dropped
+from reliamq.history.evidence import EventRow, EvidenceReader, Inbox, summarize_events
 from reliamq.history.groups import ELSEWHERE, Group, find_groups
 from reliamq.history.observation import Observation, Observer
 from reliamq.history.results import GroupOutcome, GroupState
@@ -355,6 +356,11 @@ class Tracker:
                 holder = await self._lease_reader(reader) if evidence is Evidence.LEASE else reader
                 found = await holder.processed(evidence, group.topic, group.name, kind.type, ids)
                 processed = _as_handled(found, group.retention_in(reader))
+                for message_id in await find_dropped(
+                    holder, Inbox(evidence, group.topic, group.name, kind.type), found
+                ):
+                    processed[message_id] = processed[message_id]._replace(state=GroupState.DROPPED)
+
                 reused = await self._reused.verdicts(holder, evidence, group.topic, group.name, kind.type, found)
                 records.handled.update({**processed, **reused})
                 records.handled_earlier.update(_handled_earlier(sendings, processed, reader.offset))
@@ -385,7 +391,7 @@ class Tracker:
         return events
 
 
-def _as_handled(expiry_by_id: Mapping[str, float], retention: float | None) -> Mapping[str, Verdict]:
+def _as_handled(expiry_by_id: Mapping[str, float], retention: float | None) -> dict[str, Verdict]:
     if retention is None:
         return dict.fromkeys(expiry_by_id, Verdict(GroupState.HANDLED))
     return {id_: Verdict(GroupState.HANDLED, expires_at - retention) for id_, expires_at in expiry_by_id.items()}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import datetime, timedelta
@@ -17,6 +17,7 @@ from reliamq.spi import ConfigurationError
 from reliamq.spi.arguments import check_time, need
 
 __all__ = [
+    "LONG_DELAY_SECONDS",
     "WAS_DUE_HEADER",
     "Due",
     "cancellation",
@@ -25,13 +26,16 @@ __all__ = [
     "explain_missing_table",
     "missing_table",
     "replacement",
+    "was_due_at",
 ]
 
 WAS_DUE_HEADER = "reliamq-was-due"
 """Keeps the due time (a Unix time) for message history, because the tables of due and sent rows have no such column.
 
-Relays do not send this header. Those of older versions do, which is harmless.
+Relays send this header only after a delay of more than `LONG_DELAY_SECONDS`, so that the age of a dead letter can be
+measured from it. Those of some older versions always send it, which is harmless.
 """
+LONG_DELAY_SECONDS = 86_400.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,6 +64,14 @@ def due_of(topic: str, at: datetime | None, delay: timedelta | None) -> Due | No
     is_aware = isinstance(at, datetime) and at.utcoffset() is not None
     need(is_aware, f"topic '{topic}': at", "a datetime with a time zone, such as datetime.now(UTC)", at)
     return Due(at.timestamp(), is_delay=False)
+
+
+def was_due_at(headers: Mapping[str, str]) -> float:
+    """Return the Unix time in `WAS_DUE_HEADER`, or 0 if there is none."""
+    try:
+        return float(headers[WAS_DUE_HEADER])
+    except (KeyError, ValueError):  # ignore a header that reliamq did not write
+        return 0.0
 
 
 def checked_id(topic: str, id: str) -> str:

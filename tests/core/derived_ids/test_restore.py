@@ -11,7 +11,7 @@ import pytest
 from pydantic import BaseModel
 from sqlalchemy.ext.asyncio import AsyncSession
 
-from reliamq import Batch, outbox
+from reliamq import Batch, DeadLetter, outbox
 from tests.core.history.reconciling import Order, Service
 from tests.support.tenants import sql
 from tests.support.tiers import full
@@ -35,6 +35,8 @@ def count_charges(service, group, key):
 
     @service.app.handler(charges, group=group, effects="transaction")
     async def apply(charge: Charge, session: AsyncSession) -> None:
+        if charge.account in service.rejected:
+            raise DeadLetter("declined")
         service.effects.append(charge)
 
     return charges
@@ -94,6 +96,24 @@ async def test_the_repair_of_a_restored_service_charges_nothing_twice(tmp_path):
     assert len(chain.bank.effects) == ORDERS
     assert len(chain.billing.effects) == ORDERS  # its own ledger was restored too, and needs the second copies
     assert warnings_in(result.notes) == []
+
+
+async def test_the_repair_of_a_restored_service_does_not_undo_a_drop(tmp_path):
+    chain = Chain(tmp_path)
+    chain.bank.rejected = {"ada"}
+    await chain.lose_orders()
+    async with chain.bank.app.dead_letters() as queue:
+        assert await queue.drop(await queue.list()) == ORDERS
+    chain.bank.rejected.clear()
+
+    await chain.shop.app.reconcile(repair=True)
+    await chain.work()
+
+    assert chain.bank.effects == []
+    assert len(chain.billing.effects) == ORDERS
+    billing = Service(tmp_path, "billing", services={"bank": {"database": chain.bank.database}})
+    count_charges(billing, "ledger", "account")
+    assert await billing.counts("bank") == {"dropped": ORDERS}
 
 
 @pytest.mark.parametrize("reason", ["takes lists", *full("a new key", "random ids")])

@@ -12,8 +12,8 @@ from typing import Any
 import anyio
 import pytest
 
-from reliamq import CloudEvents, ConfigurationError, GroupSpec, Tenant
-from reliamq.spi import OutboxError, Unroutable
+from reliamq import CloudEvents, ConfigurationError, GroupSpec, Tenant, outbox
+from reliamq.spi import GroupListing, OutboxError, Unroutable
 from tests.core.history.reconciling import Order, Refund, Service, counts_of
 from tests.support.databases import MYSQL, database_url
 from tests.support.tenants import sql
@@ -109,6 +109,52 @@ async def test_messages_older_than_the_consumers_window_need_confirmation(tmp_pa
     with pytest.raises(OutboxError, match=r"1 messages are held back.*--group billing --allow-repeats"):
         await replay(shop)
     assert await replay(shop, group="billing", allow_repeats=True) == 1
+
+
+async def test_a_repeatable_handler_ends_with_the_latest_message_of_a_key(tmp_path: Path) -> None:
+    shop = Service(tmp_path, history={"keep": "1d"}).handle("cache", effects="repeatable")
+    await shop.send(["v1", "v2"])
+    shop.lose("v1")
+    await shop.work()
+    assert await shop.counts("cache") == {"handled": 1, "unknown": 1}
+
+    await replay(shop, group="cache")
+    await shop.work()
+
+    assert ids_of(shop, "cache") == ["v2", "v1", "v2"]
+
+
+async def test_groups_that_cannot_be_listed_need_confirmation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def list_nothing(backend: object, topics: list[str]) -> dict[str, GroupListing]:
+        return dict.fromkeys(topics, GroupListing(incomplete_reason="no management API"))
+
+    shop = Service(tmp_path).handle("billing")
+    mail = Service(tmp_path, "mail").handle("mail")
+    monkeypatch.setattr(type(shop.app.backend), "list_groups", list_nothing)
+    await mail.start()
+    await shop.send(["a"])
+    shop.lose("a")
+
+    with pytest.raises(OutboxError, match=r"known groups \(billing\).*--topic orders --allow-repeats"):
+        await replay(shop)
+    await shop.work()
+    assert ids_of(shop) == ["a"]
+
+    assert await replay(shop, allow_repeats=True) == 1
+    await mail.work()
+    assert ids_of(mail, "mail") == ["a"]
+
+
+async def test_a_drop_stays_on_record_for_the_window_of_the_workers(tmp_path: Path) -> None:
+    shop = Service(tmp_path, **LONG).handle("billing")
+    shop.rejected = {"a"}
+    await shop.send(["a"])
+    await shop.work()
+
+    await drop(Service(tmp_path).handle("billing"), "a")
+    await pass_days(20, shop)
+
+    assert counts_of(await shop.app.reconcile(since=ALL)) == {"dropped": 1}
 
 
 async def test_a_raised_window_does_not_make_handled_messages_missing(tmp_path: Path) -> None:
@@ -270,6 +316,19 @@ async def with_handled_dead_letter(folder: Path, days: float) -> Service:
     assert ids_of(shop) == ["a"]
     await pass_days(days, shop)
     return shop
+
+
+async def test_the_age_of_a_delayed_dead_letter_counts_from_its_due_time(tmp_path: Path) -> None:
+    shop = Service(tmp_path).handle("billing")
+    shop.rejected = {"a"}
+    now = datetime.now(UTC)
+    async with shop.app, shop.app.transaction() as session:
+        outbox.add(session, shop.orders, Order(), id="a", at=now)
+    await sql(shop.database, f"UPDATE reliamq_outbox_later SET time = '{(now - timedelta(days=30)).isoformat()}'")
+    await shop.send([])
+    await shop.work()
+
+    assert await replay_dead_letters(shop) == 1
 
 
 async def test_a_dead_letter_older_than_the_inbox_window_needs_confirmation(tmp_path: Path) -> None:

@@ -5,12 +5,18 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Sequence
+from dataclasses import replace
+from datetime import timedelta
 
+from sqlalchemy import func, select
+from sqlalchemy.exc import DBAPIError
+
+from reliamq.database import permanent_errors
 from reliamq.history.recording.events import EventRecord, add_events, operator_event_retention
-from reliamq.history.sources import prepared_source
-from reliamq.history.tables import FEATURE, Event, is_unusable
+from reliamq.history.sources import Source, prepared_source
+from reliamq.history.tables import FEATURE, WHOLE_GROUP, Event, history_tables, is_unusable
 from reliamq.runtime.errors import summarize_error
-from reliamq.spi import DeadLetterRecord, StoreUnavailable
+from reliamq.spi import DeadLetterRecord, NotPermitted, StoreUnavailable
 from reliamq.stores import Databases
 from reliamq.stores.optional_tables import log_unavailable
 
@@ -21,6 +27,21 @@ logger = logging.getLogger("reliamq.history")
 PAGE_SIZE = 2_000
 TIMEOUT_SECONDS = 10.0
 """For each page. It is shorter than the timeouts of the dashboard and the Django admin."""
+
+
+async def _recorded_retention(source: Source, topics: set[str]) -> timedelta:
+    """Return the retention that reconciliation relies on. The workers may have longer settings than this process."""
+    group = history_tables(source.tables).group.c
+    longest = select(func.max(group.evidence_seconds)).where(group.topic.in_(topics), group.message_type == WHOLE_GROUP)
+
+    try:
+        with permanent_errors(source.engine.url):
+            async with source.reading.connect() as connection:
+                return timedelta(seconds=float(await connection.scalar(longest) or 0))
+    except (DBAPIError, NotPermitted) as error:
+        if not is_unusable(error):
+            raise
+        return timedelta(0)
 
 
 class RemovalRecorder:
@@ -65,11 +86,12 @@ class RemovalRecorder:
             if tenant not in await self._databases.tenant_names():  # no reconciliation covers such a message
                 return
             source = await prepared_source(self._databases, tenant)
+            keep = max(self._keep, await _recorded_retention(source, {event.topic for event in events}))
 
         try:
             for start in range(0, len(events), PAGE_SIZE):
                 async with asyncio.timeout(TIMEOUT_SECONDS):
-                    await add_events(source, events[start : start + PAGE_SIZE])
+                    await add_events(source, [replace(event, keep=keep) for event in events[start : start + PAGE_SIZE]])
         except Exception as error:
             if self._is_required or not is_unusable(error):
                 raise

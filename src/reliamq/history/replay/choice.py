@@ -27,7 +27,9 @@ class Choice(Enum):
     """The group may have settled it, so it is sent only if the operator accepts repeats."""
 
 
-def choose(verdict: Verdict, sending: Sending, expectation: Expectation, now: float, *, is_complete: bool) -> Choice:
+def choose(
+    verdict: Verdict, sending: Sending, expectation: Expectation, now: float, *, is_complete: bool, allow_repeats: bool
+) -> Choice:
     """Return what to do with a message. `is_complete` says whether the broker and every database could be read."""
     if verdict.state is GroupState.MISSING:
         return Choice.SEND
@@ -38,7 +40,9 @@ def choose(verdict: Verdict, sending: Sending, expectation: Expectation, now: fl
     if verdict.state is GroupState.UNKNOWN:
         return Choice.SEND if is_safe else Choice.HOLD
 
-    # Without records, the older messages of the key run again, and the handler must still end with the latest one
+    # Older messages of the key may run again, and the handler must still end with the latest one
+    if expectation.is_repeatable and verdict.state in (GroupState.HANDLED, GroupState.PENDING, GroupState.RETRYING):
+        return Choice.SEND if is_safe or allow_repeats else Choice.OMIT
     if verdict.state is GroupState.PENDING and not expectation.has_records and is_safe:
         return Choice.SEND
     return Choice.OMIT

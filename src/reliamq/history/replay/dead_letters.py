@@ -16,8 +16,10 @@ from reliamq.history.context import HistoryContext
 from reliamq.history.evidence import DATABASE_ERRORS, EvidenceReader
 from reliamq.history.groups import Group
 from reliamq.history.outcomes import PAGE, Kind, Tracker, open_tracker
+from reliamq.outbox.due import was_due_at
 from reliamq.runtime.errors import summarize_error
 from reliamq.spi import DeadLetterRecord, Message
+from reliamq.topics.delay import delay_left
 
 __all__ = ["find_repeats"]
 
@@ -51,6 +53,13 @@ async def find_repeats(
                 found = await check.run(kind, group, to_group or group, [records[index].message for index in page])
                 reasons |= {index: reason for index, reason in zip(page, found, strict=True) if reason is not None}
     return reasons
+
+
+def _due_at(message: Message) -> float:
+    """Return the Unix time before which no group can have handled a message."""
+    created_at = message.time.timestamp()
+    delay = delay_left(message, created_at)
+    return max(created_at + (delay.total_seconds() if delay else 0.0), was_due_at(message.headers))
 
 
 class _RepeatCheck:
@@ -107,15 +116,15 @@ class _RepeatCheck:
         return bool(rows) and not any(row.evidence_seconds for row in rows)
 
     def _doubt(self, group: Group, message: Message) -> str | None:
-        age = time.time() - message.time.timestamp()
-        created_at = time.monotonic() - age
+        age = time.time() - _due_at(message)
+        due_at = time.monotonic() - age
         rows = group.handler_rows(message.type)
 
         windows = [row.evidence_seconds for row in rows if row.evidence_seconds]
         windows = windows or [self._context.settings.worker.processed_window.total_seconds()]
-        windows += [window.seconds for window in group.windows if created_at < window.until]
+        windows += [window.seconds for window in group.windows if due_at < window.until]
         if age > min(windows):
             return EXPIRED.format(group.name)
-        if any(created_at < row.changed_at for row in rows):
+        if any(due_at < row.changed_at for row in rows):
             return CHANGED.format(group.name)
         return None

@@ -33,6 +33,10 @@ from reliamq.spi import ConfigurationError
 __all__ = ["GroupPlan", "OutboxReplay", "open_replay"]
 
 EXTERNAL = "the topic is external, so every consumer receives the messages again, and none can be checked"
+UNLISTED = (
+    "the replay covers the known groups ({}), which is enough if there are no others; name any other with --topic and "
+    "--group, because the broker cannot list them: {}"
+)
 
 
 @dataclass(slots=True)
@@ -186,21 +190,27 @@ class OutboxReplay:
 
     async def _plan_kind(self, kind: Kind, rows: Sequence[SentRow], sendings: Sequence[Sending]) -> None:
         groups = await self._groups_of(kind.topic)
+        reason = await self._reason_to_broadcast(kind, groups)
+        if reason is not None:
+            plan = self._plan_of(kind.topic, "")
+            plan.reasons[reason] = None
+            self._add_doubtful(plan, rows)
+
         for group in groups:
-            if self._request.group in (None, group.name):
+            if reason is not None and self._request.allow_repeats:  # it gets the copies that go to all groups
+                await self._note_repeats(group, sendings)
+            elif self._request.group in (None, group.name):
                 await self._plan_group(group, kind, rows, sendings)
 
-        if self._request.group is not None:
-            return
-
+    async def _reason_to_broadcast(self, kind: Kind, groups: Sequence[Group]) -> str | None:
+        """Return why messages to these groups would not reach every consumer that was requested, or None."""
+        if self._request.group is not None or any(group.name == kind.only_group for group in groups):
+            return None
         if not groups:
-            plan = self._plan_of(kind.topic, "")
-            plan.reasons[EXTERNAL if self._context.is_external(kind.topic) else NO_GROUP.detail] = None
-            self._add_doubtful(plan, rows)
-        elif (reason := (await self._tracker.listing(kind.topic)).incomplete_reason) is not None:
-            self.can_broadcast = False
-            advice = "which get nothing unless you name each with --topic and --group"
-            self._notes[f"topic '{kind.topic}' may have further groups, {advice}: {reason}"] = None
+            return EXTERNAL if self._context.is_external(kind.topic) else NO_GROUP.detail
+
+        reason = (await self._tracker.listing(kind.topic)).incomplete_reason
+        return None if reason is None else UNLISTED.format(", ".join(group.name for group in groups), reason)
 
     async def _plan_group(self, group: Group, kind: Kind, rows: Sequence[SentRow], sendings: Sequence[Sending]) -> None:
         plan = self._plan_of(kind.topic, group.name)
@@ -211,7 +221,9 @@ class OutboxReplay:
 
         chosen = defaultdict[Choice, list[SentRow]](list)
         for row, sending, verdict in zip(rows, sendings, verdicts, strict=True):
-            choice = choose(verdict, sending, expectation, now, is_complete=is_complete)
+            choice = choose(
+                verdict, sending, expectation, now, is_complete=is_complete, allow_repeats=self._request.allow_repeats
+            )
             chosen[choice].append(row)
             if choice is Choice.HOLD:
                 plan.reasons[verdict.detail] = None
@@ -222,7 +234,11 @@ class OutboxReplay:
         self._add(plan, chosen[Choice.SEND])
         self._add_doubtful(plan, chosen[Choice.HOLD])
 
-        if plan.to_send and group not in self._described:
+        if plan.to_send:
+            await self._note_repeats(group, sendings)
+
+    async def _note_repeats(self, group: Group, sendings: Sequence[Sending]) -> None:
+        if group not in self._described:
             self._described.add(group)
             self._notes |= dict.fromkeys(await describe_repeats(group, sendings[0].earliest))
 

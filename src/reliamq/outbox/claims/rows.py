@@ -31,7 +31,7 @@ from sqlalchemy import (
 )
 
 from reliamq.database import now_seconds
-from reliamq.outbox.due import WAS_DUE_HEADER
+from reliamq.outbox.due import LONG_DELAY_SECONDS, WAS_DUE_HEADER, was_due_at
 from reliamq.outbox.table import OutboxTables
 from reliamq.spi import Message, OutboxRow
 from reliamq.spi.messages import NO_HEADERS
@@ -180,24 +180,25 @@ def bucket_limit(buckets: Sequence[int], limit: int) -> int:
 def outbox_row(found: Sequence[Any], replays: int = 0) -> OutboxRow:
     """Build an `OutboxRow` from the values of `Rows.columns`. `replays` identifies the last replay before the claim."""
     position, attempts, topic, body, message_id, kind, source, time, key, content_type, only_group, headers = found
+    created_at = datetime.fromisoformat(time)
     message = Message(
         topic,
         bytes(body),
         message_id,
         kind,
         source,
-        datetime.fromisoformat(time),
+        created_at,
         None if key is None else bytes(key),
         content_type,
         position,
         only_group,
-        _parse_headers(headers) if headers else NO_HEADERS,
+        _parse_headers(headers, created_at) if headers else NO_HEADERS,
     )
     return OutboxRow(position, message, attempts, replays)
 
 
-def _parse_headers(text: str) -> Mapping[str, str]:
+def _parse_headers(text: str, created_at: datetime) -> Mapping[str, str]:
     headers = json.loads(text)
-    if WAS_DUE_HEADER in headers:
+    if WAS_DUE_HEADER in headers and round(was_due_at(headers) - created_at.timestamp()) <= LONG_DELAY_SECONDS:
         del headers[WAS_DUE_HEADER]
     return MappingProxyType(headers)
