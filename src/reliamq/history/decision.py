@@ -23,6 +23,7 @@ __all__ = [
     "MISSING",
     "NO_EVENTS",
     "PENDING_OR_LOST",
+    "UNLISTED_RETRIES",
     "BrokerView",
     "Expectation",
     "MessageEvents",
@@ -270,7 +271,7 @@ def decide(
     if absence is not MISSING:
         return absence
     if backlog.unlisted_retries:
-        return UNLISTED_RETRIES
+        return EXPIRED._replace(is_open=True) if has_expired else UNLISTED_RETRIES
 
     return EXPIRED if has_expired else MISSING
 

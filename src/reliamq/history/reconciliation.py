@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from reliamq.brokers.groups import UncheckedGroup
 from reliamq.history.context import HistoryContext
-from reliamq.history.decision import MARGIN_SECONDS, Verdict
+from reliamq.history.decision import MARGIN_SECONDS, MISSING, UNLISTED_RETRIES, Verdict
 from reliamq.history.evidence import DATABASE_ERRORS, EvidenceReader
 from reliamq.history.groups import NO_EVENT
 from reliamq.history.outcomes import NO_GROUP, Tracker, open_tracker
@@ -80,6 +80,7 @@ class Reconciler:
             could not be read, it is the start of the range, or 0 if even that is unknown. A tenant without such a
             message has no entry. A single outbox has the key None.
         on_progress: Is called often, with a description of the progress.
+        presumes_loss: Whether a message counts as missing if it is either that or a retry that the broker cannot list.
     """
 
     def __init__(
@@ -87,6 +88,7 @@ class Reconciler:
     ) -> None:
         self.open_since: dict[str | None, float] = {}
         self.on_progress: Callable[[str], None] = lambda _: None
+        self.presumes_loss = False
         self._context = context
         self._tracker = tracker
         self._spool = spool
@@ -180,6 +182,8 @@ class Reconciler:
 
             for group in groups:
                 counted, verdicts = self._without_expired(its_rows, await self._tracker.verdicts(group, kind, sendings))
+                if self.presumes_loss:
+                    verdicts = [MISSING if verdict is UNLISTED_RETRIES else verdict for verdict in verdicts]
                 if counted:
                     key = self._key_of(tenant, topic, group.name, group.service)
                     self._count(key, counted, verdicts)

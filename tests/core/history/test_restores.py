@@ -6,6 +6,7 @@ import random
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
@@ -13,6 +14,7 @@ from typing import Any
 import anyio
 import pytest
 
+from reliamq.history.backlog import BacklogReader
 from reliamq.history.continuous import rounds
 from reliamq.history.continuous.runner import _Runner
 from reliamq.history.reconciliation import Reconciler
@@ -286,6 +288,56 @@ async def test_sent_rows_that_are_restored_last_are_checked(tmp_path: Path, monk
 
 
 @pytest.mark.full
+async def test_the_messages_of_many_rounds_are_repaired_together(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with open_scene(tmp_path, repair=True) as scene:
+        await scene.deliver("kept")
+        await scene.back_up()
+        for message_id in "abcd":
+            await scene.deliver(message_id)
+            await scene.verify()
+
+        await scene.fill()
+        monkeypatch.setattr(rounds.Round, "_has_time", property(lambda current: not current._checked))
+        for _ in range(2):
+            await scene.round()
+
+        assert await scene.repaired() == [*"abcd"]
+
+
+@pytest.mark.full
+async def test_unlisted_retries_do_not_prevent_the_repair_of_a_known_loss(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    read = BacklogReader.read
+
+    async def read_like_rabbitmq(reader: BacklogReader, groups: Any) -> Any:
+        backlogs: Any = await read(reader, groups)
+        return {key: replace(backlog, pending_ids=frozenset(), unlisted_retries=9) for key, backlog in backlogs.items()}
+
+    monkeypatch.setattr(BacklogReader, "read", read_like_rabbitmq)
+    monkeypatch.setattr(BacklogReader, "can_scan", lambda reader, topic: False)
+
+    async with open_scene(tmp_path, repair=True) as scene:
+        await scene.shop.send(["retried"])
+        statuses = [await scene.round() for _ in range(2)]
+        assert (statuses[-1].unknown, await scene.repaired()) == (1, [])
+
+        await scene.billing.work()
+        await scene.back_up()
+        await scene.deliver("lost")
+        await scene.verify()
+        await scene.fill()
+        for _ in range(6):
+            await scene.round()
+
+        assert await scene.repaired() == ["lost"] * 3  # each copy is unlisted too
+        await scene.billing.work()
+        await scene.verify()
+
+
+@pytest.mark.full
 async def test_the_newest_messages_are_repaired_before_all_are_checked_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -297,6 +349,7 @@ async def test_the_newest_messages_are_repaired_before_all_are_checked_again(
 
         await scene.fill()
         monkeypatch.setattr(rounds, "RECHECK", rounds.Budget("recheck", "open", 0, 0))
+        monkeypatch.setattr("reliamq.history.continuous.restores.MERGED_ROWS", 1)
         monkeypatch.setattr(rounds.Round, "_has_time", property(lambda current: len(current._checked) < 2))
         statuses = [await scene.round() for _ in range(3)]
 

@@ -163,6 +163,16 @@ class Progress:
 
         self.segments = merged
 
+    def merge_up_to(self, rows: int) -> None:
+        """Merge adjacent segments that together have at most this many rows."""
+        merged: list[Segment] = []
+        for segment in self.segments:
+            if merged and merged[-1].size + segment.size <= rows:
+                merged[-1] = _merge(merged[-1], segment)
+            else:
+                merged.append(segment)
+        self.segments = merged
+
     def _can_absorb(self, first: Segment, second: Segment) -> bool:
         is_at_cursor, is_mixed, _ = self._cost_of_merging(first, second)
         return not (is_at_cursor or is_mixed or first.size or second.size)

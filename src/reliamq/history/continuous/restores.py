@@ -25,6 +25,12 @@ logger = logging.getLogger("reliamq.history")
 
 CURSOR = "restore"
 """The key in `Progress.cursors` of the time before which the results are withdrawn, and not yet renewed."""
+LOSS = "loss"
+"""The key in `Progress.cursors` of the time up to which messages had been checked when a loss last showed."""
+PRESUME_SECONDS = 3600.0
+MAX_PRESUMED_REPAIRS = 3
+MERGED_ROWS = 2000
+"""Withdrawn segments are merged up to this size, because each check and each repair has a fixed cost."""
 NEWEST_WITNESSES = 24
 """Shared by all databases, so that the progress stays small."""
 EMPTY_ROUNDS = 20
@@ -112,6 +118,7 @@ class RestoreWatch:
         """Count all messages as unknown until they are checked again. Missing ones stay missing."""
         progress = self._progress
         progress.segments = [replace(_reopened(segment), repairs=0, repair_after=0.0) for segment in progress.segments]
+        progress.merge_up_to(MERGED_ROWS)
         progress.cursors[CURSOR] = progress.checked_until
         self._is_in_doubt = False
 
@@ -123,7 +130,7 @@ class RestoreWatch:
 
         cursor = cursors.pop(CURSOR)
         segment = next((segment for segment in reversed(self._progress.segments) if segment.start < cursor), None)
-        if segment is not None:
+        if segment is not None and segment is not self._progress.segments[0]:
             cursors[CURSOR] = segment.start
         return segment
 
@@ -135,6 +142,20 @@ class RestoreWatch:
         renewed = [segment for segment in self._progress.segments if segment.size and segment.start >= (cursor or 0)]
         is_start_unknown = cursor is not None and bool(renewed) and renewed[0].missing > 0
         return [] if is_start_unknown or self._may_be_empty else renewed
+
+    def note_loss(self) -> None:
+        """Remember that a database or the broker has certainly lost something."""
+        self._progress.cursors[LOSS] = self._progress.checked_until
+
+    def presumes_loss(self, segment: Segment) -> bool:
+        """Return whether a repair also sends the messages that may be among the retries that the broker cannot list.
+
+        Those retries may be waiting for a lost message, as a reply waits for the start of its saga. They would then
+        prevent its repair until they are dead letters. The inbox discards a needless copy.
+        """
+        lost_until = self._progress.cursors.get(LOSS, 0.0)
+        is_recent = self._progress.checked_until - lost_until < PRESUME_SECONDS
+        return is_recent and segment.is_open and segment.start <= lost_until and segment.repairs < MAX_PRESUMED_REPAIRS
 
     async def allows_repair(self) -> bool:
         """Return whether a check that has just ended is still valid. An unfilled inbox discards no duplicates."""
@@ -148,6 +169,7 @@ class RestoreWatch:
             has_lost, is_in_doubt = await database.verify()
             self._is_in_doubt |= is_in_doubt
             if has_lost:
+                self.note_loss()
                 text = "the database of %s has lost data; checking all sent rows again; %s"
                 logger.error(text, database.reader.name, self._advice())
 

@@ -189,7 +189,8 @@ class Round:
     async def _repair(self) -> None:
         """Republish what an earlier round found missing too, oldest first, so that each key keeps its order."""
         for segment in self.restores.repairable():
-            rest = segment if segment.missing and segment.repair_after <= self._now else None
+            has_loss = segment.missing or (segment.unknown and self.restores.presumes_loss(segment))
+            rest = segment if has_loss and segment.repair_after <= self._now else None
             while rest is not None and self._has_time:
                 rest = self.progress.update(rest, await self._check(rest, repair=True))
 
@@ -260,7 +261,11 @@ class Round:
             return Segment(old.start, end)
 
         reconciler = self._create_reconciler()
+        reconciler.presumes_loss = repair and self.restores.presumes_loss(old)
         await reconciler.check(_as_datetime(old.start), _as_datetime(end), self._source.tenant)
+        if reconciler.missing > old.missing and not reconciler.presumes_loss:
+            self.restores.note_loss()
+
         repair = repair and reconciler.missing > 0 and await self.restores.allows_repair()
         if repair:
             await reconciler.repair()
