@@ -49,7 +49,7 @@ def expiring_sent_rows(context: HistoryContext) -> AbstractAsyncContextManager[N
 
 
 @dataclass(slots=True)
-class _Tally:
+class _Totals:
     """What one pass has done in all outboxes. `reasons` counts the held rows by reason."""
 
     checked: int = 0
@@ -70,26 +70,26 @@ class _Expiry:
     async def run_pass(self) -> float:
         """Check every expired row once, and return the seconds until the next pass."""
         started_at = time.monotonic()
-        tally = _Tally()
+        totals = _Totals()
 
         with closing(Spool()) as spool:
             async with open_tracker(self._context, spool) as tracker:
                 tracker.observer.scan_limit = BACKGROUND_SCAN_SECONDS
                 for tenant in await tracker.sources.tenants():
                     try:
-                        await self._expire(tracker, tenant, tally)
+                        await self._expire(tracker, tenant, totals)
                     except Exception as error:  # one tenant's failure must not affect the others
                         self.log_error(error, tenant)
 
-        for hold, count in tally.reasons.items():
+        for hold, count in totals.reasons.items():
             if count and hold.need is not Need.AFTER_RESTORE:
                 text = f"{hold.subject}: {count} sent rows are held beyond outbox.keep, and take disk space"
                 self._warn(f"{text}, because their messages {hold.reason}", key=hold)
 
-        doubtful = {hold.subject for hold in tally.reasons if hold.need is Need.POSSIBLE}
+        doubtful = {hold.subject for hold in totals.reasons if hold.need is Need.POSSIBLE}
         self._doubtful_since = {subject: self._doubtful_since.get(subject, started_at) for subject in doubtful}
 
-        repeated_seconds = (time.monotonic() - started_at) * tally.held / max(tally.checked, PAGE)
+        repeated_seconds = (time.monotonic() - started_at) * totals.held / max(totals.checked, PAGE)
         return max(self.interval, PAUSE_FACTOR * max(repeated_seconds, tracker.observer.scanned_seconds))
 
     def log_error(self, error: Exception, tenant: str | None = None) -> None:
@@ -106,7 +106,7 @@ class _Expiry:
             engine = engine.execution_options(isolation_level="READ COMMITTED")
         return SentRows(engine, outbox_tables(self._context.settings.tables), self._keep)
 
-    async def _expire(self, tracker: Tracker, tenant: str | None, tally: _Tally) -> None:
+    async def _expire(self, tracker: Tracker, tenant: str | None, totals: _Totals) -> None:
         source = await tracker.sources.own(tenant)
         table = self._sent_rows(source.engine)
         if (cutoff := await table.expired_before()) is None:
@@ -124,11 +124,11 @@ class _Expiry:
             for hold, candidates in holds.items():
                 positions = [row.position for row in self._within_limit(hold, candidates, cutoff)]
                 held.update(positions)
-                tally.reasons[hold] += len(positions)
+                totals.reasons[hold] += len(positions)
 
             await table.delete_expired([row.position for row in rows if row.position not in held])
-            tally.checked += len(rows)
-            tally.held += len(held)
+            totals.checked += len(rows)
+            totals.held += len(held)
 
     def _within_limit(self, hold: Hold, rows: Sequence[SentRow], cutoff: float) -> Sequence[SentRow]:
         """Return the rows that a hold may keep. A lasting doubt keeps none that is older than the inbox window."""

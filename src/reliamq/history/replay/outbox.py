@@ -22,7 +22,7 @@ from reliamq.history.repair import Repair
 from reliamq.history.repeats import describe_repeats
 from reliamq.history.replay.choice import Choice, choose, tolerates_broadcast
 from reliamq.history.replay.commands import ReplayCommand
-from reliamq.history.replay.pacing import open_pacer
+from reliamq.history.replay.throttle import open_throttle
 from reliamq.history.results import GroupState
 from reliamq.history.sent_rows import SentRow, read_outbox_state, read_sent_rows, sendings_of
 from reliamq.history.spool import Spool
@@ -283,10 +283,10 @@ class OutboxReplay:
             self.on_progress(f"{plan.subject}: sent {repair.republished} of {plan.to_send}")
 
         try:
-            async with open_pacer(self._context, plan.topic, plan.group) as pacer:
+            async with open_throttle(self._context, plan.topic, plan.group) as throttle:
                 for page in self._spool.missing(plan.spool_list):
                     if repair.republished:
-                        await pacer.wait(show_progress)
+                        await throttle.wait(show_progress)
                     self._spool.add_missing(self._sent_list, await repair.republish(page))
                     show_progress()
         except DATABASE_ERRORS as error:  # they include the errors of publishing

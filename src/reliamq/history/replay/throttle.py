@@ -14,7 +14,7 @@ from reliamq.brokers.status import open_group_reader
 from reliamq.history.context import HistoryContext
 from reliamq.spi import GroupSpec, GroupStatus, ReliamqError, TopicSpec
 
-__all__ = ["Pacer", "open_pacer"]
+__all__ = ["Throttle", "open_throttle"]
 
 logger = logging.getLogger("reliamq.history")
 
@@ -23,7 +23,7 @@ POLL_SECONDS = 0.2
 STALL_SECONDS = 15.0
 
 
-class Pacer:
+class Throttle:
     """Waits for a group while it catches up. It gives up on a group that has no workers or makes no progress."""
 
     def __init__(self, read: Callable[[], Awaitable[Sequence[GroupStatus] | None]]) -> None:
@@ -53,9 +53,9 @@ class Pacer:
 
 
 @asynccontextmanager
-async def open_pacer(context: HistoryContext, topic: str, group: str) -> AsyncIterator[Pacer]:
-    """Yield the pacer of a group, which connects on first use. Without a group, it never waits."""
+async def open_throttle(context: HistoryContext, topic: str, group: str) -> AsyncIterator[Throttle]:
+    """Yield the throttle of a group, which connects on first use. Without a group, it never waits."""
     spec = context.spec_of(topic) or TopicSpec(topic)
     specs = [replace(spec, groups=(GroupSpec(group),))] if group else []
     async with open_group_reader(context.brokers.backend_for(topic), specs) as read:
-        yield Pacer(read)
+        yield Throttle(read)
