@@ -11,6 +11,7 @@ from functools import partial
 from reliamq.brokers import Brokers
 from reliamq.durability.checkpoints import CheckpointMonitor, LossReporters
 from reliamq.monitoring.recent_losses import RecentLosses, checkpoints_in
+from reliamq.parts.data_loss import DatabaseLoss
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.polling import poll
 from reliamq.runtime.tasks import background_tasks
@@ -102,11 +103,11 @@ async def _verify_commits(databases: Databases, guard: EffectGuard, reporters: L
 
         if loss is not None:
             reporters.of(tenant).report(loss)
-            await _record_loss(databases, tenant)
+            await _record_loss(databases, tenant, loss)
 
 
-async def _record_loss(databases: Databases, tenant: str | None) -> None:
+async def _record_loss(databases: Databases, tenant: str | None, loss: DatabaseLoss) -> None:
     try:
-        await (await checkpoints_in(databases, tenant)).record_loss()
+        await (await checkpoints_in(databases, tenant)).record_loss(loss)
     except Exception as error:
         logger.warning("cannot record the loss, so saga timeouts may not be held back: %s", summarize_error(error))

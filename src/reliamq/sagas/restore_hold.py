@@ -51,7 +51,7 @@ class RestoreHold:
                 self._log.warning("saga '%s': timeouts are held back, because %s", self._name, error)
             return postponed
 
-        if loss is None or loss.age_seconds >= GRACE.total_seconds() or message.time.timestamp() > loss.noticed_at:
+        if loss is None or loss.age_seconds >= GRACE.total_seconds() or message.time.timestamp() > loss.restored_before:
             return None
 
         self._log.warning(HELD, self._name, GRACE.total_seconds() - loss.age_seconds, REPAIR_COMMAND, key=HELD)

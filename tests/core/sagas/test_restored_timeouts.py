@@ -7,6 +7,7 @@ import pytest
 from pydantic import BaseModel
 
 from reliamq import Saga, SagaContext
+from reliamq.durability.checkpoints import CheckpointMonitor
 from tests.core.checkpoints.test_relays import restorable_database
 from tests.core.history.reconciling import Order, Refund, Service
 from tests.support.tenants import sql
@@ -92,3 +93,29 @@ async def test_overdue_timeouts_wait_for_the_repair_but_not_forever(is_restarted
         await eventually(lambda: ("bob", "expired") in service.effects)
 
     assert len(service.effects) == 3
+
+
+async def test_a_timeout_that_is_set_between_a_restore_and_its_detection_is_not_held_back(
+    tmp_path, monkeypatch, caplog
+):
+    monkeypatch.setattr("reliamq.durability.checkpoints.database.CLOCK_MARGIN_SECONDS", 0.0)
+    database = restorable_database(tmp_path)
+    service = create_service(tmp_path, database.url)
+    await service.start()
+    database.snapshot()
+    await service.send(["order-1"], Order(account="ada"))
+    await service.work()
+    await anyio.to_thread.run_sync(database.restore)
+
+    service = create_service(tmp_path, database.url)
+    with monkeypatch.context() as undetected:
+        undetected.setattr(CheckpointMonitor, "run", lambda monitor: anyio.sleep_forever())
+        await service.send(["order-2"], Order(account="eve"))
+        await service.work()
+
+    await sql(database.url, MAKE_DUE)
+    async with service.running(service.app.run_worker), service.running(service.app.run_relay):
+        await eventually(lambda: service.effects or "are held back for" in caplog.text)
+
+    assert "the database has lost data" in caplog.text
+    assert service.effects == [("eve", "expired")]

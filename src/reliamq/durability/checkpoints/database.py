@@ -20,6 +20,7 @@ from reliamq.durability.checkpoints.state import DatabaseState, GroupKey, Record
 from reliamq.idempotency.tables import lock, placed
 from reliamq.idempotency.versions import retry_on_conflict
 from reliamq.outbox.transaction_settings import set_idle_timeout
+from reliamq.parts.data_loss import DatabaseLoss
 from reliamq.settings import TableSettings
 from reliamq.spi import ConfigurationError
 
@@ -30,6 +31,9 @@ T = TypeVar("T")
 PREFIX = "reliamq-checkpoint/"
 OUTBOX_ID = f"{PREFIX}outbox-id"
 LAST_LOSS = f"{PREFIX}last-loss"
+"""Its `token` is when a loss was noticed. Its `until` is how many seconds older the surviving state is, at least."""
+CLOCK_MARGIN_SECONDS = 2.0
+"""For the clocks of workers, which date the messages."""
 TIMEOUT_SECONDS = 10.0
 
 
@@ -52,14 +56,16 @@ class DatabaseCheckpoints:
             async with asyncio.timeout(TIMEOUT_SECONDS), self._reading.connect() as connection:
                 return await self._read(connection, groups, locks=False)
 
-    async def reserve(self, groups: Sequence[GroupKey], above: int, inspect: Callable[[DatabaseState], bool]) -> int:
+    async def reserve(
+        self, groups: Sequence[GroupKey], above: int, inspect: Callable[[DatabaseState], DatabaseLoss | None]
+    ) -> int:
         """Reserve the next checkpoint for the groups, and return it once the commit is durable.
 
         Args:
             groups: The consumer groups.
             above: The new checkpoint exceeds this value and every stored checkpoint of the groups.
             inspect: Called with the state that is about to be overwritten, even if the commit then fails. It returns
-                whether the database has lost data, which the same transaction then records.
+                the loss that this state shows, if any, which the same transaction then records.
         """
         return await self._write(partial(self._reserve, groups, above, inspect))
 
@@ -82,17 +88,17 @@ class DatabaseCheckpoints:
 
         return await self._write(read_or_insert)
 
-    async def record_loss(self) -> None:
+    async def record_loss(self, loss: DatabaseLoss) -> None:
         """Record that a loss of the database was noticed now."""
-        await self._write(self._record_loss)
+        await self._write(partial(self._record_loss, loss))
 
     async def read_loss(self) -> RecordedLoss | None:
         """Return the latest recorded loss, if there is one."""
-        query = select(self._table.c.token, now_seconds().label("now")).where(self._table.c.name == LAST_LOSS)
+        query = select(self._table, now_seconds().label("now")).where(self._table.c.name == LAST_LOSS)
         with permanent_errors(self._engine.url):
             async with asyncio.timeout(TIMEOUT_SECONDS), self._reading.connect() as connection:
                 row = (await connection.execute(query)).first()
-        return None if row is None else RecordedLoss(row.token / 1000, float(row.now) - row.token / 1000)
+        return None if row is None else RecordedLoss(row.token / 1000 - row.until, float(row.now) - row.token / 1000)
 
     def is_permanent(self, error: Exception) -> bool:
         """Return whether an error means that the table or a permission is missing."""
@@ -115,13 +121,13 @@ class DatabaseCheckpoints:
         self,
         groups: Sequence[GroupKey],
         above: int,
-        inspect: Callable[[DatabaseState], bool],
+        inspect: Callable[[DatabaseState], DatabaseLoss | None],
         connection: AsyncConnection,
     ) -> int:
         table = self._table
         state = await self._read(connection, groups, locks=True)
-        if inspect(state):
-            await self._record_loss(connection)
+        if (loss := inspect(state)) is not None:
+            await self._record_loss(loss, connection)
 
         highest = max([above, *state.reserved.values(), *state.confirmed.values()])
         value = max(highest + 1, int(state.now * 1000)) | 1
@@ -144,11 +150,11 @@ class DatabaseCheckpoints:
             rows = [{"name": name, "token": 0, "until": 0} for name in sorted(names)]
             await self._insert(connection, rows)
 
-    async def _record_loss(self, connection: AsyncConnection) -> None:
+    async def _record_loss(self, loss: DatabaseLoss, connection: AsyncConnection) -> None:
         now = float((await connection.execute(select(now_seconds()))).scalar_one())
-        token = int(now * 1000)
-        if not (await connection.execute(update(self._table).filter_by(name=LAST_LOSS).values(token=token))).rowcount:
-            await self._insert(connection, [{"name": LAST_LOSS, "token": token, "until": 0}])
+        values = {"token": int(now * 1000), "until": max(0.0, loss.age_seconds - CLOCK_MARGIN_SECONDS)}
+        if not (await connection.execute(update(self._table).filter_by(name=LAST_LOSS).values(values))).rowcount:
+            await self._insert(connection, [{"name": LAST_LOSS, **values}])
 
     async def _insert(self, connection: AsyncConnection, rows: Sequence[Mapping[str, Any]]) -> None:
         await connection.run_sync(require_restored, self._table)  # the row could collide with one from a dump

@@ -254,13 +254,13 @@ class CheckpointMonitor:
             self._expected[group] = max(self._expected[group], value)
         return True
 
-    def _compare_database(self, reserved: Mapping[GroupKey, int], state: DatabaseState) -> bool:
-        """Report a database that lacks a checkpoint that was reserved before its state was read, and return True."""
+    def _compare_database(self, reserved: Mapping[GroupKey, int], state: DatabaseState) -> DatabaseLoss | None:
+        """Report a database that lacks a checkpoint that was reserved before its state was read. Return the loss."""
         self._lead = max(self._lead, state.lead)
         losses = self._find_database_losses(reserved, state)
         for loss in losses:
             self._reporter.report(loss)
-        return bool(losses)
+        return min(losses, key=lambda loss: loss.age_seconds, default=None)
 
     def _find_database_losses(self, reserved: Mapping[GroupKey, int], state: DatabaseState) -> list[DatabaseLoss]:
         groups = [group for group in reserved if group in self._groups_with_inbox]

@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable
 from reliamq.durability.checkpoints.database import DatabaseCheckpoints
 from reliamq.durability.checkpoints.losses import LossReporters, find_database_loss
 from reliamq.durability.checkpoints.state import OUTBOX_GROUP, DatabaseState, GroupKey
+from reliamq.parts.data_loss import DatabaseLoss
 
 __all__ = ["OutboxCheckpoints"]
 
@@ -41,11 +42,11 @@ class OutboxCheckpoints:
         copy = await self._read_copy(group)
         expected = max(copy, self._reserved.get(tenant, 0))
 
-        def compare(state: DatabaseState) -> bool:
+        def compare(state: DatabaseState) -> DatabaseLoss | None:
             loss = find_database_loss(group, expected, state, state.lead)
             if loss is not None:
                 self._reporters.of(tenant).report(loss)
-            return loss is not None
+            return loss
 
         database = await self._database_of(tenant)
         value = await database.reserve([group], expected, compare)
@@ -53,7 +54,7 @@ class OutboxCheckpoints:
 
         if self._main is not None:
             if not copy:
-                await self._main.reserve([group], 0, lambda _: False)  # creates the row
+                await self._main.reserve([group], 0, lambda _: None)  # creates the row
             await self._main.confirm([group], value)
 
     async def is_behind(self, tenant: str) -> bool:

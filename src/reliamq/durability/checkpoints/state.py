@@ -18,9 +18,14 @@ def is_outbox(group: GroupKey) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class RecordedLoss:
-    """When a process last noticed that the database had lost data, and how long ago that was, by its clock."""
+    """The latest loss that a process has noticed, by the database's clock.
 
-    noticed_at: float
+    Attributes:
+        restored_before: The database went back to a state from before this time.
+        age_seconds: How long ago that was noticed.
+    """
+
+    restored_before: float
     age_seconds: float
 
 
