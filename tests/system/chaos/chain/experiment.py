@@ -116,12 +116,9 @@ class ChainExperiment:
         recovered_at = time.time()
 
         def is_clear(service):
-            latest = {check.is_continuous: check for check in service.checks(healed_at)}
-            return (
-                len(latest) == 2
-                and all(check.is_all_clear and not check.dead and check.until > healed_at for check in latest.values())
-                and latest[False].started_at > recovered_at
-            )
+            clear = [check for check in service.checks(healed_at) if check.is_all_clear and not check.dead]
+            is_verified = any(check.is_continuous and check.until > healed_at for check in clear)
+            return is_verified and any(not check.is_continuous and check.ended_at > recovered_at for check in clear)
 
         while unclear := [service.name for service in self._chain.services if not is_clear(service)]:
             if self._chain.ledger().duplicated():

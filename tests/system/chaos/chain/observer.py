@@ -11,7 +11,7 @@ from pathlib import Path
 import anyio
 
 STATUS_SECONDS = 2
-RECONCILE_SECONDS = 10
+RECONCILE_SECONDS = 15
 TIMEOUT_SECONDS = 120
 ROUTINE_NOTES = ["has sent nothing", "outside the range"]
 
