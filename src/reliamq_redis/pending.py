@@ -32,7 +32,7 @@ FIXED_STRING = 0xA0
 
 
 async def list_pending(
-    settings: RedisSettings, groups: Sequence[TopicGroup], new_listing: NewListing
+    settings: RedisSettings, groups: Sequence[TopicGroup], new_listing: NewListing = Listing
 ) -> Mapping[TopicGroup, Listing]:
     """See `reliamq.spi.ListsPending.list_pending`."""
     async with open_servers(settings) as servers:
