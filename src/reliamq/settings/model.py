@@ -266,9 +266,9 @@ with warnings.catch_warnings():
             schema: With `database`, the service's `tables.schema`, or the schema of its tenants.
         """
 
+        database: str = Field(default="", repr=False)
         url: Annotated[str, AfterValidator(check_dashboard_url)] = ""
         token: Annotated[SecretStr, AfterValidator(check_dashboard_token)] = SecretStr("")
-        database: str = Field(default="", repr=False)
         prefix: str = DEFAULT_PREFIX
         schema: str | None = None  # type: ignore[assignment]  # as above
 

@@ -72,7 +72,9 @@ async def test_every_state_is_counted_and_the_missing_messages_are_repaired(
     assert counts_of(result) == {"handled": 3, "skipped": 2, "dead": 1, "dropped": 1, "pending": 1, "missing": 2}
     assert counts_of(result, "mail") == {"handled": 1, "skipped": 8, "missing": 1}
     assert totals_of(result).missing_ids == ("lost-2", "lost-1")
-    assert (result.repaired, result.is_complete, list(result.notes)) == (3, True, [])
+    assert (result.repaired, result.is_complete) == (3, True)
+    (note,) = result.notes
+    assert "an effect may repeat: group 'mail'" in note
     assert sorted(message_id for _, message_id in shop.effects) == ["lost-1", "lost-2", "lost-refund", "waiting"]
     assert await shop.counts() == {"handled": 6, "skipped": 2, "dead": 1, "dropped": 1}
 

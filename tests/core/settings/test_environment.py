@@ -36,8 +36,11 @@ EXAMPLES: dict[str, str | tuple[str, object]] = {
     "registry.credentials": "os:getcwd",
     "services.eu_west.database": LEDGER,
     "services.eu_west.prefix": "ledger_",
+    "services.eu_west.url": "https://ledger.example.com",
 }
 PREREQUISITES = {
+    "services.eu_west.url": {"services.eu_west.token": DIGITS},
+    "services.eu_west.token": {"services.eu_west.url": "https://ledger.example.com"},
     "registry.username": {"registry.password": "secret"},
     "registry.password": {"registry.username": "shop"},
     "registry.key_file": {"registry.cert_file": "client.pem"},

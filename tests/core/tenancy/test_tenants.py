@@ -127,7 +127,7 @@ async def test_many_schemas_are_served_by_one_relay_and_one_is_added_while_it_ru
     processed = await hotel.column(late, "message_id", "reliamq_processed")
     assert sorted(processed) == ["late/order-0", f"late/order-{count + 1}"]
     async with hotel.app.outbox_store(tenant="late") as store:
-        assert await store.replay(since=timedelta(hours=1)) == 4
+        assert sum(topic.rows for topic in (await store.kept(since=timedelta(hours=1))).topics) == 4
 
 
 @pytest.mark.full
