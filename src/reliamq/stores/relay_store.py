@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from reliamq.spi import OutboxClaims
+from collections.abc import Sequence
+from typing import Any
+
+from reliamq.spi import OutboxClaims, OutboxRow
 
 __all__ = ["WithoutCleaning"]
 
@@ -11,8 +14,15 @@ class WithoutCleaning:
     """Keeps a relay from deleting sent rows by their age alone. `reliamq.history.retention` deletes them instead."""
 
     def __init__(self, store: OutboxClaims) -> None:
-        self.claim = store.claim
-        self.settle = store.settle
+        self._store = store
+
+    async def claim(self, relay: str, **options: Any) -> Sequence[OutboxRow]:
+        """See `reliamq.spi.OutboxClaims.claim`."""
+        return await self._store.claim(relay, **options)
+
+    async def settle(self, *arguments: Any, **options: Any) -> None:
+        """See `reliamq.spi.OutboxClaims.settle`."""
+        await self._store.settle(*arguments, **options)
 
     async def clean(self, *, limit: int) -> int:
         """Delete nothing."""

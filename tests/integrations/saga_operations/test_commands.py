@@ -15,7 +15,7 @@ from tests.integrations.saga_operations.shop import check_out, create_app, row, 
 from tests.support.docs import commands, reliamq, untitled
 
 PAGE = "operations/sagas.md"
-VARYING = re.compile(r"\d{4}-\S+Z|[0-9a-f-]{36}|(?<=oldest for )\S+")
+VARYING = re.compile(r"\d{4}-\S+Z|[0-9a-f-]{36}(\.[0-9a-f]{12})?|(?<=oldest for )\S+")
 
 
 def write_app(folder: Path, settings: Settings, arguments: str = "") -> None:

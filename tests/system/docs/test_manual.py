@@ -34,7 +34,11 @@ def test_every_reliamq_command_of_the_manual_parses() -> None:
         command_line = typer.main.get_command(command(name))
         if subcommands := getattr(command_line, "commands", None):
             name, command_line, rest = rest[0], subcommands[rest[0]], rest[1:]
-        command_line.make_context(name, rest[: rest.index(">")] if ">" in rest else rest)  # the shell takes the rest
+
+        # The shell takes a redirection, and replaces a command substitution with one word
+        rest = rest[: rest.index(">")] if ">" in rest else rest
+        rest = rest[: rest.index("$(reliamq") + 1] if "$(reliamq" in rest else rest
+        command_line.make_context(name, rest)
 
 
 @pytest.mark.full("tutorial")
