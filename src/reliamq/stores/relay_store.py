@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from reliamq.spi import OutboxClaims, OutboxRow
+from reliamq.spi import OutboxClaims, OutboxRow, Rejection
 
 __all__ = ["WithoutCleaning"]
 
@@ -20,9 +20,11 @@ class WithoutCleaning:
         """See `reliamq.spi.OutboxClaims.claim`."""
         return await self._store.claim(relay, **options)
 
-    async def settle(self, *arguments: Any, **options: Any) -> None:
+    async def settle(
+        self, relay: str, *, confirmed: Sequence[OutboxRow], rejected: Sequence[tuple[OutboxRow, Rejection]]
+    ) -> None:
         """See `reliamq.spi.OutboxClaims.settle`."""
-        await self._store.settle(*arguments, **options)
+        await self._store.settle(relay, confirmed=confirmed, rejected=rejected)
 
     async def clean(self, *, limit: int) -> int:
         """Delete nothing."""
