@@ -62,7 +62,7 @@ def wait_for_writers(engine: Engine) -> None:
         connection.isolation_level = None  # the driver must not begin transactions by itself
         cursor = connection.cursor()
         cursor.execute(f"PRAGMA busy_timeout = {int(BUSY_SECONDS * 1000)}")
-        cursor.execute("PRAGMA journal_mode = WAL")
+        _enable_wal(cursor)
         cursor.execute("PRAGMA synchronous = FULL")
         cursor.close()
 
@@ -75,6 +75,19 @@ def wait_for_writers(engine: Engine) -> None:
             return
         _set_pragma(connection, "synchronous", "NORMAL" if options.get(REPEATED, False) else "FULL")
         _begin_writing(connection)
+
+
+def _enable_wal(cursor: Any) -> None:
+    """Switch a new file to WAL mode. That upgrades a read lock, for which SQLite ignores the busy timeout."""
+    deadline = time.monotonic() + BUSY_SECONDS
+    while True:
+        try:
+            cursor.execute("PRAGMA journal_mode = WAL")
+            return
+        except sqlite3.OperationalError as error:
+            if not is_busy(error) or time.monotonic() > deadline:
+                raise
+        time.sleep(0.001)  # briefly, because this may be the thread of an event loop
 
 
 def _begin_writing(connection: Connection) -> None:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import sqlite3
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 
 import pytest
 from alembic.autogenerate import compare_metadata
@@ -37,8 +39,20 @@ def test_creating_the_tables_is_idempotent(migrated: Engine) -> None:
     idempotency.create_tables(migrated)
 
 
+def test_the_first_connection_to_a_new_sqlite_file_waits_for_a_writer(tmp_path) -> None:
+    with closing(sqlite3.connect(tmp_path / "app.db", check_same_thread=False)) as writer:
+        writer.execute("BEGIN IMMEDIATE")
+        release = threading.Timer(0.3, writer.rollback)
+
+        with open_sync_engine(f"sqlite:///{tmp_path}/app.db") as engine:
+            release.start()
+            with engine.connect() as connection:
+                assert connection.exec_driver_sql("PRAGMA journal_mode").scalar() == "wal"
+        release.join()
+
+
 def test_processes_that_start_at_once_create_the_tables_once(database: str) -> None:
-    barrier = threading.Barrier(6)
+    barrier = threading.Barrier(6, timeout=90)
 
     def start() -> None:
         with open_sync_engine(database) as engine:
