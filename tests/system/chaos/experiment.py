@@ -125,7 +125,7 @@ class Experiment:
         started_at = time.monotonic()
         arguments = reports[-1].repair_arguments
         try:
-            output = self._deployment.command(*arguments.split(), "--yes", "--app", APPLICATION)
+            output = self._deployment.command(*arguments.split(), "--yes", APPLICATION)
             self._repaired_at = started_at
         except SetupError as error:
             output = str(error)
