@@ -145,10 +145,15 @@ class Tracker:
         return [*databases, *self.observer.problems]
 
     @property
-    def notes(self) -> Sequence[str]:
+    def gaps(self) -> Sequence[str]:
         """What could not be read so far, and how to fix that."""
         lacking = [_describe_missing_tables(reader) for reader in self._readers.values() if reader.missing_tables]
-        return [*self.problems, *lacking, *self._reused.notes]
+        return [*self.problems, *lacking]
+
+    @property
+    def notes(self) -> Sequence[str]:
+        """The `gaps`, and the messages that a repeated step has changed."""
+        return [*self.gaps, *self._reused.notes]
 
     async def outcomes(self, messages: Sequence[SentMessage]) -> Sequence[Sequence[GroupOutcome]]:
         """Return the state of each message in each group. Backlogs are read only if the databases leave doubt."""

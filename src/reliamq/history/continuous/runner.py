@@ -69,8 +69,8 @@ class _Runner:
                     except Exception as error:  # one tenant's failure must not affect the others
                         self.log_error(error, tenant)
 
-                if tracker.notes:
-                    self._outage_log.warning("reconciliation is incomplete: %s", "; ".join(tracker.notes))
+                if tracker.gaps:
+                    self._outage_log.warning("reconciliation is incomplete: %s", "; ".join(tracker.gaps))
 
         pause = min(PAUSE_FACTOR * tracker.observer.scanned_seconds, MAX_PAUSE_SECONDS)
         return max(self._interval, pause)
