@@ -176,6 +176,8 @@ def _changed_at(row: Row[Any], description: Description, now: float) -> float | 
     previous: float | None = row.changed_at
     if row.evidence != description.evidence:
         return now
+    if not row.evidence_seconds:  # version 0.2 records no window for leases in Redis, so an upgrade only adds it
+        return previous
     if row.evidence_seconds < description.evidence_seconds:  # older evidence has expired under the shorter window
         return max(previous or 0.0, now - float(row.evidence_seconds))
     return previous
