@@ -36,10 +36,11 @@ from reminders import app, billed, paid
 async def main():
     async with app:
         async with app.transaction() as session:
-            billed(session, 1), billed(session, 2)
-        for invoice in (1, 1):
+            reminder_id = billed(session, 1)
+            billed(session, 2)
+        for _ in range(2):
             async with app.transaction() as session:
-                await paid(session, invoice)
+                await paid(session, reminder_id)
 
 anyio.run(main)
 """
