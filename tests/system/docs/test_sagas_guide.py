@@ -1,6 +1,7 @@
 """The saga of the guide works as written."""
 
 import sys
+from dataclasses import replace
 from types import ModuleType
 from typing import Any
 
@@ -46,15 +47,16 @@ async def test_a_start_that_is_repeated_after_a_restore_charges_with_the_same_ke
         keys.append(key)
 
     async with run(guide.app) as stage:
-        for _ in range(2):
-            await stage.publish(guide.orders, guide.OrderPlaced(order="4711", cents=500))
+        placed = guide.orders.message(guide.OrderPlaced(order="4711", cents=500))
+        for message in (placed, replace(placed, only_group="saga.checkout")):  # as a repair sends it
+            await guide.app.publish(message)
             await stage.settled()
 
             async with guide.app.transaction() as session:
                 for table in ("saga", "saga_step", "processed", "outbox_later"):
                     await session.execute(text(f"DELETE FROM reliamq_{table}"))
 
-        assert (len(set(keys)), stage.retried, stage.dead_letters) == (1, [], [])
+        assert (len(keys), len(set(keys)), stage.retried, stage.dead_letters) == (2, 1, [], [])
 
 
 def test_the_upcast_converts_euros(guide: Any) -> None:
