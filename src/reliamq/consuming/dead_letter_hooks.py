@@ -29,6 +29,7 @@ from reliamq.spi import DeadLetterRecord, ReliamqError
 from reliamq.telemetry.error_reports import exc_info_of, report_error
 from reliamq.telemetry.errors import describe
 from reliamq.topics.correlation import Cause, current_cause
+from reliamq.topics.derived_ids import HandlerRun, current_run, hook_run
 
 __all__ = ["DeadLetterHook", "HookRunner"]
 
@@ -92,15 +93,23 @@ class HookRunner:
         isolation = self._isolation.alone() if dead.delivery.crashes else nullcontext()
 
         async with self._slots, isolation:
-            for hook in self._hooks:
-                error = ReliamqError(CRASHES_TOO_OFTEN) if dead.skips_hooks else await self._call(hook, dead)
-                if error is not None:
-                    dead.context.run(_report_failure, hook, dead.record, error)
+            run = hook_run(dead.record)
+            try:
+                for hook in self._hooks:
+                    error = ReliamqError(CRASHES_TOO_OFTEN) if dead.skips_hooks else await self._call(hook, dead, run)
+                    if error is not None:
+                        dead.context.run(_report_failure, hook, dead.record, error)
+            finally:
+                if run is not None:
+                    run.is_over = True
 
-    async def _call(self, hook: DeadLetterHook, dead: DeadLettered) -> BaseException | None:
+    async def _call(self, hook: DeadLetterHook, dead: DeadLettered, run: HandlerRun | None) -> BaseException | None:
         """Call a hook within its timeout, and return its error, if any."""
+        context = dead.context.copy()
+        context.run(current_run.set, run)
+
         # A separate task, so that a hook that ignores its cancellation can be abandoned
-        task = asyncio.create_task(self._call_in_task(hook, dead.record), context=dead.context.copy())
+        task = asyncio.create_task(self._call_in_task(hook, dead.record), context=context)
         try:
             await asyncio.wait([task], timeout=HOOK_TIMEOUT_SECONDS)
             if task.done():

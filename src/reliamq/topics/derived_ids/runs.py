@@ -21,7 +21,7 @@ from reliamq.topics.derived_ids.hashing import derive_id, timestamp_in
 from reliamq.topics.derived_ids.risks import RepeatRisk
 from reliamq.topics.tenant import TENANT_HEADER
 
-__all__ = ["HandlerRun", "Origin", "active_run", "current_run", "in_own_transaction", "named_id"]
+__all__ = ["HandlerRun", "Origin", "Parts", "active_run", "current_run", "in_own_transaction", "named_id"]
 
 Parts = tuple[str | bytes, ...]
 
