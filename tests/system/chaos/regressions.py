@@ -78,13 +78,7 @@ REGRESSIONS = {
         "a step that runs again sends its messages under new ids, so cards are charged twice",
         "redis",
         "chain-failover",
-        [
-            Patch(
-                "reliamq/topics/derived_ids/runs.py",
-                "return None if run is None or run.is_over else run",
-                "return None",
-            )
-        ],
+        [Patch("reliamq/consuming/invoker.py", "current_run.set(run)", "pass")],
         symptom="double_charges",
     ),
 }
