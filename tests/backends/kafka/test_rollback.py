@@ -133,7 +133,7 @@ def while_frozen(disaster: Callable[[], None], server: RestorableKafka, backlog:
 
 def losses(caplog: pytest.LogCaptureFixture, subject: str) -> list[str]:
     errors = [record.getMessage() for record in caplog.records if record.levelname == "ERROR"]
-    return [text for text in errors if subject in text and "replay" in text]
+    return [text for text in errors if subject in text and "reconcile --repair" in text]
 
 
 async def test_groups_resume_where_a_truncated_log_diverges_although_it_has_grown_past_their_offsets(

@@ -108,7 +108,7 @@ async def test_workers_publishers_and_relays_declare_a_wiped_cluster_again(
 
     errors = [record.getMessage() for record in caplog.records if record.levelname == "ERROR"]
     for topic in ("consumed", "published", "relayed"):
-        assert any(f"'{topic}'" in text and "replay" in text for text in errors)
+        assert any(f"'{topic}'" in text and "reconcile --repair" in text for text in errors)
 
 
 @pytest.mark.soak
