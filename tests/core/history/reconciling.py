@@ -93,17 +93,18 @@ class Service:
             pass
 
     async def send(self, ids: Iterable[str], model: Any = None, *, tenant: str | None = None) -> None:
-        """Add messages to the outbox, and relay them."""
+        """Add messages to the outbox, and relay them. It times out only if the relay stops making progress."""
 
-        async def is_empty() -> bool:
-            return not (await store.status()).waiting
+        async def has_progressed() -> bool:
+            return (await store.status()).waiting < waiting
 
         async with nullcontext() if self.app.is_open else self.app:
             async with self.app.transaction(tenant=tenant) as session:
                 for message_id in ids:
                     outbox.add(session, self.orders, model or Order(), id=message_id)
             async with self.app.outbox_store(tenant=tenant) as store, self.running(self.app.run_relay):
-                await eventually(is_empty)
+                while waiting := (await store.status()).waiting:
+                    await eventually(has_progressed)
 
     async def work(self, *, retrying: int = 0) -> None:
         """Run a worker until its groups have nothing left but this many retries."""
