@@ -101,7 +101,8 @@ async def test_a_replay_after_a_restore_of_the_database_applies_every_row_once(b
         await ledger.wait_until_idle()
 
     assert await ledger.booked() == [1, 2, 3, 4, 5]
-    assert loss_reports(caplog, "database") == [report]
+    # The relay has started later, and reports the loss too if it had written a checkpoint
+    assert [line for line in loss_reports(caplog, "database") if not line.startswith("the relay of")] == [report]
     assert loss_reports(caplog) == []
 
 
