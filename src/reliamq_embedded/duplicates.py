@@ -18,6 +18,7 @@ from typing import NamedTuple
 from reliamq.parts.identity import TENANT_HEADER, fingerprint_of, identity_of, is_derived_id, qualified_id
 from reliamq.parts.replays import ReplayedMessage, is_dead_letter_replay
 from reliamq.spi import Confirmation, Message, rfc3339
+from reliamq.spi.messages import CAUSATION_HEADER
 from reliamq_embedded.retention import HAS_NO_DELIVERY
 from reliamq_embedded.rows import LEASED, REQUEUED, columns_of, insert_messages, number_in_topic
 
@@ -35,7 +36,10 @@ REUSED = (
 READ_GROUPS = "SELECT g.name, g.id, g.cursor FROM group_ g JOIN topic t ON t.id = g.topic_id WHERE t.name = ?"
 
 READ_STORED = f"""
-    SELECT json_group_array(json_array(id, seq, only_group, json_extract(headers, '$.{TENANT_HEADER}'), type, time))
+    SELECT json_group_array(json_array(
+        id, seq, only_group, json_extract(headers, '$.{TENANT_HEADER}'), type, time,
+        json_extract(headers, '$.{CAUSATION_HEADER}')
+    ))
     FROM message
     WHERE topic_id = :namespace AND id IN (SELECT value FROM json_each(:ids))
 """
@@ -74,6 +78,7 @@ class _Stored(NamedTuple):
     tenant: str | None
     type: str
     time: str
+    causation_id: str | None
 
 
 def delete_finished_copies(connection: sqlite3.Connection, topic_id: int, messages: Sequence[Message]) -> None:
@@ -102,8 +107,8 @@ class DuplicateResolver:
             stored = self._store_in(_namespace(*identity_of(message)), message, seq)
 
         # A handler has run again after a restore, which may also have undone the effects of the first copy (I7)
-        if stored.seq != seq and is_derived_id(message.id) and (time := rfc3339(message.time)) != stored.time:
-            stored = self._store_in(_namespace(*identity_of(message), time), message, seq)
+        if stored.seq != seq and _is_from_another_run(message, stored):
+            stored = self._store_in(_namespace(*identity_of(message), rfc3339(message.time)), message, seq)
 
         if stored.seq != seq and not self._has_content_of(stored, message):
             if message.sequence is not None:  # from an outbox. A worker records the reused id for reconciliation
@@ -149,6 +154,13 @@ class DuplicateResolver:
         if unfinished or unread:  # the group will receive it anyway
             return
         self._connection.execute(REDELIVER, (group_id, position, stored.seq, REQUEUED))
+
+
+def _is_from_another_run(message: Message, stored: _Stored) -> bool:
+    """Return whether two runs of a handler for one cause have created these copies. A relay's repeat keeps its time."""
+    has_same_cause = stored.causation_id is not None and message.causation_id == stored.causation_id
+    is_from_outbox = message.sequence is not None
+    return (is_derived_id(message.id) or (has_same_cause and is_from_outbox)) and rfc3339(message.time) != stored.time
 
 
 def _namespace(*names: str | None) -> int:
