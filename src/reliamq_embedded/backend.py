@@ -30,6 +30,7 @@ from reliamq_embedded.dead_letters import EmbeddedDeadLetters
 from reliamq_embedded.groups import delete_group, list_groups
 from reliamq_embedded.heartbeats import sending_heartbeats
 from reliamq_embedded.identity import read_identity
+from reliamq_embedded.metadata import EmbeddedMetadata
 from reliamq_embedded.pending import list_pending
 from reliamq_embedded.publisher import EmbeddedPublisher
 from reliamq_embedded.settings import locate
@@ -134,6 +135,11 @@ class EmbeddedBackend:
         """Open the checkpoints, which workers use to detect a restored file."""
         async with self._database.opened():
             yield EmbeddedCheckpoints(self._database)
+
+    @asynccontextmanager
+    async def metadata(self) -> AsyncIterator[EmbeddedMetadata]:
+        """Open the metadata that services share; see `reliamq.spi.KeepsMetadata`."""
+        yield EmbeddedMetadata(self._database)
 
     async def read_identity(self) -> str:
         """Return the identity of the broker's file; see `reliamq.spi.KnowsIdentity`."""

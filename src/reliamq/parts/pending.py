@@ -34,6 +34,11 @@ class Listing(PendingListing):
         if is_retrying:
             self.retrying_ids.add(message_id)
 
+    def mark_deferred(self, message_id: str) -> None:
+        """Record that a message, which was passed to `add`, waits for a non-blocking retry."""
+        if message_id in self.ids:  # a subclass may not keep the ids
+            self.deferred_ids.add(message_id)
+
     def count_read(self, records: int, size: int) -> None:
         """Count records that were read from the broker, and their size in bytes, against the limits."""
         self._records_read += records

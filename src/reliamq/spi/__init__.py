@@ -1,9 +1,9 @@
 """The service provider interface (SPI): the contracts between reliamq and its broker backends.
 
 Read the modules in this order: `messages`, `outcomes`, `contracts`, `stores`, `durability`, `capabilities`, `errors`,
-`hooks`. The optional capabilities are in `status`, `pending`, `checkpoints`, `limits`, `identity`, `groups`, `paging`
-and `foreign`. Shared building blocks for backends are in `reliamq.parts`. This package imports only pluggy and the
-standard library.
+`hooks`. The optional capabilities are in `status`, `pending`, `checkpoints`, `limits`, `identity`, `groups`,
+`metadata`, `partitions`, `paging` and `foreign`. Shared building blocks for backends are in `reliamq.parts`. This
+package imports only pluggy and the standard library.
 """
 
 from reliamq.spi.capabilities import Capabilities as Capabilities
@@ -74,6 +74,7 @@ from reliamq.spi.messages import (
     message_from_attributes as message_from_attributes,
     rfc3339 as rfc3339,
 )
+from reliamq.spi.metadata import KeepsMetadata as KeepsMetadata, Metadata as Metadata, MetadataEntry as MetadataEntry
 from reliamq.spi.outcomes import (
     NOBODY_RECEIVES as NOBODY_RECEIVES,
     Ack as Ack,
@@ -87,6 +88,7 @@ from reliamq.spi.outcomes import (
     Settlement as Settlement,
 )
 from reliamq.spi.paging import PagedDeadLetters as PagedDeadLetters
+from reliamq.spi.partitions import AddsPartitions as AddsPartitions
 from reliamq.spi.pending import ListsPending as ListsPending, PendingListing as PendingListing
 from reliamq.spi.status import (
     GroupStatus as GroupStatus,

@@ -77,6 +77,8 @@ class TopicSpec:
         max_message_bytes: The maximum `reliamq.spi.Message.size` (P6).
         keyed: Whether messages have keys, so that their order matters.
         foreign: How to use the topic if it is external (C13). Only a `JoinsForeign` backend is given such topics.
+        partitions: The number of partitions of a new topic, or None for the backend's setting. A broker without
+            partitions ignores it.
     """
 
     name: str
@@ -86,3 +88,4 @@ class TopicSpec:
     max_message_bytes: int = 1_048_576
     keyed: bool = True
     foreign: Foreign | None = None
+    partitions: int | None = None

@@ -24,12 +24,14 @@ class PendingListing:
             only if that is certain.
         unlisted_retries: An upper bound of the group's non-blocking retries that are in neither `ids` nor `unlisted`.
             It may include the retries of other groups that use the same storage.
+        deferred_ids: Those of `ids` that wait for a non-blocking retry, so that later messages do not wait for them.
     """
 
     ids: set[str] = field(default_factory=set)
     retrying_ids: set[str] = field(default_factory=set)
     unlisted: int = 0
     unlisted_retries: int = 0
+    deferred_ids: set[str] = field(default_factory=set)
 
 
 @runtime_checkable

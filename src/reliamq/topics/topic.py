@@ -91,6 +91,8 @@ class Topic(Generic[M]):
             `worker.unknown_patience`. `"give way"` does the same with non-blocking retries. `"pass"` skips it
             permanently.
         broker: The name of the topic's broker in the `brokers` setting. Defaults to the `broker` setting.
+        partitions: How many partitions the topic gets when it is created, which limits the active workers of a group.
+            Defaults to the broker's setting `partitions`. `reliamq repartition` raises the number of an existing topic.
         sensitive: If true, the dashboard and the CLI hide message bodies until an operator requests one, and logs and
             dead letters omit the text of handler errors.
         serializer: The format of bodies: one from `reliamq.serializers`, or a custom `Serializer`. Defaults to JSON.
@@ -134,6 +136,7 @@ class Topic(Generic[M]):
         external: CloudEvents | Plain | None = None,
         unknown: Unknown = "wait",
         broker: str | None = None,
+        partitions: int | None = None,
         sensitive: bool = False,
         serializer: SerializerOption | Serializer | None = None,
         encryption: EncryptionOption | None = None,
@@ -146,6 +149,7 @@ class Topic(Generic[M]):
 
         self.name = name
         self.broker = broker
+        self.partitions = partitions
         self.models: tuple[type[M], ...] = models
         self._own_source = None if source is None or source is _UNSET_SOURCE else checked_source(name, source)
         self._source = self._own_source
@@ -160,6 +164,10 @@ class Topic(Generic[M]):
         check_key(name, key)
         check_time(f"topic '{name}': retention", retention, may_be_zero=True)
         check_whole_number(f"topic '{name}': max_message_bytes", max_message_bytes, least=1)
+        if partitions is not None:
+            check_whole_number(f"topic '{name}': partitions", partitions, least=1)
+            is_own = external is None and foreign is None
+            need(is_own, f"topic '{name}': partitions", "None, because the topic is external", partitions)
         need(unknown in get_args(Unknown), f"topic '{name}': unknown", f"one of {get_args(Unknown)}", unknown)
         need(isinstance(sensitive, bool), f"topic '{name}': sensitive", "True or False", sensitive)
         if foreign is not None and external is not None:
@@ -304,6 +312,7 @@ class Topic(Generic[M]):
             retention=self.retention,
             max_message_bytes=self.max_message_bytes,
             keyed=self.key is not None,
+            partitions=self.partitions,
         )
 
     def bind(self, publish: PublishCall, home: TopicBinding | None = None) -> None:

@@ -38,6 +38,7 @@ class TopicOptions(TypedDict, total=False):
     external: CloudEvents | Plain | None
     unknown: Unknown
     broker: str | None
+    partitions: int | None
     sensitive: bool
     serializer: SerializerOption | Serializer | None
     encryption: EncryptionOption | None

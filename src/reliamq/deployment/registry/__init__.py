@@ -1,0 +1,1 @@
+"""What the services on a broker tell each other through its metadata (`reliamq.spi.Metadata`)."""

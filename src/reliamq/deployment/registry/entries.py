@@ -1,0 +1,139 @@
+"""The entries in a broker's metadata, and their stored form. Readers ignore the fields that they do not know."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import asdict, dataclass, fields
+from enum import StrEnum
+from hashlib import blake2b
+from typing import Any, Self
+
+__all__ = ["LEADER", "PRESENCE", "ROUTE", "Leader", "Phase", "Presence", "Role", "Route", "Service"]
+
+PRESENCE = "presence/"
+ROUTE = "route/"
+LEADER = "leader/"
+
+
+@dataclass(frozen=True, slots=True)
+class _Stored:
+    def encode(self, written_at: float) -> bytes:
+        """Return the stored form, with the Unix time of the write."""
+        return json.dumps({**asdict(self), "written_at": written_at}, separators=(",", ":")).encode()
+
+    @classmethod
+    def decode(cls, stored: dict[str, Any]) -> Self:
+        """Return the entry in a parsed value. Raises TypeError if a field is missing."""
+        return cls(**{field.name: _frozen(stored[field.name]) for field in fields(cls) if field.name in stored})
+
+
+def _frozen(value: Any) -> Any:
+    return tuple(map(_frozen, value)) if isinstance(value, list) else value
+
+
+@dataclass(frozen=True, slots=True)
+class Service:
+    """The processes that share a database, or else a name.
+
+    Attributes:
+        name: The name for operators.
+        database_id: Distinguishes its database from all others, or is empty if it has none or that is unknown.
+    """
+
+    name: str
+    database_id: str = ""
+
+
+class Role(StrEnum):
+    """The setting that names a broker."""
+
+    ONLY = "only"
+    """`broker` without `previous_broker`, or an entry of `brokers`."""
+    TARGET = "target"
+    """`broker`, together with a `previous_broker`."""
+    SOURCE = "source"
+    """`previous_broker`."""
+
+
+@dataclass(frozen=True, slots=True)
+class Presence(_Stored):
+    """Says that processes with this configuration use the broker. They rewrite it as a heartbeat.
+
+    Attributes:
+        service: The name of their service.
+        database_id: See `Service.database_id`.
+        role: Their `Role` for this broker.
+        partner: The identity of their other broker during a migration, or empty if they have not reached it.
+        topics: The topics that they declare or publish.
+        groups: The topic and name of each group whose handlers they run.
+    """
+
+    service: str
+    database_id: str
+    role: str
+    partner: str
+    topics: tuple[str, ...]
+    groups: tuple[tuple[str, str], ...]
+
+    @property
+    def name(self) -> str:
+        """The name of the entry. Processes with the same configuration share it."""
+        return PRESENCE + blake2b(self.encode(0), digest_size=12).hexdigest()
+
+    @property
+    def owner(self) -> Service:
+        return Service(self.service, self.database_id)
+
+
+class Phase(StrEnum):
+    """Whether a broker accepts the messages of a topic. `reliamq.deployment.migration.barrier` has the transitions."""
+
+    OPEN = "open"
+    """It does."""
+    ANNOUNCED = "announced"
+    """It does, but publishers must expect a hold."""
+    HOLDING = "holding"
+    """Publishers wait while the groups finish the earlier messages."""
+    RESIZING = "resizing"
+    """Publishers wait while partitions are added."""
+    CLOSED = "closed"
+    """The topic is on another broker."""
+
+
+@dataclass(frozen=True, slots=True)
+class Route(_Stored):
+    """The state of a topic on one broker. A topic has none until its first migration or repartitioning.
+
+    Attributes:
+        phase: A `Phase`.
+        epoch: Increases whenever the topic moves to another broker or gets more partitions.
+        successor: The identity of the broker to which the topic is moving or has moved.
+        successor_url: That broker's URL, without secrets.
+        partitions: The number of partitions that was last requested, or 0.
+        attempt: How many holds have timed out in this epoch.
+        drained: The identities of former brokers that have nothing left of the topic.
+    """
+
+    phase: str = Phase.OPEN
+    epoch: int = 0
+    successor: str = ""
+    successor_url: str = ""
+    partitions: int = 0
+    attempt: int = 0
+    drained: tuple[str, ...] = ()
+
+    @property
+    def accepts(self) -> bool:
+        """Whether messages may be published."""
+        return self.phase in (Phase.OPEN, Phase.ANNOUNCED)
+
+    @property
+    def is_changing(self) -> bool:
+        return self.phase not in (Phase.OPEN, Phase.CLOSED)
+
+
+@dataclass(frozen=True, slots=True)
+class Leader(_Stored):
+    """Names the process that advances the migration for one service. It only prevents duplicate work."""
+
+    process: str

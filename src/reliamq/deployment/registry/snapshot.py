@@ -1,0 +1,125 @@
+"""The parsed metadata of a broker at one moment."""
+
+from __future__ import annotations
+
+import json
+import logging
+import time
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from typing import Generic, TypeVar
+
+from reliamq.deployment.registry.entries import LEADER, PRESENCE, ROUTE, Leader, Presence, Route
+from reliamq.spi import KeepsMetadata, MetadataEntry
+
+__all__ = ["HEARTBEAT_SECONDS", "LIVE_SECONDS", "Observed", "Snapshot", "parse", "read_snapshot"]
+
+logger = logging.getLogger("reliamq.deployment")
+
+T = TypeVar("T")
+E = TypeVar("E", Presence, Route, Leader)
+
+HEARTBEAT_SECONDS = 7.0
+"""A presence is rewritten when it is older than this."""
+LIVE_SECONDS = 20.0
+"""A presence that is older than this has no running process."""
+
+
+@dataclass(frozen=True, slots=True)
+class Observed(Generic[T]):
+    """An entry that was read. Times are on this process's monotonic clock.
+
+    Attributes:
+        value: The entry.
+        stored: Its stored form and revision.
+        seen_at: When this process first had this revision. The write is certainly older.
+        written_at: About when it was written. It relies on the writer's clock only if the change was not observed.
+    """
+
+    value: T
+    stored: MetadataEntry
+    seen_at: float
+    written_at: float
+
+    @property
+    def revision(self) -> int:
+        return self.stored.revision
+
+
+@dataclass(frozen=True, slots=True)
+class Snapshot:
+    """The entries of a broker.
+
+    Attributes:
+        read_at: When the read began, on the monotonic clock.
+        presences: The presences, by entry name.
+        routes: The routes, by topic.
+        leaders: The leaders, by service.
+    """
+
+    read_at: float
+    presences: Mapping[str, Observed[Presence]] = field(default_factory=dict)
+    routes: Mapping[str, Observed[Route]] = field(default_factory=dict)
+    leaders: Mapping[str, Observed[Leader]] = field(default_factory=dict)
+
+    def age_of(self, entry: Observed[T]) -> float:
+        """Return how many seconds old an entry was when it was read."""
+        return max(0.0, self.read_at - entry.written_at)
+
+    def live_presences(self) -> Iterator[Presence]:
+        """Yield the presences of running processes."""
+        return (entry.value for entry in self.presences.values() if self.age_of(entry) < LIVE_SECONDS)
+
+    def route_of(self, topic: str) -> Route | None:
+        entry = self.routes.get(topic)
+        return None if entry is None else entry.value
+
+
+async def read_snapshot(backend: KeepsMetadata) -> Snapshot:
+    """Connect, and read a broker's entries once. This changes nothing. Raises the errors of `Metadata.read`."""
+    async with backend.metadata() as metadata:
+        started = time.monotonic()
+        return parse(await metadata.read(), started)
+
+
+def parse(entries: Mapping[str, MetadataEntry], read_at: float, previous: Snapshot | None = None) -> Snapshot:
+    """Return the snapshot of a read that has just ended. `previous` is that of the read before."""
+    earlier = previous or Snapshot(read_at)
+    return Snapshot(
+        read_at,
+        _parse_kind(Presence, PRESENCE, entries, earlier.presences, earlier.read_at),
+        _parse_kind(Route, ROUTE, entries, earlier.routes, earlier.read_at),
+        _parse_kind(Leader, LEADER, entries, earlier.leaders, earlier.read_at),
+    )
+
+
+def _parse_kind(
+    kind: type[E],
+    prefix: str,
+    entries: Mapping[str, MetadataEntry],
+    earlier: Mapping[str, Observed[E]],
+    earlier_read_at: float,
+) -> dict[str, Observed[E]]:
+    now = time.monotonic()
+    parsed: dict[str, Observed[E]] = {}
+
+    for name, stored in entries.items():
+        if not name.startswith(prefix):
+            continue
+
+        key = name.removeprefix(prefix)
+        known = earlier.get(key)
+        if known is not None and known.stored == stored:
+            parsed[key] = known
+            continue
+
+        try:
+            fields = json.loads(stored.value)
+            age = max(0.0, time.time() - fields["written_at"])
+            entry = Observed(kind.decode(fields), stored, now, now - age)
+        except (ValueError, TypeError, KeyError) as error:
+            logger.warning("ignoring the malformed entry %r in the broker's metadata: %r", name, error)
+            continue
+        parsed[key] = entry if known is None else replace(entry, written_at=max(entry.written_at, earlier_read_at))
+
+    return parsed
