@@ -19,6 +19,7 @@ from reliamq.monitoring.listeners import (
     observe_publisher as observe_publisher,
     observe_subscription as observe_subscription,
 )
+from reliamq.monitoring.migration import MigrationStatus as MigrationStatus
 from reliamq.monitoring.reachability import DatabaseMonitor as DatabaseMonitor
 from reliamq.monitoring.status import (
     OutboxStatuses as OutboxStatuses,
