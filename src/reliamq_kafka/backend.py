@@ -10,11 +10,12 @@ from typing import TypeVar
 
 from reliamq.parts.backend import NetworkBackend
 from reliamq.parts.pending import Listing, NewListing, TopicGroup
-from reliamq.spi import Capabilities, Durability, GroupListing, Publisher, Subscription
+from reliamq.spi import Capabilities, Durability, GroupListing, Metadata, Publisher, Subscription
 from reliamq_kafka.catalog.checkpoints import KafkaCheckpoints, open_checkpoints
 from reliamq_kafka.catalog.dead_letters import open_dead_letters
 from reliamq_kafka.catalog.declarations import Declarations
 from reliamq_kafka.catalog.identity import read_identity
+from reliamq_kafka.catalog.metadata import open_metadata
 from reliamq_kafka.consuming.subscription import open_subscription
 from reliamq_kafka.delays.queue import SharedDelayQueue
 from reliamq_kafka.pending import list_pending
@@ -85,6 +86,10 @@ class KafkaBackend(NetworkBackend[KafkaSettings]):
     def checkpoints(self) -> AbstractAsyncContextManager[KafkaCheckpoints]:
         """Open the checkpoints that let workers detect a rollback of the cluster, such as a restore."""
         return open_checkpoints(self.settings)
+
+    def metadata(self) -> AbstractAsyncContextManager[Metadata]:
+        """Open the metadata that services share; see `reliamq.spi.KeepsMetadata`."""
+        return open_metadata(self.settings)
 
     @asynccontextmanager
     async def _with_recovery(self, opening: AbstractAsyncContextManager[T]) -> AsyncIterator[T]:

@@ -6,6 +6,7 @@ committed offsets are read first, and the ends of all logs afterwards.
 
 from __future__ import annotations
 
+import time
 from bisect import bisect_left
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import suppress
@@ -17,7 +18,7 @@ from reliamq.parts.pending import Listing, NewListing, TopicGroup
 from reliamq_kafka.catalog.deletions import DeletionReader, Deletions
 from reliamq_kafka.catalog.internal_topics import DELAYS_TOPIC
 from reliamq_kafka.catalog.permissions import MissingAcl, not_permitted
-from reliamq_kafka.delays.state import DelayState, attempts_of, group_of
+from reliamq_kafka.delays.state import DelayState, attempts_of, due_at, group_of
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.status import FORBIDDEN, PAGE_BYTES, declared_offsets, progress_in, wait_for_topics
 from reliamq_kafka.wire.admin import Admin, Log, group_id, open_admin
@@ -148,7 +149,8 @@ class _Lister:
             headers = dict(record.headers)
             if headers.get("ce_onlygroup") in (None, group.encode()):
                 attempts = remainder.progress.attempts.get(record.offset) or attempts_of(record.headers, group)
-                listing.add(_id_of(record), is_retrying=attempts.failures > 0)
+                is_deferred = attempts.gave_way and not attempts.begun and attempts.due > time.time()
+                _add(listing, record, is_retrying=attempts.failures > 0, is_deferred=is_deferred)
         return listing
 
     async def _add_delayed_retries(
@@ -162,7 +164,8 @@ class _Lister:
                 listing = listings.get((delayed.topic, delayed.group))
                 position = remainder.log.partition, record.offset, record.timestamp
                 if listing is not None and not delayed.is_discarded(deletions, *position):
-                    listing.add(_id_of(record), is_retrying=True)
+                    due = due_at(remainder.log.partition, record.timestamp or 0) + delayed.left
+                    _add(listing, record, is_retrying=True, is_deferred=due > time.time())
 
         for listing in listings.values():
             listing.unlisted_retries = limits.unlisted
@@ -192,5 +195,13 @@ class _Lister:
                 offset = remainder.next_unfinished(following)
 
 
-def _id_of(record: RecordSummary) -> str:
-    return (dict(record.headers).get("ce_id") or b"").decode(errors="replace")
+def _add(listing: Listing, record: RecordSummary, *, is_retrying: bool, is_deferred: bool) -> None:
+    """Add a record's message. It counts as deferred only if all its copies are."""
+    message_id = (dict(record.headers).get("ce_id") or b"").decode(errors="replace")
+    has_active_copy = message_id in listing.ids and message_id not in listing.deferred_ids
+
+    listing.add(message_id, is_retrying=is_retrying)
+    if is_deferred and not has_active_copy:
+        listing.mark_deferred(message_id)
+    else:
+        listing.deferred_ids.discard(message_id)

@@ -9,11 +9,12 @@ from typing import Any
 
 from reliamq.parts.backend import NetworkBackend
 from reliamq.parts.pending import Listing, NewListing, TopicGroup
-from reliamq.spi import Capabilities, Durability, Foreign, GroupListing, Message, Rejection
+from reliamq.spi import Capabilities, Durability, Foreign, GroupListing, Message, Metadata, Rejection
 from reliamq_redis.catalog.checkpoints import RedisCheckpoints, open_checkpoints
 from reliamq_redis.catalog.dead_letters import open_dead_letters
 from reliamq_redis.catalog.groups import delete_group, list_groups
 from reliamq_redis.catalog.identity import read_identity
+from reliamq_redis.catalog.metadata import open_metadata
 from reliamq_redis.consuming.external import open_any_subscription
 from reliamq_redis.consuming.resources import SharedResources
 from reliamq_redis.pending import list_pending
@@ -60,6 +61,10 @@ class RedisBackend(NetworkBackend[RedisSettings]):
     def checkpoints(self) -> AbstractAsyncContextManager[RedisCheckpoints]:
         """Open the checkpoints, which the core uses to detect a restore or a lossy failover."""
         return open_checkpoints(self.settings, self.external_topics)
+
+    def metadata(self) -> AbstractAsyncContextManager[Metadata]:
+        """Open the metadata that services share; see `reliamq.spi.KeepsMetadata`."""
+        return open_metadata(self.settings)
 
     async def read_identity(self) -> str:
         """Return the identity of the database; see `reliamq.spi.KnowsIdentity`."""

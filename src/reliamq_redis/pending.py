@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
+from reliamq.parts.attempts import NONE, Attempts
 from reliamq.parts.paging import pages_of
 from reliamq.parts.pending import MAX_LISTED_MESSAGES, Listing, NewListing, TopicGroup
 from reliamq_redis.catalog.names import PartitionKeys
@@ -78,6 +79,11 @@ class _GroupLister:
         primary = await self._servers.primary_for(key)
         return await self._servers.call_blocking(primary, (command, key, *arguments), 0)
 
+    async def _server_time(self, keys: PartitionKeys) -> float:
+        """Return the Unix time on the partition's primary, by whose clock its retries are due."""
+        seconds, microseconds = await self._servers.call(keys.stream, "TIME")
+        return float(seconds + microseconds / 1_000_000)
+
     def _may_read_all(self, reply: Sequence[object]) -> bool:
         """Return whether a reply was not truncated, and the listing allows reading all entries that it names."""
         if len(reply) <= MAX_LISTED_MESSAGES:
@@ -92,6 +98,7 @@ class _GroupLister:
             return
 
         attempts = pairs_of(await self._call("HGETALL", keys.attempts))
+        now = await self._server_time(keys)
         remaining = {entry_id: order_of(entry_id) for entry_id, *_ in rows}
         while remaining and self._listing.may_read():
             first = next(iter(remaining))
@@ -102,21 +109,25 @@ class _GroupLister:
 
             for entry_id, fields in entries:
                 if entry_id in remaining:
-                    self._add_entry(fields, has_failed=_has_failed(attempts.get(entry_id.decode())))
+                    stored = _parse_stored(attempts.get(entry_id.decode()))
+                    is_deferred = stored.gave_way and not stored.begun and stored.due > now
+                    self._add_entry(fields, has_failed=stored.failures > 0, is_deferred=is_deferred)
             read_to = order_of(entries[-1][0])
             remaining = {entry_id: order for entry_id, order in remaining.items() if order > read_to}
 
     async def _add_postponed(self, keys: PartitionKeys) -> None:
         names = await self._call("ZRANGE", keys.delayed, 0, MAX_LISTED_MESSAGES)
-        if not self._may_read_all(names):
+        if not names or not self._may_read_all(names):
             return
 
+        now = int(await self._server_time(keys) * 1000)
+        due = set(await self._call("ZRANGEBYSCORE", keys.delayed, "-inf", now, "LIMIT", 0, len(names)))
         for page in pages_of(names, PAGE_SIZE):
             if not self._listing.may_read(len(page)):
                 return
-            for packed in await self._call("HMGET", keys.waiting, *page):
+            for name, packed in zip(page, await self._call("HMGET", keys.waiting, *page), strict=True):
                 if packed is not None:  # otherwise it has just returned to the stream
-                    self._add_entry(_unpack_fields(packed), has_failed=True)
+                    self._add_entry(_unpack_fields(packed), has_failed=True, is_deferred=name not in due)
 
     async def _add_unread(self, keys: PartitionKeys, after: bytes) -> None:
         while True:
@@ -131,20 +142,29 @@ class _GroupLister:
                 return
             after = entries[-1][0]
 
-    def _add_entry(self, fields: Fields, *, has_failed: bool) -> None:
+    def _add_entry(self, fields: Fields, *, has_failed: bool, is_deferred: bool = False) -> None:
         self._listing.count_read(1, sum(map(len, fields)))
 
         values = dict(zip(fields[::2], fields[1::2], strict=True))
         targets = {values.get(b"onlygroup"), values.get(b"reliamq-for")}
-        if b"id" in values and targets <= {None, self._group.encode()}:
-            is_retrying = has_failed or attempts_in(internal_fields(fields)).failures > 0
-            self._listing.add(values[b"id"].decode(errors="replace"), is_retrying=is_retrying)
+        if b"id" not in values or not targets <= {None, self._group.encode()}:
+            return
+
+        listing = self._listing
+        message_id = values[b"id"].decode(errors="replace")
+        has_active_copy = message_id in listing.ids and message_id not in listing.deferred_ids
+
+        listing.add(message_id, is_retrying=has_failed or attempts_in(internal_fields(fields)).failures > 0)
+        if is_deferred and not has_active_copy:
+            listing.mark_deferred(message_id)
+        else:
+            listing.deferred_ids.discard(message_id)
 
 
-def _has_failed(attempts: bytes | None) -> bool:
+def _parse_stored(attempts: bytes | None) -> Attempts:
     with suppress(ValueError):  # consumers also ignore attempt state that they cannot parse
-        return attempts is not None and parse_attempts(attempts.decode()).failures > 0
-    return False
+        return NONE if attempts is None else parse_attempts(attempts.decode())
+    return NONE
 
 
 def _unpack_fields(packed: bytes) -> Fields:

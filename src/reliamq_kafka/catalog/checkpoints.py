@@ -16,9 +16,9 @@ from dataclasses import dataclass
 from reliamq.spi import BrokerUnavailable, Confirmation
 from reliamq_kafka.catalog.internal_topics import (
     CHECKPOINTS_TOPIC,
-    GROUPS_TOPIC,
     MAX_CHECKPOINT_BYTES,
     create_checkpoint_topic,
+    is_small_cluster,
 )
 from reliamq_kafka.catalog.permissions import missing_acls, not_permitted
 from reliamq_kafka.catalog.tables import Row, Table, TableWriter, open_writer
@@ -105,10 +105,8 @@ class KafkaCheckpoints:
         if missing := missing_acls(CHECKPOINTS_TOPIC, access[CHECKPOINTS_TOPIC], "Read", "Write"):
             raise not_permitted(settings, missing)
 
-        # The topic may have few replicas only if the table of groups has, and not because brokers are still starting.
-        table = await admin.partitions(GROUPS_TOPIC) or ()
-        is_small_cluster = any(len(partition.replicas) < settings.replication_factor for partition in table)
-        if not await create_checkpoint_topic(admin, settings, allow_fewer_replicas=is_small_cluster):
+        allow_fewer_replicas = await is_small_cluster(admin, settings)
+        if not await create_checkpoint_topic(admin, settings, allow_fewer_replicas=allow_fewer_replicas):
             raise admin.unavailable(f"too few brokers are running to create topic '{CHECKPOINTS_TOPIC}'")
 
         writing = open_writer(Table(admin, settings, CHECKPOINTS_TOPIC, MAX_CHECKPOINT_BYTES), settings)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 
 from aiokafka.admin import NewTopic
@@ -27,13 +28,16 @@ __all__ = [
     "GROUPS_TOPIC",
     "MAX_CHECKPOINT_BYTES",
     "MAX_RECORD_BYTES",
+    "METADATA_TOPIC",
     "POLICIES",
     "UNLIMITED_RETENTION",
     "check_topic_name",
     "create_checkpoint_topic",
     "create_delay_topic",
     "create_internal_topic",
+    "create_metadata_topic",
     "is_as_declared",
+    "is_small_cluster",
     "replication_configs",
 ]
 
@@ -41,12 +45,14 @@ GROUPS_TOPIC = "reliamq.groups"
 DEAD_LETTERS_TOPIC = "reliamq.dead-letters"
 DELAYS_TOPIC = "reliamq.delays"
 CHECKPOINTS_TOPIC = "reliamq.checkpoints"
+METADATA_TOPIC = "reliamq.metadata"
 COMPACT_POLICY = "compact"
 DELETE_POLICY = "delete"
 POLICIES: Mapping[str, str] = {
     GROUPS_TOPIC: COMPACT_POLICY,
     DEAD_LETTERS_TOPIC: COMPACT_POLICY,
     DELAYS_TOPIC: DELETE_POLICY,
+    METADATA_TOPIC: COMPACT_POLICY,
 }
 """The `cleanup.policy` of each internal topic."""
 UNLIMITED_RETENTION: Mapping[str, str] = {
@@ -72,6 +78,11 @@ SEGMENT_MILLISECONDS = 24 * 3600 * 1000
 MAX_CHECKPOINT_BYTES = 512 * 1024
 CHECKPOINT_SEGMENTS = {"segment.bytes": str(1024 * 1024), "segment.ms": str(3600 * 1000)}
 """Kafka does not compact the newest segment, and a starting worker reads the whole topic."""
+MAX_METADATA_BYTES = 512 * 1024
+METADATA_COMPACTION = {"min.compaction.lag.ms": str(120 * 1000), "delete.retention.ms": str(600 * 1000)}
+"""A writer finds its own record and the competing ones, and tombstones outlast a read of the whole topic."""
+HOSTED_SEGMENTS = {"segment.bytes": str(50 * 1024 * 1024), "segment.ms": str(4 * 3600 * 1000)}
+"""For clusters that refuse `CHECKPOINT_SEGMENTS`. The metadata topic grows too fast for Kafka's defaults."""
 HOSTED_SIZE_LIMITS = (20 * 1024 * 1024, 8 * 1024 * 1024)
 """The upper limits for `max.message.bytes` on hosted clusters (Confluent Cloud: dedicated ones, and all others)."""
 
@@ -175,6 +186,34 @@ async def create_checkpoint_topic(admin: Admin, settings: KafkaSettings, *, allo
         return bool(await create({**configs, **CHECKPOINT_SEGMENTS}))
     except (PolicyViolationError, InvalidConfigurationError):  # hosted clusters require larger segments
         return bool(await create(configs))
+
+
+async def create_metadata_topic(admin: Admin, settings: KafkaSettings, *, allow_fewer_replicas: bool) -> bool:
+    """Create the metadata topic if it is missing, and return whether it exists.
+
+    Arguments and errors are those of `create_internal_topic`.
+    """
+    create = partial(
+        create_internal_topic, admin, settings, METADATA_TOPIC, 1, allow_fewer_replicas=allow_fewer_replicas
+    )
+    configs = {
+        "cleanup.policy": COMPACT_POLICY,
+        "max.message.bytes": str(MAX_METADATA_BYTES),
+        "message.timestamp.type": "LogAppendTime",
+        **METADATA_COMPACTION,
+    }
+
+    for segments in (CHECKPOINT_SEGMENTS, HOSTED_SEGMENTS):
+        with suppress(PolicyViolationError, InvalidConfigurationError):
+            return bool(await create({**configs, **segments}))
+    return bool(await create(configs))
+
+
+async def is_small_cluster(admin: Admin, settings: KafkaSettings) -> bool:
+    """Return whether the group table has fewer replicas than configured, so that other internal topics may too."""
+    # The number of brokers would not do, because some may still be starting.
+    table = await admin.partitions(GROUPS_TOPIC) or ()
+    return any(len(partition.replicas) < settings.replication_factor for partition in table)
 
 
 async def _create(

@@ -44,10 +44,12 @@ from reliamq_kafka.catalog.internal_topics import (
     DELAYS_TOPIC,
     DELETE_POLICY,
     GROUPS_TOPIC,
+    METADATA_TOPIC,
     UNLIMITED_RETENTION,
     check_topic_name,
     create_checkpoint_topic,
     create_delay_topic,
+    create_metadata_topic,
     replication_configs,
 )
 from reliamq_kafka.catalog.permissions import missing_acls_to_use, not_permitted
@@ -103,6 +105,8 @@ class KafkaStorage:
             return [_too_few_brokers(self._settings.replication_factor)]
         if any(spec.groups for spec in topics) and not all(access[name].exists for name in WORKER_TOPICS):
             await self._create_for_workers(allow_fewer_replicas=not replicated)
+        if not access[METADATA_TOPIC].exists:
+            await self._create_for_metadata(allow_fewer_replicas=not replicated)
 
         brokers = await self._admin.brokers()
         findings = list[Finding]()
@@ -149,7 +153,7 @@ class KafkaStorage:
             check_topic_name(spec.name)
 
         access, cluster = await self._admin.describe_access(
-            [GROUPS_TOPIC, *WORKER_TOPICS, *(spec.name for spec in topics)]
+            [GROUPS_TOPIC, METADATA_TOPIC, *WORKER_TOPICS, *(spec.name for spec in topics)]
         )
         audit_operations = ["DescribeConfigs"] if any(_is_replicated(spec) for spec in topics) else []
         missing = missing_acls_to_use(GROUPS_TOPIC, access[GROUPS_TOPIC], cluster, "Read", *audit_operations)
@@ -181,6 +185,12 @@ class KafkaStorage:
                 await dead_letters_table(self._admin, self._settings).create(allow_fewer_replicas=allow_fewer_replicas)
                 await create_delay_topic(self._admin, self._settings, allow_fewer_replicas=allow_fewer_replicas)
                 await create_checkpoint_topic(self._admin, self._settings, allow_fewer_replicas=allow_fewer_replicas)
+
+    async def _create_for_metadata(self, *, allow_fewer_replicas: bool) -> None:
+        """Create the metadata topic, so that its writers do not need the Create ACL."""
+        async with bounded(self._settings, f"creating {METADATA_TOPIC}", 2 * TIMEOUT_SECONDS):
+            with suppress(NotPermitted, BrokerUnavailable, BrokerResponseError):  # the first write tries again
+                await create_metadata_topic(self._admin, self._settings, allow_fewer_replicas=allow_fewer_replicas)
 
     async def _audit_group_table(self, brokers: Sequence[Broker], durability: Durability) -> Sequence[Finding]:
         """Return the findings for the topic of the group table, given the durability that it requires."""

@@ -30,6 +30,7 @@ from aiokafka.errors import (
 from aiokafka.protocol.admin import DeleteGroupsRequest
 from aiokafka.protocol.commit import OffsetFetchRequest
 from aiokafka.protocol.metadata import MetadataRequest
+from aiokafka.protocol.produce import ProduceRequest
 
 from reliamq.parts.closing import close_in_time, start_whole
 from reliamq.spi import BrokerUnavailable, ConfigurationError, MemberStatus
@@ -43,6 +44,7 @@ from reliamq_kafka.wire.acls import (
     parse_operations,
     parse_topic_access,
 )
+from reliamq_kafka.wire.batches import RecordFields, build_batch
 from reliamq_kafka.wire.concurrency import map_concurrently
 from reliamq_kafka.wire.diagnosis import UNREACHABLE, unreachable
 from reliamq_kafka.wire.failover import Failover
@@ -66,6 +68,7 @@ RETRY_BACKOFF_SECONDS = 0.2
 METADATA_DELAY_SECONDS = 5.0
 """How long the metadata of an existing topic may take to reach a broker."""
 RETRY_TIMEOUT_SECONDS = 30.0
+ALL_REPLICAS = -1
 SET_ON_TOPIC = 1
 """Kafka's ConfigSource for a topic-level override."""
 
@@ -190,15 +193,24 @@ class Admin:
             await asyncio.sleep(RETRY_BACKOFF_SECONDS)
 
     @_with_retries
+    async def wait_until_known(self, topic: str, count: int) -> None:
+        """Wait until every live broker knows at least `count` partitions of a topic, which each learns on its own."""
+        for broker in await self.brokers():
+            (found,) = await self._describe_topics([topic], broker.number)
+            _check(found["error_code"])
+            if len(found["partitions"]) < count:
+                raise UnknownTopicOrPartitionError(f"broker {broker.number} does not know all partitions of {topic}")
+
+    @_with_retries
     async def partition_counts(self, topics: Sequence[str]) -> dict[str, int]:
         """Return the number of partitions of each topic, omitting topics that are missing or hidden by ACLs."""
         found = await self._describe_topics(topics) if topics else ()
         return {topic["topic"]: len(topic["partitions"]) for topic in found if not topic["error_code"]}
 
-    async def _describe_topics(self, topics: Sequence[str]) -> Sequence[dict[str, Any]]:
+    async def _describe_topics(self, topics: Sequence[str], broker: int | None = None) -> Sequence[dict[str, Any]]:
         # aiokafka's own request would create the topics on a broker with `auto.create.topics.enable`.
         request = MetadataRequest(list(topics), allow_auto_topic_creation=False)
-        return (await self._send(request)).to_object()["topics"]  # type: ignore[no-any-return]
+        return (await self._send(request, broker)).to_object()["topics"]  # type: ignore[no-any-return]
 
     @_with_retries
     async def create(self, topic: NewTopic) -> bool:
@@ -273,6 +285,16 @@ class Admin:
         ((_, ((_, code, *_, data),)),) = (await self._send(request, log.leader)).topics
         _check(code)
         return bytes(data or b"")
+
+    async def append(self, log: Log, records: Sequence[RecordFields]) -> None:
+        """Append records as one batch, and wait until all in-sync replicas have it.
+
+        The request is not retried, so it needs no idempotent producer. After an error, the batch may be stored or not.
+        """
+        timeout = int(self._settings.request_timeout_seconds * 1000)
+        request = ProduceRequest(None, ALL_REPLICAS, timeout, [(log.topic, [(log.partition, build_batch(records))])])
+        ((_, ((_, code, *_),)),) = (await self._send(request, log.leader)).topics
+        _check(code)
 
     # --- settings and brokers --------------------------------------------------------------------------------------
 

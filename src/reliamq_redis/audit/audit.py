@@ -25,6 +25,7 @@ from reliamq_redis.audit.servers import (
 from reliamq_redis.audit.topic import audit_keys, audit_topic
 from reliamq_redis.audit.topology import audit_cluster, audit_sentinels
 from reliamq_redis.catalog.dead_letters import DEAD_LETTER_INDEX
+from reliamq_redis.catalog.names import METADATA
 from reliamq_redis.settings import Deployment, RedisSettings
 from reliamq_redis.wire.errors import CLIENT_ERRORS, error_text
 from reliamq_redis.wire.servers import Address, Servers
@@ -74,6 +75,7 @@ async def _audit_once(servers: Servers, settings: RedisSettings, topics: Sequenc
         else:
             audit.findings += await audit_external(inspector, spec)
     await audit_keys(audit, inspector, "dead letters", {DEAD_LETTER_INDEX: "zset"})
+    await audit_keys(audit, inspector, "metadata", {METADATA: "hash"})
 
     if durability is Durability.REPLICATED:
         audit.check([CLIENT], {"this client": {"replicas": settings.replicas}})

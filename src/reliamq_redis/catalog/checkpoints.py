@@ -15,8 +15,8 @@ from reliamq_redis.catalog.topics import TopicConfig, read_config
 from reliamq_redis.scripts import script
 from reliamq_redis.settings import RedisSettings
 from reliamq_redis.wire.errors import CLIENT_ERRORS
-from reliamq_redis.wire.pool import RequestInDoubt, WritePool
-from reliamq_redis.wire.servers import Servers, translate_error
+from reliamq_redis.wire.pool import RequestInDoubt, WritePool, open_lazy_pool
+from reliamq_redis.wire.servers import translate_error
 
 __all__ = ["RedisCheckpoints", "open_checkpoints"]
 
@@ -84,12 +84,5 @@ async def open_checkpoints(
     settings: RedisSettings, external_topics: Collection[str] = ()
 ) -> AsyncIterator[RedisCheckpoints]:
     """Open the checkpoints. The first read or write connects."""
-    servers = Servers(settings)
-    pool = WritePool(servers, settings)
-    try:
+    async with open_lazy_pool(settings) as pool:
         yield RedisCheckpoints(settings, pool, external_topics)
-    finally:
-        try:
-            await pool.close()
-        finally:
-            await servers.close()

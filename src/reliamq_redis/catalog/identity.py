@@ -17,9 +17,9 @@ from reliamq_redis.settings import Deployment, RedisSettings
 from reliamq_redis.wire.errors import CLIENT_ERRORS
 from reliamq_redis.wire.pool import RequestInDoubt, WritePool, open_write_pool
 from reliamq_redis.wire.records import pairs_of
-from reliamq_redis.wire.servers import Servers, translate_error
+from reliamq_redis.wire.servers import translate_error
 
-__all__ = ["read_identity"]
+__all__ = ["read_identity", "required_replicas"]
 
 STORE = script("identity")
 
@@ -39,7 +39,7 @@ async def read_identity(settings: RedisSettings) -> str:
 
 
 async def _store(pool: WritePool, settings: RedisSettings) -> bytes:
-    replicas = await _required_replicas(pool.servers, settings)
+    replicas = await required_replicas(pool, settings, IDENTITY)
     calls = [([IDENTITY], [str(uuid.uuid4())])]
     (identity,) = await pool.run_durably(STORE, calls, replicas, "the broker's identity")
 
@@ -47,16 +47,17 @@ async def _store(pool: WritePool, settings: RedisSettings) -> bytes:
     return bytes(identity)
 
 
-async def _required_replicas(servers: Servers, settings: RedisSettings) -> int | None:
-    """Return `RedisSettings.waits_for` for the highest durability that a topic can have on this deployment."""
-    try:
-        info = await servers.call(IDENTITY, "INFO")
-    except ResponseError:  # the command is denied or disabled, so nothing justifies a lower durability
+async def required_replicas(pool: WritePool, settings: RedisSettings, key: str) -> int | None:
+    """Return `RedisSettings.waits_for` for the highest durability that a topic can have on the primary of a key."""
+    async with pool.lend(await pool.servers.locate(key), None) as connection:
+        (reply,) = await connection.execute_many([("INFO",)])
+    if isinstance(reply, ResponseError):  # the command is denied or disabled, so nothing justifies a lower durability
         return settings.replicas
 
-    if info.get("aof_enabled") == 0:
+    info = reply.splitlines()
+    if b"aof_enabled:0" in info:
         return None
 
     # The replication backlog outlasts a replica that is down
-    is_single = settings.deployment is Deployment.STANDALONE and info.get("repl_backlog_active") == 0
+    is_single = settings.deployment is Deployment.STANDALONE and b"repl_backlog_active:0" in info
     return 0 if is_single else settings.replicas

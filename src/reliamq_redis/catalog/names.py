@@ -17,6 +17,7 @@ from reliamq.spi import ProcessedId
 __all__ = [
     "DEAD_LETTER_PREFIX",
     "IDENTITY",
+    "METADATA",
     "PARTITION_COUNTS",
     "PREFIX",
     "PartitionKeys",
@@ -31,6 +32,7 @@ __all__ = [
 PREFIX = "reliamq:"
 DEAD_LETTER_PREFIX = PREFIX + "{dead-letters}"
 IDENTITY = PREFIX + "identity:{broker}"
+METADATA = PREFIX + "metadata:{broker}"
 SLOTS = 64
 PARTITION_COUNTS = tuple(1 << bits for bits in range(7))
 ESCAPES = str.maketrans({"%": "%25", "{": "%7B", "}": "%7D"})

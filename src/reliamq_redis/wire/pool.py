@@ -27,6 +27,7 @@ __all__ = [
     "WriteConnection",
     "WritePool",
     "describe_replication",
+    "open_lazy_pool",
     "open_write_pool",
 ]
 
@@ -306,6 +307,20 @@ class WritePool:
         self._closed = True
         for address in tuple(self._idle):
             await self._close_idle(address)
+
+
+@asynccontextmanager
+async def open_lazy_pool(settings: RedisSettings) -> AsyncIterator[WritePool]:
+    """Open a pool without connecting to any server."""
+    servers = Servers(settings)
+    pool = WritePool(servers, settings)
+    try:
+        yield pool
+    finally:
+        try:
+            await pool.close()
+        finally:
+            await servers.close()
 
 
 @asynccontextmanager

@@ -18,7 +18,13 @@ from reliamq.parts.attempts import Attempts
 from reliamq.spi import DeadLetterRecord, Durability, Finding, GroupSpec, Message, TopicSpec
 from reliamq_kafka.backend import KafkaBackend
 from reliamq_kafka.catalog.groups import DeclaredGroup, GroupTable
-from reliamq_kafka.catalog.internal_topics import CHECKPOINTS_TOPIC, DEAD_LETTERS_TOPIC, DELAYS_TOPIC, GROUPS_TOPIC
+from reliamq_kafka.catalog.internal_topics import (
+    CHECKPOINTS_TOPIC,
+    DEAD_LETTERS_TOPIC,
+    DELAYS_TOPIC,
+    GROUPS_TOPIC,
+    METADATA_TOPIC,
+)
 from reliamq_kafka.delays.queue import DelayedRetry, open_delay_queue
 from reliamq_kafka.settings import KafkaSettings, read_settings
 from reliamq_kafka.wire.admin import Admin, group_id, open_admin
@@ -32,7 +38,7 @@ from tests.support.timeouts import TIMEOUT_SECONDS
 from tests.support.waiting import eventually
 
 PARTITIONS = 3
-INTERNAL_TOPICS = (GROUPS_TOPIC, DEAD_LETTERS_TOPIC, DELAYS_TOPIC, CHECKPOINTS_TOPIC)
+INTERNAL_TOPICS = (GROUPS_TOPIC, DEAD_LETTERS_TOPIC, DELAYS_TOPIC, CHECKPOINTS_TOPIC, METADATA_TOPIC)
 
 
 @pytest.fixture
@@ -152,7 +158,7 @@ def without_single_node_findings(settings: KafkaSettings, findings: Sequence[Fin
 
 
 async def write_to_every_topic(backend: KafkaBackend, topic: str) -> None:
-    """Declare a topic with a group, and store a message, a dead letter, a delayed retry and a checkpoint."""
+    """Declare a topic with a group, and store a message, a dead letter, a delayed retry, a checkpoint and metadata."""
     sent = message(topic, "body")
     dead_letter = DeadLetterRecord(sent, "g", "handler", "reason", "", 1, datetime.now(UTC), "0/0")
     retry = DelayedRetry(topic, "g", record_of(sent), Attempts(failures=1), timedelta(hours=1))
@@ -168,3 +174,5 @@ async def write_to_every_topic(backend: KafkaBackend, topic: str) -> None:
         await delays.postpone([retry], deadline=deadline)
     async with backend.checkpoints() as checkpoints:
         await checkpoints.write([(topic, "g")], 1000)
+    async with backend.metadata() as metadata:
+        await metadata.write(topic, b"value", revision=0)

@@ -22,6 +22,7 @@ from aiokafka.record.default_records import DefaultRecordBatch
 
 from reliamq.spi import BrokerUnavailable, Confirmation, InDoubt, Message, Rejection, RejectionReason
 from reliamq_kafka.backend import KafkaBackend
+from reliamq_kafka.catalog.internal_topics import METADATA_TOPIC
 from reliamq_kafka.publisher import open_publisher
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import open_admin
@@ -76,7 +77,8 @@ async def test_every_write_is_idempotent_and_waits_for_all_in_sync_replicas(
     await write_to_every_topic(KafkaBackend(kafka.url, kafka.options), "orders")
 
     all_replicas = -1
-    assert writes == {(name, all_replicas, True) for name in ("orders", *INTERNAL_TOPICS)}
+    never_retried = METADATA_TOPIC
+    assert writes == {(name, all_replicas, name != never_retried) for name in ("orders", *INTERNAL_TOPICS)}
 
 
 async def test_the_crc32_partitioner_chooses_the_partition(settings: KafkaSettings, topic: str) -> None:
