@@ -7,11 +7,13 @@ finished, so reading in pages by that number misses no message.
 from __future__ import annotations
 
 import sqlite3
+import time
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 from reliamq.parts.pending import Listing, NewListing, TopicGroup
 from reliamq_embedded.database import Database
+from reliamq_embedded.rows import LEASED
 
 __all__ = ["list_pending"]
 
@@ -23,23 +25,25 @@ GROUP = """
     JOIN topic t ON t.id = g.topic_id
     WHERE t.name = :topic AND g.name = :group
 """
-DELIVERED = """
-    SELECT d.seq, m.id, d.failures
+# A delivery without a chain blocks no other message
+IS_DEFERRED = f"d.chain IS NULL AND d.state <> {LEASED} AND d.due_at > :now"
+DELIVERED = f"""
+    SELECT d.seq, m.id, d.failures, {IS_DEFERRED}
     FROM delivery d
     JOIN message m ON m.seq = d.seq
     WHERE d.group_id = :group_id AND d.position > :after AND d.position = d.seq
     ORDER BY d.position LIMIT :limit
 """
 # A non-blocking retry moves a delivery to another position, so these are read after the others
-MOVED = """
-    SELECT d.seq, m.id, d.failures
+MOVED = f"""
+    SELECT d.seq, m.id, d.failures, {IS_DEFERRED}
     FROM delivery d INDEXED BY delivery_moved
     JOIN message m ON m.seq = d.seq
     WHERE d.group_id = :group_id AND d.seq > :after AND d.position <> d.seq
     ORDER BY d.seq LIMIT :limit
 """
 UNREAD = """
-    SELECT seq, id, 0 FROM message
+    SELECT seq, id, 0, 0 FROM message
     WHERE seq > :after AND seq <= :last AND coalesce(only_group, :group) = :group
     ORDER BY seq LIMIT :limit
 """
@@ -71,13 +75,18 @@ async def _list_group(database: Database, topic: str, group: str, listing: Listi
 
 
 async def _add_pages(database: Database, listing: Listing, query: str, *, after: int, **values: object) -> None:
-    while rows := await _read(database, query, after=after, limit=PAGE_SIZE, **values):
+    while rows := await _read(database, query, after=after, limit=PAGE_SIZE, now=time.time(), **values):
         if not listing.may_read(len(rows)):
             return
 
         listing.count_read(len(rows), 0)
-        for _, message_id, failures in rows:
+        for _, message_id, failures, is_deferred in rows:
+            is_first_copy = message_id not in listing.ids
             listing.add(message_id, is_retrying=failures > 0)
+            if not is_deferred:  # an id with several copies is deferred only if all of them are
+                listing.deferred_ids.discard(message_id)
+            elif is_first_copy:
+                listing.mark_deferred(message_id)
         after = rows[-1][0]
 
 

@@ -13,6 +13,7 @@ from reliamq_rabbitmq.catalog.checkpoints import RabbitmqCheckpoints, open_check
 from reliamq_rabbitmq.catalog.dead_letters import open_dead_letters
 from reliamq_rabbitmq.catalog.declarations import Declarations
 from reliamq_rabbitmq.catalog.identity import read_identity
+from reliamq_rabbitmq.catalog.metadata import RabbitmqMetadata, open_metadata
 from reliamq_rabbitmq.consuming.subscription import open_subscription
 from reliamq_rabbitmq.groups.deletion import delete_group
 from reliamq_rabbitmq.groups.listing import list_groups
@@ -60,6 +61,10 @@ class RabbitmqBackend(NetworkBackend[RabbitmqSettings]):
     def checkpoints(self) -> AbstractAsyncContextManager[RabbitmqCheckpoints]:
         """Open the checkpoints by which the core detects that the broker went back in time."""
         return open_checkpoints(self.settings)
+
+    def metadata(self) -> AbstractAsyncContextManager[RabbitmqMetadata]:
+        """Open the metadata of the virtual host; see `reliamq.spi.KeepsMetadata`."""
+        return open_metadata(self.settings)
 
     async def read_identity(self) -> str:
         """Return the identity of the virtual host; see `reliamq.spi.KnowsIdentity`."""

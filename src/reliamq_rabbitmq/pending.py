@@ -60,6 +60,7 @@ async def _observe(status: RabbitmqStatus, specs: Sequence[TopicSpec]) -> Mappin
 
 def _merge(observations: Sequence[GroupStats], delay_queues: Sequence[QueueStats], doubt: str | None) -> Listing | str:
     listing = Listing(unlisted_retries=sum(queue.ready for queue in delay_queues))
+    awaited: set[str] = set()  # not deferred in some report
     ready = 0
     held = 0  # by consumers that report no ids
 
@@ -71,6 +72,10 @@ def _merge(observations: Sequence[GroupStats], delay_queues: Sequence[QueueStats
         for partition in partitions:
             for message_id, failures in (partition.failures_by_id or {}).items():
                 listing.add(message_id, is_retrying=failures > 0)
+            awaited |= set(partition.failures_by_id or ()).difference(partition.deferred_ids)
+
+    for message_id in listing.ids - awaited:
+        listing.mark_deferred(message_id)
 
     listing.unlisted = ready + held
     if doubt is not None:  # if any message may be pending anyway, the doubt only concerns their number

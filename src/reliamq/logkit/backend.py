@@ -19,6 +19,7 @@ from reliamq.logkit.external import ExternalAwareStatus, ExternalAwareStorage, E
 from reliamq.logkit.groups import delete_group, list_groups
 from reliamq.logkit.identity import read_identity
 from reliamq.logkit.member import Member
+from reliamq.logkit.metadata import LogMetadata
 from reliamq.logkit.pending import list_pending
 from reliamq.logkit.publisher import LogPublisher
 from reliamq.logkit.settings import LogSettings
@@ -34,6 +35,7 @@ from reliamq.spi import (
     DeadLetters,
     Foreign,
     GroupListing,
+    Metadata,
     PendingListing,
     Publisher,
     StatusReader,
@@ -147,6 +149,12 @@ class LogBackend:
     async def checkpoints(self) -> AsyncIterator[LogCheckpoints]:
         async with self._log() as log:
             yield LogCheckpoints(log)
+
+    @asynccontextmanager
+    async def metadata(self) -> AsyncIterator[Metadata]:
+        """Open the metadata that services share; see `reliamq.spi.KeepsMetadata`."""
+        async with self._log() as log:
+            yield LogMetadata(log)
 
     async def read_identity(self) -> str:
         """Return the broker's identity; see `reliamq.spi.KnowsIdentity`."""

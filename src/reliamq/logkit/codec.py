@@ -37,7 +37,8 @@ def place_of(*parts: str | int | None) -> str:
 
     The keys are `topic.TOPIC`, `group.TOPIC.GROUP`, `progress.TOPIC.GROUP.PARTITION`,
     `retry.TOPIC.GROUP.PARTITION.PERIOD_SECONDS.POSITION-HASH`, `checkpoint.TOPIC.GROUP`, `dead.TOPIC.GROUP.ID`,
-    `dead-index.TOPIC.GROUP.ID.FINGERPRINT`, `name.TOPIC.GROUP`, `deleted.TOPIC.GROUP` and `identity.broker`.
+    `dead-index.TOPIC.GROUP.ID.FINGERPRINT`, `name.TOPIC.GROUP`, `deleted.TOPIC.GROUP`, `metadata.NAME` and
+    `identity.broker`.
     """
     return ".".join("*" if part is None else encode_name(str(part)) for part in parts)
 

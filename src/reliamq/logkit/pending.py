@@ -10,7 +10,7 @@ from contextlib import aclosing
 
 from reliamq.logkit.catalog import read_declaration, read_progress, scan_notes, surviving_progress
 from reliamq.logkit.codec import encode_name, message_of, place_of, retry_state_of, unpack_record
-from reliamq.logkit.contract import Log, Record
+from reliamq.logkit.contract import END_OF_LOG, Log, Record
 from reliamq.logkit.partition import Progress
 from reliamq.parts.pending import Listing, NewListing, TopicGroup
 
@@ -32,11 +32,13 @@ class _GroupLister:
         self._log_name = encode_name(topic)
         self._group = group
         self._listing = listing
+        self._now = 0.0  # by the broker's clock
 
     async def read(self, partitions: int) -> Listing:
         notes = await read_progress(self._log, self._topic, encode_name(self._group), range(partitions))
         stored = [(await surviving_progress(self._log, self._topic, note))[0] for note in notes]
 
+        self._now = (await self._log.measure(self._log_name, 0, END_OF_LOG)).now
         await self._add_long_retries()
 
         extents = [
@@ -62,7 +64,9 @@ class _GroupLister:
 
                 self._listing.count_read(len(notes), sum(len(note.content) for note in notes))
                 for note in notes:
-                    self._listing.add(message_of(self._topic, unpack_record(note)).id, is_retrying=True)
+                    record = unpack_record(note)
+                    *_, due = retry_state_of(record) or (0.0,)
+                    self._add(message_of(self._topic, record).id, is_retrying=True, is_deferred=due > self._now)
 
     async def _add_partition(self, partition: int, progress: Progress, end: int) -> None:
         open_positions = set(progress.open)
@@ -92,10 +96,25 @@ class _GroupLister:
 
     def _add_record(self, record: Record, progress: Progress) -> None:
         message = message_of(self._topic, record)
-        only_group, failures, *_ = retry_state_of(record) or (message.only_group, 0)
-        if only_group in (None, self._group):
-            failures, *_ = progress.attempts.get(str(record.position), [failures])
-            self._listing.add(message.id, is_retrying=failures > 0)
+        only_group, failures, _, due = retry_state_of(record) or (message.only_group, 0, 0, 0.0)
+        if only_group not in (None, self._group):
+            return
+
+        is_non_blocking = True  # without stored attempts, only a returned long retry has a due time
+        if attempts := progress.attempts.get(str(record.position)):
+            failures, _, _, is_non_blocking, due, *_ = attempts
+
+        is_deferred = (is_non_blocking or message.key is None) and due > self._now
+        self._add(message.id, is_retrying=failures > 0, is_deferred=is_deferred)
+
+    def _add(self, message_id: str, *, is_retrying: bool, is_deferred: bool) -> None:
+        """List a message. An id with several copies is deferred only if all of them are."""
+        is_first_copy = message_id not in self._listing.ids
+        self._listing.add(message_id, is_retrying=is_retrying)
+        if not is_deferred:
+            self._listing.deferred_ids.discard(message_id)
+        elif is_first_copy:
+            self._listing.mark_deferred(message_id)
 
 
 def _skip_finished(progress: Progress, position: int) -> int:

@@ -25,6 +25,7 @@ from reliamq.spi import ConfigurationError, Foreign, TopicSpec, return_topic
 DEAD_LETTERS = "reliamq.dead-letters"
 """The name of the dead-letter queue, and of the exchange that routes to it."""
 IDENTITY = "reliamq.identity"
+METADATA = "reliamq.metadata"
 DELAYS = "reliamq.delays"
 DELAYS_OVER = f"{DELAYS}/over"
 """The exchange for messages whose delay has expired. The header `DESTINATION_HEADER` names the destination queue."""

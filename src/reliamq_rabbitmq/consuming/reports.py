@@ -37,6 +37,7 @@ class PartitionReport(NamedTuple):
         oldest: The Unix time at which the oldest was created, or None if none has a usable time.
         failures_by_id: The failed attempts of each message. None if that was not requested, if there are too many
             messages, or if the consumer is of an earlier version.
+        deferred_ids: Those of these messages that wait for a non-blocking retry that is too short for the delay queues.
     """
 
     partition: int
@@ -44,6 +45,7 @@ class PartitionReport(NamedTuple):
     retrying: int
     oldest: float | None
     failures_by_id: Mapping[str, int] | None = None
+    deferred_ids: Sequence[str] = ()
 
     @classmethod
     def of(cls, partition: int, entries: Iterable[Entry[QueueEntry]], *, with_ids: bool = False) -> PartitionReport:
@@ -58,7 +60,10 @@ class PartitionReport(NamedTuple):
 
         if not with_ids or len(held) > MAX_REPORTED_IDS:
             return cls(partition, len(held), retrying, oldest)
-        return cls(partition, len(held), retrying, oldest, {entry.content.message.id: entry.failures for entry in held})
+
+        failures_by_id = {entry.content.message.id: entry.failures for entry in held}
+        awaited = {entry.content.message.id for entry in held if entry.key is not None or entry.due <= now}
+        return cls(partition, len(held), retrying, oldest, failures_by_id, sorted(failures_by_id.keys() - awaited))
 
 
 class ConsumerReport(NamedTuple):

@@ -6,11 +6,13 @@ import inspect
 import uuid
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
 
 import anyio
 import pytest
 
 from reliamq.logkit import LogBackend, Note
+from reliamq.logkit.metadata import LogMetadata
 from reliamq.spi import (
     BrokerUnavailable,
     ConfigurationError,
@@ -141,6 +143,61 @@ class KeepsGroupState(Correct):
         await self.erase(f"group.{topic}.{group}")
 
 
+class DefersEveryRetry(Correct):
+    async def list_pending(self, groups):
+        listings = await super().list_pending(groups)
+        return {key: replace(listing, deferred_ids=listing.retrying_ids) for key, listing in listings.items()}
+
+
+class DefersNothing(Correct):
+    async def list_pending(self, groups):
+        listings = await super().list_pending(groups)
+        return {key: replace(listing, deferred_ids=set()) for key, listing in listings.items()}
+
+
+def with_metadata(metadata_type: type[LogMetadata]) -> type[Correct]:
+    class Broken(Correct):
+        @asynccontextmanager
+        async def metadata(self):
+            async with self._log() as log:
+                yield metadata_type(log)
+
+    return Broken
+
+
+@with_metadata
+class IgnoresRevisions(LogMetadata):
+    async def write(self, name, value, *, revision):
+        entry = (await self.read()).get(name)
+        return await super().write(name, value, revision=entry.revision if entry else 0)
+
+
+@with_metadata
+class ComparesAndThenSets(LogMetadata):
+    async def write(self, name, value, *, revision):
+        entry = (await self.read()).get(name)
+        if revision != (entry.revision if entry else 0):
+            return False
+
+        await anyio.sleep(0.01)
+        await self.delete(name)
+        return await super().write(name, value, revision=0)
+
+
+@with_metadata
+class DropsEmptyValues(LogMetadata):
+    async def read(self):
+        return {name: entry for name, entry in (await super().read()).items() if entry.value}
+
+
+@with_metadata
+class ReadsFromACacheInAnOutage(LogMetadata):
+    async def read(self):
+        with suppress(BrokerUnavailable):
+            self.cached = await super().read()
+        return self.cached
+
+
 class InMemoryProxy:
     """Stands in for `reliamq.testing.proxy.Proxy`."""
 
@@ -171,6 +228,11 @@ DETECTED_BY = {
     "test_a_group_with_a_live_consumer_is_not_deleted": [IgnoresConsumers],
     "test_a_deleted_group_loses_its_checkpoint_and_keeps_its_dead_letters": [DeletesDeadLetters, KeepsGroupState],
     "test_a_group_that_is_declared_again_has_no_old_messages_or_retries": [KeepsGroupState],
+    "test_only_non_blocking_retries_are_listed_as_deferred": [DefersEveryRetry, DefersNothing],
+    "test_metadata_is_written_only_at_the_expected_revision": [IgnoresRevisions],
+    "test_concurrent_metadata_writes_lose_no_update": [ComparesAndThenSets],
+    "test_metadata_keeps_any_name_and_value": [DropsEmptyValues],
+    "test_an_outage_is_not_reported_as_empty_or_stale_metadata": [ReadsFromACacheInAnOutage],
 }
 OPTIONAL_TESTS = [name for name, test in vars(conformance).items() if "._optional." in getattr(test, "__module__", "")]
 

@@ -10,7 +10,10 @@ from reliamq.spi import Ack, ListsPending, Message, PendingListing, Retry
 from reliamq.testing.conformance._optional.selection import require
 from reliamq.testing.harness import HOUR, PATIENCE, Stage, promise
 
-__all__ = ["test_the_pending_listing_covers_every_unfinished_message"]
+__all__ = [
+    "test_only_non_blocking_retries_are_listed_as_deferred",
+    "test_the_pending_listing_covers_every_unfinished_message",
+]
 
 
 async def _await_listing(stage: Stage, *unfinished: Message) -> PendingListing:
@@ -57,3 +60,34 @@ async def test_the_pending_listing_covers_every_unfinished_message(stage: Stage)
         listing = await _await_listing(stage, running, blocking, delayed)
 
     assert listing.retrying_ids == listing.ids - {running.id}
+
+
+@promise("S4")
+async def test_only_non_blocking_retries_are_listed_as_deferred(stage: Stage) -> None:
+    backend = require(stage.make_backend(), ListsPending)
+    stage.require("waits_in_order")
+    messages = [stage.message(key=key) for key in (b"running", b"blocking", b"delayed", None)]
+    running, blocking, delayed, keyless = messages
+    await stage.declare()
+    await stage.publish(*messages)
+
+    assert not (await _await_listing(stage, *messages)).deferred_ids
+
+    async with stage.member() as member:
+        taken = {delivery.message.id: delivery for delivery in await member.take(4)}
+        await member.settle(
+            Retry(taken[blocking.id], HOUR, keep_order=True),
+            Retry(taken[delayed.id], HOUR, keep_order=False),
+            Retry(taken[keyless.id], HOUR, keep_order=False),
+        )
+
+        deadline = monotonic() + PATIENCE.total_seconds()
+        while True:
+            listing = (await backend.list_pending([(stage.topic, "g")]))[stage.topic, "g"]
+            if not isinstance(listing, str):
+                assert listing.deferred_ids <= listing.ids & {delayed.id, keyless.id}
+                if listing.ids - listing.deferred_ids <= {running.id, blocking.id}:
+                    return
+
+            assert monotonic() < deadline, f"a non-blocking retry is listed, but not as deferred: {listing}"
+            await anyio.sleep(0.1)

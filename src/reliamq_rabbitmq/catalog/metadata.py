@@ -1,0 +1,277 @@
+"""Stores the metadata that services share in one quorum queue for each virtual host (S8).
+
+A record is a *snapshot* of all entries, with a version. The current snapshot has the highest version, and is the first
+record with that version. So the order of the queue decides a compare-and-set, even if the write of a process that was
+cut off arrives late.
+
+Each call becomes the queue's single active consumer, reads up to a marker of its own, and closes its channel, which
+returns the current snapshot to the queue. The queue is never left empty, so the first delivery shows that the consumer
+is active. Unlike a `Journal`, this needs only one marker, and none while it waits.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+import uuid
+from base64 import b64decode, b64encode
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, field
+from typing import TypeVar
+
+from aiormq.exceptions import ChannelNotFoundEntity
+
+from reliamq.parts.pause import wait_for_event
+from reliamq.spi import MetadataEntry
+from reliamq_rabbitmq.catalog.names import METADATA
+from reliamq_rabbitmq.catalog.topology import NO_QUEUE, open_topology
+from reliamq_rabbitmq.settings import RabbitmqSettings
+from reliamq_rabbitmq.storage import wait_for_other_nodes
+from reliamq_rabbitmq.wire.channel import Channel, ConnectionLost, PublishResult, Received
+from reliamq_rabbitmq.wire.client import Connection
+from reliamq_rabbitmq.wire.connection import await_reply, close, connect, temporary_channel, translate_errors
+from reliamq_rabbitmq.wire.frames import Outgoing, header_table
+from reliamq_rabbitmq.wire.journal import DEFAULT_EXCHANGE, JSON, MAX_RECORDS
+from reliamq_rabbitmq.wire.servers import avoid_node
+
+__all__ = ["RabbitmqMetadata", "open_metadata"]
+
+T = TypeVar("T")
+
+TOKEN_HEADER = "reliamq-token"  # noqa: S105  # a header's name
+"""A random value by which a process recognizes the record that it has published."""
+MAX_HEARTBEAT_SECONDS = 3
+"""A frozen process blocks all others until the broker closes its connection, after two or three heartbeats."""
+ACTIVATION_SECONDS = 1.0
+"""After this long without a delivery, the queue may be empty, so a consumer publishes a marker to find out."""
+REWRITE_SECONDS = 60.0
+"""A reader rewrites a snapshot of this age, because a queue cannot truncate its Raft log past its oldest message."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Snapshot:
+    """All entries. The revision of an entry is the version that has last changed it."""
+
+    version: int = 0
+    entries: Mapping[str, MetadataEntry] = field(default_factory=dict)
+    written_at: float = 0.0
+
+    def encode(self) -> bytes:
+        entries = {name: [entry.revision, b64encode(entry.value).decode()] for name, entry in self.entries.items()}
+        return json.dumps({"version": self.version, "written_at": self.written_at, "entries": entries}).encode()
+
+    @classmethod
+    def decode(cls, body: bytes) -> _Snapshot | None:
+        """Return None for a marker, or a message that reliamq has not written."""
+        with suppress(ValueError, TypeError, KeyError, AttributeError):
+            stored = json.loads(body)
+            rows = stored["entries"].items()
+            entries = {name: MetadataEntry(b64decode(value), revision) for name, (revision, value, *_) in rows}
+            return cls(int(stored["version"]), entries, float(stored["written_at"]))
+        return None
+
+
+class _Session:
+    """Consumes the queue on one channel."""
+
+    def __init__(self, channel: Channel, settings: RabbitmqSettings) -> None:
+        self._channel = channel
+        self._timeout = settings.request_timeout_seconds
+        self._snapshots: list[tuple[_Snapshot, Received]] = []
+        self._tags: list[int] = []
+        self._tokens: dict[str, Received] = {}
+        self._activity = asyncio.Event()
+        self._is_cancelled = False
+
+    @property
+    def current(self) -> _Snapshot:
+        """The current snapshot among the records that have arrived."""
+        return self._winner()[0] if self._snapshots else _Snapshot()
+
+    def _winner(self) -> tuple[_Snapshot, Received]:
+        return max(self._snapshots, key=lambda pair: pair[0].version)  # the first of several maximums
+
+    async def open(self) -> None:
+        """Become the active consumer, and read all records."""
+        consuming = self._channel.consume(
+            METADATA, prefetch=MAX_RECORDS, on_delivery=self._handle_delivery, cancelled=self._handle_cancel
+        )
+        await await_reply(consuming, self._timeout)
+
+        if not await wait_for_event(self._activity, ACTIVATION_SECONDS):
+            await self._publish(b"")  # another consumer may receive this marker, but then leaves a record itself
+        await self._wait_until(lambda: bool(self._tags))
+
+        # A redelivery means that another consumer was active in between, and may have written after the marker
+        while (await self._round_trip(b"")).redelivered:
+            pass
+
+    async def append(self, entries: Mapping[str, MetadataEntry]) -> bool:
+        """Write the next version. Return False if the late write of another process was first."""
+        snapshot = _Snapshot(self.current.version + 1, entries, time.time())
+        record = await self._round_trip(snapshot.encode())
+        if record.redelivered:
+            raise ConnectionLost(f"queue '{METADATA}' has changed its active consumer during a write")
+        return next(first for other, first in self._snapshots if other.version >= snapshot.version) is record
+
+    async def compact(self) -> None:
+        """Remove all records except the current snapshot. If there is none, a marker stays."""
+        current = self.current
+        has_rival = sum(snapshot.version == current.version for snapshot, _ in self._snapshots) > 1
+        if has_rival or (self._snapshots and abs(time.time() - current.written_at) > REWRITE_SECONDS):
+            await self.append(current.entries)
+
+        kept = self._winner()[1].tag if self._snapshots else self._tags[-1]
+        await self._channel.ack([tag for tag in self._tags if tag != kept])
+
+    async def _round_trip(self, body: bytes) -> Received:
+        token = await self._publish(body)
+        await self._wait_until(lambda: token in self._tokens)
+        return self._tokens[token]
+
+    async def _publish(self, body: bytes) -> str:
+        token = uuid.uuid4().hex
+        if await _publish(self._channel, token, body, self._timeout) is PublishResult.RETURNED:
+            raise ConnectionLost(f"queue '{METADATA}' was deleted")
+        return token
+
+    async def _wait_until(self, condition: Callable[[], bool]) -> None:
+        async with asyncio.timeout(self._timeout):
+            while not condition():
+                if self._is_cancelled:
+                    raise ConnectionLost(f"queue '{METADATA}': {self._channel.lost or 'it was deleted'}")
+                self._activity.clear()
+                await self._activity.wait()
+
+    def _handle_delivery(self, received: Received) -> None:
+        self._tags.append(received.tag)
+        self._tokens[str(received.headers.get(TOKEN_HEADER))] = received
+        if received.body and (snapshot := _Snapshot.decode(received.body)) is not None:
+            self._snapshots.append((snapshot, received))
+        self._activity.set()
+
+    def _handle_cancel(self) -> None:
+        self._is_cancelled = True
+        self._activity.set()
+
+
+async def _publish(channel: Channel, token: str, body: bytes, seconds: float) -> PublishResult:
+    """Publish a record, or a marker if `body` is empty. The result is CONFIRMED, or RETURNED if there is no queue."""
+    record = Outgoing(DEFAULT_EXCHANGE, METADATA, JSON, header_table([(TOKEN_HEADER, token)]), body)
+    (result,) = await channel.publish([record], deadline=time.monotonic() + seconds)
+    if result not in (PublishResult.CONFIRMED, PublishResult.RETURNED):
+        reason = "a memory or disk alarm blocks publishing" if await channel.is_blocked() else result.value
+        raise ConnectionLost(f"queue '{METADATA}' did not confirm a record: {channel.lost or reason}")
+    return result
+
+
+class RabbitmqMetadata:
+    """See `reliamq.spi.Metadata`. It keeps one connection, which the first call opens."""
+
+    def __init__(self, settings: RabbitmqSettings) -> None:
+        heartbeat = min(settings.heartbeat_seconds, MAX_HEARTBEAT_SECONDS)
+        self._settings = settings.model_copy(
+            update={"heartbeat_seconds": heartbeat, "credential_source": settings.credential_source}
+        )
+        self._connection: Connection | None = None
+        self._was_missing = False
+
+    async def read(self) -> Mapping[str, MetadataEntry]:
+        async def entries_of(session: _Session) -> Mapping[str, MetadataEntry]:
+            return dict(session.current.entries)
+
+        async with self._connected("reading the metadata") as connection:
+            return await self._run(connection, entries_of) or {}
+
+    async def write(self, name: str, value: bytes, *, revision: int) -> bool:
+        may_be_first = False
+
+        async def store(session: _Session) -> bool | None:
+            while _revision_of(session.current, name) == revision:
+                current = session.current
+                if not current.version and not may_be_first:
+                    return None
+                if await session.append({**current.entries, name: MetadataEntry(value, current.version + 1)}):
+                    return True
+            return False
+
+        async with self._connected("writing the metadata") as connection:
+            is_stored = await self._run(connection, store)
+            if is_stored is None and not revision:
+                if self._was_missing:
+                    async with open_topology(connection, self._settings) as topology:
+                        await topology.declare_queue(METADATA)
+                await wait_for_other_nodes(connection)  # a node that does not know the queue would report no entries
+
+                may_be_first = True
+                is_stored = await self._run(connection, store)
+            return bool(is_stored)
+
+    async def delete(self, name: str) -> None:
+        async def remove(session: _Session) -> None:
+            while name in (entries := session.current.entries):
+                await session.append({other: entry for other, entry in entries.items() if other != name})
+
+        async with self._connected("deleting from the metadata") as connection:
+            await self._run(connection, remove)
+
+    async def _run(self, connection: Connection, operation: Callable[[_Session], Awaitable[T]]) -> T | None:
+        """Run an operation as the active consumer. Return None if the queue does not exist."""
+        async with temporary_channel(connection, self._settings, confirms=True) as channel:
+            # The broker logs an error for each attempt to consume a missing queue, but not for an unroutable message
+            if self._was_missing:
+                result = await _publish(channel, "", b"", self._settings.request_timeout_seconds)
+                if result is PublishResult.RETURNED:
+                    return None
+
+            session = _Session(channel, self._settings)
+            try:
+                await session.open()
+            except ChannelNotFoundEntity as error:
+                if NO_QUEUE not in str(error):
+                    raise
+                self._was_missing = True
+                return None
+
+            self._was_missing = False
+            outcome = await operation(session)
+            await session.compact()
+            return outcome
+
+    @asynccontextmanager
+    async def _connected(self, operation: str) -> AsyncIterator[Connection]:
+        with translate_errors(self._settings, operation, at_startup=True):
+            if self._connection is None or not self._connection.is_opened:
+                await self.aclose()
+                self._connection = await connect(self._settings, "metadata")
+
+            try:
+                yield self._connection
+            except BaseException as error:
+                if isinstance(error, TimeoutError | ConnectionLost):
+                    avoid_node(self._connection)
+                await self.aclose()  # a consumer that could not be closed would block other processes
+                raise
+
+    async def aclose(self) -> None:
+        """Close the connection."""
+        connection = self._connection
+        self._connection = None
+        if connection is not None:
+            await close(connection)
+
+
+def _revision_of(snapshot: _Snapshot, name: str) -> int:
+    return snapshot.entries[name].revision if name in snapshot.entries else 0
+
+
+@asynccontextmanager
+async def open_metadata(settings: RabbitmqSettings) -> AsyncIterator[RabbitmqMetadata]:
+    """Open the metadata for the `with` block."""
+    metadata = RabbitmqMetadata(settings)
+    try:
+        yield metadata
+    finally:
+        await metadata.aclose()
