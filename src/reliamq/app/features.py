@@ -14,7 +14,7 @@ from reliamq.history.extension import HistoryExtension
 from reliamq.schedules import Schedule
 from reliamq.schedules.extension import ScheduleExtension
 from reliamq.settings import Settings, TableSettings
-from reliamq.spi import Publisher
+from reliamq.spi import Backend, Publisher
 from reliamq.stores import Databases, SingleDatabase
 from reliamq.stores.contract import ConnectHooks
 from reliamq.tenancy import Tenants
@@ -112,6 +112,11 @@ class Features:
     def listeners(self) -> list[Listener]:
         """Return the listeners of those extensions that have one now."""
         return [listener for extension in self.extensions if (listener := extension.listener()) is not None]
+
+    async def declared(self, backend: Backend) -> None:
+        """Call `Extension.declared` of every extension."""
+        for extension in self.extensions:
+            await extension.declared(backend)
 
     @asynccontextmanager
     async def wrap_relay_publisher(self, publisher: Publisher, *, waits: bool) -> AsyncIterator[Publisher]:

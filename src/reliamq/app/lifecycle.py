@@ -246,6 +246,7 @@ class Lifecycle(Declarations):
 
             optional = self._is_broker_optional
             startup = Startup(stack, self.backend, self._brokers, self.settings, audit, optional=optional)
+            startup.follow_audits_with(self._features.declared)
             with otel.quiet():
                 await startup.audit_required_broker()
                 async with databases_of(self) as databases:

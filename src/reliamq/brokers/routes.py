@@ -30,10 +30,12 @@ class DurabilityCheck:
 
     Attributes:
         passed_at: When the audit passed, on the monotonic clock, or None.
+        follow_up: The last step of the audit, if any.
     """
 
     def __init__(self, verify: Callable[[], Awaitable[None]]) -> None:
         self._verify = verify
+        self.follow_up: Callable[[], Awaitable[None]] | None = None
         self.reset()
 
     def reset(self) -> None:
@@ -46,6 +48,8 @@ class DurabilityCheck:
         async with self._lock:
             if self.passed_at is None:
                 await self._verify()
+                if self.follow_up is not None:
+                    await self.follow_up()
                 self.passed_at = time.monotonic()
 
 

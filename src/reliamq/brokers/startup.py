@@ -74,6 +74,11 @@ class Startup:
         else:
             self._wait = Wait.ON_USE if optional else Wait.AT_STARTUP
 
+    def follow_audits_with(self, step: Callable[[Backend], Awaitable[None]]) -> None:
+        """Make `step` the last part of each broker's audit."""
+        for broker in self._brokers:
+            broker.durability_check.follow_up = partial(step, broker.backend)
+
     async def audit_required_broker(self) -> None:
         """Audit a broker that startup waits for, so that its errors come before any table is created."""
         if self._wait is Wait.AT_STARTUP:

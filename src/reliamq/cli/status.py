@@ -151,6 +151,10 @@ def _as_json(snapshot: Status) -> dict[str, object]:
         document["saga_errors"] = [
             {"tenant": tenant, "error": summarize_error(error)} for tenant, error in snapshot.saga_errors.items()
         ]
+    if snapshot.findings:
+        document["findings"] = [asdict(finding) for finding in snapshot.findings]
+    if snapshot.migration is not None:
+        document["migration"] = {**asdict(snapshot.migration), "is_complete": snapshot.migration.is_complete}
     return document
 
 
@@ -205,6 +209,14 @@ def _format_status(snapshot: Status) -> Iterator[str]:
     for tenant, error in snapshot.saga_errors.items():
         subject = "sagas" if tenant is None else f"sagas of tenant {tenant}"
         yield f"{subject}: not counted: {summarize_error(error)}"
+
+    for finding in snapshot.findings:
+        yield ""
+        yield visible(f"{finding.severity}: {finding}")
+
+    if snapshot.migration is not None:
+        yield ""
+        yield from map(visible, snapshot.migration.lines())
 
 
 def _format_saga(saga: SagaStatus) -> str:

@@ -11,7 +11,7 @@ from reliamq.extensions.contexts import WorkerContext
 from reliamq.handlers.parameters import Parameter
 from reliamq.monitoring import DatabaseGauges, Listener, Status
 from reliamq.settings import Settings, TableSettings
-from reliamq.spi import Finding, Publisher
+from reliamq.spi import Backend, Finding, Publisher
 from reliamq.stores import Databases
 
 if TYPE_CHECKING:
@@ -46,6 +46,15 @@ class Extension:
 
     def check_settings(self, settings: Settings) -> None:
         """Raise ConfigurationError if the feature cannot work. `async with app` calls this before it connects."""
+
+    async def declared(self, backend: Backend) -> None:
+        """Run after a broker has passed its audit, and before anything is published to it.
+
+        This may be before the tables exist, or long after `opened`. An error counts as a failure of the audit.
+
+        Args:
+            backend: One of `Brokers.backends`.
+        """
 
     def wrap_publisher(self, publisher: TopicPublisher) -> AbstractAsyncContextManager[TopicPublisher]:
         """Open the publisher through which the application publishes directly. Its topics are open."""

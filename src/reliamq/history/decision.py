@@ -101,7 +101,7 @@ UNLISTED_RETRIES = unknown(
 )
 RETIRED = unknown(
     "the broker does not have the group, and no worker of it has run since the message was sent; start a worker, or "
-    "delete the group's rows from reliamq_history_group if it is retired"
+    "run 'reliamq groups remove' if it is retired"
 )
 
 

@@ -18,7 +18,7 @@ from reliamq.history.results import FailedAttempt, GroupState
 from reliamq.history.sources import RemoteSource, Source
 from reliamq.history.sql_store import SqlStore
 from reliamq.history.store import EvidenceStore, Notice, StoredEvent, StoredGroup
-from reliamq.history.tables import FORMER_WINDOW, Event, Evidence
+from reliamq.history.tables import FORMER_WINDOW, RETIREMENT, Event, Evidence
 from reliamq.runtime.errors import summarize_error
 from reliamq.spi import ReliamqError
 
@@ -79,6 +79,7 @@ class EvidenceReader:
         source: The tables.
         offset: Subtract this from a time of the database to get a local time, which errs on the late side.
         groups: The rows of `reliamq_history_group` that describe groups and handlers.
+        retirements: The rows that record the deletion of a group.
         former_windows: Its other rows.
         problem: Why the database cannot be read, or None.
         is_restoring: Whether the problem is an unfinished restore.
@@ -91,6 +92,7 @@ class EvidenceReader:
         self.offset = 0.0
         self.groups: Sequence[GroupRow] = ()
         self.former_windows: Sequence[GroupRow] = ()
+        self.retirements: Sequence[GroupRow] = ()
         self.problem: str | None = None
         self.lacks_notices = False
         self.is_restoring = False
@@ -113,7 +115,8 @@ class EvidenceReader:
         self.offset = await self._read(self._measure_offset, 0.0)
         stored: Sequence[StoredGroup] = await self._read(self._store.groups, ())
         rows = [self._group_row(row) for row in stored]
-        self.groups = [row for row in rows if not row.message_type.startswith(FORMER_WINDOW)]
+        self.groups = [row for row in rows if not row.message_type.startswith((FORMER_WINDOW, RETIREMENT))]
+        self.retirements = [row for row in rows if row.message_type == RETIREMENT]
         self.former_windows = [row for row in rows if row.message_type.startswith(FORMER_WINDOW)]
 
     async def _measure_offset(self) -> float:

@@ -322,9 +322,21 @@ def find_groups(
     """Return the groups of a topic that the broker has listed, the application declares, or a database has recorded."""
     spec = context.spec_of(topic)
     names = {row.group for reader in readers for row in reader.groups if row.topic == topic and _applies(reader, row)}
+    names = {name for name in names if not _is_retired(topic, name, readers)}
     names |= set(listed)
     names |= set() if spec is None else {group.name for group in spec.groups}
     return [Group(context, topic, name, readers) for name in sorted(names)]
+
+
+def _is_retired(topic: str, group: str, readers: Sequence[EvidenceReader]) -> bool:
+    """Return whether a group was deleted on purpose, and no service has recorded it since."""
+    retirements = [row for reader in readers for row in reader.retirements if (row.topic, row.group) == (topic, group)]
+    if not retirements:
+        return False
+
+    retired_at = max(row.last_seen_at for row in retirements)
+    rows = [row for reader in readers for row in reader.groups if (row.topic, row.group) == (topic, group)]
+    return all(row.last_seen_at < retired_at for row in rows)
 
 
 def _applies(reader: EvidenceReader, row: GroupRow) -> bool:

@@ -58,8 +58,8 @@ NO_GROUP = unknown(
     "no group of the topic is known, so the broker may have lost it; add its consumers to the setting 'services'"
 )
 VANISHED = (
-    "the broker does not have the group; start its service and add it to the setting 'services', or delete the "
-    "group's rows from reliamq_history_group if it is retired"
+    "the broker does not have the group; start its service and add it to the setting 'services', or run "
+    "'reliamq groups remove' if it is retired"
 )
 ONLY_COUNTED = "the broker only counts part of the backlog, which can hide a loss until the group has caught up"
 BY_ABSENCE = (GroupState.MISSING, GroupState.SKIPPED, GroupState.UNKNOWN)

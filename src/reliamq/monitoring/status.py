@@ -15,8 +15,17 @@ from typing import TYPE_CHECKING
 
 from reliamq.brokers import Brokers
 from reliamq.brokers.groups import UncheckedGroup, find_other_groups
+from reliamq.monitoring.migration import MigrationStatus
 from reliamq.settings import Settings, TableSettings
-from reliamq.spi import ConfigurationError, GroupStatus, NotPermitted, OutboxStatus, StoreUnavailable, TopicSpec
+from reliamq.spi import (
+    ConfigurationError,
+    Finding,
+    GroupStatus,
+    NotPermitted,
+    OutboxStatus,
+    StoreUnavailable,
+    TopicSpec,
+)
 from reliamq.stores import Databases
 from reliamq.stores.pauses import Paused, open_pauses
 
@@ -79,6 +88,8 @@ class Status:
             tenants.
         unchecked: The other groups that the brokers have for the application's topics, and the topics whose list of
             groups is incomplete.
+        findings: What earlier deployments have left behind, and the declarations that have no effect.
+        migration: The progress of the move from `previous_broker`, or None without that setting.
     """
 
     groups: Sequence[GroupStatus] | None
@@ -90,6 +101,8 @@ class Status:
     sagas: Mapping[str, SagaStatus] = field(default_factory=dict)
     saga_errors: Mapping[str | None, Exception] = field(default_factory=dict)
     unchecked: Sequence[UncheckedGroup] = ()
+    findings: Sequence[Finding] = ()
+    migration: MigrationStatus | None = None
 
 
 @asynccontextmanager

@@ -88,6 +88,13 @@ class DatabaseCheckpoints:
 
         return await self._write(read_or_insert)
 
+    async def read_outbox_id(self) -> int | None:
+        """Return the result of `outbox_id` without writing, or None if it has never been called."""
+        with permanent_errors(self._engine.url):
+            async with asyncio.timeout(TIMEOUT_SECONDS), self._reading.connect() as connection:
+                stored: int | None = await connection.scalar(select(self._table.c.token).filter_by(name=OUTBOX_ID))
+        return stored
+
     async def record_loss(self, loss: DatabaseLoss) -> None:
         """Record that a loss of the database was noticed now."""
         await self._write(partial(self._record_loss, loss))

@@ -19,6 +19,7 @@ from reliamq.history.sources import Source
 from reliamq.history.tables import (
     FORMER_WINDOW,
     REFRESH_SECONDS,
+    RETIREMENT,
     SIGHTING_SECONDS,
     WHOLE_GROUP,
     Evidence,
@@ -95,6 +96,11 @@ async def _read(
 
 def _is_outdated(group: DeclaredGroup, stored: StoredRows) -> bool:
     """Return whether this process should write the rows of a group."""
+    if (retirement := stored.get(RETIREMENT)) is not None:
+        is_older_than_retirement = time.monotonic() - group.declared_at > retirement.now - retirement.last_seen_at
+        if is_older_than_retirement and not group.is_running:
+            return False
+
     if (whole := stored.get(WHOLE_GROUP)) is None:
         return True
     if group.rows[WHOLE_GROUP] is SIGHTING:

@@ -1,0 +1,157 @@
+"""Computes how the memory changes, and which groups a broker must get. Nothing here does I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+
+from reliamq.deployment.memory.layout import Site
+from reliamq.deployment.memory.observation import Observation, is_same_broker
+from reliamq.deployment.memory.records import GroupKey, GroupRecord, Lineup, Memory, TopicRecord
+from reliamq.spi import TopicSpec
+
+__all__ = [
+    "FormerBroker",
+    "drop_brokers",
+    "drop_groups",
+    "find_deleted",
+    "find_lacking",
+    "record_deleted",
+    "record_lineup",
+    "record_site",
+]
+
+MAX_URLS = 5
+MAX_LINEUPS = 10
+MISSING_SECONDS = 86_400.0
+"""For this long, a deleted group is kept in case a command confirms that it was deleted on purpose."""
+
+
+@dataclass(frozen=True, slots=True)
+class FormerBroker:
+    """A broker that had some of the application's topics, and is no longer configured for them.
+
+    Attributes:
+        identity: Its identity.
+        url: Its last URL, without secrets.
+        topics: Those topics.
+        is_drained: Whether a migration has left nothing of them on it.
+    """
+
+    identity: str
+    url: str
+    topics: Sequence[str]
+    is_drained: bool
+
+
+def find_deleted(memory: Memory, observations: Sequence[Observation]) -> set[GroupKey]:
+    """Return the groups that a broker has had and no longer has, although it has kept its data.
+
+    The memory must be older than the observations. Otherwise, a group that was just created would be included.
+    """
+    deleted = set()
+    for topic, name, group in _groups_of(memory):
+        # A group from the records of an earlier version has no broker
+        former_homes = [seen for seen in observations if seen.identity in group.brokers or not group.brokers]
+        is_present = any(seen.has(topic, name) for seen in observations)
+        if not is_present and any(seen.lacks(topic, name) for seen in former_homes):
+            deleted.add((topic, name))
+    return deleted
+
+
+def find_lacking(memory: Memory, site: Site, seen: Observation) -> set[GroupKey]:
+    """Return the groups of the site's topics that another broker has had, and that this one has never had."""
+    topics = {spec.name for spec in site.specs if spec.foreign is None}
+    return {
+        (topic, name)
+        for topic, name, group in _groups_of(memory)
+        if topic in topics and group.brokers and seen.identity not in group.brokers and not seen.has(topic, name)
+    }
+
+
+def record_site(memory: Memory, site: Site, observations: Sequence[Observation], now: float) -> None:
+    """Add the topics and groups that the application declares on a site, and those that its brokers have."""
+    for spec in site.specs:
+        topic = memory.topics.setdefault(spec.name, TopicRecord(now))
+        topic.broker_name = site.name
+        topic.is_external = spec.foreign is not None
+
+        _record_own_groups(topic, spec, observations, now)
+        if not topic.is_external:
+            for seen in observations:
+                _record_broker(topic, seen, {other.identity for other in observations})
+                _record_listing(topic, seen.listings[spec.name].names, seen.identity, now)
+
+
+def _record_own_groups(topic: TopicRecord, spec: TopicSpec, observations: Sequence[Observation], now: float) -> None:
+    for declared in spec.groups:
+        if observations and all(seen.lacks(spec.name, declared.name) for seen in observations):
+            continue  # it was deleted after this process declared it
+
+        group = topic.groups.setdefault(declared.name, GroupRecord(now, start=declared.start))
+        group.is_own = True
+
+
+def _record_broker(topic: TopicRecord, seen: Observation, configured: Collection[str]) -> None:
+    for identity, urls in list(topic.brokers.items()):
+        if identity not in configured and is_same_broker(identity, urls, seen.identity, seen.url):
+            del topic.brokers[identity]
+
+    urls = topic.brokers.get(seen.identity, [])
+    if seen.url not in urls:
+        topic.brokers[seen.identity] = [*urls, seen.url][-MAX_URLS:]
+
+
+def _record_listing(topic: TopicRecord, names: Collection[str], identity: str, now: float) -> None:
+    for name in names:
+        group = topic.groups.setdefault(name, GroupRecord(now))
+        group.brokers = sorted({identity, *(known for known in group.brokers if known in topic.brokers)})
+        if group.missing_since is not None:  # this is a new group with the same name
+            group.missing_since = None
+            group.since = now
+
+
+def record_deleted(memory: Memory, groups: Iterable[GroupKey], now: float) -> None:
+    """Keep groups from being declared on another broker."""
+    for key in groups:
+        if (group := memory.find_group(*key)) is None:
+            continue
+
+        group.brokers = []
+        group.missing_since = group.missing_since or now
+        if now - group.missing_since > MISSING_SECONDS:
+            drop_groups(memory, [key])
+
+
+def record_lineup(memory: Memory, lineup: Lineup, running: Iterable[GroupKey]) -> None:
+    """Record the version of a worker in place of the previous version of its application."""
+    for key in running:
+        if (group := memory.find_group(*key)) is not None:
+            group.has_run = True
+
+    if lineup not in memory.lineups:
+        others = [other for other in memory.lineups if set(lineup.groups).isdisjoint(other.groups)]
+        memory.lineups = [*others, lineup][-MAX_LINEUPS:]
+
+
+def drop_groups(memory: Memory, groups: Iterable[GroupKey]) -> None:
+    for topic, name in groups:
+        if topic in memory.topics:
+            memory.topics[topic].groups.pop(name, None)
+
+        for lineup in memory.lineups:
+            if topic in lineup.sagas.get(name, ()):
+                lineup.sagas[name].remove(topic)
+
+
+def drop_brokers(memory: Memory, brokers: Iterable[FormerBroker]) -> None:
+    """Forget brokers. Their groups keep the identity, and are therefore still declared on a broker that lacks them."""
+    for broker in brokers:
+        for topic in broker.topics:
+            memory.topics[topic].brokers.pop(broker.identity, None)
+
+
+def _groups_of(memory: Memory) -> Iterator[tuple[str, str, GroupRecord]]:
+    for topic, record in memory.topics.items():
+        for name, group in record.groups.items():
+            yield topic, name, group

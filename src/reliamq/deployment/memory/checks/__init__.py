@@ -1,0 +1,1 @@
+"""Finds what earlier deployments have left behind, and the declarations that have no effect."""
