@@ -23,6 +23,7 @@ from reliamq_kafka.publisher import open_publisher
 from reliamq_kafka.settings import KafkaSettings, read_settings
 from reliamq_kafka.status import open_status
 from reliamq_kafka.storage.groups import delete_group, list_groups
+from reliamq_kafka.storage.partitions import add_partitions, count_partitions
 from reliamq_kafka.storage.recovery import SharedRecovery
 from reliamq_kafka.storage.storage import open_storage
 from reliamq_kafka.wire.client_log import limit_client_log
@@ -82,6 +83,14 @@ class KafkaBackend(NetworkBackend[KafkaSettings]):
     async def delete_group(self, topic: str, group: str) -> None:
         """Delete a group of one topic; see `reliamq.spi.DeletesGroups`."""
         await delete_group(self.settings, self._declarations, topic, group)
+
+    async def count_partitions(self, topics: Sequence[str]) -> Mapping[str, int]:
+        """Return the number of partitions of each topic that exists; see `reliamq.spi.AddsPartitions`."""
+        return await count_partitions(self.settings, topics)
+
+    async def add_partitions(self, topic: str, count: int, *, dry_run: bool = False) -> None:
+        """Raise the number of a topic's partitions; see `reliamq.spi.AddsPartitions`."""
+        await add_partitions(self.settings, self._declarations, topic, count, dry_run=dry_run)
 
     def checkpoints(self) -> AbstractAsyncContextManager[KafkaCheckpoints]:
         """Open the checkpoints that let workers detect a rollback of the cluster, such as a restore."""

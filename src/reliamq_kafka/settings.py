@@ -19,7 +19,7 @@ from reliamq.parts.tls import reloading_ssl_context
 from reliamq.spi import WORKER_NUMBER, BrokerUnavailable, ConfigurationError
 from reliamq_kafka.authentication.login import OAUTHBEARER, Login, Secret, secret_of
 
-__all__ = ["KafkaSettings", "read_settings"]
+__all__ = ["MAX_PARTITIONS", "KafkaSettings", "read_settings"]
 
 FORBIDDEN = {  # client settings that would weaken a guarantee, with the reason
     "acks": "a confirmation requires every in-sync replica (acks=all)",
@@ -32,6 +32,7 @@ FORBIDDEN = {  # client settings that would weaken a guarantee, with the reason
     "max_in_flight_requests_per_connection": "more than one would reorder messages",
 }
 DEFAULT_PORT = 9092
+MAX_PARTITIONS = 10_000
 ISSUER_SETTINGS = ("oauth_scope", "oauth_audience", "oauth_ca_file")
 OAUTH_SETTINGS = ("oauth_token_url", "oauth_extensions", *ISSUER_SETTINGS)
 EXTENSION = re.compile(r"(?!auth=)[A-Za-z]+=[\x20-\x7e]+")
@@ -75,7 +76,7 @@ class KafkaSettings(CredentialSettings, NetworkSettings):
         key_file: The client's private key.
     """
 
-    partitions: int = Field(default=12, ge=1, le=10_000)
+    partitions: int = Field(default=12, ge=1, le=MAX_PARTITIONS)
     partitioner: Literal["murmur2", "crc32"] = "murmur2"
     replication_factor: int = Field(default=3, ge=1, le=100)
     min_insync_replicas: int = Field(default=2, ge=1, le=100)

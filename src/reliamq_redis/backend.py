@@ -15,6 +15,7 @@ from reliamq_redis.catalog.dead_letters import open_dead_letters
 from reliamq_redis.catalog.groups import delete_group, list_groups
 from reliamq_redis.catalog.identity import read_identity
 from reliamq_redis.catalog.metadata import open_metadata
+from reliamq_redis.catalog.partitions import add_partitions, count_partitions
 from reliamq_redis.consuming.external import open_any_subscription
 from reliamq_redis.consuming.resources import SharedResources
 from reliamq_redis.pending import list_pending
@@ -69,6 +70,14 @@ class RedisBackend(NetworkBackend[RedisSettings]):
     async def read_identity(self) -> str:
         """Return the identity of the database; see `reliamq.spi.KnowsIdentity`."""
         return await read_identity(self.settings)
+
+    async def count_partitions(self, topics: Sequence[str]) -> Mapping[str, int]:
+        """Return the number of partitions of each topic that exists; see `reliamq.spi.AddsPartitions`."""
+        return await count_partitions(self.settings, topics)
+
+    async def add_partitions(self, topic: str, count: int, *, dry_run: bool = False) -> None:
+        """Raise the number of a topic's partitions; see `reliamq.spi.AddsPartitions`."""
+        await add_partitions(self.settings, topic, count, dry_run=dry_run)
 
     async def list_groups(self, topics: Sequence[str]) -> Mapping[str, GroupListing]:
         """List the consumer groups of topics; see `reliamq.spi.ListsGroups`."""

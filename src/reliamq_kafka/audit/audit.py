@@ -15,7 +15,7 @@ from aiokafka.errors import KafkaError
 from reliamq.parts.rules import Audit
 from reliamq.spi import BrokerUnavailable, Durability, Finding, TopicSpec
 from reliamq_kafka.audit import external, rules
-from reliamq_kafka.audit.topics import check_group, check_topic
+from reliamq_kafka.audit.topics import check_group, check_topic, compare_partitions
 from reliamq_kafka.catalog.commands import command_placeholders, grant_command
 from reliamq_kafka.catalog.groups import GroupTable
 from reliamq_kafka.catalog.internal_topics import DELETE_POLICY, GROUPS_TOPIC, POLICIES
@@ -142,6 +142,8 @@ class _Auditor:
         audit = check_topic(self._settings, spec.name, spec.durability, partitions, self._brokers, values, policy)
         if spec.foreign is None and await self._is_never_trimmed(spec.name, values):
             audit.say(rules.NOT_TRIMMED, f"topic {spec.name}", "another program")
+        if spec.foreign is None:
+            audit.findings += compare_partitions(self._settings, spec, len(partitions))
         await self._check_groups(audit, spec, partitions)
         return audit.findings if spec.foreign is None else external.with_limits(spec, audit.findings, values)
 

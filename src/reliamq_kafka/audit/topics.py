@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from reliamq.parts.rules import Audit, names_of
-from reliamq.spi import Durability, Severity
+from reliamq.spi import Durability, Finding, Severity, TopicSpec
 from reliamq_kafka.audit import rules
 from reliamq_kafka.catalog.commands import command_placeholders
 from reliamq_kafka.catalog.internal_topics import DELETE_POLICY
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import Broker, Partition
 
-__all__ = ["check_group", "check_topic"]
+__all__ = ["check_group", "check_topic", "compare_partitions"]
 
 
 def check_topic(
@@ -49,6 +49,22 @@ def check_topic(
     }
     audit.check(rules.REPLICATION, replication, kind="partition", of=subject)
     return audit
+
+
+def compare_partitions(settings: KafkaSettings, spec: TopicSpec, count: int) -> Iterator[Finding]:
+    """Yield a finding if a topic's number of partitions differs from one that the application has chosen."""
+    configured = settings.partitions if "partitions" in settings.model_fields_set else None
+    wanted = spec.partitions or configured
+    if wanted is None or count == wanted or spec.partitions == 1:  # schedule topics used to have the default number
+        return
+
+    if count < wanted:
+        why = "The number applies only to a new topic, and limits how many workers of a group can consume it."
+        fix = f"Run: reliamq repartition MODULE:APP {spec.name} --partitions {wanted}"
+    else:
+        why = "A topic cannot lose partitions; no messages are lost."
+        fix = f"Declare the topic with partitions={count}."
+    yield Finding(Severity.NOTE, f"topic {spec.name}", "partitions", str(count), str(wanted), why, fix, "S1")
 
 
 def _replication_values(partition: Partition, racks: Mapping[int, str | None], min_in_sync: int) -> dict[str, object]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from reliamq.spi import TopicSpec
 from reliamq_kafka.catalog.internal_topics import GROUPS_TOPIC
@@ -16,7 +16,7 @@ __all__ = ["Declarations", "DeclaredTopic", "TableVersion", "read_table_version"
 
 @dataclass(frozen=True, slots=True)
 class DeclaredTopic:
-    """A topic as this process declared it, with Kafka's topic id and its number of partitions at that time."""
+    """A topic as this process declared it, with Kafka's topic id and its last known number of partitions."""
 
     spec: TopicSpec
     topic_id: str
@@ -53,6 +53,12 @@ class Declarations:
     def add_groups(self, topic: str, groups: Iterable[str]) -> None:
         """Remember that a topic exists and has these groups."""
         self.groups[topic] = self.groups.get(topic, frozenset()).union(groups)
+
+    def note_partitions(self, topic: str, count: int) -> None:
+        """Remember that a topic has this many partitions now, so that it gets as many after a loss."""
+        declared = self.topics.get(topic)
+        if declared is not None and count > declared.partitions:
+            self.topics[topic] = replace(declared, partitions=count)
 
     def remove_group(self, topic: str, group: str) -> None:
         """Forget a group that was deleted."""

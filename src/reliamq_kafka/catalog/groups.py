@@ -49,6 +49,10 @@ class DeclaredGroup:
         """The id of the Kafka consumer group."""
         return group_id(self.topic, self.group)
 
+    def is_added(self, partition: int) -> bool:
+        """Return whether a partition may have been added to the topic after the group was declared."""
+        return partition >= max(1, len(self.first))
+
     def start_offset(self, partition: int, start: int, end: int) -> int:
         """Return the group's starting offset in a partition with this log start offset and high watermark."""
         first = self.first[partition] if partition < len(self.first) else start  # the partition was added later

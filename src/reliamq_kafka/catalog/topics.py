@@ -9,18 +9,25 @@ from dataclasses import dataclass, field
 from math import inf
 
 from reliamq.runtime.tasks import end_tasks
+from reliamq.spi import ConfigurationError
 from reliamq_kafka.catalog.declarations import Declarations
 from reliamq_kafka.catalog.groups import GroupTable
-from reliamq_kafka.settings import KafkaSettings
+from reliamq_kafka.settings import MAX_PARTITIONS, KafkaSettings
 from reliamq_kafka.wire.admin import METADATA_DELAY_SECONDS, Admin
 from reliamq_kafka.wire.consumers import TIMEOUT_SECONDS
 
-__all__ = ["OVERHEAD_BYTES", "TopicCache", "TopicMetadata"]
+__all__ = ["OVERHEAD_BYTES", "TopicCache", "TopicMetadata", "check_partition_count"]
 
 OVERHEAD_BYTES = 16 * 1024
 """How far `max.message.bytes` is above the message size limit, to fit attributes and record and batch headers."""
 CACHE_SECONDS = 60.0
-"""After this time, added partitions are noticed and keys move to other partitions. So reliamq never adds any."""
+"""After this time, added partitions are noticed and keys move to other partitions. So they need a barrier."""
+
+
+def check_partition_count(topic: str, count: int) -> None:
+    """Raise `ConfigurationError` if a topic cannot have this many partitions."""
+    if not 1 <= count <= MAX_PARTITIONS:
+        raise ConfigurationError(f"topic '{topic}': on Kafka, partitions must be 1 to {MAX_PARTITIONS}, not {count}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,6 +116,7 @@ class TopicCache:
         counts = await self._admin.partition_counts(list({*groups, *self._external}))
         for topic in counts.keys() & groups.keys():
             declarations.add_groups(topic, (declared.group for declared in groups[topic]))
+            declarations.note_partitions(topic, counts[topic])
         return counts
 
     def evict_outdated(self, groups: Mapping[str, frozenset[str]]) -> None:

@@ -468,7 +468,9 @@ class Membership(Presence):
         """
         if commit is None:
             offset = start if group is None else group.start_offset(partition, start, end)
-            logger.error(
+            is_expected = group is not None and group.is_added(partition) and start == 0
+            logger.log(
+                logging.DEBUG if is_expected else logging.ERROR,
                 "group %s has no committed offset on partition %d and starts at %d; messages may be redelivered",
                 self._group,
                 partition,

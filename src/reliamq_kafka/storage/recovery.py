@@ -59,6 +59,8 @@ class Recovery:
         for name, is_lost in zip(declared, topics_are_lost, strict=True):
             if is_lost and declarations.topics[name] is declared[name]:
                 self._note_loss(name, "the topic no longer exists, or was created again")
+            elif not is_lost:
+                declarations.note_partitions(name, access[name].partitions)
 
         if table_is_lost and version == table:  # it was lost just now; the next check reads it again
             stored = None
@@ -142,10 +144,11 @@ class Recovery:
         # partitions stays the same, because running publishers have chosen the partition of each key by it.
         name = topic.spec.name
         spec = replace(topic.spec, groups=tuple(GroupSpec(group, "earliest") for group in sorted(groups)))
-        settings = self._settings.model_copy(update={"partitions": topic.partitions})
+        if spec.foreign is None:
+            spec = replace(spec, partitions=topic.partitions)
 
         result = Declarations()
-        findings = await KafkaStorage(self._admin, settings, result).declare([spec])
+        findings = await KafkaStorage(self._admin, self._settings, result).declare([spec])
         unsafe = "; ".join(str(finding) for finding in findings if finding.severity is Severity.LOSES)
         if name not in result.topics:
             raise self._admin.unavailable(unsafe)

@@ -11,15 +11,12 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from datetime import timedelta
 
-from aiokafka import TopicPartition
 from aiokafka.admin import NewTopic
 from aiokafka.errors import (
     BrokerResponseError,
-    CommitFailedError,
     GroupAuthorizationFailedError,
     TopicAuthorizationFailedError,
 )
-from aiokafka.structs import OffsetAndMetadata
 
 from reliamq.spi import (
     BrokerUnavailable,
@@ -33,7 +30,7 @@ from reliamq.spi import (
 )
 from reliamq_kafka.audit.audit import audit
 from reliamq_kafka.audit.rules import REPLICAS
-from reliamq_kafka.audit.topics import check_topic
+from reliamq_kafka.audit.topics import check_topic, compare_partitions
 from reliamq_kafka.catalog.dead_letters import dead_letters_table
 from reliamq_kafka.catalog.declarations import Declarations, DeclaredTopic, read_table_version
 from reliamq_kafka.catalog.groups import DeclaredGroup, GroupTable, retention_of
@@ -53,13 +50,12 @@ from reliamq_kafka.catalog.internal_topics import (
     replication_configs,
 )
 from reliamq_kafka.catalog.permissions import missing_acls_to_use, not_permitted
-from reliamq_kafka.catalog.topics import OVERHEAD_BYTES
+from reliamq_kafka.catalog.topics import OVERHEAD_BYTES, check_partition_count
 from reliamq_kafka.settings import KafkaSettings
+from reliamq_kafka.storage.offsets import commit_initial_offsets
 from reliamq_kafka.wire.acls import ALL_OPERATIONS, TopicAccess
-from reliamq_kafka.wire.admin import METADATA_DELAY_SECONDS, Admin, Broker, Log, Partition, open_admin
+from reliamq_kafka.wire.admin import METADATA_DELAY_SECONDS, Admin, Broker, Partition, open_admin
 from reliamq_kafka.wire.consumers import TIMEOUT_SECONDS, bounded, log_bounds, open_consumer
-from reliamq_kafka.wire.divergence import anchor_before
-from reliamq_kafka.wire.progress import Progress, encode
 
 __all__ = ["KafkaStorage", "open_storage"]
 
@@ -72,10 +68,6 @@ NEVER_LOWERED = (
 )
 TOO_LARGE = "Larger messages are rejected; no confirmed message is lost.", "Raise the topic's max.message.bytes."
 FEWER_REPLICAS = "The topic tolerates fewer broker failures.", "Add replicas with kafka-reassign-partitions.sh."
-OTHER_PARTITION_COUNT = (
-    "The number of partitions limits how many workers of a group can consume the topic.",
-    "Set 'partitions' to the existing number: adding partitions breaks the order of keys.",
-)
 
 
 class KafkaStorage:
@@ -151,6 +143,7 @@ class KafkaStorage:
         """
         for spec in topics:
             check_topic_name(spec.name)
+            check_partition_count(spec.name, spec.partitions or 1)
 
         access, cluster = await self._admin.describe_access(
             [GROUPS_TOPIC, METADATA_TOPIC, *WORKER_TOPICS, *(spec.name for spec in topics)]
@@ -241,7 +234,8 @@ class KafkaStorage:
             **replication_configs(self._settings, replicas),
             "max.message.bytes": max_batch_bytes,
         }
-        return await self._admin.create(NewTopic(spec.name, self._settings.partitions, replicas, topic_configs=configs))
+        count = spec.partitions or self._settings.partitions
+        return await self._admin.create(NewTopic(spec.name, count, replicas, topic_configs=configs))
 
     async def _declare_groups(
         self, spec: TopicSpec, partitions: Sequence[Partition], known: Sequence[DeclaredGroup]
@@ -261,10 +255,11 @@ class KafkaStorage:
         # Store the groups before their offsets. From now on, trimming keeps the messages that they need (C9).
         await self._groups.add(list(changed.values()))
         groups |= changed
+        numbers = [part.number for part in partitions]
         for name in requested:
             # A publisher may lack the ACL. Consumers then start at the group's declared starting offset.
             with suppress(GroupAuthorizationFailedError, TopicAuthorizationFailedError):
-                await self._commit_initial_offsets(groups[name], partitions)
+                await commit_initial_offsets(self._admin, self._settings, groups[name], numbers)
 
         topic_id = await self._groups.topic_id(spec.name)
         self._declarations.topics[spec.name] = DeclaredTopic(spec, topic_id, len(partitions))
@@ -274,33 +269,6 @@ class KafkaStorage:
     async def _bounds(self, topic: str, partitions: Sequence[Partition]) -> Mapping[int, tuple[int, int]]:
         async with open_consumer(self._settings) as consumer:
             return await log_bounds(consumer, topic, [part.number for part in partitions])
-
-    async def _commit_initial_offsets(self, group: DeclaredGroup, partitions: Sequence[Partition]) -> None:
-        """Commit the group's starting offset in each partition where it has no committed offset."""
-        numbers = [part.number for part in partitions]
-        committed = await self._admin.commits(group.id, group.topic, numbers)
-        if len(committed) < len(numbers):  # only then is it worth waiting for the coordinator's replicas
-            committed = await self._admin.commits(group.id, group.topic, numbers, stable=True)
-        missing = [number for number in numbers if number not in committed]
-        if not missing:
-            return
-
-        offsets = {
-            TopicPartition(group.topic, log.partition): await self._first_commit(group, log)
-            for log in await self._admin.logs(group.topic, missing)
-        }
-        async with open_consumer(self._settings, group.id) as consumer:
-            consumer.assign([TopicPartition(group.topic, number) for number in missing])
-            try:
-                await consumer.commit(offsets)
-            except CommitFailedError:
-                return  # the group has active members, which use its starting offset where it has no commit
-
-    async def _first_commit(self, group: DeclaredGroup, log: Log) -> OffsetAndMetadata:
-        offset = group.start_offset(log.partition, log.first, log.end)
-        anchor = await anchor_before(self._admin, log, offset)
-        metadata = "" if anchor is None else encode(Progress(offset, offset, offset, anchor=anchor))
-        return OffsetAndMetadata(offset, metadata)
 
 
 def _declared(spec: TopicSpec, group: GroupSpec, bounds: Mapping[int, tuple[int, int]]) -> DeclaredGroup:
@@ -344,8 +312,7 @@ def _differences(
     if _is_replicated(spec) and REPLICAS <= replicas < settings.replication_factor:
         yield difference(Severity.RISKS, "replication_factor", replicas, settings.replication_factor, FEWER_REPLICAS)
 
-    if len(partitions) != settings.partitions:
-        yield difference(Severity.NOTE, "partitions", len(partitions), settings.partitions, OTHER_PARTITION_COUNT)
+    yield from compare_partitions(settings, spec, len(partitions))
     if retention > spec.retention:
         yield difference(Severity.NOTE, "retention", retention, spec.retention, NEVER_LOWERED)
 

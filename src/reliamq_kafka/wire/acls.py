@@ -42,6 +42,7 @@ class TopicAccess:
     exists: bool
     id: str  # changes if the topic is deleted and recreated; empty if the broker has no topic ids
     allowed: Operations
+    partitions: int = 0
 
 
 def parse_operations(bits: int) -> Operations:
@@ -111,7 +112,7 @@ def parse_topic_access(response: _MetadataResponseV10) -> tuple[Mapping[str, Top
         hidden = topic["error"] == TopicAuthorizationFailedError.errno
         allowed = Operations() if hidden else parse_operations(topic["operations"])
         topic_id = f"{topic['id'] % 2**64:016x}{topic['id_low'] % 2**64:016x}"
-        topics[topic["name"]] = TopicAccess(topic["error"] not in MISSING, topic_id, allowed)
+        topics[topic["name"]] = TopicAccess(topic["error"] not in MISSING, topic_id, allowed, len(topic["partitions"]))
     return topics, parse_operations(fields["operations"])
 
 

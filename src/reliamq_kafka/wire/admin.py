@@ -16,7 +16,7 @@ from itertools import chain
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from aiokafka import TopicPartition
-from aiokafka.admin import AIOKafkaAdminClient, NewTopic, RecordsToDelete
+from aiokafka.admin import AIOKafkaAdminClient, NewPartitions, NewTopic, RecordsToDelete
 from aiokafka.admin.config_resource import ConfigResource, ConfigResourceType
 from aiokafka.errors import (
     GroupAuthorizationFailedError,
@@ -176,6 +176,15 @@ class Admin:
         ]
         return sorted(parts, key=lambda part: part.number)
 
+    async def has_partitions(self, topic: str, count: int, *, timeout: float) -> bool:
+        """Return whether a topic has at least `count` partitions, now or within `timeout` seconds."""
+        deadline = time.monotonic() + timeout
+        while len(await self.partitions(topic) or ()) < count:
+            if time.monotonic() >= deadline:
+                return False
+            await asyncio.sleep(RETRY_BACKOFF_SECONDS)
+        return True
+
     async def online_partitions(self, topic: str) -> set[int]:
         """Return the numbers of the partitions that have a leader."""
         # If one of the requested partitions has no leader, aiokafka cannot list the offsets of any of them.
@@ -230,6 +239,11 @@ class Admin:
             return False
         _check(code)
         return True
+
+    @_with_retries
+    async def create_partitions(self, topic: str, count: int, *, validate_only: bool = False) -> None:
+        """Raise the number of a topic's partitions to `count`. Raises `InvalidPartitionsError` if it has as many."""
+        await self._client.create_partitions({topic: NewPartitions(count)}, validate_only=validate_only)
 
     @_with_retries
     async def delete_before(self, topic: str, offsets: Mapping[int, int]) -> dict[int, int]:
@@ -335,7 +349,8 @@ class Admin:
             return await self._describe_access(topics)
         except NotImplementedError:  # the broker does not support this version of the request
             counts = await self.partition_counts(topics)
-            return {name: TopicAccess(name in counts, "", ALL_OPERATIONS) for name in topics}, ALL_OPERATIONS
+            access = {name: TopicAccess(name in counts, "", ALL_OPERATIONS, counts.get(name, 0)) for name in topics}
+            return access, ALL_OPERATIONS
 
     @_with_retries
     async def _describe_access(self, topics: Sequence[str]) -> tuple[Mapping[str, TopicAccess], Operations]:

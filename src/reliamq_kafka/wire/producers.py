@@ -176,6 +176,10 @@ async def _enqueue(producer: AIOKafkaProducer, batch: BatchBuilder, topic: str, 
 
     try:
         async with asyncio.timeout(ENQUEUE_SECONDS):
+            known = producer.client.cluster.partitions_for_topic(topic)
+            if known is not None and partition not in known:  # it was added, and aiokafka would refuse it for minutes
+                await producer.client.force_metadata_update()
+
             # If this is cancelled, the producer does not have the batch.
             pending: asyncio.Future[Any] = await producer.send_batch(batch, topic, partition=partition)
     except TimeoutError:

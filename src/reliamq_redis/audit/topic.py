@@ -17,7 +17,7 @@ from reliamq.spi import TopicSpec
 from reliamq_redis.audit import rules
 from reliamq_redis.audit.inspector import Inspector, gather_all
 from reliamq_redis.catalog.names import PartitionKeys, TopicKeys, stream_of
-from reliamq_redis.catalog.topics import TopicConfig, compare_config
+from reliamq_redis.catalog.topics import TopicConfig, compare_config, compare_partitions
 from reliamq_redis.settings import RedisSettings
 from reliamq_redis.wire.records import order_of, pairs_of
 
@@ -66,6 +66,7 @@ async def audit_topic(audit: Audit, inspector: Inspector, settings: RedisSetting
         return
 
     audit.findings += compare_config(spec.name, config, TopicConfig.from_spec(spec, settings.lanes))
+    audit.findings += compare_partitions(settings, spec, config.partition_count)
     await _audit_groups(audit, inspector, spec, config.partition_count, frozenset(name.decode() for name in names))
 
 

@@ -2,11 +2,14 @@
 
 A group's checkpoint is stored with each partition of its topic, and the lowest copy counts. A Cluster spreads the
 partitions over its shards, so this also detects the rollback of a single shard.
+
+An added partition has no copy at first. The next read or write gives it one, and then records the new number of copies
+in partition 0. Only from then on does the added partition count.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Collection, Sequence
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager
 
 from reliamq.spi import BrokerUnavailable, Durability
@@ -43,24 +46,60 @@ class RedisCheckpoints:
         await self._advance(groups, value)
 
     async def _advance(self, groups: Sequence[tuple[str, str]], value: int) -> Sequence[int]:
+        topics = {topic for topic, _ in groups}
         try:
-            config = await self._read_topics({topic for topic, _ in groups})
-            if value and (gone := [topic for topic, declared in config.items() if declared is None]):
-                raise BrokerUnavailable(self._settings.url, f"topic '{gone[0]}' is not declared")
+            config = await self._read_topics(topics)
+            while True:
+                checkpoints = await self._advance_copies(groups, value, config)
 
-            keys = [self._keys(topic, group, config[topic]) for topic, group in groups]
-            durabilities = [declared.durability for declared in config.values() if declared is not None]
-            replicas = self._settings.waits_for(max(durabilities, default=Durability.DEVELOPMENT))
-
-            all_keys = [key for copies in keys for key in copies]
-            calls = [([key], [value]) for key in all_keys]
-            replies = await self._pool.run_durably(CHECKPOINT, calls, replicas, "a checkpoint")
-            stored = dict(zip(all_keys, map(int, replies), strict=True))
+                used = config
+                config = await self._read_topics(topics)
+                if config == used:  # otherwise a partition that was added meanwhile may have a lower value
+                    return checkpoints
         except (*CLIENT_ERRORS, BrokerUnavailable, RequestInDoubt, ValueError, KeyError) as error:
             self._pool.servers.invalidate()
             raise translate_error(self._settings, "updating checkpoints", error) from error
 
-        return [min(stored[key] for key in copies) for copies in keys]
+    async def _advance_copies(
+        self, groups: Sequence[tuple[str, str]], value: int, config: Mapping[str, TopicConfig | None]
+    ) -> Sequence[int]:
+        if value and (gone := [topic for topic, declared in config.items() if declared is None]):
+            raise BrokerUnavailable(self._settings.url, f"topic '{gone[0]}' is not declared")
+
+        keys = [self._keys(topic, group, config[topic]) for topic, group in groups]
+        durabilities = [declared.durability for declared in config.values() if declared is not None]
+        replicas = self._settings.waits_for(max(durabilities, default=Durability.DEVELOPMENT))
+
+        all_keys = [key for copies in keys for key in copies]
+        replies = await self._store(all_keys, [value], replicas)
+        stored = dict(zip(all_keys, replies, strict=True))
+
+        checkpoints = []
+        for (topic, _), copies in zip(groups, keys, strict=True):
+            declared = config[topic]
+            first_value, count = stored[copies[0]]
+            checkpoint = min(stored[key][0] for key in copies)
+            if declared is not None and declared.added_partitions and (checkpoint < first_value or count < len(copies)):
+                checkpoint = await self._extend(copies, max(count, declared.initial_partition_count), replicas)
+            checkpoints.append(checkpoint)
+        return checkpoints
+
+    async def _extend(self, keys: Sequence[str], count: int, replicas: int | None) -> int:
+        """Return the checkpoint in the first `count` partitions, and copy it to the others."""
+        # Read again, because another process may have made these copies while the caller was reading.
+        checkpoint = min(value for value, _ in await self._store(keys[:count], [0], replicas))
+        if count < len(keys):
+            await self._store(keys[count:], [checkpoint], replicas)
+            await self._store(keys[:1], [0, len(keys)], replicas)
+        return checkpoint
+
+    async def _store(
+        self, keys: Sequence[str], arguments: Sequence[int], replicas: int | None
+    ) -> list[tuple[int, int]]:
+        """Run `checkpoint.lua` on each key, and return its checkpoint and its number of copies."""
+        calls = [([key], arguments) for key in keys]
+        replies = await self._pool.run_durably(CHECKPOINT, calls, replicas, "a checkpoint")
+        return [(int(checkpoint), int(copies)) for checkpoint, copies in replies]
 
     async def _read_topics(self, topics: Collection[str]) -> dict[str, TopicConfig | None]:
         # Not cached: a wiped topic may be declared again with a different partition count

@@ -26,7 +26,7 @@ from reliamq_redis.wire.pool import RequestInDoubt, WritePool, open_write_pool
 from reliamq_redis.wire.records import pairs_of
 from reliamq_redis.wire.servers import Servers, open_servers, translate_error
 
-__all__ = ["delete_group", "is_deleted", "list_groups"]
+__all__ = ["ERRORS", "delete_group", "is_deleted", "list_groups", "read_own_groups"]
 
 DELETE = script("delete_group")
 UNREGISTER = script("unregister_group")
@@ -95,6 +95,11 @@ async def is_deleted(servers: Servers, keys: PartitionKeys) -> bool:
     if "deleted" not in await _read_state(servers, keys):
         return False
     return keys.consumer_group not in await read_stream_groups(servers, keys.stream)
+
+
+async def read_own_groups(servers: Servers, topic: str, config: TopicConfig) -> Collection[str]:
+    """Return reliamq's groups of a topic that is not external."""
+    return (await _read_own(servers, topic, config)).groups
 
 
 async def _find(servers: Servers, name: str, external_topics: Collection[str]) -> list[_Topic]:

@@ -13,9 +13,10 @@ from typing import Any
 from redis.exceptions import ResponseError
 
 from reliamq.parts.data_loss import report_data_loss
-from reliamq.spi import BrokerUnavailable, Durability, Finding, GroupSpec, Severity, TopicSpec
+from reliamq.spi import BrokerUnavailable, ConfigurationError, Durability, Finding, GroupSpec, Severity, TopicSpec
 from reliamq_redis.catalog.names import PARTITION_COUNTS, TopicKeys, stream_of
 from reliamq_redis.scripts import script
+from reliamq_redis.settings import RedisSettings
 from reliamq_redis.wire.errors import CLIENT_ERRORS
 from reliamq_redis.wire.records import pairs_of
 from reliamq_redis.wire.servers import Servers
@@ -24,7 +25,9 @@ __all__ = [
     "Declaration",
     "TopicCache",
     "TopicConfig",
+    "check_partition_count",
     "compare_config",
+    "compare_partitions",
     "create_groups",
     "create_stream_groups",
     "declare_topic",
@@ -52,22 +55,33 @@ COMPARED_SETTINGS = (  # the name in findings, the attribute of TopicConfig, and
     ("max_message_bytes", "max_message_bytes", "Larger messages are rejected."),
     ("retention", "retention_seconds", "A new consumer group receives less history."),
     ("durability", "durability", "Confirmed messages are less durable."),
-    ("lanes", "partition_count", ""),  # the released name of `partitions`, which is part of the audit's JSON output
 )
 
 
 @dataclass(frozen=True, slots=True)
 class TopicConfig:
-    """The configuration from a topic's first declaration. Later declarations do not change it."""
+    """The configuration from a topic's first declaration. Later declarations do not change it.
+
+    Attributes:
+        added_partitions: How many of the partitions were added later.
+    """
 
     partition_count: int
     max_message_bytes: int
     retention_seconds: float
     durability: Durability
+    added_partitions: int = 0
+
+    @property
+    def initial_partition_count(self) -> int:
+        """The number of partitions with which the topic was created."""
+        return self.partition_count - self.added_partitions
 
     @classmethod
-    def from_spec(cls, spec: TopicSpec, partition_count: int) -> TopicConfig:
-        """Return the configuration that an application requests."""
+    def from_spec(cls, spec: TopicSpec, default_partitions: int) -> TopicConfig:
+        """Return the configuration that an application requests. Raises `ConfigurationError` if it is invalid."""
+        partition_count = default_partitions if spec.foreign else spec.partitions or default_partitions
+        check_partition_count(spec.name, partition_count)
         return cls(partition_count, spec.max_message_bytes, spec.retention.total_seconds(), spec.durability)
 
     def fields(self) -> dict[str, str]:
@@ -90,8 +104,20 @@ class TopicConfig:
         if partition_count not in PARTITION_COUNTS:
             raise ValueError(f"{partition_count} partitions")
 
-        durability = Durability[fields["durability"].upper()]
-        return cls(partition_count, int(fields["max-message-bytes"]), float(fields["retention-seconds"]), durability)
+        return cls(
+            partition_count,
+            int(fields["max-message-bytes"]),
+            float(fields["retention-seconds"]),
+            Durability[fields["durability"].upper()],
+            max(0, partition_count - int(fields.get("initial-lanes", partition_count))),
+        )
+
+
+def check_partition_count(topic: str, count: int) -> None:
+    """Raise `ConfigurationError` if a topic cannot have this many partitions."""
+    if count not in PARTITION_COUNTS:
+        allowed = ", ".join(map(str, PARTITION_COUNTS))
+        raise ConfigurationError(f"topic '{topic}': on Redis, partitions must be one of {allowed}, not {count}")
 
 
 async def declare_topic(servers: Servers, topic: str, config: TopicConfig, groups: Sequence[str]) -> TopicConfig:
@@ -179,7 +205,7 @@ async def read_declared_groups(servers: Servers, topic: str) -> frozenset[str]:
 
 
 def compare_config(topic: str, stored: TopicConfig, requested: TopicConfig) -> Iterator[Finding]:
-    """Yield a finding for each setting whose stored value differs from the requested one."""
+    """Yield a finding for each setting, other than `partitions`, whose stored value differs from the requested one."""
     key = quote(TopicKeys(topic).config)
     fields = requested.fields()
 
@@ -189,7 +215,7 @@ def compare_config(topic: str, stored: TopicConfig, requested: TopicConfig) -> I
         if found == wanted:
             continue
 
-        if consequence and found < wanted:
+        if found < wanted:
             # Publishers wait for the stored durability, so a lower one would confirm messages that can still be lost
             severity = Severity.LOSES if setting == "durability" else Severity.RISKS
             why = f"{DECLARED_LOWER} {consequence}"
@@ -198,9 +224,27 @@ def compare_config(topic: str, stored: TopicConfig, requested: TopicConfig) -> I
         else:
             severity = Severity.NOTE
             why = DECLARED_DIFFERENTLY
-            fix = f"Use the same '{'partitions' if setting == 'lanes' else setting}' in all clients of the topic."
+            fix = f"Use the same '{setting}' in all clients of the topic."
 
         yield Finding(severity, f"topic {topic}", setting, _format(found), _format(wanted), why, fix, "S1")
+
+
+def compare_partitions(settings: RedisSettings, spec: TopicSpec, count: int) -> Iterator[Finding]:
+    """Yield a finding if a topic's number of partitions differs from one that the application has chosen."""
+    configured = settings.lanes if "lanes" in settings.model_fields_set else None
+    wanted = spec.partitions or configured
+    if wanted is None or count == wanted or spec.partitions == 1:  # schedule topics used to have the default number
+        return
+
+    if count < wanted:
+        why = "The number applies only to a new topic, and limits how many workers of a group can consume it."
+        fix = f"Run: reliamq repartition MODULE:APP {quote(spec.name)} --partitions {wanted}"
+    else:
+        why = "A topic cannot lose partitions; no messages are lost."
+        fix = f"Declare the topic with partitions={count}."
+
+    # "lanes" is the released name of `partitions`, which is part of the audit's JSON output
+    yield Finding(Severity.NOTE, f"topic {spec.name}", "lanes", str(count), str(wanted), why, fix, "S1")
 
 
 def _format(value: object) -> str:

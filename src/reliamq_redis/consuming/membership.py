@@ -162,11 +162,7 @@ class Membership(Presence):
                 await self._sleep(client.ticker, HEARTBEAT_RETRY_SECONDS)
                 continue
 
-            if self._config is not None and self._config.partition_count != partition_count:
-                counts = f"{self._config.partition_count} partitions, not {partition_count}"
-                detail = f"topic '{self._topic}' was declared again with {counts}"
-                raise BrokerUnavailable(self._settings.url, detail)  # rejoining assigns the new partitions
-
+            partition_count = self._current_partition_count(partition_count)
             assigned = range(members.index(self._member), partition_count, len(members))
             for number, partition in self.partitions.items():
                 if number not in assigned:
@@ -180,6 +176,14 @@ class Membership(Presence):
 
             is_balanced = len(self.partitions) == len(assigned)
             await self._sleep(client.ticker, seconds_until_turn(self.label, self._interval) if is_balanced else 0.0)
+
+    def _current_partition_count(self, previous: int) -> int:
+        """Return the number of partitions as of the last heartbeat. Raises `BrokerUnavailable` if it has fallen."""
+        count = previous if self._config is None else self._config.partition_count
+        if count < previous:
+            detail = f"topic '{self._topic}' was declared again with {count} partitions, not {previous}"
+            raise BrokerUnavailable(self._settings.url, detail)  # rejoining assigns the new partitions
+        return count
 
     async def _trim(self, trimmer: Trimmer) -> None:
         owned = [number for number, partition in self.partitions.items() if partition.window is not None]

@@ -11,7 +11,14 @@ from contextlib import asynccontextmanager
 from reliamq.spi import Finding, TopicSpec
 from reliamq_redis.audit.audit import audit
 from reliamq_redis.catalog.external import declare_external
-from reliamq_redis.catalog.topics import TopicConfig, compare_config, create_groups, declare_topic
+from reliamq_redis.catalog.topics import (
+    TopicConfig,
+    check_partition_count,
+    compare_config,
+    compare_partitions,
+    create_groups,
+    declare_topic,
+)
 from reliamq_redis.settings import RedisSettings
 from reliamq_redis.wire.errors import CLIENT_ERRORS
 from reliamq_redis.wire.servers import Servers, open_servers, translate_error
@@ -28,6 +35,9 @@ class RedisStorage:
 
     async def declare(self, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
         """Create the missing topics and groups; see `reliamq.spi.Storage.declare`."""
+        for spec in topics:
+            check_partition_count(spec.name, spec.partitions or 1)
+
         findings: list[Finding] = []
         for spec in topics:
             try:
@@ -40,7 +50,10 @@ class RedisStorage:
         requested = TopicConfig.from_spec(spec, self._settings.lanes)
         config = await declare_topic(self._servers, spec.name, requested, [group.name for group in spec.groups])
         await create_groups(self._servers, spec.name, config.partition_count, spec.groups)
-        return list(compare_config(spec.name, config, requested))
+        return [
+            *compare_config(spec.name, config, requested),
+            *compare_partitions(self._settings, spec, config.partition_count),
+        ]
 
     async def audit(self, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
         """Check the live configuration of servers and topics; see `reliamq.spi.Storage.audit`."""

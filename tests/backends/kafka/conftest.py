@@ -8,6 +8,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
 from typing import Any
+from urllib.parse import quote
 
 import pytest
 from aiokafka import AIOKafkaConsumer, TopicPartition
@@ -32,7 +33,7 @@ from reliamq_kafka.wire.consumers import open_consumer
 from reliamq_kafka.wire.records import record_of
 from tests.support.broker_app import Broker
 from tests.support.brokers import on_kafka
-from tests.support.servers.kafka import KafkaCluster
+from tests.support.servers.kafka import PASSWORD, RESTRICTED, KafkaCluster
 from tests.support.servers.proxy import Proxy
 from tests.support.timeouts import TIMEOUT_SECONDS
 from tests.support.waiting import eventually
@@ -57,6 +58,14 @@ def proxies(kafka: KafkaCluster) -> Iterator[Sequence[Proxy]]:
     """A proxy for each broker, on the ports of `kafka.proxied_url`."""
     with ExitStack() as stack:
         yield [stack.enter_context(Proxy(ports.proxied, ports.behind)) for ports in kafka.ports]
+
+
+@pytest.fixture
+def restricted_url(kafka: KafkaCluster) -> str:
+    """The URL for a user who has only the ACLs that the test grants."""
+    user = f"{RESTRICTED}:{quote(PASSWORD, safe='')}"
+    authority = quote(str(kafka.certificate_authority), safe="")
+    return f"kafkas://{user}@{','.join(kafka.secure_addresses)}?mechanism=PLAIN&partitions=3&ca_file={authority}"
 
 
 async def create_topic(

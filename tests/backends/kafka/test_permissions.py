@@ -9,7 +9,6 @@ import uuid
 from collections.abc import Mapping, Sequence
 from datetime import timedelta
 from pathlib import Path
-from urllib.parse import quote
 
 import anyio
 import pytest
@@ -32,7 +31,7 @@ from tests.backends.kafka.conftest import message, wait_for_records, write_to_ev
 from tests.backends.kafka.test_delays import Stored
 from tests.integrations.cli import RELIAMQ
 from tests.support.broker_app import running_worker
-from tests.support.servers.kafka import PASSWORD, RESTRICTED, KafkaCluster
+from tests.support.servers.kafka import RESTRICTED, KafkaCluster
 from tests.support.tiers import soak
 from tests.support.timeouts import TIMEOUT_SECONDS
 from tests.support.waiting import eventually
@@ -45,7 +44,7 @@ pytestmark = [
 ]
 
 KINDS = {"topic": 2, "group": 3}
-OPERATIONS = {"Read": 3, "Write": 4, "Create": 5, "Delete": 6, "Describe": 8, "DescribeConfigs": 10}
+OPERATIONS = {"Read": 3, "Write": 4, "Create": 5, "Delete": 6, "Alter": 7, "Describe": 8, "DescribeConfigs": 10}
 ANY = 1
 ALLOW = 3
 LITERAL = 3
@@ -123,10 +122,8 @@ async def _count(client: object, wanted: tuple[object, ...], broker: int) -> int
 
 
 @pytest.fixture
-def url(kafka: KafkaCluster) -> str:
-    user = f"{RESTRICTED}:{quote(PASSWORD, safe='')}"
-    authority = quote(str(kafka.certificate_authority), safe="")
-    return f"kafkas://{user}@{','.join(kafka.secure_addresses)}?mechanism=PLAIN&partitions=3&ca_file={authority}"
+def url(restricted_url: str) -> str:
+    return restricted_url
 
 
 def application(url: str, name: str) -> tuple[Reliamq, list[int]]:

@@ -8,6 +8,7 @@ import anyio
 import pytest
 
 from reliamq.spi import Ack, Confirmation, Durability, GroupSpec, Subscription, TopicSpec
+from reliamq_redis.catalog.metadata import open_metadata
 from reliamq_redis.consuming.subscription import open_subscription
 from reliamq_redis.publisher import open_publisher
 from reliamq_redis.settings import RedisSettings, read_settings
@@ -119,3 +120,14 @@ async def test_a_consumer_leaves_a_deposed_primary_that_is_still_reachable(split
         await publish(direct(split.new), "after the failover")
 
         assert await consume(consumer) == [b"after the failover"]
+
+
+async def test_metadata_is_not_read_from_a_deposed_primary(split: SplitDeployment) -> None:
+    split.start_minority()
+    async with open_metadata(split.settings) as reader, open_metadata(direct(split.new)) as writer:
+        assert await reader.read() == {}
+
+        await anyio.to_thread.run_sync(split.start_majority)
+        assert await writer.write("route", b"new", revision=0)
+
+        assert (await reader.read())["route"].value == b"new"

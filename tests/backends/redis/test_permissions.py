@@ -204,7 +204,7 @@ async def populated_topic(settings: RedisSettings) -> AsyncIterator[str]:
 
 
 def test_the_tested_tasks_are_the_documented_ones() -> None:
-    assert PERMISSIONS.keys() == {*TASKS, "store the identity", "delete groups"}
+    assert PERMISSIONS.keys() == {*TASKS, "store the identity", "delete groups", "write metadata", "add partitions"}
 
 
 @pytest.mark.parametrize("task", TASKS)
