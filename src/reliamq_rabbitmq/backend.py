@@ -17,6 +17,7 @@ from reliamq_rabbitmq.catalog.metadata import RabbitmqMetadata, open_metadata
 from reliamq_rabbitmq.consuming.subscription import open_subscription
 from reliamq_rabbitmq.groups.deletion import delete_group
 from reliamq_rabbitmq.groups.listing import list_groups
+from reliamq_rabbitmq.groups.partitions import add_partitions, count_topic_partitions
 from reliamq_rabbitmq.pending import list_pending
 from reliamq_rabbitmq.publisher import encode_or_reject, open_publisher
 from reliamq_rabbitmq.settings import RabbitmqSettings, read_settings
@@ -40,6 +41,7 @@ class RabbitmqBackend(NetworkBackend[RabbitmqSettings]):
     def __init__(self, url: str, settings: Mapping[str, object] | None = None) -> None:
         checked = read_settings(url, settings or {})
         declarations = Declarations(checked, self.storage)
+        self._declarations = declarations
         super().__init__(
             checked,
             partial(open_storage, declarations=declarations),
@@ -69,6 +71,16 @@ class RabbitmqBackend(NetworkBackend[RabbitmqSettings]):
     async def read_identity(self) -> str:
         """Return the identity of the virtual host; see `reliamq.spi.KnowsIdentity`."""
         return await read_identity(self.settings)
+
+    async def count_partitions(self, topics: Sequence[str]) -> Mapping[str, int]:
+        """Return the lowest number of partitions among each topic's groups; see `reliamq.spi.AddsPartitions`."""
+        return await count_topic_partitions(self.settings, topics)
+
+    async def add_partitions(self, topic: str, count: int, *, dry_run: bool = False) -> None:
+        """Raise the number of partitions of all groups of a topic; see `reliamq.spi.AddsPartitions`."""
+        await add_partitions(self.settings, topic, count, dry_run=dry_run)
+        if not dry_run:
+            self._declarations.note_partitions(topic, count)
 
     async def list_groups(self, topics: Sequence[str]) -> Mapping[str, GroupListing]:
         """List the consumer groups of topics; see `reliamq.spi.ListsGroups`."""

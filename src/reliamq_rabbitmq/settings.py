@@ -46,7 +46,7 @@ class RabbitmqSettings(CredentialSettings, NetworkSettings):
         servers: The `host:port` of each node. reliamq uses any node that responds.
         virtual_host: The virtual host, which is the path of the URL.
         lanes: The number of partitions of a new consumer group, which users set as `partitions`. Each is a quorum queue
-            with a single active consumer.
+            with a single active consumer. The topic option `partitions` overrides it.
         replicas: The initial number of members of each new quorum queue.
         prefetch: The most unacknowledged messages that a worker holds from one queue (C10).
         heartbeat_seconds: The AMQP heartbeat timeout. A connection that is silent for three times as long is dead.

@@ -22,7 +22,7 @@ from reliamq.runtime.backoff import RetryDelay
 from reliamq.spi import GroupStatus, MemberStatus, TopicSpec
 from reliamq_rabbitmq.catalog import names
 from reliamq_rabbitmq.catalog.dead_letters import count_by_group
-from reliamq_rabbitmq.catalog.topology import NO_QUEUE, count_partitions
+from reliamq_rabbitmq.catalog.topology import NO_QUEUE, count_partitions, exchange_exists
 from reliamq_rabbitmq.consuming.reports import ConsumerReport, PartitionReport, status_request
 from reliamq_rabbitmq.consuming.roster import JSON, NO_HEADERS
 from reliamq_rabbitmq.settings import RabbitmqSettings
@@ -108,7 +108,8 @@ class GroupStats:
 
         The broker reports a slow queue as empty and without consumers, so its counts alone may be wrong.
         """
-        return self.all_reported and all(self.queues[partition].consumers for partition in self.partitions)
+        consumed = {partition for partition, queue in enumerate(self.queues) if queue.consumers}
+        return self.all_reported and self.partitions.keys() <= consumed
 
 
 class RabbitmqStatus:
@@ -147,8 +148,11 @@ class RabbitmqStatus:
 
     async def _read_group(self, spec: TopicSpec, group: str) -> GroupStats:
         topic = spec.name
-        cached_count = self._partition_counts.pop((topic, group), 0)
-        count = cached_count or await count_partitions(self._connection, self._settings, topic, group)
+        count = self._partition_counts.pop((topic, group), 0)
+        marker = names.partition_count_exchange(topic, group, count)  # it is deleted when partitions are added
+        if not count or not await exchange_exists(self._connection, self._settings, marker):
+            count = await count_partitions(self._connection, self._settings, topic, group)
+
         queues = [names.source_queue(topic, group, partition, spec.foreign) for partition in range(count)]
         if stats := await self.read_queues(queues):
             self._partition_counts[topic, group] = count

@@ -11,14 +11,16 @@ from contextlib import AsyncExitStack, asynccontextmanager
 
 from aiormq.exceptions import AMQPError, ChannelAccessRefused, ChannelLockedResource, ChannelPreconditionFailed
 
-from reliamq.spi import Finding, Foreign, GroupSpec, Severity, TopicSpec
+from reliamq.spi import Finding, Foreign, Severity, TopicSpec
 from reliamq_rabbitmq.audit.audit import audit
 from reliamq_rabbitmq.audit.external import check_type
+from reliamq_rabbitmq.audit.partitions import partition_findings
 from reliamq_rabbitmq.catalog.declarations import Declarations
 from reliamq_rabbitmq.catalog.external import check_external_options, check_external_topic
-from reliamq_rabbitmq.catalog.facts import lock_topic, read_facts, write_facts
+from reliamq_rabbitmq.catalog.facts import TopicFacts, lock_topic, merge_records, read_facts, write_facts
 from reliamq_rabbitmq.catalog.names import check_specs, others_exchange, partition_queue
 from reliamq_rabbitmq.catalog.topology import count_partitions, exchange_exists, open_topology
+from reliamq_rabbitmq.groups.declaration import declare_group
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.client import Connection
 from reliamq_rabbitmq.wire.connection import (
@@ -80,10 +82,14 @@ class RabbitmqStorage:
             await self._declare_external(spec, spec.foreign)
             return ()
 
-        findings = list(_size_findings(spec, await self._declare_topic(spec)))
+        facts = await self._declare_topic(spec)
+        if self._declarations is not None:
+            self._declarations.note_partitions(spec.name, facts.partitions)
+
+        findings = list(_size_findings(spec, facts.max_message_bytes))
         for group in spec.groups:
             partitions = await self._declare_group(spec.name, group.name)
-            findings += _partition_findings(spec, group, partitions, self._settings.lanes)
+            findings += partition_findings(self._settings, spec, group.name, partitions)
 
         await self._check_permissions(spec)
         return findings
@@ -108,8 +114,9 @@ class RabbitmqStorage:
         if is_new:
             await wait_for_other_nodes(self._connection)
 
-    async def _declare_topic(self, spec: TopicSpec) -> int:
-        """Create a topic if it is missing, record its groups, and return the size limit of its messages in bytes."""
+    async def _declare_topic(self, spec: TopicSpec) -> TopicFacts:
+        """Create a topic if it is missing, record its groups and its partition count, and return its record."""
+        partitions = spec.partitions or 0
         groups = {group.name for group in spec.groups}
         try:
             async with open_topology(self._connection, self._settings) as topology:
@@ -118,10 +125,12 @@ class RabbitmqStorage:
             facts = await read_facts(self._connection, self._settings, spec.name)
             if facts is None:
                 raise
-            if groups <= facts.groups:
-                return facts.max_message_bytes
+            if groups <= facts.groups and partitions <= facts.partitions:
+                return facts
 
-        return await write_facts(self._connection, self._settings, spec.name, spec.max_message_bytes, groups)
+        return await write_facts(
+            self._connection, self._settings, spec.name, spec.max_message_bytes, groups, partitions
+        )
 
     async def _declare_group(self, topic: str, group: str) -> int:
         """Create a group if it is missing, and return how many partitions it has."""
@@ -129,10 +138,11 @@ class RabbitmqStorage:
         is_new = not partitions
         try:
             if is_new:
-                async with lock_topic(self._connection, self._settings, topic):
-                    partitions = await self._record_partition_count(topic, group)
-            async with open_topology(self._connection, self._settings) as topology:
-                await topology.declare_group(topic, group, partitions)
+                async with lock_topic(self._connection, self._settings, topic) as (_, records):
+                    facts = merge_records(records)
+                    wanted = (facts and facts.partitions) or self._settings.lanes
+                    partitions = await self._record_partition_count(topic, group, wanted)
+            partitions = await declare_group(self._connection, self._settings, topic, group, partitions)
             if is_new:
                 await wait_for_other_nodes(self._connection)
         except ChannelAccessRefused:
@@ -169,11 +179,11 @@ class RabbitmqStorage:
 
         raise ChannelAccessRefused(", and ".join(refusals))
 
-    async def _record_partition_count(self, topic: str, group: str) -> int:
+    async def _record_partition_count(self, topic: str, group: str, partitions: int) -> int:
         """Store a new group's partition count on the broker, unless another process was first, and return the count."""
         if not await count_partitions(self._connection, self._settings, topic, group):
             async with open_topology(self._connection, self._settings) as topology:
-                await topology.declare_partition_count(topic, group, self._settings.lanes)
+                await topology.declare_partition_count(topic, group, partitions)
 
         # Read it back, because early versions write their count without taking the lock
         return await count_partitions(self._connection, self._settings, topic, group)
@@ -199,16 +209,6 @@ def _size_findings(spec: TopicSpec, limit: int) -> Sequence[Finding]:
         why = "The topic was first declared with a higher limit, and declaring never lowers it. Nothing is lost."
         fix = "Declare the topic with the same limit in every application that uses it."
     return [Finding(severity, f"topic {spec.name}", "max_message_bytes", str(limit), str(requested), why, fix, "S1")]
-
-
-def _partition_findings(spec: TopicSpec, group: GroupSpec, partitions: int, requested: int) -> Sequence[Finding]:
-    if partitions == requested:
-        return ()
-
-    why = "The group keeps its partition count, which limits how many workers consume in parallel. Nothing is lost."
-    fix = "Set 'partitions' to the existing count. Adding partitions would break the order of keys."
-    subject = f"group {group.name} of topic {spec.name}"
-    return [Finding(Severity.NOTE, subject, "lanes", str(partitions), str(requested), why, fix, "S1")]
 
 
 def _mismatch_finding(spec: TopicSpec, error: AMQPError) -> Finding:

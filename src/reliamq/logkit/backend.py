@@ -10,7 +10,7 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, Self
 
-from reliamq.logkit.catalog import LogStorage
+from reliamq.logkit.catalog import LogStorage, add_partitions, read_declaration
 from reliamq.logkit.checkpoints import LogCheckpoints
 from reliamq.logkit.contract import ForeignStream, Log
 from reliamq.logkit.dead_letters import LogDeadLetters
@@ -95,7 +95,12 @@ class LogBackend:
         return {}
 
     def _storage(self, log: Log) -> Storage:
-        return LogStorage(log, self.settings.shares, self.rules, self._declarations.partition_counts)
+        return self._own_storage(log)
+
+    def _own_storage(self, log: Log) -> LogStorage:
+        is_explicit = "shares" in self.settings.model_fields_set
+        counts = self._declarations.partition_counts
+        return LogStorage(log, self.settings.shares, self.rules, counts, is_explicit=is_explicit)
 
     def _redeclaring(self, log: Log) -> RedeclaringStorage:
         return RedeclaringStorage(self._storage(log), partial(self._log_of, log), self._declarations)
@@ -108,7 +113,8 @@ class LogBackend:
     @asynccontextmanager
     async def publisher(self) -> AsyncIterator[Publisher]:
         async with self._log() as log:
-            publisher = LogPublisher(log, self._streams(log), self._redeclaring(log).redeclare)
+            counts = self._declarations.partition_counts
+            publisher = LogPublisher(log, self._streams(log), self._redeclaring(log).redeclare, counts)
             async with aclosing(publisher):
                 yield publisher
 
@@ -161,6 +167,16 @@ class LogBackend:
         async with self._log() as log:
             return await read_identity(log)
 
+    async def count_partitions(self, topics: Sequence[str]) -> Mapping[str, int]:
+        """Return the number of partitions of each existing topic; see `reliamq.spi.AddsPartitions`."""
+        async with self._log() as log:
+            return {topic: found.partitions for topic in topics if (found := await read_declaration(log, topic))}
+
+    async def add_partitions(self, topic: str, count: int, *, dry_run: bool = False) -> None:
+        """Raise the number of partitions of a topic; see `reliamq.spi.AddsPartitions`."""
+        async with self._log() as log:
+            self._declarations.partition_counts[topic] = await add_partitions(log, topic, count, dry_run=dry_run)
+
     async def list_groups(self, topics: Sequence[str]) -> Mapping[str, GroupListing]:
         """List the groups that any application has declared; see `reliamq.spi.ListsGroups`."""
         async with self._log() as log:
@@ -203,8 +219,7 @@ class JoiningLogBackend(LogBackend):
         return {topic: self.open_foreign(log, topic, external) for topic, external in self._external.items()}
 
     def _storage(self, log: Log) -> Storage:
-        own = LogStorage(log, self.settings.shares, self.rules, self._declarations.partition_counts)
-        return ExternalAwareStorage(own, partial(self._external_log, log), self.rules)
+        return ExternalAwareStorage(self._own_storage(log), partial(self._external_log, log), self.rules)
 
     @asynccontextmanager
     async def status(self) -> AsyncIterator[StatusReader]:

@@ -9,14 +9,14 @@ from reliamq.logkit.codec import decode_name, encode_name, pack, place_of, unpac
 from reliamq.logkit.contract import Log, Note, PagedNotes
 from reliamq.logkit.history import Truncation, history_of
 from reliamq.logkit.partition import Progress
+from reliamq.logkit.partition_counts import check_partition_count, partition_findings
 from reliamq.parts.paging import pages_by_limit
 from reliamq.parts.rules import Audit, Rule
-from reliamq.spi import Durability, Finding, GroupSpec, Severity, TopicSpec
+from reliamq.spi import ConfigurationError, Durability, Finding, GroupSpec, Severity, TopicSpec
 
 MISSING = ("existence", "missing", "declared", "It receives no messages.", "Start the application once.")
 PAYLOAD_RULE = Rule("largest payload", 2**19, "Many retries can stop a group.", "Raise the limit.", Severity.RISKS)
 LARGEST_APPLIES = ("The largest value that was ever declared applies.", "Use the same value in every application.")
-FIXED_PARTITIONS = ("A topic keeps its number of partitions.", "For a different number, use a new topic.")
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +49,31 @@ async def read_declaration(log: Log, topic: str) -> TopicDeclaration | None:
         )
 
     return None
+
+
+async def _write_declaration(log: Log, topic: str, declaration: TopicDeclaration) -> bool:
+    """Store a declaration. Return False if the topic's note no longer has its revision."""
+    values = {
+        "shares": declaration.partitions,
+        "retention": declaration.retention,
+        "max_message_bytes": declaration.max_message_bytes,
+    }
+    return all(await log.write([Note(place_of("topic", topic), pack(values), declaration.revision)]))
+
+
+async def add_partitions(log: Log, topic: str, count: int, *, dry_run: bool) -> int:
+    """Raise a topic's number of partitions, and return the number in effect; see `reliamq.spi.AddsPartitions`.
+
+    A log needs no creation, and a group without stored progress reads it from the start, so one write does it all.
+    """
+    check_partition_count(topic, count)
+    while old := await read_declaration(log, topic):
+        if dry_run or old.partitions >= count:
+            return old.partitions
+        if await _write_declaration(log, topic, replace(old, partitions=count)):
+            return count
+
+    raise ConfigurationError(f"topic '{topic}' does not exist; start an application that declares it")
 
 
 def scan_notes(log: Log, pattern: str) -> AsyncGenerator[Sequence[Note], None]:
@@ -94,26 +119,41 @@ async def trim(log: Log, topic: str, partitions: Collection[int], now: float) ->
                 await log.trim(encode_name(topic), partition, position, now - declaration.retention)
 
 
+def _check_partition_counts(topics: Sequence[TopicSpec]) -> None:
+    for spec in topics:
+        if spec.partitions is not None:
+            check_partition_count(spec.name, spec.partitions)
+
+
 class LogStorage:
     """Declares and audits topics; see `reliamq.spi.Storage`.
 
     Args:
         log: The broker.
-        partitions: How many partitions a new topic gets.
+        partitions: How many partitions a new topic gets, unless its specification says otherwise.
         rules: The rules of the audit.
         partition_counts: Remembers the number of partitions of each declared topic. A lost topic gets the same number
             again, because running publishers still use it.
+        is_explicit: Whether the user has set `partitions`, so that a topic with another number is reported.
     """
 
     def __init__(
-        self, log: Log, partitions: int, rules: Sequence[Rule], partition_counts: dict[str, int] | None = None
+        self,
+        log: Log,
+        partitions: int,
+        rules: Sequence[Rule],
+        partition_counts: dict[str, int] | None = None,
+        *,
+        is_explicit: bool = False,
     ) -> None:
         self._log = log
         self._partitions = partitions
+        self._is_explicit = is_explicit
         self._rules = rules
         self._partition_counts = {} if partition_counts is None else partition_counts
 
     async def declare(self, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
+        _check_partition_counts(topics)
         await self._log.create([encode_name(spec.name) for spec in topics])
 
         findings: list[Finding] = []
@@ -130,15 +170,13 @@ class LogStorage:
 
     async def _declare_topic(self, spec: TopicSpec) -> TopicDeclaration:
         """Create the note of a topic, or raise its limits. Retry if another process has written it first."""
-        partitions = self._partition_counts.get(spec.name, self._partitions)
+        partitions = self._partition_counts.get(spec.name, spec.partitions or self._partitions)
         while True:
             old = await read_declaration(self._log, spec.name) or TopicDeclaration(partitions, 0, 0)
             retention = max(old.retention, spec.retention.total_seconds())
             largest = max(old.max_message_bytes, spec.max_message_bytes)
             new = replace(old, retention=retention, max_message_bytes=largest)
-
-            content = pack({"shares": old.partitions, "retention": retention, "max_message_bytes": largest})
-            if new == old or all(await self._log.write([Note(place_of("topic", spec.name), content, old.revision)])):
+            if new == old or await _write_declaration(self._log, spec.name, new):
                 return new
 
     async def _store_name(self, topic: str, group: str) -> None:
@@ -160,12 +198,17 @@ class LogStorage:
         for setting, found, required, (why, fix) in (
             ("max_message_bytes", declaration.max_message_bytes, spec.max_message_bytes, LARGEST_APPLIES),
             ("retention", f"{declaration.retention:.0f} s", f"{spec.retention.total_seconds():.0f} s", LARGEST_APPLIES),
-            ("shares", declaration.partitions, self._partitions, FIXED_PARTITIONS),
         ):
             if found != required:
                 yield Finding(Severity.NOTE, f"topic {spec.name}", setting, str(found), str(required), why, fix)
 
+        requested = spec.partitions or (self._partitions if self._is_explicit else None)
+        yield from partition_findings(
+            spec.name, declaration.partitions, requested, reports_surplus=spec.partitions != 1
+        )
+
     async def audit(self, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
+        _check_partition_counts(topics)
         findings = [finding for spec in topics for finding in await self._audit(spec)]
         return list(dict.fromkeys(findings))  # the findings of a server are repeated for each topic
 

@@ -86,6 +86,9 @@ class RedeclaringStorage:
         if declaration is None or not await history_of(log).exists(encode_name(spec.name)):
             return True
 
+        if spec.foreign is None:  # another process may have added partitions
+            self._declarations.partition_counts[spec.name] = declaration.partitions
+
         # A group that an operator has removed is declared again only by its own workers
         declared_groups = [group_spec.name for group_spec in spec.groups]
         if group is not None:

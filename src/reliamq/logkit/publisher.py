@@ -11,6 +11,7 @@ from zlib import crc32
 from reliamq.logkit.catalog import TopicDeclaration, read_declaration
 from reliamq.logkit.codec import encode_name, record_of
 from reliamq.logkit.contract import ForeignStream, Log, Record, Refused
+from reliamq.logkit.history import history_of
 from reliamq.parts.chains import behind_rejected, send_in_waves, unroutable
 from reliamq.runtime.tasks import end_tasks
 from reliamq.spi import (
@@ -35,17 +36,30 @@ Store = Callable[[], Coroutine[Any, Any, Sequence[Outcome]]]
 
 
 class LogPublisher:
-    """Publishes messages; see `reliamq.spi.Publisher`. `streams` holds the external topics, by name."""
+    """Publishes messages; see `reliamq.spi.Publisher`.
+
+    Args:
+        log: The broker.
+        streams: The external topics, by name.
+        redeclare: Declares a topic again if the broker has lost it.
+        partition_counts: Receives each number of partitions that is read, with which a lost topic is declared again.
+    """
 
     gathering_rounds = 1
 
     def __init__(
-        self, log: Log, streams: Mapping[str, ForeignStream], redeclare: Callable[[str], Awaitable[None]]
+        self,
+        log: Log,
+        streams: Mapping[str, ForeignStream],
+        redeclare: Callable[[str], Awaitable[None]],
+        partition_counts: dict[str, int],
     ) -> None:
         self._redeclare = redeclare
         self._log = log
         self._streams = streams
-        self._topics = dict[str, tuple[TopicDeclaration | None, float]]()
+        self._partition_counts = partition_counts
+        self._history = history_of(log)
+        self._topics = dict[str, tuple[TopicDeclaration | None, float, int]]()
         self._appending: dict[str, asyncio.Task[Sequence[Outcome]]] = {}  # the latest append of each topic
         self._refused: set[str] = set()  # topics that the broker may have lost
 
@@ -95,8 +109,9 @@ class LogPublisher:
 
     async def _validate(self, topic: str, batch: Sequence[Message], deadline: float) -> Sequence[Record | Rejection]:
         """Return the record or the rejection of each message. A rejection is never based on a cached declaration."""
-        declaration, fresh_until = self._topics.get(topic, (None, 0.0))
-        if time.monotonic() < fresh_until and topic not in self._refused:
+        epoch = self._history.epoch()  # after a reconnect, a restored topic may have fewer partitions
+        declaration, fresh_until, read_in_epoch = self._topics.get(topic, (None, 0.0, 0))
+        if time.monotonic() < fresh_until and read_in_epoch == epoch and topic not in self._refused:
             checked = [self._record_of(message, declaration) for message in batch]
             if Rejection not in map(type, checked):
                 return checked
@@ -111,7 +126,9 @@ class LogPublisher:
         except (BrokerUnavailable, ConfigurationError, TimeoutError) as error:
             return [_not_sent(message, error) for message in batch]
 
-        self._topics[topic] = declaration, time.monotonic() + DECLARATION_CACHE_SECONDS
+        self._topics[topic] = declaration, time.monotonic() + DECLARATION_CACHE_SECONDS, epoch
+        if declaration is not None:
+            self._partition_counts[topic] = declaration.partitions
         return [self._record_of(message, declaration) for message in batch]
 
     def _record_of(self, message: Message, declaration: TopicDeclaration | None) -> Record | Rejection:

@@ -10,8 +10,9 @@ class LogSettings(CheckedSettings):
     """The partitioning of topics, and the timing of consumers.
 
     Attributes:
-        shares: The number of partitions of a new topic, and so the maximum number of active workers in a group. A topic
-            keeps its initial number. The documented name of this setting is `partitions`; both spellings are accepted.
+        shares: The number of partitions of a new topic, and so the maximum number of active workers in a group. The
+            topic option `partitions` overrides it. The documented name of this setting is `partitions`; both
+            spellings are accepted.
         member_timeout_seconds: The session timeout. After this time without a heartbeat, a worker's partitions are
             reassigned.
         trim_interval_seconds: How often workers delete the acknowledged messages that are older than the retention.

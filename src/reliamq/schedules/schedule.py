@@ -62,7 +62,9 @@ class Schedule:
         self.backlogs = defaultdict[str | None, Backlog](Backlog)
         self.is_starting = False
         # All runs share one key, so that they are handled sequentially
-        self.topic = Topic(f"schedule.{name}", ScheduledRun, key=lambda run: run.schedule, source=None, broker=broker)
+        self.topic = Topic(
+            f"schedule.{name}", ScheduledRun, key=lambda run: run.schedule, source=None, broker=broker, partitions=1
+        )
 
     def advance(self, progress: Progress | None, now: int) -> tuple[Sequence[ScheduledRun], Progress]:
         """Return the runs to add now, and the progress to store with them. `progress` is None on the first start."""

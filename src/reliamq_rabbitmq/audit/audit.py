@@ -20,6 +20,7 @@ from reliamq_rabbitmq.audit import rules
 from reliamq_rabbitmq.audit.checker import SHARED_QUEUE_PREFIX, Checker
 from reliamq_rabbitmq.audit.external import check_source
 from reliamq_rabbitmq.audit.management import ManagementClient, ManagementError, open_management
+from reliamq_rabbitmq.audit.partitions import partition_findings
 from reliamq_rabbitmq.audit.probe import MISSING, probe
 from reliamq_rabbitmq.audit.values import TopologySnapshot
 from reliamq_rabbitmq.catalog import names
@@ -174,6 +175,7 @@ class _AuditRun:
         queues = [] if spec.foreign else [names.facts_queue(spec.name)]
         for group in [group.name for group in spec.groups]:
             partitions = await count_partitions(self._connection, self._settings, topic, group)
+            audit.findings.extend(partition_findings(self._settings, spec, group, partitions))
             if partitions and spec.foreign and spec.foreign.queue:
                 queues.append(names.ledger_queue(topic, group, 0))
             elif not partitions or not await self._exists(names.group_exchange(topic, group)):

@@ -12,6 +12,7 @@ from reliamq.parts.rules import Audit, Rule, names_of
 from reliamq.spi import Durability, Foreign, TopicSpec
 from reliamq_rabbitmq.audit import rules, values
 from reliamq_rabbitmq.audit.management import Node, OperatorPolicy, Policy, Resource
+from reliamq_rabbitmq.audit.partitions import partition_findings
 from reliamq_rabbitmq.catalog import names
 from reliamq_rabbitmq.settings import RabbitmqSettings
 
@@ -94,6 +95,9 @@ class Checker:
         }
         audit.check(rules.TOPIC, {topic: snapshot.topic_values(topic)}, kind="topic")
         audit.check(rules.GROUP, observed, kind="group")
+        for group in groups if spec.partitions else wanted:  # the setting applies only to this application's groups
+            partitions = min(snapshot.partition_counts(topic, group), default=0)
+            audit.findings.extend(partition_findings(self.settings, spec, group, partitions))
 
         ours = [names.group_exchange(topic, group) for group in groups]
         self._check_exchanges(audit, [snapshot.exchanges[topic]], "fanout")

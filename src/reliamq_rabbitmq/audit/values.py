@@ -53,6 +53,23 @@ class TopologySnapshot:
         suffix = names.group_exchange(topic, "")
         return [name.removesuffix(suffix) for name in self.exchanges if name.endswith(suffix)]
 
+    def partition_counts(self, topic: str, group: str) -> list[int]:
+        """Return a group's recorded numbers of partitions in ascending order. The first is in effect."""
+        return [
+            count
+            for count in names.PARTITION_COUNTS
+            if names.partition_count_exchange(topic, group, count) in self.exchanges
+        ]
+
+    def _routed_partitions(self, topic: str, group: str) -> int:
+        """Return the number of partitions whose bindings a group should have, or 0 if it has no number."""
+        current, *higher = self.partition_counts(topic, group) or [0]
+        for count in higher:  # while partitions are added, the old bindings are deleted before the old number
+            values = self._queue_values(topic, group, count)
+            if values["missing queues"] == values["missing bindings"] == "none":
+                return count
+        return current
+
     def topic_values(self, topic: str) -> Values:
         """Return a topic's values for `rules.TOPIC`. The topic's exchange must exist."""
         reached = self.destinations_of(topic)
@@ -77,14 +94,7 @@ class TopologySnapshot:
         """Return a group's values for `rules.GROUP`. `is_wanted` says whether this application uses the group."""
         exchange = names.group_exchange(topic, group)
         reached = self.destinations_of(topic)
-        partitions = next(
-            (
-                count
-                for count in names.PARTITION_COUNTS
-                if names.partition_count_exchange(topic, group, count) in self.exchanges
-            ),
-            0,
-        )
+        partitions = self._routed_partitions(topic, group)
         has_queues = any(
             names.partition_queue(topic, group, partition) in self.queues for partition in range(partitions)
         )

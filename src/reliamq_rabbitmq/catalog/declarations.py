@@ -35,6 +35,7 @@ class Declarations:
         self._settings = settings
         self._open_storage = open_storage
         self._specs: dict[str, TopicSpec] = {}
+        self._partition_counts: dict[str, int] = {}
         self._lost: set[str] = set()
         self._restoring: dict[str, asyncio.Task[None]] = {}
         self._failures = OutageLog(logger)
@@ -42,6 +43,10 @@ class Declarations:
     def remember(self, spec: TopicSpec) -> None:
         """Record that a topic was declared."""
         self._specs[spec.name] = spec
+
+    def note_partitions(self, topic: str, count: int) -> None:
+        """Record a number of partitions that was seen, so that a lost topic does not return with fewer."""
+        self._partition_counts[topic] = max(count, self._partition_counts.get(topic, 0))
 
     def has_topic(self, topic: str) -> bool:
         """Return whether this topic was declared."""
@@ -93,6 +98,10 @@ class Declarations:
 
     async def _declare(self, spec: TopicSpec) -> None:
         spec = await self._without_deleted_groups(spec)
+        seen = self._partition_counts.get(spec.name, 0)
+        if spec.foreign is None and seen > (spec.partitions or self._settings.lanes):
+            spec = replace(spec, partitions=seen)
+
         async with self._open_storage() as storage:
             # A queue that is declared while the cluster is still forming permanently has too few members
             findings = [finding for finding in await storage.audit([spec]) if finding.setting == "nodes"]

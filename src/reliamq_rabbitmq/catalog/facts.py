@@ -1,8 +1,8 @@
-"""Stores a topic's limit on `reliamq.spi.Message.size` and the names of its groups, as one record in a journal.
+"""Stores a topic's limit on `reliamq.spi.Message.size`, its partition count and its groups, as one record in a journal.
 
-Every publisher and worker of the topic may read and write this journal. The names are only hints: versions up to 0.2
-add none, and drop them when they rewrite the record. The name of a deleted group stays, because a deletion has to work
-while a resource alarm blocks publishing.
+Every publisher and worker of the topic may read and write this journal. The count and the names are only hints:
+versions up to 0.2 add none, and drop them when they rewrite the record. The name of a deleted group stays, because a
+deletion has to work while a resource alarm blocks publishing.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 from collections.abc import AsyncIterator, Collection, Sequence
 from contextlib import asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 
 from aiormq.exceptions import ChannelNotFoundEntity
 
@@ -22,22 +22,27 @@ from reliamq_rabbitmq.wire.client import Connection
 from reliamq_rabbitmq.wire.connection import await_reply
 from reliamq_rabbitmq.wire.journal import Journal, open_journal
 
-__all__ = ["TopicFacts", "lock_topic", "read_facts", "write_facts"]
+__all__ = ["TopicFacts", "lock_topic", "merge_records", "read_facts", "write_facts"]
 
 
 @dataclass(frozen=True, slots=True)
 class TopicFacts:
-    """The content of a topic's record."""
+    """The content of a topic's record.
+
+    Attributes:
+        partitions: The number of partitions of a new group, or 0 if each application's setting decides that.
+    """
 
     max_message_bytes: int
     groups: frozenset[str] = frozenset()
+    partitions: int = 0
 
 
 async def read_facts(connection: Connection, settings: RabbitmqSettings, topic: str) -> TopicFacts | None:
     """Return a topic's record, or None if the topic does not exist."""
     try:
         async with lock_topic(connection, settings, topic) as (_, records):
-            return _decode(records)
+            return merge_records(records)
     except ChannelNotFoundEntity as error:
         if NO_QUEUE not in str(error):
             raise
@@ -45,19 +50,25 @@ async def read_facts(connection: Connection, settings: RabbitmqSettings, topic: 
 
 
 async def write_facts(
-    connection: Connection, settings: RabbitmqSettings, topic: str, limit: int, groups: Collection[str]
-) -> int:
-    """Add group names, store `limit` unless the topic has a size limit, and return the limit in effect."""
+    connection: Connection,
+    settings: RabbitmqSettings,
+    topic: str,
+    limit: int,
+    groups: Collection[str],
+    partitions: int = 0,
+) -> TopicFacts:
+    """Add group names, raise the partition count, store `limit` unless there is a size limit, and return the result."""
     async with lock_topic(connection, settings, topic) as (journal, records):
-        facts = _decode(records) or TopicFacts(limit)
+        old = merge_records(records) or TopicFacts(limit)
+        facts = TopicFacts(old.max_message_bytes, old.groups.union(groups), max(old.partitions, partitions))
         old_tags = [record.tag for record in records]
 
         # Always rewrite the record: up to RabbitMQ 4.2, a queue cannot truncate its log past its oldest message
-        body = json.dumps({"max_message_bytes": facts.max_message_bytes, "groups": sorted(facts.groups.union(groups))})
+        body = json.dumps({**asdict(facts), "groups": sorted(facts.groups)})
         await journal.append(body.encode(), settings.request_timeout_seconds)
         await journal.remove(old_tags)
 
-    return facts.max_message_bytes
+    return facts
 
 
 @asynccontextmanager
@@ -71,11 +82,12 @@ async def lock_topic(
         yield journal, records
 
 
-def _decode(records: Sequence[Received]) -> TopicFacts | None:
+def merge_records(records: Sequence[Received]) -> TopicFacts | None:
     """Merge the records, of which an interrupted write leaves several."""
     if not records:
         return None
 
     stored = [json.loads(record.body) for record in records]
     groups = frozenset(group for fields in stored for group in fields.get("groups", ()))
-    return TopicFacts(int(stored[0]["max_message_bytes"]), groups)
+    partitions = max(fields.get("partitions", 0) for fields in stored)
+    return TopicFacts(int(stored[0]["max_message_bytes"]), groups, partitions)

@@ -79,12 +79,21 @@ def check_names(topic: str, group: str = "", *, is_external: bool = False) -> No
 
 
 def check_specs(topics: Iterable[TopicSpec]) -> None:
-    """Raise ConfigurationError if a topic or one of its groups has a name that RabbitMQ does not accept."""
+    """Raise ConfigurationError if RabbitMQ does not accept the name or an option of a topic or a group."""
     for spec in topics:
         for group in ("", *(group.name for group in spec.groups)):
             check_names(spec.name, group, is_external=spec.foreign is not None)
         if spec.foreign is not None:
             _check_external(spec.name, spec.foreign)
+        if spec.partitions is not None:
+            check_partition_count(spec.name, spec.partitions)
+
+
+def check_partition_count(topic: str, count: int) -> None:
+    """Raise ConfigurationError unless a topic's groups can have this number of partitions."""
+    if count not in PARTITION_COUNTS:
+        allowed = ", ".join(map(str, PARTITION_COUNTS))
+        raise ConfigurationError(f"topic '{topic}': RabbitMQ does not support {count} partitions; use one of {allowed}")
 
 
 def _check_external(topic: str, external: Foreign) -> None:

@@ -105,4 +105,6 @@ class SizeLimitCache:
             return sys.maxsize
 
         facts = await read_facts(connection, self._settings, topic)
+        if facts is not None and self._declarations is not None:
+            self._declarations.note_partitions(topic, facts.partitions)
         return None if facts is None else facts.max_message_bytes

@@ -53,17 +53,28 @@ class Topology:
         """Record on the broker how many partitions a new group has; `count_partitions` reads it."""
         await self._declare_exchange(names.partition_count_exchange(topic, group, partitions), "fanout")
 
-    async def declare_group(self, topic: str, group: str, partitions: int) -> None:
-        """Declare the queues and exchanges of a group with this number of partitions."""
-        await self._declare_partitions(topic, group, partitions)
-        # The group must not receive messages before all its queues exist
+    async def declare_routes(self, topic: str, group: str, partitions: int) -> None:
+        """Route a topic's messages to a group with this number of partitions, after `declare_partitions`."""
+        await self._bind_partitions(topic, group, partitions)
+        # The group must not receive messages before all its queues are bound
         await self._bind_exchange(names.group_exchange(topic, group), topic)
         await self._declare_fallback_route(topic, group, partitions)
+
+    async def delete_routes(self, topic: str, group: str, partitions: int) -> None:
+        """Delete the bindings that only a group with this number of partitions has."""
+        exchange = names.group_exchange(topic, group)
+        for partition in range(partitions):
+            key = names.partition_binding_key(partition, partitions)
+            await self._request(self.channel.exchange_unbind(exchange, names.sorting_exchange(topic, group), key))
+            await self._request(
+                self.channel.queue_unbind(names.partition_queue(topic, group, partition), exchange, key)
+            )
 
     async def declare_external_group(self, topic: str, group: str, external: Foreign) -> None:
         """Declare a group with one partition on an external exchange or queue, which must already exist."""
         if external.queue is None:
-            await self._declare_partitions(topic, group, 1)
+            await self.declare_partitions(topic, group, 1)
+            await self._bind_partitions(topic, group, 1)
             for route in names.routes_of(external):
                 await self._bind_exchange(names.group_exchange(topic, group), topic, route)
         else:
@@ -86,11 +97,10 @@ class Topology:
             queues = [names.partition_queue(topic, group, partition) for partition in range(partitions)]
             await self._declare_dead_letter_fallback(names.DESTINATION_HEADER, queues)
 
-    async def _declare_partitions(self, topic: str, group: str, partitions: int) -> None:
+    async def declare_partitions(self, topic: str, group: str, partitions: int) -> None:
         """Declare a group's exchange and members exchange, and the queue and ledger of each partition."""
-        exchange = names.group_exchange(topic, group)
         await self._declare_return_exchanges()
-        await self._declare_exchange(exchange, "topic")
+        await self._declare_exchange(names.group_exchange(topic, group), "topic")
         await self.declare_members_exchange(topic, group)
 
         deletions = await count_deletions(self._connection, self._settings, topic, group)
@@ -98,11 +108,16 @@ class Topology:
             queue = names.partition_queue(topic, group, partition)
             await self.declare_queue(names.ledger_queue(topic, group, partition))
             await self.declare_queue(queue)
-            await self._bind_queue(queue, exchange, names.partition_binding_key(partition, partitions))
 
             address = names.return_address(queue, deletions)
             for source in (names.DELAYS_OVER, names.DELAYS_RETURN):
                 await self._bind_queue(queue, source, **{"x-match": "all", names.DESTINATION_HEADER: address})
+
+    async def _bind_partitions(self, topic: str, group: str, partitions: int) -> None:
+        exchange = names.group_exchange(topic, group)
+        for partition in range(partitions):
+            queue = names.partition_queue(topic, group, partition)
+            await self._bind_queue(queue, exchange, names.partition_binding_key(partition, partitions))
 
     async def _declare_fallback_route(self, topic: str, group: str, partitions: int) -> None:
         """Route external messages whose routing key matches no partition to the first partition."""
@@ -233,7 +248,8 @@ async def queue_exists(connection: Connection, settings: RabbitmqSettings, name:
 
 async def count_partitions(connection: Connection, settings: RabbitmqSettings, topic: str, group: str) -> int:
     """Return how many partitions a group has, or 0 if it is not declared."""
-    # Two processes of an early version could record different counts concurrently. The smaller one wins.
+    # Two processes of an early version could record different counts concurrently. The smaller one wins,
+    # as it does while partitions are being added.
     for count in names.PARTITION_COUNTS:
         if await exchange_exists(connection, settings, names.partition_count_exchange(topic, group, count)):
             return count

@@ -31,6 +31,7 @@ from reliamq_rabbitmq.consuming.probe import Probe
 from reliamq_rabbitmq.consuming.reports import PartitionReport
 from reliamq_rabbitmq.consuming.roster import Roster, new_identity, open_roster
 from reliamq_rabbitmq.delays import DelayQueues
+from reliamq_rabbitmq.groups.declaration import declare_group
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel import ConnectionLost
 from reliamq_rabbitmq.wire.channel_pool import open_channel_pool
@@ -154,6 +155,7 @@ class Membership(Presence):
         if self._declarations is None or not self._declarations.has_group(topic, group):
             return count
 
+        self._declarations.note_partitions(topic, count)
         is_complete = count > 0 and not self._declarations.is_lost(topic)
         if is_complete and self.external is None:  # this exchange is declared last
             is_complete = await exchange_exists(connection, settings, others_exchange(topic, group))
@@ -252,10 +254,10 @@ class Membership(Presence):
                 raise  # only its owner may declare an external queue
 
             report_data_loss(logger, self.label, f"{partition} or its ledger is gone; declaring it again ({error})")
-            async with open_topology(context.connection, self._settings) as topology:
-                if self.external is None:
-                    await topology.declare_group(self._topic, self._group, count)
-                else:
+            if self.external is None:
+                await declare_group(context.connection, self._settings, self._topic, self._group, count)
+            else:
+                async with open_topology(context.connection, self._settings) as topology:
                     await topology.declare_external_group(self._topic, self._group, self.external)
 
     async def _leave(self) -> None:

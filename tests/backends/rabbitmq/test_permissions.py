@@ -40,6 +40,12 @@ WORKS = {
     "read": r"^(GROUP@TOPIC.*|reliamq\..*|TOPIC/facts)$",
 }
 """The permissions that version 0.2 documented. Deployed users have exactly these, so never extend them."""
+COORDINATES = {
+    "configure": r"^reliamq\.metadata$",
+    "write": PUBLISHES["write"],
+    "read": r"^(TOPIC/facts|reliamq\.metadata)$",
+}
+"""The permissions that are now documented for a publisher."""
 APPLICATION = """
 from pydantic import BaseModel
 from reliamq import Reliamq
@@ -138,6 +144,28 @@ async def test_the_documented_permissions_suffice_for_the_identity_and_the_group
     with deployment.user(DECLARES) as url:
         await open_backend(url).delete_group(topic, "accounting")
         assert not (await open_backend(url).list_groups([topic]))[topic].names
+
+
+async def test_the_documented_permissions_suffice_for_the_metadata_and_for_partitions(deployment: Deployment) -> None:
+    topic = deployment.topic
+    for name, permissions in {"publisher": COORDINATES, "worker": WORKS}.items():
+        with deployment.user(permissions) as url:
+            async with open_backend(url).metadata() as metadata:
+                assert await metadata.write(name, b"", revision=0)
+                assert "publisher" in await metadata.read()
+
+            assert await open_backend(url).count_partitions([topic]) == {topic: 1}
+            with pytest.raises(NotPermitted, match="configure access"):
+                await open_backend(url).add_partitions(topic, 2, dry_run=True)
+
+    with deployment.user(PUBLISHES) as url:
+        async with open_backend(url).metadata() as metadata:
+            with pytest.raises(NotPermitted, match=r"reliamq\.metadata"):
+                await metadata.read()
+
+    with deployment.user(DECLARES) as url:
+        await open_backend(url).add_partitions(topic, 2)
+        assert await open_backend(url).count_partitions([topic]) == {topic: 2}
 
 
 async def test_a_worker_without_permission_to_declare_records_its_existing_group(deployment: Deployment) -> None:

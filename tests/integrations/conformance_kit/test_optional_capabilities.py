@@ -12,7 +12,9 @@ import anyio
 import pytest
 
 from reliamq.logkit import LogBackend, Note
+from reliamq.logkit.codec import pack, place_of
 from reliamq.logkit.metadata import LogMetadata
+from reliamq.logkit.partition import Progress
 from reliamq.spi import (
     BrokerUnavailable,
     ConfigurationError,
@@ -180,8 +182,7 @@ class ComparesAndThenSets(LogMetadata):
             return False
 
         await anyio.sleep(0.01)
-        await self.delete(name)
-        return await super().write(name, value, revision=0)
+        return all(await self._log.write([Note(place_of("metadata", name), pack({"name": name}) + value)]))
 
 
 @with_metadata
@@ -196,6 +197,32 @@ class ReadsFromACacheInAnOutage(LogMetadata):
         with suppress(BrokerUnavailable):
             self.cached = await super().read()
         return self.cached
+
+
+class IgnoresRequestedPartitions(Correct):
+    @asynccontextmanager
+    async def storage(self):
+        async with super().storage() as storage:
+            declare = storage.declare
+            storage.declare = lambda topics: declare([replace(spec, partitions=None) for spec in topics])
+            yield storage
+
+
+class IgnoresDryRuns(Correct):
+    async def add_partitions(self, topic, count, *, dry_run=False):
+        await super().add_partitions(topic, count)
+
+
+class ResetsProgress(Correct):
+    async def add_partitions(self, topic, count, *, dry_run=False):
+        await super().add_partitions(topic, count, dry_run=dry_run)
+        await self.erase(f"progress.{topic}.*")
+
+
+class SkipsNewPartitions(Correct):
+    async def add_partitions(self, topic, count, *, dry_run=False):
+        await super().add_partitions(topic, count, dry_run=dry_run)
+        await self.broker.write([Note(f"progress.{topic}.g.{count - 1}", Progress(top=2**61).packed())])
 
 
 class InMemoryProxy:
@@ -233,6 +260,10 @@ DETECTED_BY = {
     "test_concurrent_metadata_writes_lose_no_update": [ComparesAndThenSets],
     "test_metadata_keeps_any_name_and_value": [DropsEmptyValues],
     "test_an_outage_is_not_reported_as_empty_or_stale_metadata": [ReadsFromACacheInAnOutage],
+    "test_a_topic_gets_the_requested_partitions_and_reports_having_fewer": [IgnoresRequestedPartitions],
+    "test_partitions_are_not_added_by_a_dry_run_or_to_a_missing_topic": [IgnoresDryRuns],
+    "test_every_group_receives_each_message_once_after_partitions_are_added": [ResetsProgress, SkipsNewPartitions],
+    "test_a_retry_and_an_open_subscription_survive_added_partitions": [SkipsNewPartitions],
 }
 OPTIONAL_TESTS = [name for name, test in vars(conformance).items() if "._optional." in getattr(test, "__module__", "")]
 

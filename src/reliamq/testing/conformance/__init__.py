@@ -16,6 +16,7 @@ from reliamq.testing.conformance._optional.groups import *  # noqa: F403  # as a
 from reliamq.testing.conformance._optional.identity import *  # noqa: F403  # as above
 from reliamq.testing.conformance._optional.limits import *  # noqa: F403  # as above
 from reliamq.testing.conformance._optional.metadata import *  # noqa: F403  # as above
+from reliamq.testing.conformance._optional.partitions import *  # noqa: F403  # as above
 from reliamq.testing.conformance._optional.pending import *  # noqa: F403  # as above
 from reliamq.testing.conformance.consuming import *  # noqa: F403  # as above
 from reliamq.testing.conformance.dead_letters import *  # noqa: F403  # as above

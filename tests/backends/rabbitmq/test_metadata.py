@@ -1,0 +1,148 @@
+"""The metadata of a virtual host, beyond the conformance suite (S8)."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+import sys
+from contextlib import suppress
+
+import anyio
+import pytest
+
+from reliamq.spi import BrokerUnavailable, MetadataEntry
+from reliamq_rabbitmq.catalog import metadata as module
+from reliamq_rabbitmq.catalog.names import METADATA
+from reliamq_rabbitmq.wire.channel import Received
+from tests.backends.rabbitmq.conftest import delete_queue, describe_queue
+from tests.backends.rabbitmq.test_groups import backend_for
+from tests.support.servers.rabbitmq import RabbitmqCluster
+from tests.support.waiting import eventually
+
+pytestmark = [pytest.mark.anyio, pytest.mark.full, pytest.mark.xdist_group("rabbitmq")]
+
+FREEZING_READER = """
+import asyncio, os, signal, sys
+from reliamq.backends import open_backend
+from reliamq_rabbitmq.catalog.metadata import _Session
+
+async def freeze(session):
+    print("holding", flush=True)
+    os.kill(os.getpid(), signal.SIGSTOP)
+
+async def main():
+    async with open_backend(sys.argv[1]).metadata() as metadata:
+        await metadata.read()
+
+_Session.compact = freeze
+asyncio.run(main())
+"""
+
+
+async def write(rabbitmq: RabbitmqCluster, name: str, value: bytes) -> None:
+    async with backend_for(rabbitmq).metadata() as metadata:
+        assert await metadata.write(name, value, revision=0)
+    rabbitmq.synchronize()
+
+
+async def read_values(rabbitmq: RabbitmqCluster) -> dict[str, bytes]:
+    async with backend_for(rabbitmq).metadata() as metadata:
+        return {name: entry.value for name, entry in (await metadata.read()).items()}
+
+
+async def test_polling_creates_nothing_and_causes_one_channel_error(
+    rabbitmq: RabbitmqCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sessions: list[object] = []
+    open_session = module._Session.open
+    monkeypatch.setattr(module._Session, "open", lambda session: sessions.append(session) or open_session(session))
+
+    async with backend_for(rabbitmq).metadata() as metadata:
+        for _ in range(5):
+            assert await metadata.read() == {}
+        assert len(sessions) == 1
+        assert rabbitmq.call(f"queues/{rabbitmq.virtual_host}") == []
+
+        await write(rabbitmq, "a", b"1")
+        assert (await metadata.read()).keys() == {"a"}
+
+        await delete_queue(rabbitmq, METADATA)
+        assert await metadata.read() == {}
+        assert await metadata.write("b", b"2", revision=0)
+
+
+async def test_concurrent_readers_on_all_nodes_leave_one_record_and_renew_it(
+    rabbitmq: RabbitmqCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await write(rabbitmq, "a", b"1")
+    versions: list[int] = []
+    compact = module._Session.compact
+
+    async def compact_and_record(session: module._Session) -> None:
+        await compact(session)
+        versions.append(session.current.version)
+
+    async def poll(node: int) -> None:
+        async with backend_for(rabbitmq, rabbitmq.amqp_url(node)).metadata() as metadata:
+            for _ in range(10):
+                assert await metadata.read() == {"a": MetadataEntry(b"1", 1)}
+
+    monkeypatch.setattr(module, "REWRITE_SECONDS", 0)
+    monkeypatch.setattr(module._Session, "compact", compact_and_record)
+    await asyncio.gather(*map(poll, 3 * list(range(rabbitmq.size))))
+
+    assert sorted(versions) == list(range(2, len(versions) + 2))
+    await eventually(lambda: describe_queue(rabbitmq, METADATA).get("messages") == 1)
+
+
+@pytest.mark.parametrize("late_write_is_first", [True, False])
+async def test_the_order_of_the_queue_decides_between_a_write_and_a_late_one(
+    rabbitmq: RabbitmqCluster, monkeypatch: pytest.MonkeyPatch, late_write_is_first: bool
+) -> None:
+    await write(rabbitmq, "a", b"1")
+    late = [module._Snapshot(2, {"a": MetadataEntry(b"late", 2)}).encode()]
+    round_trip = module._Session._round_trip
+
+    async def with_late_write(session: module._Session, body: bytes) -> Received:
+        if body and late and late_write_is_first:
+            await session._publish(late.pop())
+        record = await round_trip(session, body)
+        if body and late:
+            await session._publish(late.pop())
+        return record
+
+    monkeypatch.setattr(module._Session, "_round_trip", with_late_write)
+    async with backend_for(rabbitmq).metadata() as metadata:
+        assert await metadata.write("a", b"own", revision=1) is not late_write_is_first
+
+    for _ in range(2):
+        assert await read_values(rabbitmq) == {"a": b"late" if late_write_is_first else b"own"}
+
+
+async def test_a_frozen_reader_does_not_block_the_others_for_good(rabbitmq: RabbitmqCluster) -> None:
+    await write(rabbitmq, "a", b"1")
+    command = [sys.executable, "-c", FREEZING_READER, f"{rabbitmq.url}?heartbeat_seconds=600"]
+
+    async with await anyio.open_process(command, stdout=subprocess.PIPE) as process:
+        try:
+            assert b"holding" in await process.stdout.receive()
+            assert await read_values(rabbitmq) == {"a": b"1"}
+        finally:
+            process.kill()
+
+
+async def test_the_metadata_survives_the_loss_of_its_leader(
+    rabbitmq: RabbitmqCluster, breakable_rabbitmq: RabbitmqCluster
+) -> None:
+    await write(rabbitmq, "a", b"1")
+    leader = describe_queue(rabbitmq, METADATA)["node"]
+    (node,) = [node for node in rabbitmq.nodes if node.environment["RABBITMQ_NODENAME"] == leader]
+    node.kill()
+
+    async def is_read_unchanged() -> bool:
+        with suppress(BrokerUnavailable):
+            assert await read_values(rabbitmq) == {"a": b"1"}
+            return True
+        return False
+
+    await eventually(is_read_unchanged)
