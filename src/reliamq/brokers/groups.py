@@ -5,18 +5,31 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from reliamq.brokers.contract import Brokers
 from reliamq.runtime.errors import summarize_error
 from reliamq.spi import Backend, ConfigurationError, GroupListing, ListsGroups, ReliamqError, TopicSpec, return_topic
 
-__all__ = ["Unavailable", "UncheckedGroup", "describe_unchecked", "find_other_groups", "list_groups", "unlisted_groups"]
+__all__ = [
+    "BACKFILL_PREFIX",
+    "LEFT_BY_BACKFILL",
+    "Unavailable",
+    "UncheckedGroup",
+    "describe_unchecked",
+    "find_other_groups",
+    "list_broker_groups",
+    "list_groups",
+    "unlisted_groups",
+]
 
 TIMEOUT_SECONDS = 10.0
 SECONDS_PER_TOPIC = 0.2
 """Each topic adds this much to the timeout."""
 OTHER_APPLICATION = "this application does not declare the group; see the service that runs it"
+BACKFILL_PREFIX = "reliamq.backfill."
+"""Starts the name of the temporary group through which a backfill reads a topic."""
+LEFT_BY_BACKFILL = "a temporary group; if its backfill was killed, run that again, or use 'reliamq groups remove'"
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,7 +52,17 @@ class Unavailable(GroupListing):
 
 
 async def list_groups(brokers: Brokers, topics: Iterable[str]) -> Mapping[str, GroupListing]:
-    """Return the groups of each topic. If a broker cannot list them, the listing is incomplete and says why."""
+    """Return the groups of each topic. If a broker cannot list them, the listing is incomplete and says why.
+
+    The temporary groups of backfills are left out, so that nothing records them or expects them to handle messages.
+    """
+    return {
+        topic: replace(listing, names=frozenset(name for name in listing.names if not name.startswith(BACKFILL_PREFIX)))
+        for topic, listing in (await _list_all(brokers, topics)).items()
+    }
+
+
+async def _list_all(brokers: Brokers, topics: Iterable[str]) -> Mapping[str, GroupListing]:
     listings: dict[str, GroupListing] = {}
     backends = brokers.backends()
     topics_by_backend = defaultdict[int, list[str]](list)
@@ -50,12 +73,14 @@ async def list_groups(brokers: Brokers, topics: Iterable[str]) -> Mapping[str, G
         else:
             listings |= _failed([topic], "this application does not know the topic's broker; define the topic in it")
 
-    for found in await asyncio.gather(*(_list(backends[index], names) for index, names in topics_by_backend.items())):
+    requests = [list_broker_groups(backends[index], names) for index, names in topics_by_backend.items()]
+    for found in await asyncio.gather(*requests):
         listings |= found
     return listings
 
 
-async def _list(backend: Backend, topics: Sequence[str]) -> Mapping[str, GroupListing]:
+async def list_broker_groups(backend: Backend, topics: Sequence[str]) -> Mapping[str, GroupListing]:
+    """Like `list_groups`, for one broker, and with the temporary groups."""
     if not isinstance(backend, ListsGroups):
         return _failed(topics, f"backend '{backend.name}' does not list consumer groups")
 
@@ -97,11 +122,14 @@ async def find_other_groups(brokers: Brokers, specs: Sequence[TopicSpec]) -> Seq
     """Return the groups that these topics have or may have on their brokers, besides those in `specs`."""
     return_topics = {return_topic(spec.name) for spec in specs if spec.foreign is not None}  # with the same groups
     declared = {spec.name: {group.name for group in spec.groups} for spec in specs if spec.name not in return_topics}
-    listings = await list_groups(brokers, declared)
+    listings = await _list_all(brokers, declared)
 
     others: list[UncheckedGroup] = []
     for topic, names in declared.items():
-        others += [UncheckedGroup(topic, name, OTHER_APPLICATION) for name in sorted(listings[topic].names - names)]
+        others += [
+            UncheckedGroup(topic, name, LEFT_BY_BACKFILL if name.startswith(BACKFILL_PREFIX) else OTHER_APPLICATION)
+            for name in sorted(listings[topic].names - names)
+        ]
         others += unlisted_groups(topic, listings[topic])
     return others
 
