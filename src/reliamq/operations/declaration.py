@@ -1,0 +1,183 @@
+"""Creates the topics, groups and tables of an application, and reports which were missing."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, replace
+
+from sqlalchemy import Connection, Table, inspect
+from sqlalchemy.ext.asyncio import AsyncEngine
+
+from reliamq.app import Reliamq, databases_of
+from reliamq.brokers import brokers_of, open_group_reader
+from reliamq.brokers.composite import members_of
+from reliamq.database import READING, open_engine, permanent_errors
+from reliamq.durability.verification import label_findings, required_durability
+from reliamq.history.sources import require_file
+from reliamq.idempotency.tables import metadata_for
+from reliamq.outbox.table import outbox_tables
+from reliamq.spi import Backend, ConfigurationError, Durability, DurabilityError, Finding, Severity, TopicSpec
+
+__all__ = ["Declaration", "Resource", "declare_all", "find_missing"]
+
+MISSING = "missing"
+"""The value that an audit reports for a resource that does not exist."""
+
+
+@dataclass(frozen=True, slots=True)
+class Resource:
+    """A topic, a group or a table. The fields are those of the JSON output."""
+
+    kind: str
+    name: str
+    topic: str | None = None
+    tenant: str | None = None
+
+    def __str__(self) -> str:
+        topic = "" if self.topic is None else f" of topic '{self.topic}'"
+        tenant = "" if self.tenant is None else f" of tenant '{self.tenant}'"
+        return f"{self.kind} '{self.name}'{topic}{tenant}"
+
+
+@dataclass(frozen=True, slots=True)
+class Declaration:
+    """The result of `find_missing` or `declare_all`.
+
+    Attributes:
+        resources: What is missing, or what was created.
+        findings: The audit of the brokers, without what is merely missing.
+        is_durable: Whether the brokers are durable enough for the application to start (S3).
+    """
+
+    resources: Sequence[Resource]
+    findings: Sequence[Finding]
+    is_durable: bool
+
+
+async def declare_all(app: Reliamq) -> Declaration:
+    """Open and close the application, and return what that has created.
+
+    Raises:
+        BrokerUnavailable: A broker is unreachable, even one without which the application would start.
+        StoreUnavailable: The tables of a tenant cannot be created.
+    """
+    before = await find_missing(app)
+    unsafe: Sequence[Finding] = ()
+    try:
+        async with app:
+            if app.tenants is not None:  # startup only logs the failure of a tenant
+                await app.create_tables()
+    except DurabilityError as error:
+        unsafe = error.findings
+
+    after = await find_missing(app, is_declared=True)
+    created = [resource for resource in before.resources if resource not in after.resources]
+    return Declaration(created, list(dict.fromkeys([*unsafe, *after.findings])), after.is_durable and not unsafe)
+
+
+async def find_missing(app: Reliamq, *, is_declared: bool = False) -> Declaration:
+    """Return what opening the application would create. This changes nothing.
+
+    Args:
+        app: The application.
+        is_declared: Whether the application has just been opened, so that a missing resource is a finding.
+    """
+    resources: list[Resource] = []
+    findings: list[Finding] = []
+    is_durable = True
+
+    for name, (backend, specs) in brokers_of(app.backend).split(app.specs()).items():
+        for member in members_of(backend):
+            missing, found = await _inspect_broker(member, specs, is_declared)
+            resources += missing
+            findings += found if name is None else label_findings(name, found)
+
+            is_required = required_durability(member, app.settings) > Durability.DEVELOPMENT
+            is_durable &= not (is_required and any(finding.severity is Severity.LOSES for finding in found))
+
+    resources += await _find_missing_tables(app)
+    return Declaration(list(dict.fromkeys(resources)), findings, is_durable)
+
+
+async def _inspect_broker(
+    backend: Backend, specs: Sequence[TopicSpec], is_declared: bool
+) -> tuple[Sequence[Resource], Sequence[Finding]]:
+    async with open_group_reader(backend, specs) as read:
+        statuses = await read()
+
+    wanted = [(spec.name, group.name) for spec in specs for group in spec.groups]
+    existing = set(wanted) if statuses is None else {(status.topic, status.group) for status in statuses}
+    audited = specs if is_declared else [_with_groups(spec, existing) for spec in specs]
+    async with backend.storage() as storage:
+        findings = await storage.audit(audited)
+
+    absent = [finding for finding in findings if finding.found == MISSING and finding.promise != "C13"]
+    subjects = {finding.subject for finding in absent}
+    resources = [
+        Resource("topic", spec.name)
+        for spec in specs
+        if spec.foreign is None
+        and f"topic {spec.name}" in subjects
+        and all(topic != spec.name for topic, _ in existing)
+    ]
+    resources += [Resource("group", group, topic) for topic, group in wanted if (topic, group) not in existing]
+    return resources, [finding for finding in findings if is_declared or finding not in absent]
+
+
+def _with_groups(spec: TopicSpec, existing: Collection[tuple[str, str]]) -> TopicSpec:
+    return replace(spec, groups=tuple(group for group in spec.groups if (spec.name, group.name) in existing))
+
+
+async def _find_missing_tables(app: Reliamq) -> Sequence[Resource]:
+    settings = app.settings
+    resources: list[Resource] = []
+
+    async with databases_of(app) as databases:
+        if not databases.has_outbox:
+            return []
+
+        outbox = outbox_tables(settings.tables)
+        shared = metadata_for(settings.tables).sorted_tables
+        kept = outbox.kept if settings.outbox.keep else ()
+        tables = [
+            outbox.message,
+            outbox.lease,
+            *outbox.optional,
+            *kept,
+            *shared,
+            *app._features.tables(settings.tables),
+        ]
+
+        tenants = await databases.tenant_names()
+        await databases.start_refreshing()
+        for tenant in tenants:
+            engine = await databases.engine(tenant)
+            missing = await _missing_in(engine, [*tables, outbox.key_lock])
+            if outbox.message not in missing:  # only a new database always gets this table
+                missing = [table for table in missing if table is not outbox.key_lock]
+            resources += [Resource("table", table.fullname, tenant=tenant) for table in missing]
+
+        if databases.has_tenants and settings.database is not None:
+            async with open_engine(settings.database) as engine:
+                resources += [Resource("table", table.fullname) for table in await _missing_in(engine, shared)]
+
+    return resources
+
+
+async def _missing_in(engine: AsyncEngine, tables: Sequence[Table]) -> Sequence[Table]:
+    try:
+        require_file(engine.url)
+    except ConfigurationError:  # connecting would create the file
+        return tables
+
+    def find(connection: Connection) -> Sequence[Table]:
+        inspector = inspect(connection)  # MySQL rejects a lookup by name if the user has no privilege on the table
+        return [
+            table
+            for table in tables
+            if table.name not in inspector.get_table_names(connection.schema_for_object(table))
+        ]
+
+    with permanent_errors(engine.url):
+        async with engine.execution_options(**{READING: True}).connect() as connection:
+            return await connection.run_sync(find)
