@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
@@ -30,12 +30,12 @@ class DurabilityCheck:
 
     Attributes:
         passed_at: When the audit passed, on the monotonic clock, or None.
-        follow_up: The last step of the audit, if any.
+        surround: Returns a context manager that is part of each attempt.
     """
 
     def __init__(self, verify: Callable[[], Awaitable[None]]) -> None:
         self._verify = verify
-        self.follow_up: Callable[[], Awaitable[None]] | None = None
+        self.surround: Callable[[], AbstractAsyncContextManager[object]] = nullcontext
         self.reset()
 
     def reset(self) -> None:
@@ -47,9 +47,8 @@ class DurabilityCheck:
         """Audit the broker, unless it has already passed."""
         async with self._lock:
             if self.passed_at is None:
-                await self._verify()
-                if self.follow_up is not None:
-                    await self.follow_up()
+                async with self.surround():
+                    await self._verify()
                 self.passed_at = time.monotonic()
 
 

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING
 
 from reliamq.durability.checkpoints import CheckpointMonitor, LossReporters
-from reliamq.durability.checkpoints.state import RecordedLoss
+from reliamq.durability.checkpoints.state import GroupKey, RecordedLoss
 from reliamq.runtime.errors import summarize_error
 from reliamq.spi import ConfigurationError
 from reliamq.stores import Databases
@@ -37,6 +39,16 @@ class RecentLosses:
         self.main: DatabaseCheckpoints | None = None
         self._databases = databases
         self._reporters = reporters
+
+    @contextmanager
+    def explained_by(self, is_shared: Callable[[GroupKey], Awaitable[bool]]) -> Iterator[None]:
+        """During the block, report no loss of the main database for a group that another database shares."""
+        explanations = self._reporters.of(None).explanations
+        explanations.append(is_shared)
+        try:
+            yield
+        finally:
+            explanations.remove(is_shared)
 
     async def latest(self, tenant: str | None) -> RecordedLoss | None:
         """Return the latest loss of the main database or a tenant's, or None. Raises LossUndecided."""

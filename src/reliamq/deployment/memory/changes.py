@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from copy import deepcopy
+from dataclasses import dataclass, replace
+from datetime import timedelta
 
 from reliamq.deployment.memory.layout import Site
-from reliamq.deployment.memory.observation import Observation, is_same_broker
+from reliamq.deployment.memory.observation import BY_URL, Observation, is_same_broker
 from reliamq.deployment.memory.records import GroupKey, GroupRecord, Lineup, Memory, TopicRecord
+from reliamq.durability.verification import required_durability
+from reliamq.settings import Settings
 from reliamq.spi import TopicSpec
 
 __all__ = [
@@ -16,9 +20,12 @@ __all__ = [
     "drop_groups",
     "find_deleted",
     "find_lacking",
+    "recognize",
     "record_deleted",
-    "record_lineup",
+    "record_moved",
     "record_site",
+    "record_workers",
+    "remembered_specs",
 ]
 
 MAX_URLS = 5
@@ -42,6 +49,33 @@ class FormerBroker:
     url: str
     topics: Sequence[str]
     is_drained: bool
+
+
+def recognize(memory: Memory, seen: Observation) -> Observation:
+    """Give a broker whose identity could not be read the one that was last seen at its URL."""
+    if seen.identity.startswith(BY_URL):
+        for topic in memory.topics.values():
+            for identity, urls in topic.brokers.items():
+                if seen.url in urls and identity != seen.identity:
+                    return replace(seen, identity=identity, is_assumed=True)
+    return seen
+
+
+def remembered_specs(memory: Memory, site: Site, settings: Settings) -> Sequence[TopicSpec]:
+    """Return the topics that a site has had, without groups."""
+    durability = required_durability(site.backend, settings)
+    return [
+        TopicSpec(
+            name,
+            durability=durability,
+            retention=timedelta(seconds=topic.options["retention"]),
+            max_message_bytes=topic.options["max_message_bytes"],
+            keyed=topic.options["keyed"],
+            partitions=topic.options["partitions"],
+        )
+        for name, topic in memory.topics.items()
+        if topic.options and topic.broker_name == site.name and not topic.is_external
+    ]
 
 
 def find_deleted(memory: Memory, observations: Sequence[Observation]) -> set[GroupKey]:
@@ -75,6 +109,12 @@ def record_site(memory: Memory, site: Site, observations: Sequence[Observation],
         topic = memory.topics.setdefault(spec.name, TopicRecord(now))
         topic.broker_name = site.name
         topic.is_external = spec.foreign is not None
+        topic.options = {
+            "retention": spec.retention.total_seconds(),
+            "max_message_bytes": spec.max_message_bytes,
+            "keyed": spec.keyed,
+            "partitions": spec.partitions,
+        }
 
         _record_own_groups(topic, spec, observations, now)
         if not topic.is_external:
@@ -88,13 +128,16 @@ def _record_own_groups(topic: TopicRecord, spec: TopicSpec, observations: Sequen
         if observations and all(seen.lacks(spec.name, declared.name) for seen in observations):
             continue  # it was deleted after this process declared it
 
-        group = topic.groups.setdefault(declared.name, GroupRecord(now, start=declared.start))
-        group.is_own = True
+        group = topic.groups.setdefault(declared.name, GroupRecord(now))
+        if not group.is_own:
+            group.is_own = True
+            group.start = declared.start
 
 
 def _record_broker(topic: TopicRecord, seen: Observation, configured: Collection[str]) -> None:
     for identity, urls in list(topic.brokers.items()):
-        if identity not in configured and is_same_broker(identity, urls, seen.identity, seen.url):
+        is_certain = seen.url in urls or identity.startswith(BY_URL)
+        if identity not in configured and is_certain and is_same_broker(identity, urls, seen.identity, seen.url):
             del topic.brokers[identity]
 
     urls = topic.brokers.get(seen.identity, [])
@@ -123,15 +166,22 @@ def record_deleted(memory: Memory, groups: Iterable[GroupKey], now: float) -> No
             drop_groups(memory, [key])
 
 
-def record_lineup(memory: Memory, lineup: Lineup, running: Iterable[GroupKey]) -> None:
+def record_moved(memory: Memory, groups: Iterable[GroupKey]) -> None:
+    """Record that another service runs these groups now."""
+    for key in groups:
+        if (group := memory.find_group(*key)) is not None:
+            group.is_own = False
+
+
+def record_workers(memory: Memory, lineup: Lineup | None, running: Iterable[GroupKey]) -> None:
     """Record the version of a worker in place of the previous version of its application."""
     for key in running:
         if (group := memory.find_group(*key)) is not None:
             group.has_run = True
 
-    if lineup not in memory.lineups:
+    if lineup is not None and lineup not in memory.lineups:
         others = [other for other in memory.lineups if set(lineup.groups).isdisjoint(other.groups)]
-        memory.lineups = [*others, lineup][-MAX_LINEUPS:]
+        memory.lineups = [*others, deepcopy(lineup)][-MAX_LINEUPS:]
 
 
 def drop_groups(memory: Memory, groups: Iterable[GroupKey]) -> None:

@@ -7,13 +7,13 @@ import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from reliamq.brokers.groups import list_groups
+from reliamq.brokers.groups import Unavailable, list_groups
 from reliamq.brokers.single import SingleBroker
 from reliamq.runtime.errors import summarize_error
 from reliamq.settings import masked
 from reliamq.spi import Backend, ConfigurationError, GroupListing, KnowsIdentity, ReliamqError
 
-__all__ = ["Observation", "identify", "is_same_broker", "observe"]
+__all__ = ["BY_URL", "Observation", "identify", "is_same_broker", "observe"]
 
 logger = logging.getLogger("reliamq.deployment")
 
@@ -30,11 +30,13 @@ class Observation:
         backend: The broker.
         identity: Its identity.
         listings: The groups of each topic.
+        is_assumed: Whether the identity is only the one that was last seen at this URL.
     """
 
     backend: Backend
     identity: str
     listings: Mapping[str, GroupListing]
+    is_assumed: bool = False
 
     @property
     def url(self) -> str:
@@ -46,7 +48,9 @@ class Observation:
     def lacks(self, topic: str, group: str) -> bool:
         """Return whether the broker certainly does not have a group."""
         listing = self.listings.get(topic)
-        return listing is not None and listing.incomplete_reason is None and group not in listing.names
+        if listing is None or self.is_assumed:
+            return False
+        return listing.incomplete_reason is None and group not in listing.names
 
 
 async def identify(backend: Backend) -> str:
@@ -78,10 +82,14 @@ def _product_of(url: str) -> str:
 
 async def observe(backend: Backend, topics: Sequence[str]) -> Observation | None:
     """Return the state of a single broker, or None if it is unavailable."""
+    listings = await list_groups(SingleBroker(backend), topics)
+    if any(isinstance(listing, Unavailable) for listing in listings.values()):
+        return None  # the publishers and the consumers report the outage
+
     try:
         # The identity comes last, because groups that a wipe has removed would otherwise look deleted on purpose
-        listings = await list_groups(SingleBroker(backend), topics)
-        return Observation(backend, await identify(backend), listings)
-    except (ReliamqError, OSError) as error:  # the publishers and the consumers report an outage
-        logger.debug("cannot identify the broker %s: %s", backend.url, summarize_error(error))
-        return None
+        identity = await identify(backend)
+    except (ReliamqError, OSError) as error:
+        logger.debug("cannot read the identity of %s, so its URL is used: %s", backend.url, summarize_error(error))
+        identity = BY_URL + masked(backend.url)
+    return Observation(backend, identity, listings)

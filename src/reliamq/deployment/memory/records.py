@@ -52,6 +52,7 @@ class TopicRecord:
         since: When it was first recorded.
         broker_name: The name of its broker in the setting `brokers`, or None for the default one.
         is_external: Whether another program owns it.
+        options: The fields of its `TopicSpec` that a relay without the application needs to declare it.
         brokers: The URLs of each broker that may have its messages, by identity. The newest URL is last.
         groups: Its groups by name, including those of other services.
     """
@@ -59,6 +60,7 @@ class TopicRecord:
     since: float
     broker_name: str | None = None
     is_external: bool = False
+    options: dict[str, Any] = field(default_factory=dict)
     brokers: dict[str, list[str]] = field(default_factory=dict)
     groups: dict[str, GroupRecord] = field(default_factory=dict)
 

@@ -192,8 +192,9 @@ class CheckpointMonitor:
         value = None
 
         if database is not None:
-            reserved = {group: self._reserved[group] for group in groups}
             try:
+                await self._disregard_other_databases(database, groups)
+                reserved = {group: self._reserved[group] for group in groups}
                 value = await database.reserve(groups, highest, partial(self._compare_database, reserved))
             except Exception as error:
                 if not self._database_failed(database, error):
@@ -225,6 +226,17 @@ class CheckpointMonitor:
                 self._failing.discard("database")
 
         return True
+
+    async def _disregard_other_databases(self, database: DatabaseCheckpoints, groups: Sequence[GroupKey]) -> None:
+        """Do not expect the checkpoints that workers with another database have reserved."""
+        behind = [group for group in groups if self._may_be_missing_in_database(group)]
+        if not behind or not self._reporter.explanations:
+            return
+
+        state = await database.read(behind)  # usually, another worker has just advanced the checkpoint
+        for group in behind:
+            if state.reserved.get(group, 0) < self._reserved[group] and await self._reporter.is_shared(group):
+                self._reserved[group] = 0
 
     async def _compare_broker(self, broker: Checkpoints, groups: Sequence[GroupKey]) -> None:
         expected = dict(self._expected)

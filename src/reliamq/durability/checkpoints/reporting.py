@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from math import inf
 
+from reliamq.durability.checkpoints.state import GroupKey
 from reliamq.parts.data_loss import REPORT_INTERVAL_SECONDS, DatabaseLoss, report_database_loss
 
 __all__ = ["DatabaseLossReporter"]
@@ -21,14 +22,22 @@ class DatabaseLossReporter:
 
     Args:
         tenant: The tenant whose tables are monitored, or None.
+
+    Attributes:
+        explanations: Each returns whether a process with another database has written a group's checkpoint.
     """
 
     def __init__(self, tenant: str | None = None) -> None:
+        self.explanations: list[Callable[[GroupKey], Awaitable[bool]]] = []
         self._tenant = tenant
         self._noticed_at = -inf
         self._logged_at = -inf
         self._pending: Callable[[], None] | None = None
         self._timer: asyncio.TimerHandle | None = None
+
+    async def is_shared(self, group: GroupKey) -> bool:
+        """Return whether a database is behind a group's checkpoint without having lost data."""
+        return bool(self.explanations) and await self.explanations[-1](group)
 
     def report(self, loss: DatabaseLoss) -> None:
         """Log a loss, unless the lost write is older than the previous report."""

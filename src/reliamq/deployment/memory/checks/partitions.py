@@ -1,0 +1,36 @@
+"""Finds the topics that do not have the number of partitions that the application asks for."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from reliamq.deployment.memory.layout import Layout
+from reliamq.spi import AddsPartitions, Finding
+
+__all__ = ["find_ignored_partitions"]
+
+SETTING_NAMES = {"partitions", "shares"}
+
+
+async def find_ignored_partitions(layout: Layout) -> Sequence[Finding]:
+    """Return the backends' findings about partitions. Only a topic whose number differs is audited."""
+    findings: list[Finding] = []
+    for site in layout.sites:
+        broker = site.members[0]
+        configured = _configured_partitions(broker)
+        specs = [spec for spec in site.specs if spec.foreign is None and (spec.partitions or configured)]
+        if not specs or not isinstance(broker, AddsPartitions):
+            continue
+
+        counts = await broker.count_partitions([spec.name for spec in specs])
+        if too_few := [spec for spec in specs if 0 < counts.get(spec.name, 0) < (spec.partitions or configured)]:
+            async with site.members[0].storage() as storage:
+                findings += [finding for finding in await storage.audit(too_few) if "repartition" in finding.fix]
+    return findings
+
+
+def _configured_partitions(backend: object) -> int:
+    """Return a backend's setting `partitions` if the user has set it, or else 0."""
+    settings = getattr(backend, "settings", None)
+    names = SETTING_NAMES.intersection(getattr(settings, "model_fields_set", ()))
+    return max((getattr(settings, name) for name in names), default=0)
