@@ -94,9 +94,10 @@ class KafkaMetadata:
         if missing := missing_acls(METADATA_TOPIC, access[METADATA_TOPIC], "Read", "Write"):
             raise not_permitted(self._settings, missing)
 
-        allow_fewer_replicas = await is_small_cluster(admin, self._settings)
-        if not await create_metadata_topic(admin, self._settings, allow_fewer_replicas=allow_fewer_replicas):
-            raise admin.unavailable(f"too few brokers are running to create topic '{METADATA_TOPIC}'")
+        if not access[METADATA_TOPIC].exists:
+            allow_fewer_replicas = await is_small_cluster(admin, self._settings)
+            if not await create_metadata_topic(admin, self._settings, allow_fewer_replicas=allow_fewer_replicas):
+                raise admin.unavailable(f"too few brokers are running to create topic '{METADATA_TOPIC}'")
 
         # A reader believes any broker that says that the topic does not exist.
         await admin.wait_until_known(METADATA_TOPIC, 1)
