@@ -14,7 +14,7 @@ from reliamq.spi import BrokerUnavailable, ConfigurationError
 from reliamq_embedded.connection import has_table
 from reliamq_embedded.database import Database
 
-__all__ = ["TIMEOUT_SECONDS", "has_heartbeat", "sending_heartbeats"]
+__all__ = ["TIMEOUT_SECONDS", "count_heartbeats", "has_heartbeat", "sending_heartbeats"]
 
 logger = logging.getLogger(__name__)
 
@@ -29,13 +29,19 @@ IS_RECENT = f"abs(at - :now) < {TIMEOUT_SECONDS}"  # the clock may have stepped 
 WRITE = "INSERT OR REPLACE INTO heartbeat VALUES (:consumer, :topic, :group, :now)"
 DELETE_EXPIRED = f"DELETE FROM heartbeat WHERE NOT {IS_RECENT}"
 DELETE = "DELETE FROM heartbeat WHERE consumer = :consumer"
-FIND = f"SELECT 1 FROM heartbeat WHERE topic = :topic AND group_name = :group AND {IS_RECENT}"
+COUNT = f"SELECT count(*) FROM heartbeat WHERE topic = :topic AND group_name = :group AND {IS_RECENT}"
 
 
 def has_heartbeat(connection: sqlite3.Connection, topic: str, group: str, now: float) -> bool:
     """Return whether a consumer of the group has a recent heartbeat. Those of version 0.2 and earlier send none."""
-    values = {"topic": topic, "group": group, "now": now}
-    return has_table(connection, "heartbeat") and connection.execute(FIND, values).fetchone() is not None
+    return count_heartbeats(connection, topic, group, now) > 0
+
+
+def count_heartbeats(connection: sqlite3.Connection, topic: str, group: str, now: float) -> int:
+    """Return how many consumers of the group have a recent heartbeat."""
+    if not has_table(connection, "heartbeat"):
+        return 0
+    return int(connection.execute(COUNT, {"topic": topic, "group": group, "now": now}).fetchone()[0])
 
 
 @asynccontextmanager

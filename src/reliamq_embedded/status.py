@@ -9,6 +9,7 @@ from datetime import datetime
 
 from reliamq.spi import GroupStatus, MemberStatus, TopicSpec
 from reliamq_embedded.database import Database
+from reliamq_embedded.heartbeats import count_heartbeats
 from reliamq_embedded.rows import DEFERRED, LEASED, READY, REQUEUED, WAITING
 
 __all__ = ["EmbeddedStatus"]
@@ -87,7 +88,11 @@ def _status(connection: sqlite3.Connection, topic: str, group: str, now: float) 
     estimated, counted, in_progress, retrying, dead_letters, oldest, owners = row
     age = None if oldest is None else max(0.0, now - datetime.fromisoformat(oldest).timestamp())
 
-    # The database knows of a consumer only while it holds a lease
-    members = tuple(MemberStatus(f"member {number}") for number in sorted(json.loads(owners)))
+    # A consumer has a name only while it holds a lease. The heartbeats show how many others there are
+    names = [f"member {number}" for number in sorted(json.loads(owners))]
+    names += [
+        f"idle member {number + 1}" for number in range(count_heartbeats(connection, topic, group, now) - len(names))
+    ]
+    members = tuple(map(MemberStatus, names))
     estimates = frozenset({"members", "unfinished"} if estimated else {"members"})
     return GroupStatus(topic, group, estimated + counted + in_progress, age, retrying, dead_letters, members, estimates)

@@ -6,7 +6,10 @@ cut off arrives late.
 
 Each call becomes the queue's single active consumer, reads up to a marker of its own, and closes its channel, which
 returns the current snapshot to the queue. The queue is never left empty, so the first delivery shows that the consumer
-is active. Unlike a `Journal`, this needs only one marker, and none while it waits.
+is active.
+
+A reader that has to wait publishes a marker with a reply address. The active consumer answers all such markers with its
+snapshot, so many readers cost little more time than one.
 """
 
 from __future__ import annotations
@@ -29,10 +32,10 @@ from reliamq_rabbitmq.catalog.names import METADATA
 from reliamq_rabbitmq.catalog.topology import NO_QUEUE, open_topology
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.storage import wait_for_other_nodes
-from reliamq_rabbitmq.wire.channel import Channel, ConnectionLost, PublishResult, Received
+from reliamq_rabbitmq.wire.channel import DIRECT_REPLY_TO, Channel, ConnectionLost, PublishResult, Received
 from reliamq_rabbitmq.wire.client import Connection
 from reliamq_rabbitmq.wire.connection import await_reply, close, connect, temporary_channel, translate_errors
-from reliamq_rabbitmq.wire.frames import Outgoing, header_table
+from reliamq_rabbitmq.wire.frames import Outgoing, Properties, header_table
 from reliamq_rabbitmq.wire.journal import DEFAULT_EXCHANGE, JSON, MAX_RECORDS
 from reliamq_rabbitmq.wire.servers import avoid_node
 
@@ -44,8 +47,8 @@ TOKEN_HEADER = "reliamq-token"  # noqa: S105  # a header's name
 """A random value by which a process recognizes the record that it has published."""
 MAX_HEARTBEAT_SECONDS = 3
 """A frozen process blocks all others until the broker closes its connection, after two or three heartbeats."""
-ACTIVATION_SECONDS = 1.0
-"""After this long without a delivery, the queue may be empty, so a consumer publishes a marker to find out."""
+ACTIVATION_SECONDS = 0.02
+"""After this long without a delivery, another consumer is probably active, or the queue is empty."""
 REWRITE_SECONDS = 60.0
 """A reader rewrites a snapshot of this age, because a queue cannot truncate its Raft log past its oldest message."""
 
@@ -74,7 +77,11 @@ class _Snapshot:
 
 
 class _Session:
-    """Consumes the queue on one channel."""
+    """Consumes the queue on one channel.
+
+    Attributes:
+        reply: The snapshot with which the active consumer has answered this reader, or None.
+    """
 
     def __init__(self, channel: Channel, settings: RabbitmqSettings) -> None:
         self._channel = channel
@@ -84,29 +91,44 @@ class _Session:
         self._tokens: dict[str, Received] = {}
         self._activity = asyncio.Event()
         self._is_cancelled = False
+        self._requests: list[Received] = []
+        self._marker_tag = 0
+        self.reply: _Snapshot | None = None
 
     @property
     def current(self) -> _Snapshot:
         """The current snapshot among the records that have arrived."""
         return self._winner()[0] if self._snapshots else _Snapshot()
 
+    @property
+    def is_active(self) -> bool:
+        """Whether `open` has read all records."""
+        return self._marker_tag > 0
+
     def _winner(self) -> tuple[_Snapshot, Received]:
         return max(self._snapshots, key=lambda pair: pair[0].version)  # the first of several maximums
 
-    async def open(self) -> None:
-        """Become the active consumer, and read all records."""
+    async def open(self, *, accepts_reply: bool) -> None:
+        """Become the active consumer and read all records, unless a `reply` is accepted and arrives first."""
         consuming = self._channel.consume(
             METADATA, prefetch=MAX_RECORDS, on_delivery=self._handle_delivery, cancelled=self._handle_cancel
         )
         await await_reply(consuming, self._timeout)
 
         if not await wait_for_event(self._activity, ACTIVATION_SECONDS):
-            await self._publish(b"")  # another consumer may receive this marker, but then leaves a record itself
-        await self._wait_until(lambda: bool(self._tags))
+            if accepts_reply:
+                await await_reply(self._channel.consume_replies(), self._timeout)
+            # If another consumer receives this marker, it leaves a record itself
+            await self._publish(b"", wants_reply=accepts_reply)
+
+        await self._wait_until(lambda: bool(self._tags) or self.reply is not None)
+        if self.reply is not None:
+            return
 
         # A redelivery means that another consumer was active in between, and may have written after the marker
-        while (await self._round_trip(b"")).redelivered:
+        while (marker := await self._round_trip(b"")).redelivered:
             pass
+        self._marker_tag = marker.tag
 
     async def append(self, entries: Mapping[str, MetadataEntry]) -> bool:
         """Write the next version. Return False if the late write of another process was first."""
@@ -117,23 +139,37 @@ class _Session:
         return next(first for other, first in self._snapshots if other.version >= snapshot.version) is record
 
     async def compact(self) -> None:
-        """Remove all records except the current snapshot. If there is none, a marker stays."""
+        """Answer the waiting readers, and remove all records but the current snapshot, or else the last marker."""
         current = self.current
         has_rival = sum(snapshot.version == current.version for snapshot, _ in self._snapshots) > 1
         if has_rival or (self._snapshots and abs(time.time() - current.written_at) > REWRITE_SECONDS):
             await self.append(current.entries)
 
+        await self._answer_requests()
         kept = self._winner()[1].tag if self._snapshots else self._tags[-1]
         await self._channel.ack([tag for tag in self._tags if tag != kept])
+
+    async def _answer_requests(self) -> None:
+        """Reply to the markers before which all records have arrived. Without a reply, a reader waits for its turn."""
+        addresses = [
+            request.properties.reply_to
+            for request in self._requests
+            if request.properties and (request.tag < self._marker_tag or not request.redelivered)
+        ]
+        if addresses:
+            body = self.current.encode()
+            replies = [Outgoing(DEFAULT_EXCHANGE, str(address), JSON, header_table(()), body) for address in addresses]
+            await self._channel.publish(replies, deadline=time.monotonic() + self._timeout)
 
     async def _round_trip(self, body: bytes) -> Received:
         token = await self._publish(body)
         await self._wait_until(lambda: token in self._tokens)
         return self._tokens[token]
 
-    async def _publish(self, body: bytes) -> str:
+    async def _publish(self, body: bytes, *, wants_reply: bool = False) -> str:
         token = uuid.uuid4().hex
-        if await _publish(self._channel, token, body, self._timeout) is PublishResult.RETURNED:
+        properties = Properties.of({"message-id": token, "reply-to": DIRECT_REPLY_TO}) if wants_reply else None
+        if await _publish(self._channel, _record(token, body, properties), self._timeout) is PublishResult.RETURNED:
             raise ConnectionLost(f"queue '{METADATA}' was deleted")
         return token
 
@@ -146,20 +182,30 @@ class _Session:
                 await self._activity.wait()
 
     def _handle_delivery(self, received: Received) -> None:
+        self._activity.set()
+        if received.routing_key.startswith(DIRECT_REPLY_TO):
+            self.reply = _Snapshot.decode(received.body)
+            return
+
         self._tags.append(received.tag)
         self._tokens[str(received.headers.get(TOKEN_HEADER))] = received
         if received.body and (snapshot := _Snapshot.decode(received.body)) is not None:
             self._snapshots.append((snapshot, received))
-        self._activity.set()
+        elif received.properties and (received.properties.reply_to or "").startswith(DIRECT_REPLY_TO):
+            self._requests.append(received)
 
     def _handle_cancel(self) -> None:
         self._is_cancelled = True
         self._activity.set()
 
 
-async def _publish(channel: Channel, token: str, body: bytes, seconds: float) -> PublishResult:
-    """Publish a record, or a marker if `body` is empty. The result is CONFIRMED, or RETURNED if there is no queue."""
-    record = Outgoing(DEFAULT_EXCHANGE, METADATA, JSON, header_table([(TOKEN_HEADER, token)]), body)
+def _record(token: str, body: bytes, properties: Properties | None = None) -> Outgoing:
+    """Return a record for the queue. It is a marker if `body` is empty."""
+    return Outgoing(DEFAULT_EXCHANGE, METADATA, JSON, header_table([(TOKEN_HEADER, token)]), body, properties)
+
+
+async def _publish(channel: Channel, record: Outgoing, seconds: float) -> PublishResult:
+    """Publish a record. The result is CONFIRMED, or RETURNED if there is no queue."""
     (result,) = await channel.publish([record], deadline=time.monotonic() + seconds)
     if result not in (PublishResult.CONFIRMED, PublishResult.RETURNED):
         reason = "a memory or disk alarm blocks publishing" if await channel.is_blocked() else result.value
@@ -180,10 +226,10 @@ class RabbitmqMetadata:
 
     async def read(self) -> Mapping[str, MetadataEntry]:
         async def entries_of(session: _Session) -> Mapping[str, MetadataEntry]:
-            return dict(session.current.entries)
+            return dict((session.reply or session.current).entries)
 
         async with self._connected("reading the metadata") as connection:
-            return await self._run(connection, entries_of) or {}
+            return await self._run(connection, entries_of, accepts_reply=True) or {}
 
     async def write(self, name: str, value: bytes, *, revision: int) -> bool:
         may_be_first = False
@@ -217,18 +263,20 @@ class RabbitmqMetadata:
         async with self._connected("deleting from the metadata") as connection:
             await self._run(connection, remove)
 
-    async def _run(self, connection: Connection, operation: Callable[[_Session], Awaitable[T]]) -> T | None:
-        """Run an operation as the active consumer. Return None if the queue does not exist."""
+    async def _run(
+        self, connection: Connection, operation: Callable[[_Session], Awaitable[T]], *, accepts_reply: bool = False
+    ) -> T | None:
+        """Run an operation as the active consumer, or on a reply. Return None if the queue does not exist."""
         async with temporary_channel(connection, self._settings, confirms=True) as channel:
             # The broker logs an error for each attempt to consume a missing queue, but not for an unroutable message
             if self._was_missing:
-                result = await _publish(channel, "", b"", self._settings.request_timeout_seconds)
+                result = await _publish(channel, _record("", b""), self._settings.request_timeout_seconds)
                 if result is PublishResult.RETURNED:
                     return None
 
             session = _Session(channel, self._settings)
             try:
-                await session.open()
+                await session.open(accepts_reply=accepts_reply)
             except ChannelNotFoundEntity as error:
                 if NO_QUEUE not in str(error):
                     raise
@@ -237,7 +285,8 @@ class RabbitmqMetadata:
 
             self._was_missing = False
             outcome = await operation(session)
-            await session.compact()
+            if session.is_active:
+                await session.compact()
             return outcome
 
     @asynccontextmanager

@@ -32,7 +32,15 @@ from reliamq_rabbitmq.wire.client import Connection
 from reliamq_rabbitmq.wire.frames import Outgoing, encode_publish
 from reliamq_rabbitmq.wire.returns import PublishIndex
 
-__all__ = ["SILENT_SECONDS", "Channel", "ConnectionLost", "PublishResult", "Received", "open_channel"]
+__all__ = [
+    "DIRECT_REPLY_TO",
+    "SILENT_SECONDS",
+    "Channel",
+    "ConnectionLost",
+    "PublishResult",
+    "Received",
+    "open_channel",
+]
 
 CHUNK_BYTES = 256 * 1024
 """How much of a batch is passed to the connection in one write."""
@@ -50,6 +58,8 @@ HEADER_OVERHEAD = 600
 """The bytes of a content header frame that are not headers: framing, class, flags, media type and message id."""
 CONSUMER_TIMEOUT_REPLY = re.compile(r"acknowledgement .*timed out.* (\d+) ms")
 """Matches the reply text with which the broker closes a channel that has exceeded `consumer_timeout`."""
+DIRECT_REPLY_TO = "amq.rabbitmq.reply-to"
+"""RabbitMQ's pseudo-queue for replies, which needs no declaration and no permission."""
 
 # The method ids and flags of `basic.ack` and `basic.nack`
 ACK = 80
@@ -345,6 +355,14 @@ class Channel(ClientChannel):
         if prefetch is not None:
             await self.basic_qos(prefetch_count=prefetch)
         await self.rpc(commands.Basic.Consume(queue=queue, no_ack=prefetch is None, consumer_tag=self._consumer_tag(0)))
+
+    async def consume_replies(self) -> None:
+        """Also pass the replies to messages with `reply-to: DIRECT_REPLY_TO` to the callback of `consume`.
+
+        Their routing key begins with `DIRECT_REPLY_TO`, and they must not be acknowledged.
+        """
+        tag = f"{self._consumer_tag(0)}-replies"
+        await self.rpc(commands.Basic.Consume(queue=DIRECT_REPLY_TO, no_ack=True, consumer_tag=tag))
 
     async def replace_consumer(self, queue: str, generation: int) -> None:
         """Replace the single active consumer, to receive `prefetch` more messages without acknowledging any.

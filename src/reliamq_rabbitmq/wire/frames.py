@@ -65,7 +65,7 @@ _long = struct.Struct(">I")
 
 @dataclass(frozen=True, slots=True)
 class Properties:
-    """The AMQP properties of a message on an external topic.
+    """The AMQP properties of a message on an external topic, or of a request.
 
     Attributes:
         message_id: The `message-id` property.

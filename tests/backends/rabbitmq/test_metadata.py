@@ -55,7 +55,9 @@ async def test_polling_creates_nothing_and_causes_one_channel_error(
 ) -> None:
     sessions: list[object] = []
     open_session = module._Session.open
-    monkeypatch.setattr(module._Session, "open", lambda session: sessions.append(session) or open_session(session))
+    monkeypatch.setattr(
+        module._Session, "open", lambda session, **options: sessions.append(session) or open_session(session, **options)
+    )
 
     async with backend_for(rabbitmq).metadata() as metadata:
         for _ in range(5):
@@ -117,6 +119,35 @@ async def test_the_order_of_the_queue_decides_between_a_write_and_a_late_one(
 
     for _ in range(2):
         assert await read_values(rabbitmq) == {"a": b"late" if late_write_is_first else b"own"}
+
+
+async def test_waiting_readers_get_a_reply_that_reflects_every_completed_write(
+    rabbitmq: RabbitmqCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await write(rabbitmq, "a", b"0")
+    sessions: list[module._Session] = []
+    open_session = module._Session.open
+    written = 0
+
+    async def open_slowly(session: module._Session, *, accepts_reply: bool) -> None:
+        await open_session(session, accepts_reply=accepts_reply)
+        sessions.append(session)
+        await anyio.sleep(0.1 * session.is_active)
+
+    async def poll(node: int) -> None:
+        async with backend_for(rabbitmq, rabbitmq.amqp_url(node)).metadata() as metadata:
+            while (completed := written) < 5:
+                assert int((await metadata.read())["a"].value) >= completed
+
+    monkeypatch.setattr(module._Session, "open", open_slowly)
+    async with anyio.create_task_group() as tasks, backend_for(rabbitmq).metadata() as metadata:
+        for node in 2 * list(range(rabbitmq.size)):
+            tasks.start_soon(poll, node)
+        while written < 5:
+            assert await metadata.write("a", b"%d" % (written + 1), revision=written + 1)
+            written += 1
+
+    assert not all(session.is_active for session in sessions)
 
 
 async def test_a_frozen_reader_does_not_block_the_others_for_good(rabbitmq: RabbitmqCluster) -> None:

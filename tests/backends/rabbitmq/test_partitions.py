@@ -12,6 +12,7 @@ import pytest
 
 from reliamq.spi import BrokerUnavailable, ConfigurationError, Finding, Retry, Severity
 from reliamq.testing.harness import Stage
+from reliamq_rabbitmq.backend import RabbitmqBackend
 from reliamq_rabbitmq.catalog import names
 from reliamq_rabbitmq.catalog.topology import Topology, count_partitions
 from reliamq_rabbitmq.wire.connection import open_connection
@@ -30,7 +31,7 @@ async def stage(rabbitmq: RabbitmqCluster, monkeypatch: pytest.MonkeyPatch) -> S
         "reliamq_rabbitmq.groups.partitions.wait_for_other_nodes",
         lambda _: anyio.to_thread.run_sync(rabbitmq.synchronize),
     )
-    stage = Stage(partial(backend_for, rabbitmq, partitions=1))
+    stage = Stage(partial(backend_for, rabbitmq))
     await stage.declare()
     return stage
 
@@ -78,8 +79,8 @@ async def test_a_new_group_gets_the_number_of_its_topic(stage: Stage) -> None:
 async def test_recorded_groups_get_partitions_without_the_management_api(
     rabbitmq: RabbitmqCluster, stage: Stage
 ) -> None:
-    backend = backend_for(rabbitmq, management_url=f"{rabbitmq.management_url}/missing")
-    assert (await backend.list_groups([stage.topic]))[stage.topic].incomplete
+    backend = RabbitmqBackend(rabbitmq.url, {"management_url": f"{rabbitmq.management_url}/missing"})
+    assert (await backend.list_groups([stage.topic]))[stage.topic].incomplete_reason
 
     await backend.add_partitions(stage.topic, 2)
 

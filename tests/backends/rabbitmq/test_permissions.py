@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import uuid
 from collections.abc import Iterator, Mapping
@@ -146,22 +147,26 @@ async def test_the_documented_permissions_suffice_for_the_identity_and_the_group
         assert not (await open_backend(url).list_groups([topic]))[topic].names
 
 
+async def read_metadata(url: str) -> Mapping[str, object]:
+    async with open_backend(url).metadata() as metadata:
+        return await metadata.read()
+
+
 async def test_the_documented_permissions_suffice_for_the_metadata_and_for_partitions(deployment: Deployment) -> None:
     topic = deployment.topic
     for name, permissions in {"publisher": COORDINATES, "worker": WORKS}.items():
         with deployment.user(permissions) as url:
             async with open_backend(url).metadata() as metadata:
                 assert await metadata.write(name, b"", revision=0)
-                assert "publisher" in await metadata.read()
+            for entries in await asyncio.gather(*(read_metadata(url) for _ in range(8))):  # some get a direct reply
+                assert "publisher" in entries
 
             assert await open_backend(url).count_partitions([topic]) == {topic: 1}
             with pytest.raises(NotPermitted, match="configure access"):
                 await open_backend(url).add_partitions(topic, 2, dry_run=True)
 
-    with deployment.user(PUBLISHES) as url:
-        async with open_backend(url).metadata() as metadata:
-            with pytest.raises(NotPermitted, match=r"reliamq\.metadata"):
-                await metadata.read()
+    with deployment.user(PUBLISHES) as url, pytest.raises(NotPermitted, match=r"reliamq\.metadata"):
+        await read_metadata(url)
 
     with deployment.user(DECLARES) as url:
         await open_backend(url).add_partitions(topic, 2)
