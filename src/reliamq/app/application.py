@@ -241,7 +241,7 @@ class Reliamq(Lifecycle):
                 registry=self._registry,
                 features=self._features,
                 brokers=brokers,
-                instrument=self._instrument,
+                connect=self._open_publisher,
                 health=self._health,
                 reporters=self._loss_reporters,
                 stop=stop,

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any
 
+from reliamq.app.features import combine_brokers
 from reliamq.app.registry import Registry
 from reliamq.brokers import check_broker_names, create_backend
 from reliamq.runtime.clock import Clock
@@ -60,7 +61,7 @@ class Environment:
         """Return the backend. The first call creates it with `reliamq.brokers.create_backend`."""
         if self.backend is None:
             self.check_brokers(settings, topics)
-            self.backend = create_backend(settings, topics, specs)
+            self.backend = create_backend(settings, topics, specs, partial(combine_brokers, settings, topics, specs))
         return self.backend
 
     def check_brokers(self, settings: Settings, topics: Mapping[str, Topic[Any]]) -> None:

@@ -5,16 +5,19 @@ Serializers and encryption are not listed, because they attach themselves to the
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from typing import TYPE_CHECKING, Any
 
+from reliamq.deployment.memory.extension import MemoryExtension
+from reliamq.deployment.migration.backend import MigratingBackend
+from reliamq.deployment.migration.extension import MigrationExtension
 from reliamq.extensions import AppContext, Extension, Listener
 from reliamq.history.extension import HistoryExtension
 from reliamq.schedules import Schedule
 from reliamq.schedules.extension import ScheduleExtension
 from reliamq.settings import Settings, TableSettings
-from reliamq.spi import Backend, Publisher
+from reliamq.spi import Backend, Publisher, TopicSpec
 from reliamq.stores import Databases, SingleDatabase
 from reliamq.stores.contract import ConnectHooks
 from reliamq.tenancy import Tenants
@@ -31,7 +34,7 @@ if TYPE_CHECKING:
     from reliamq.sagas.extension import SagaExtension
     from reliamq.sagas.runner import CurrentTransaction
 
-__all__ = ["Features", "feature_metadata"]
+__all__ = ["Features", "combine_brokers", "feature_metadata"]
 
 
 class Features:
@@ -53,7 +56,9 @@ class Features:
         self.history = HistoryExtension(app)
 
         self.add(self.schedules)
+        self.add(MemoryExtension(app))  # before history adds this version to the rows that the memory starts from
         self.add(self.history)
+        self.add(MigrationExtension(app))
         if tenants is not None:
             self.add(TenantExtension())
 
@@ -113,10 +118,18 @@ class Features:
         """Return the listeners of those extensions that have one now."""
         return [listener for extension in self.extensions if (listener := extension.listener()) is not None]
 
-    async def declared(self, backend: Backend) -> None:
-        """Call `Extension.declared` of every extension."""
-        for extension in self.extensions:
-            await extension.declared(backend)
+    @asynccontextmanager
+    async def declaring(self, broker: str) -> AsyncIterator[None]:
+        """Enter `Extension.declaring` of every extension."""
+        async with AsyncExitStack() as stack:
+            for extension in self.extensions:
+                await stack.enter_async_context(extension.declaring(broker))
+            yield
+
+    def open_publisher(self, backend: Backend) -> AbstractAsyncContextManager[Publisher]:
+        """Open the publisher of one broker, through the first extension that replaces it."""
+        replacements = (extension.open_publisher(backend) for extension in self.extensions)
+        return next(filter(None, replacements), None) or backend.publisher()
 
     @asynccontextmanager
     async def wrap_relay_publisher(self, publisher: Publisher, *, waits: bool) -> AsyncIterator[Publisher]:
@@ -125,6 +138,17 @@ class Features:
             for extension in self.extensions:
                 publisher = await stack.enter_async_context(extension.wrap_relay_publisher(publisher, waits=waits))
             yield publisher
+
+
+def combine_brokers(
+    settings: Settings,
+    topics: Mapping[str, Topic[Any]],
+    get_specs: Callable[[], Sequence[TopicSpec]],
+    new: Backend,
+    previous: Backend,
+) -> Backend:
+    """Return the backend for the settings `broker` and `previous_broker` together."""
+    return MigratingBackend(new, previous, settings, topics, get_specs)
 
 
 def feature_metadata(settings: TableSettings) -> Sequence[MetaData]:

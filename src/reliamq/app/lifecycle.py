@@ -7,11 +7,12 @@ without the required durability is rejected before it receives a message (S3). L
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import (
     AbstractAsyncContextManager,
     AsyncExitStack,
     aclosing,
+    asynccontextmanager,
     contextmanager,
     nullcontext,
 )
@@ -33,6 +34,7 @@ from reliamq.handlers import Handler
 from reliamq.handlers.handler import HandlerFactory
 from reliamq.monitoring import metrics_listener, observe_publisher
 from reliamq.settings import Settings
+from reliamq.settings.brokers import DEFAULT_BROKER
 from reliamq.settings.model import with_derived_values
 from reliamq.spi import (
     Backend,
@@ -246,14 +248,14 @@ class Lifecycle(Declarations):
 
             optional = self._is_broker_optional
             startup = Startup(stack, self.backend, self._brokers, self.settings, audit, optional=optional)
-            startup.follow_audits_with(self._features.declared)
+            startup.surround_audits(self._features.declaring)
             with otel.quiet():
                 await startup.audit_required_broker()
                 async with databases_of(self) as databases:
                     await databases.prepare(self.create_tables)
 
                     self._locks = await startup.open_locks(partial(open_locks, self.settings))
-                    publisher = await startup.open_publisher(self._instrument)
+                    publisher = await startup.open_publisher(self._open_publisher)
                     self._startup = startup
                     for extension in self._features.extensions:
                         publisher = await stack.enter_async_context(extension.wrap_publisher(publisher))
@@ -326,8 +328,13 @@ class Lifecycle(Declarations):
 
     async def declare(self) -> Sequence[Finding]:
         """Create missing topics and groups on the broker (S1), and report existing ones that differ."""
-        async with self.backend.storage() as storage:
-            return await storage.declare(self.specs())
+        specs = self.specs()
+        async with AsyncExitStack() as stack:
+            for name in brokers_of(self.backend).split(specs):
+                await stack.enter_async_context(self._features.declaring(name or DEFAULT_BROKER))
+
+            async with self.backend.storage() as storage:
+                return await storage.declare(specs)
 
     async def audit(self) -> Sequence[Finding]:
         """Report the broker's live settings that are unsafe, without changing anything (S2)."""
@@ -383,8 +390,11 @@ class Lifecycle(Declarations):
     def _brokers_for_publishing(self) -> Brokers:
         return brokers_of(with_external_topics(self.backend, self.topics.values()))
 
-    def _instrument(self, publisher: Publisher, system: str) -> Publisher:
-        return observe_publisher(publisher, system, [metrics_listener(), *self._features.listeners()])
+    @asynccontextmanager
+    async def _open_publisher(self, backend: Backend) -> AsyncIterator[Publisher]:
+        """Open the publisher of one broker, which reports to the metrics and the listeners."""
+        async with self._features.open_publisher(backend) as publisher:
+            yield observe_publisher(publisher, backend.name, [metrics_listener(), *self._features.listeners()])
 
 
 def databases_of(app: Lifecycle) -> Databases:

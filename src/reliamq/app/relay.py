@@ -9,10 +9,10 @@ import anyio
 
 from reliamq.app.features import Features
 from reliamq.app.registry import Registry
-from reliamq.brokers import Brokers, Instrument
+from reliamq.brokers import Brokers, OpenPublisher
 from reliamq.durability.checkpoints import LossReporters
 from reliamq.monitoring import HealthMonitor, Listener, observe_publisher
-from reliamq.spi import Publisher
+from reliamq.spi import Backend, Publisher
 from reliamq.stores import Databases, OutboxOpener, require_database
 from reliamq.telemetry import otel
 from reliamq.telemetry.publishing import traced
@@ -28,7 +28,7 @@ async def run_relays(
     registry: Registry,
     features: Features,
     brokers: Brokers,
-    instrument: Instrument,
+    connect: OpenPublisher,
     health: HealthMonitor,
     reporters: LossReporters,
     stop: anyio.Event,
@@ -41,9 +41,11 @@ async def run_relays(
     own_topics = [name for name, topic in registry.topics.items() if topic.foreign is None]
     checkpoints = RelayCheckpoints(brokers, databases, own_topics, reporters)
 
-    def instrument_and_trace(publisher: Publisher, system: str) -> Publisher:
-        publisher = observe_publisher(publisher, system, [Listener(published=checkpoints.record)])
-        return traced(instrument(publisher, system), system, continues=settings.traces == "continue")
+    @asynccontextmanager
+    async def connect_and_trace(backend: Backend) -> AsyncIterator[Publisher]:
+        async with connect(backend) as publisher:
+            observed = observe_publisher(publisher, backend.name, [Listener(published=checkpoints.record)])
+            yield traced(observed, backend.name, continues=settings.traces == "continue")
 
     @asynccontextmanager
     async def publishing() -> AsyncIterator[Publisher]:
@@ -53,7 +55,7 @@ async def run_relays(
             if settings.relay.listen:
                 await stack.enter_async_context(listening(require_database(settings, "the outbox"), settings.tables))
 
-            publisher = await stack.enter_async_context(brokers.open_relay_publisher(instrument_and_trace, stop))
+            publisher = await stack.enter_async_context(brokers.open_relay_publisher(connect_and_trace, stop))
             yield await stack.enter_async_context(features.wrap_relay_publisher(publisher, waits=False))
 
     sensitive_topics = {name for name, topic in registry.topics.items() if topic.sensitive}

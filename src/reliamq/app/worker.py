@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass
 from functools import partial
 
 import anyio
@@ -14,12 +15,14 @@ from reliamq.app.features import Features
 from reliamq.app.guards import Guards
 from reliamq.app.registry import GroupKey, Registry
 from reliamq.brokers import brokers_of, check_open_file_limit, is_external, open_when_available, with_external_topics
+from reliamq.brokers.composite import CompositeBackend, Source
 from reliamq.consuming import Consumer, Pipeline
 from reliamq.consuming.crash_isolation import CrashIsolation
 from reliamq.consuming.hung_threads import HungThreads
 from reliamq.consuming.observer import Observer
 from reliamq.consuming.pause_state import PauseState
 from reliamq.consuming.rate_limiter import RateLimitStore
+from reliamq.consuming.restarts import RestartingConsumers
 from reliamq.durability.checkpoints import LossReporters
 from reliamq.extensions import WorkerContext
 from reliamq.handlers.handler import call_of
@@ -46,12 +49,34 @@ __all__ = ["Worker"]
 logger = logging.getLogger("reliamq")
 
 
-class Worker:
-    """Handles messages until `stop` is set. See `reliamq.Reliamq.run_worker`.
+@dataclass(frozen=True, slots=True)
+class _Feed:
+    """What one consumer reads.
 
-    A *source* is a topic on the broker and a group. Handlers normally have one source. Those of an external topic also
-    consume from its return topic.
+    Handlers normally have one feed. Those of an external topic also consume from its return topic, and during a
+    migration all handlers also consume from the previous broker.
+
+    Attributes:
+        key: The topic and the group under which its handlers are registered.
+        topic: The topic on the broker.
+        source: Opens its subscription and its dead letters.
+        member: The backend of the single broker behind `source`.
+        health: The consumer's health.
     """
+
+    key: GroupKey
+    topic: str
+    source: Source
+    member: Backend
+    health: ComponentHealth
+
+    @property
+    def group(self) -> str:
+        return self.key[1]
+
+
+class Worker:
+    """Handles messages until `stop` is set. See `reliamq.Reliamq.run_worker`."""
 
     def __init__(
         self,
@@ -76,6 +101,7 @@ class Worker:
         self._extensions = features.extensions
         self._reporters = reporters
         self._stop = stop
+        self._consumers = RestartingConsumers(stop)
 
         self._losses = RecentLosses(databases, reporters)
         self._listeners = features.listeners()
@@ -87,14 +113,14 @@ class Worker:
     async def run(self, health: HealthMonitor) -> None:
         """Open everything that the handlers need, run the consumers, and close the databases."""
         handlers = self._registry.handlers
-        sources = {source: key for key in handlers for source in self._sources_of(key)}
-        components = {source: self._create_health(source, key) for source, key in sources.items()}
-        check_open_file_limit(self._backend, [topic for topic, _ in sources])
+        feeds = [feed for key in handlers for feed in self._feeds_of(key)]
+        components = [feed.health for feed in feeds]
+        check_open_file_limit(self._backend, [topic for topic, _ in {(feed.topic, feed.group) for feed in feeds}])
 
         async with AsyncExitStack() as stack:
-            health.register(list(components.values()))
+            health.register(components)
             providers = await stack.enter_async_context(self._registry.open_providers())  # this may block for a while
-            await stack.enter_async_context(health.running(list(components.values()), self._stop))
+            await stack.enter_async_context(health.running(components, self._stop))
 
             await self._open_topics(stack)
             await stack.enter_async_context(self._databases)
@@ -113,14 +139,17 @@ class Worker:
             rate_limits = await stack.enter_async_context(
                 open_rate_limit_store(self._settings, self._registry.all_handlers(), self._environment.clock)
             )
-            dead_letters = await stack.enter_async_context(self._open_dead_letters())
+            dead_letters = {
+                identity: await stack.enter_async_context(self._open_dead_letters(source))
+                for identity, source in {id(feed.source): feed.source for feed in feeds}.items()
+            }
 
-            with_inbox = {source for source, key in sources.items() if self._guards.use_a_database(handlers[key])}
+            with_inbox = {(feed.topic, feed.group) for feed in feeds if self._guards.use_a_database(handlers[feed.key])}
             monitoring = monitoring_checkpoints(
                 self._settings,
                 self._brokers,
                 self._databases,
-                components,
+                [(feed.member, (feed.topic, feed.group), feed.health) for feed in feeds],
                 groups_with_inbox=with_inbox,
                 transactions=guards.get("transaction"),
                 reporters=self._reporters,
@@ -128,15 +157,11 @@ class Worker:
             )
             await stack.enter_async_context(monitoring)
 
-            consumers = [
-                self._create_consumer(source, key, components[source], guards, providers, rate_limits, dead_letters)
-                for source, key in sources.items()
-            ]
             self._log_subscriptions()
-
-            async with anyio.create_task_group() as tasks:
-                for consumer in consumers:
-                    tasks.start_soon(consumer.run, self._stop)
+            await self._consumers.run(
+                (feed.topic, partial(self._create_consumer, feed, guards, providers, rate_limits, dead_letters))
+                for feed in feeds
+            )
 
     async def _open_topics(self, stack: AsyncExitStack) -> None:
         """Start the codecs of the consumed topics, and open their resources unless the application already has."""
@@ -145,17 +170,22 @@ class Worker:
             await topic.codec.start_consuming(self._settings.start_deadline.total_seconds(), self._stop)
             await stack.enter_async_context(topic.codec.opened())
 
-    def _sources_of(self, key: GroupKey) -> Sequence[GroupKey]:
+    def _feeds_of(self, key: GroupKey) -> Sequence[_Feed]:
         topic, group = key
-        if is_external(self._backend, self._registry.topics[topic]):
-            return [key, (return_topic(topic), group)]
-        return [key]
-
-    def _create_health(self, source: GroupKey, key: GroupKey) -> ComponentHealth:
-        topic, group = source
         # The timeout applies to an external call, and again to its handler
         timeout = max(handler.timeout * (2 if call_of(handler) else 1) for handler in self._registry.handlers[key])
-        return ComponentHealth(f"topic '{topic}', group '{group}'", STALL_TIMEOUT + timeout.total_seconds())
+
+        def create(name: str, source: Source, member: Backend, place: str = "") -> _Feed:
+            label = f"topic '{name}', group '{group}'{place}"
+            return _Feed(key, name, source, member, ComponentHealth(label, STALL_TIMEOUT + timeout.total_seconds()))
+
+        backend = self._brokers.backend_for(topic)
+        if isinstance(backend, CompositeBackend):
+            places = ("", " on the previous broker")
+            return [create(topic, *each) for each in zip(backend.sources, backend.members, places, strict=True)]
+
+        names = [topic, return_topic(topic)] if is_external(self._backend, self._registry.topics[topic]) else [topic]
+        return [create(name, self._backend, backend) for name in names]
 
     async def _start_polling_pauses(self, stack: AsyncExitStack) -> None:
         """Poll the database for paused groups (C16). The same poll shows whether the database is reachable."""
@@ -176,43 +206,40 @@ class Worker:
             self._registry.handlers.keys(),
             self._listeners.append,
             self._losses,
+            self._consumers.restart,
         )
         for extension in self._extensions:
             await stack.enter_async_context(extension.running(context))
 
     @asynccontextmanager
-    async def _open_dead_letters(self) -> AsyncIterator[DeadLetters]:
-        async with open_when_available(self._backend, self._backend.dead_letters, stop=self._stop) as dead_letters:
+    async def _open_dead_letters(self, source: Source) -> AsyncIterator[DeadLetters]:
+        async with open_when_available(self._backend, source.dead_letters, stop=self._stop) as dead_letters:
             yield observe_dead_letters(dead_letters, self._listeners)
 
     @asynccontextmanager
-    async def _open_subscription(self, topic: str, group: str) -> AsyncIterator[Subscription]:
-        subscribe = partial(self._backend.subscription, topic, group, lease=self._settings.worker.lease)
+    async def _open_subscription(self, feed: _Feed) -> AsyncIterator[Subscription]:
+        subscribe = partial(feed.source.subscription, feed.topic, feed.group, lease=self._settings.worker.lease)
         async with open_when_available(self._backend, subscribe, stop=self._stop) as subscription:
             yield observe_subscription(subscription, self._listeners)
 
     def _create_consumer(
         self,
-        source: GroupKey,
-        key: GroupKey,
-        component: ComponentHealth,
+        feed: _Feed,
         guards: Mapping[str, EffectGuard],
         providers: Mapping[type, object],
         rate_limits: RateLimitStore | None,
-        dead_letters: DeadLetters,
+        dead_letters: Mapping[int, DeadLetters],
     ) -> Consumer:
-        """Return the consumer of `source`, for the handlers that are registered under `key`."""
-        source_topic, group = source
+        key = feed.key
+        group = feed.group
         topic = self._registry.topics[key[0]]
-
-        system = self._brokers.backend_for(source_topic).name
         continue_traces = self._settings.traces == "continue"
         observer = Observer(
-            system,
-            source_topic,
+            feed.member.name,
+            feed.topic,
             group,
             topic.reader.by_type,
-            component,
+            feed.health,
             continue_traces=continue_traces,
             on_attempt=attempt_callback(self._listeners),
         )
@@ -226,7 +253,7 @@ class Worker:
             middleware=self._registry.middleware,
             scope=self._databases.scope,
             record_error=observer.failed,
-            record_postponement=component.made_progress,  # neither a restart nor another worker would shorten the wait
+            record_postponement=feed.health.made_progress,  # no restart or other worker would shorten the wait
             rate_limits=rate_limits,
             unknown_timeout=self._settings.worker.unknown_patience,
             is_external=is_external(self._backend, topic),
@@ -235,8 +262,8 @@ class Worker:
         )
 
         return Consumer(
-            self._open_subscription(source_topic, group),
-            dead_letters,
+            self._open_subscription(feed),
+            dead_letters[id(feed.source)],
             pipeline,
             concurrency=self._registry.concurrency(key),
             settings=self._settings.worker,

@@ -4,7 +4,11 @@
 """
 
 from reliamq.brokers.availability import open_when_available as open_when_available
-from reliamq.brokers.contract import Brokers as Brokers, Instrument as Instrument, TopicPublisher as TopicPublisher
+from reliamq.brokers.contract import (
+    Brokers as Brokers,
+    OpenPublisher as OpenPublisher,
+    TopicPublisher as TopicPublisher,
+)
 from reliamq.brokers.external import (
     is_external as is_external,
     specs_for as specs_for,

@@ -4,10 +4,23 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
+from contextlib import AbstractAsyncContextManager
+from datetime import timedelta
+from typing import Protocol
 
-from reliamq.spi import Backend
+from reliamq.spi import Backend, DeadLetters, Subscription
 
-__all__ = ["CompositeBackend", "members_of"]
+__all__ = ["CompositeBackend", "Source", "members_of"]
+
+
+class Source(Protocol):
+    """The part of a `reliamq.spi.Backend` with which a worker consumes from one broker."""
+
+    def subscription(self, topic: str, group: str, *, lease: timedelta) -> AbstractAsyncContextManager[Subscription]:
+        """See `reliamq.spi.Backend.subscription`."""
+
+    def dead_letters(self) -> AbstractAsyncContextManager[DeadLetters]:
+        """See `reliamq.spi.Backend.dead_letters`."""
 
 
 class CompositeBackend(ABC):
@@ -20,6 +33,11 @@ class CompositeBackend(ABC):
     @abstractmethod
     def members(self) -> Sequence[Backend]:
         """The backends of the setting `broker` and of the setting `previous_broker`, in this order."""
+
+    @property
+    @abstractmethod
+    def sources(self) -> Sequence[Source]:
+        """The same brokers for a worker. They open even while they are unavailable."""
 
 
 def members_of(backend: Backend) -> Sequence[Backend]:

@@ -13,10 +13,10 @@ from reliamq.brokers.routes import Broker
 from reliamq.brokers.status import BrokerStatus
 from reliamq.spi import Backend, Confirmation, Message, Publisher, TopicSpec
 
-__all__ = ["Brokers", "Instrument", "TopicPublisher"]
+__all__ = ["Brokers", "OpenPublisher", "TopicPublisher"]
 
-Instrument = Callable[[Publisher, str], Publisher]
-"""Wraps a backend's publisher with listeners or tracing. The second argument is the backend's name."""
+OpenPublisher = Callable[[Backend], AbstractAsyncContextManager[Publisher]]
+"""Opens the publisher of one backend, with the application's extensions, listeners and tracing around it."""
 
 
 class TopicPublisher(Protocol):
@@ -49,7 +49,7 @@ class Brokers(Protocol):
                 Several brokers have their own audits, which relays and subscriptions also wait for.
         """
 
-    def open_relay_publisher(self, instrument: Instrument, stop: anyio.Event) -> AbstractAsyncContextManager[Publisher]:
+    def open_relay_publisher(self, connect: OpenPublisher, stop: anyio.Event) -> AbstractAsyncContextManager[Publisher]:
         """Open the publisher for a relay. This waits for a single broker until `stop` is set."""
 
     def open_status(

@@ -11,6 +11,7 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import Any
 
+from reliamq.brokers.composite import CompositeBackend
 from reliamq.brokers.factory import brokers_of
 from reliamq.spi import Backend, Foreign, GroupSpec, JoinsForeign, NotSupported, TopicSpec, return_topic
 from reliamq.topics import Topic
@@ -21,6 +22,11 @@ __all__ = ["is_external", "specs_for", "with_external_topics"]
 def is_external(backend: Backend, topic: Topic[Any]) -> bool:
     """Return whether the topic's broker treats it as external. Raises NotSupported if it should but cannot."""
     backend = brokers_of(backend).backend_for(topic.name)
+    if topic.foreign is not None and isinstance(backend, CompositeBackend):
+        raise NotSupported(
+            f"topic '{topic.name}' is external, so it cannot move with previous_broker; add the broker that has it to "
+            "the setting 'brokers', and give the topic broker=…"
+        )
     if topic.foreign is None or backend.capabilities.only_own_topics:
         return False
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
@@ -12,15 +12,13 @@ from typing import Any
 
 import anyio
 
-from reliamq.backends import open_backend
-from reliamq.brokers.connection import closing_all
-from reliamq.brokers.contract import Instrument
+from reliamq.brokers.contract import OpenPublisher
 from reliamq.brokers.dead_letters import open_dead_letters
 from reliamq.brokers.relay import open_batch_router
 from reliamq.brokers.routes import Broker, DurabilityCheck, Routes
 from reliamq.brokers.status import BrokerStatus, open_group_reader
 from reliamq.brokers.storage import RoutingStorage
-from reliamq.brokers.subscription import DeferredSubscription
+from reliamq.brokers.subscription import open_deferred_subscription
 from reliamq.durability.verification import default_durability, required_durability, verify_durability
 from reliamq.settings import Settings, masked
 from reliamq.spi import (
@@ -39,7 +37,7 @@ from reliamq.spi import (
 )
 from reliamq.topics import Topic
 
-__all__ = ["MultiBroker"]
+__all__ = ["MultiBroker", "common_capabilities"]
 
 
 class MultiBroker:
@@ -59,13 +57,17 @@ class MultiBroker:
         self.routes = routes
         self.name = "+".join(dict.fromkeys(broker.backend.name for broker in in_use))
         self.url = ", ".join(f"{masked(broker.backend.url)} ({broker.name})" for broker in in_use)
-        self.capabilities = _common_capabilities([broker.backend.capabilities for broker in in_use])
+        self.capabilities = common_capabilities([broker.backend.capabilities for broker in in_use])
 
     @classmethod
     def from_settings(
-        cls, settings: Settings, topics: Mapping[str, Topic[Any]], get_specs: Callable[[], Sequence[TopicSpec]]
+        cls,
+        settings: Settings,
+        topics: Mapping[str, Topic[Any]],
+        get_specs: Callable[[], Sequence[TopicSpec]],
+        backends: Mapping[str, Backend],
     ) -> MultiBroker:
-        """Create the backends of all brokers in the settings. See `reliamq.brokers.create_backend`."""
+        """Route to the backends of all brokers in the settings, by name. See `reliamq.brokers.create_backend`."""
 
         async def verify(name: str) -> None:
             broker = routes.brokers[name]
@@ -73,8 +75,7 @@ class MultiBroker:
             await verify_durability(broker.backend, specs, required_durability(broker.backend, settings), name=name)
 
         brokers = {
-            name: Broker(name, open_backend(url, settings.backends), DurabilityCheck(partial(verify, name)))
-            for name, url in settings.broker_urls.items()
+            name: Broker(name, backend, DurabilityCheck(partial(verify, name))) for name, backend in backends.items()
         }
         routes = Routes(brokers, topics)
         return cls(routes)
@@ -99,17 +100,11 @@ class MultiBroker:
 
     def publisher(self) -> AbstractAsyncContextManager[Publisher]:
         """Open a publisher whose batches may mix the topics of all brokers."""
-        return open_batch_router(self.routes, lambda publisher, system: publisher)
+        return open_batch_router(self.routes, lambda backend: backend.publisher())
 
-    @asynccontextmanager
-    async def subscription(self, topic: str, group: str, *, lease: timedelta) -> AsyncIterator[Subscription]:
+    def subscription(self, topic: str, group: str, *, lease: timedelta) -> AbstractAsyncContextManager[Subscription]:
         """Open a subscription that joins its group as soon as the topic's broker is available."""
-        broker = self.routes.require(topic)
-        connection = broker.audited_connection(partial(broker.backend.subscription, topic, group, lease=lease))
-
-        async with closing_all([connection]):
-            connection.start()
-            yield DeferredSubscription(connection, lease)
+        return open_deferred_subscription(self.routes.require(topic), topic, group, lease)
 
     def dead_letters(self) -> AbstractAsyncContextManager[DeadLetters]:
         """Open the dead letters of the application's topics, each on the broker of its topic."""
@@ -136,8 +131,8 @@ class MultiBroker:
             broker.durability_check.reset()
         return brokers
 
-    def open_relay_publisher(self, instrument: Instrument, stop: anyio.Event) -> AbstractAsyncContextManager[Publisher]:
-        return open_batch_router(self.routes, instrument)
+    def open_relay_publisher(self, connect: OpenPublisher, stop: anyio.Event) -> AbstractAsyncContextManager[Publisher]:
+        return open_batch_router(self.routes, connect)
 
     def open_status(
         self, specs: Sequence[TopicSpec]
@@ -167,7 +162,7 @@ class MultiBroker:
         return BrokerStatus.from_groups(specs, groups)
 
 
-def _common_capabilities(capabilities: Sequence[Capabilities]) -> Capabilities:
+def common_capabilities(capabilities: Sequence[Capabilities]) -> Capabilities:
     """Return what all brokers support. One networked broker is enough to make retries worthwhile."""
     names = [name for name in Capabilities.__slots__ if isinstance(getattr(capabilities[0], name), bool)]
     flags: dict[str, Any] = {name: all(getattr(broker, name) for broker in capabilities) for name in names}

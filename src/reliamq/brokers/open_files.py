@@ -6,6 +6,7 @@ import logging
 import os
 from collections.abc import Iterable
 
+from reliamq.brokers.composite import members_of
 from reliamq.brokers.factory import brokers_of
 from reliamq.parts.backend import NetworkBackend
 from reliamq.spi import Backend, ConfigurationError
@@ -30,7 +31,7 @@ def check_open_file_limit(backend: Backend, topics: Iterable[str]) -> None:
         ConfigurationError: The worker will certainly run out of file descriptors.
     """
     limit = open_file_limit()
-    backends = map(brokers_of(backend).backend_for, topics)
+    backends = [member for topic in topics for member in members_of(brokers_of(backend).backend_for(topic))]
     estimates = [count for count in map(_connections_per_subscription, backends) if count]
     if limit is None or not estimates:
         return

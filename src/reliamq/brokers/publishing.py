@@ -15,7 +15,7 @@ from datetime import timedelta
 import anyio
 import anyio.lowlevel
 
-from reliamq.brokers.contract import Instrument, TopicPublisher
+from reliamq.brokers.contract import OpenPublisher, TopicPublisher
 from reliamq.brokers.routes import Routes, describe_unknown_topic
 from reliamq.publishing import ConfirmingPublisher
 from reliamq.runtime.tasks import end_tasks, keep_until_it_ends
@@ -29,12 +29,12 @@ logger = logging.getLogger("reliamq")
 
 @asynccontextmanager
 async def open_publisher(
-    backend: Backend, limits: PublisherSettings, instrument: Instrument
+    backend: Backend, limits: PublisherSettings, connect: OpenPublisher
 ) -> AsyncIterator[ConfirmingPublisher]:
     """Run one broker's publisher during the block, and then wait for outstanding confirmations (P7)."""
-    async with backend.publisher() as sender:
+    async with connect(backend) as sender:
         publisher = ConfirmingPublisher(
-            instrument(sender, backend.name),
+            sender,
             batch=limits.batch,
             max_messages=limits.in_flight,
             max_bytes=limits.in_flight_bytes,

@@ -11,13 +11,15 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Hashable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager
+from functools import partial
 
 import anyio
 
 from reliamq.brokers.connection import closing_all, wait_for_first_attempts
-from reliamq.brokers.contract import Instrument
+from reliamq.brokers.contract import OpenPublisher
 from reliamq.brokers.routes import Broker, Routes, describe_unknown_topic
 from reliamq.runtime.backoff import RetryDelay
+from reliamq.runtime.holds import HeldBack
 from reliamq.runtime.tasks import background_tasks
 from reliamq.spi import BrokerUnavailable, Confirmation, Message, Outcome, Publisher, Rejection, RejectionReason
 
@@ -30,9 +32,9 @@ CONNECT_SECONDS = 2.0
 
 
 @asynccontextmanager
-async def open_batch_router(routes: Routes, instrument: Instrument) -> AsyncIterator[Publisher]:
+async def open_batch_router(routes: Routes, connect: OpenPublisher) -> AsyncIterator[Publisher]:
     """Open a publisher that sends each message to the broker of its topic."""
-    senders = {broker.name: _BrokerSender(broker, instrument) for broker in routes.in_use()}
+    senders = {broker.name: _BrokerSender(broker, connect) for broker in routes.in_use()}
     connections = [sender.connection for sender in senders.values()]
 
     async with closing_all(connections), background_tasks(*(sender.probe_while_down() for sender in senders.values())):
@@ -43,15 +45,10 @@ async def open_batch_router(routes: Routes, instrument: Instrument) -> AsyncIter
 class _BrokerSender:
     """Sends messages to one broker, behind a circuit breaker."""
 
-    def __init__(self, broker: Broker, instrument: Instrument) -> None:
-        @asynccontextmanager
-        async def connect() -> AsyncIterator[Publisher]:
-            async with broker.backend.publisher() as publisher:
-                yield instrument(publisher, broker.backend.name)
-
+    def __init__(self, broker: Broker, connect: OpenPublisher) -> None:
         self._broker = broker
         self._is_down = asyncio.Event()
-        self.connection = broker.audited_connection(connect)
+        self.connection = broker.audited_connection(partial(connect, broker.backend))
 
     async def send(self, batch: Sequence[Message], deadline: float, chained: bool) -> Sequence[Outcome]:
         if self._is_down.is_set():
@@ -118,7 +115,9 @@ class _BatchRouter:
 
 
 def _is_verdict(outcome: Outcome) -> bool:
-    return isinstance(outcome, Confirmation) or (isinstance(outcome, Rejection) and outcome.reason.judges_message)
+    return isinstance(outcome, Confirmation | HeldBack) or (
+        isinstance(outcome, Rejection) and outcome.reason.judges_message
+    )
 
 
 def _reject_as_unavailable(batch: Sequence[Message], detail: str, cause: Exception | None = None) -> Sequence[Outcome]:

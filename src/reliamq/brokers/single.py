@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
+from functools import partial
 
 import anyio
 
 from reliamq.brokers.availability import open_when_available
-from reliamq.brokers.contract import Instrument
+from reliamq.brokers.contract import OpenPublisher
 from reliamq.brokers.routes import Broker, DurabilityCheck
 from reliamq.brokers.status import BrokerStatus, open_group_reader
 from reliamq.spi import Backend, Publisher, TopicSpec
@@ -40,9 +41,9 @@ class SingleBroker:
         return [Broker("", self._backend, self._durability_check)]
 
     @asynccontextmanager
-    async def open_relay_publisher(self, instrument: Instrument, stop: anyio.Event) -> AsyncIterator[Publisher]:
-        async with open_when_available(self._backend, self._backend.publisher, stop=stop) as publisher:
-            yield instrument(publisher, self._backend.name)
+    async def open_relay_publisher(self, connect: OpenPublisher, stop: anyio.Event) -> AsyncIterator[Publisher]:
+        async with open_when_available(self._backend, partial(connect, self._backend), stop=stop) as publisher:
+            yield publisher
 
     @asynccontextmanager
     async def open_status(self, specs: Sequence[TopicSpec]) -> AsyncIterator[Callable[[], Awaitable[BrokerStatus]]]:

@@ -12,11 +12,12 @@ import anyio
 
 from reliamq.brokers.availability import retry_until_available
 from reliamq.brokers.connection import BackgroundConnection, closing_all, wait_for_first_attempts
-from reliamq.brokers.contract import Brokers, Instrument, TopicPublisher
+from reliamq.brokers.contract import Brokers, OpenPublisher, TopicPublisher
 from reliamq.brokers.deferred import DeferredLocks, DeferredPublisher
 from reliamq.brokers.multi import MultiBroker
 from reliamq.brokers.publishing import RoutingPublisher, open_publisher
 from reliamq.settings import Settings
+from reliamq.settings.brokers import DEFAULT_BROKER
 from reliamq.spi import Backend, DistributedLock
 
 __all__ = ["Startup"]
@@ -74,10 +75,10 @@ class Startup:
         else:
             self._wait = Wait.ON_USE if optional else Wait.AT_STARTUP
 
-    def follow_audits_with(self, step: Callable[[Backend], Awaitable[None]]) -> None:
-        """Make `step` the last part of each broker's audit."""
+    def surround_audits(self, surround: Callable[[str], AbstractAsyncContextManager[object]]) -> None:
+        """Run each broker's audit in the context manager that `surround` returns for its name."""
         for broker in self._brokers:
-            broker.durability_check.follow_up = partial(step, broker.backend)
+            broker.durability_check.surround = partial(surround, broker.name or DEFAULT_BROKER)
 
     async def audit_required_broker(self) -> None:
         """Audit a broker that startup waits for, so that its errors come before any table is created."""
@@ -96,12 +97,12 @@ class Startup:
         (locks,) = await self._retry(attempt)
         return locks
 
-    async def open_publisher(self, instrument: Instrument) -> TopicPublisher:
+    async def open_publisher(self, connect: OpenPublisher) -> TopicPublisher:
         """Open the publisher behind `Topic.publish`."""
 
         def attempt() -> Awaitable[list[TopicPublisher]]:
             self._publishers = [
-                broker.audited_connection(partial(open_publisher, broker.backend, self._settings.publisher, instrument))
+                broker.audited_connection(partial(open_publisher, broker.backend, self._settings.publisher, connect))
                 for broker in self._brokers
             ]
             defer = partial(DeferredPublisher, waits=self._wait is Wait.ON_USE)

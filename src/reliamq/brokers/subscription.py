@@ -2,16 +2,30 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
 from datetime import timedelta
+from functools import partial
 
-from reliamq.brokers.connection import BackgroundConnection
+from reliamq.brokers.connection import BackgroundConnection, closing_all
+from reliamq.brokers.routes import Broker
 from reliamq.parts.pause import wait_for_event
 from reliamq.spi import Delivery, Settlement, Subscription, TellsJoined
 
-__all__ = ["DeferredSubscription"]
+__all__ = ["open_deferred_subscription"]
 
 INITIAL_LEASE_SECONDS = 1.0
+
+
+@asynccontextmanager
+async def open_deferred_subscription(
+    broker: Broker, topic: str, group: str, lease: timedelta
+) -> AsyncIterator[Subscription]:
+    """Open a subscription that joins its group as soon as the broker is available and has passed its audit."""
+    connection = broker.audited_connection(partial(broker.backend.subscription, topic, group, lease=lease))
+    async with closing_all([connection]):
+        connection.start()
+        yield DeferredSubscription(connection, lease)
 
 
 class DeferredSubscription:

@@ -72,7 +72,7 @@ async def _run_audit(loaded: Reliamq | None, broker: str | None, database: str |
     overrides = {name: value for name, value in (("broker", broker), ("database", database)) if value is not None}
     app = loaded or Reliamq(load_settings(**overrides))
     if broker is not None:  # audit only this broker, not those in the `brokers` setting
-        app.settings = app.settings.model_copy(update={"brokers": {}})
+        app.settings = app.settings.model_copy(update={"brokers": {}, "previous_broker": None})
 
     database_only = loaded is None and not app.settings.broker_urls and database is not None
     findings = await (audit_databases(app) if database_only else audit_all(app))

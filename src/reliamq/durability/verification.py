@@ -29,7 +29,12 @@ def required_durability(backend: Backend, settings: Settings) -> Durability:
 
 
 async def verify_durability(
-    backend: Backend, specs: Sequence[TopicSpec], required: Durability, *, name: str | None = None
+    backend: Backend,
+    specs: Sequence[TopicSpec],
+    required: Durability,
+    *,
+    name: str | None = None,
+    is_quiet: bool = False,
 ) -> None:
     """Declare the topics, audit the broker and log the findings.
 
@@ -38,6 +43,7 @@ async def verify_durability(
         specs: Its topics.
         required: The durability that it must offer.
         name: Its name, if the application has several brokers.
+        is_quiet: Whether an earlier audit has already logged the findings.
 
     Raises:
         DurabilityError: The broker is less durable than required.
@@ -56,7 +62,7 @@ async def verify_durability(
     if unsafe and required > Durability.DEVELOPMENT:
         raise DurabilityError(unsafe)
 
-    if os.environ.get(WORKER_NUMBER, "0") == "0":  # only the first of several worker processes logs
+    if os.environ.get(WORKER_NUMBER, "0") == "0" and not is_quiet:  # only the first of several worker processes logs
         _log_findings(findings)
         if required is Durability.DEVELOPMENT:
             broker = "this broker" if name is None else f"broker '{name}'"

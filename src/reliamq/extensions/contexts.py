@@ -67,6 +67,7 @@ class WorkerContext:
         groups: The topic and the name of each group that the worker runs.
         add_listener: Adds a listener for this worker only. Call it while entering `Extension.running`.
         losses: Tells a handler whether its database has lost data.
+        resubscribe: Makes the consumers of a topic finish their running handlers, and open new subscriptions.
     """
 
     settings: Settings
@@ -75,6 +76,7 @@ class WorkerContext:
     groups: Collection[tuple[str, str]]
     add_listener: Callable[[Listener], None]
     losses: RecentLosses
+    resubscribe: Callable[[str], None]
 
     def runs_group(self, name: str) -> bool:
         """Return whether the worker runs a consumer group on any topic."""

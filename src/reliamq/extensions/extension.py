@@ -47,14 +47,22 @@ class Extension:
     def check_settings(self, settings: Settings) -> None:
         """Raise ConfigurationError if the feature cannot work. `async with app` calls this before it connects."""
 
-    async def declared(self, backend: Backend) -> None:
-        """Run after a broker has passed its audit, and before anything is published to it.
+    def declaring(self, broker: str) -> AbstractAsyncContextManager[object]:
+        """Return a context manager around each attempt to declare a broker's topics. Publishing waits for its exit.
 
         This may be before the tables exist, or long after `opened`. An error counts as a failure of the audit.
 
         Args:
-            backend: One of `Brokers.backends`.
+            broker: The name of the broker in the setting `brokers`, or `DEFAULT_BROKER`.
         """
+        return nullcontext()
+
+    def open_publisher(self, backend: Backend) -> AbstractAsyncContextManager[Publisher] | None:
+        """Open the publisher of one broker in place of `backend.publisher`, or return None.
+
+        Direct publishing and each relay call this once for each broker, and again after `BrokerUnavailable`.
+        """
+        return None
 
     def wrap_publisher(self, publisher: TopicPublisher) -> AbstractAsyncContextManager[TopicPublisher]:
         """Open the publisher through which the application publishes directly. Its topics are open."""

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Collection, Mapping
+from collections.abc import AsyncIterator, Collection, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 
 from reliamq.brokers import Brokers
+from reliamq.brokers.composite import members_of
 from reliamq.durability.checkpoints import CheckpointMonitor, LossReporters
 from reliamq.monitoring.recent_losses import RecentLosses, checkpoints_in
 from reliamq.parts.data_loss import DatabaseLoss
@@ -16,7 +17,7 @@ from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.polling import poll
 from reliamq.runtime.tasks import background_tasks
 from reliamq.settings import Settings
-from reliamq.spi import EffectGuard, KeepsCheckpoints
+from reliamq.spi import Backend, EffectGuard, KeepsCheckpoints
 from reliamq.stores import Databases
 from reliamq.telemetry.health import ComponentHealth
 
@@ -35,7 +36,7 @@ async def monitoring_checkpoints(
     settings: Settings,
     brokers: Brokers,
     databases: Databases,
-    components: Mapping[GroupKey, ComponentHealth],
+    components: Sequence[tuple[Backend, GroupKey, ComponentHealth]],
     *,
     groups_with_inbox: Collection[GroupKey],
     transactions: EffectGuard | None,
@@ -48,21 +49,24 @@ async def monitoring_checkpoints(
         settings: The application's settings.
         brokers: The application's brokers. Those without checkpoints are skipped.
         databases: The application's databases.
-        components: The health state of each group.
+        components: The health state of each consumer, with its single broker and its group.
         groups_with_inbox: The groups that keep processed ids or leases in the application's database.
         transactions: The guard of transactional handlers, if there are any.
         reporters: Log a loss of a database.
         losses: Is given the monitors and the main database.
     """
-    durable_brokers = [broker for broker in brokers.backends() if broker.capabilities.survives_restart]
+    durable_brokers = [
+        broker
+        for backend in brokers.backends()
+        for broker in members_of(backend)
+        if broker.capabilities.survives_restart
+    ]
 
     async with AsyncExitStack() as stack:
         stack.callback(reporters.flush)
 
         for broker in durable_brokers:
-            groups = {
-                group: component for group, component in components.items() if brokers.backend_for(group[0]) is broker
-            }
+            groups = {group: component for member, group, component in components if member is broker}
             if not groups or not isinstance(broker, KeepsCheckpoints):
                 continue
 

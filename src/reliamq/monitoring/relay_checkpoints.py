@@ -16,6 +16,7 @@ import anyio
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.brokers import Brokers
+from reliamq.brokers.composite import members_of
 from reliamq.database import open_engine
 from reliamq.durability.checkpoints import CheckpointMonitor, LossReporters
 from reliamq.durability.checkpoints.database import DatabaseCheckpoints
@@ -103,8 +104,9 @@ class RelayCheckpoints:
         tables = self._databases.settings.tables
         name = f"{OUTBOX_GROUP}{await self._wait_for_outbox_id(DatabaseCheckpoints(engine, tables)):x}"
 
-        for broker in self._brokers.backends():
-            topic = next((topic for topic in self._topics if self._brokers.backend_for(topic) is broker), None)
+        members = [(backend, member) for backend in self._brokers.backends() for member in members_of(backend)]
+        for backend, broker in members:
+            topic = next((topic for topic in self._topics if self._brokers.backend_for(topic) is backend), None)
             if topic is not None and broker.capabilities.survives_restart and isinstance(broker, KeepsCheckpoints):
                 groups = {(topic, name): self._activity}
                 database = DatabaseCheckpoints(engine, tables, broker.url)

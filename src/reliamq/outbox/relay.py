@@ -26,6 +26,7 @@ from reliamq.outbox.rejections import OutboxLabel, loggable_detail, redact_rejec
 from reliamq.outbox.topic_backoff import TopicBackoff
 from reliamq.outbox.wakeup import Wakeup, register_wakeup
 from reliamq.runtime.backoff import RetryDelay
+from reliamq.runtime.holds import HeldBack
 from reliamq.runtime.outage_log import OutageLog
 from reliamq.runtime.tasks import end_tasks
 from reliamq.settings import TableSettings
@@ -302,10 +303,13 @@ class Relay:
         confirmed: list[OutboxRow] = []
         rejected: list[tuple[OutboxRow, Rejection]] = []
         unconfirmed: list[Rejection | InDoubt] = []
+        held: set[str] = set()
         try:
             for row, outcome in await self._send(rows, deadline):
                 if isinstance(outcome, Confirmation):
                     confirmed.append(row)
+                elif isinstance(outcome, HeldBack):
+                    held.add(row.message.topic)
                 elif isinstance(outcome, Rejection) and _is_caused_by_message(outcome):
                     rejected.append((row, redact_rejection(outcome, self._label)))
                     detail = loggable_detail(row, outcome)
@@ -332,8 +336,9 @@ class Relay:
             if rejection.reason is not RejectionReason.UNROUTABLE or not is_full
         }
         if confirmed or rejected or unconfirmed:  # otherwise nothing was sent, and no topic is at fault
-            tried = {row.message.topic for row in rows}
+            tried = {row.message.topic for row in rows} - held
             self._backoff.record_send(tried, available, held_seconds=time.monotonic() - started)
+        self._backoff.record_held(held)
         if confirmed and is_full:
             self._backoff.stop_throttling()
 

@@ -20,6 +20,7 @@ __all__ = ["TopicBackoff"]
 FIRST_BACKOFF_SECONDS = 0.1
 MAX_BACKOFF_SECONDS = 5.0
 HANDOVER_SECONDS = 2.0
+HELD_SECONDS = 0.25
 POLL_SECONDS = 1.0
 MIN_SLEEP_SECONDS = 0.01
 # The delay after a claim that excluded topics, as a multiple of the claim's duration. A relay spends a twentieth of
@@ -63,6 +64,10 @@ class TopicBackoff:
     def stop_throttling(self) -> None:
         """Allow the next claim immediately, because the last claim was productive."""
         self._next_claim = 0.0
+
+    def record_held(self, topics: Collection[str]) -> None:
+        """Exclude topics that are held on purpose for a short, constant time, so that they resume without delay."""
+        self._backoffs.update(dict.fromkeys(topics, (time.monotonic() + HELD_SECONDS, FIRST_BACKOFF_SECONDS)))
 
     def record_send(self, tried: Collection[str], available: Collection[str], *, held_seconds: float = 0.0) -> None:
         """Back off from the topics that failed in a batch, and reset the backoff of the others.

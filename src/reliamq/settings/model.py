@@ -323,6 +323,8 @@ class Settings(BaseSettings):
             `outbox.keep` to 3 days, of `history.keep` to `outbox.keep`, and of `reconcile.every` to 15 seconds.
         broker: The URL of the broker. It has no default, because an unconfigured application would otherwise relay
             its outbox to a broker that has no consumers.
+        previous_broker: The URL of the broker from which the topics of `broker` are moving. Workers consume from both.
+            Remove it when `reliamq status` says so.
         brokers: The URLs of additional brokers, by the name that topics pass as `broker=`.
         database: The SQLAlchemy URL of the database, for the outbox and `effects="transaction"`.
         database_pool_size: The maximum number of connections in each transaction pool. Requests and handlers have
@@ -357,6 +359,7 @@ class Settings(BaseSettings):
     app: str | None = None
     profile: Literal["default", "production"] = "default"
     broker: str | None = Field(default=None, repr=False)
+    previous_broker: str | None = Field(default=None, repr=False)
     brokers: Annotated[dict[str, BrokerUrl], BeforeValidator(check_broker_names)] = Field(default={}, repr=False)
     database: str | None = Field(default=None, repr=False)
     database_pool_size: int = Field(default=15, ge=1, le=MAX_COUNT)
@@ -405,17 +408,17 @@ class Settings(BaseSettings):
         except ConfigurationError as error:
             raise ValueError(str(error).removeprefix("durability ")) from None
 
-    @field_validator("app", "broker", "leases", "database", mode="before")
+    @field_validator("app", "broker", "previous_broker", "leases", "database", mode="before")
     @classmethod
     def _strip_whitespace(cls, value: object) -> object:
         # A secret that is mounted as a file ends with a line break
         return value.strip() if isinstance(value, str) else value
 
-    @field_validator("broker", "leases")
+    @field_validator("broker", "previous_broker", "leases")
     @classmethod
     def _check_url(cls, value: str | None, field: ValidationInfo) -> str | None:
         if value is not None and "://" not in value:
-            example = "embedded:///app.db or kafka://host:9092" if field.field_name == "broker" else "redis://host"
+            example = "redis://host" if field.field_name == "leases" else "embedded:///app.db or kafka://host:9092"
             raise ValueError(f"is not a URL; write something like {example}")
         return value
 
@@ -429,8 +432,14 @@ class Settings(BaseSettings):
     @model_validator(mode="after")
     def _reject_shared_file(self) -> Settings:
         file = _file_of(self.database) if (self.database or "").startswith("sqlite") else None
-        if file is not None and file in map(_file_of, self.broker_urls.values()):
+        if file is not None and file in map(_file_of, [*self.broker_urls.values(), self.previous_broker]):
             raise ValueError(f"broker and database are the same file {file}; use a separate file for each")
+        return self
+
+    @model_validator(mode="after")
+    def _check_previous_broker(self) -> Settings:
+        if self.previous_broker is not None and self.broker in (None, self.previous_broker):
+            raise ValueError("previous_broker is set, so broker must be the URL of another broker")
         return self
 
     @model_validator(mode="after")
@@ -447,6 +456,8 @@ class Settings(BaseSettings):
 
     def __repr_args__(self) -> Any:
         yield "broker", None if self.broker is None else masked(self.broker)
+        if self.previous_broker is not None:
+            yield "previous_broker", masked(self.previous_broker)
         if self.brokers:
             yield "brokers", {name: masked(url) for name, url in self.brokers.items()}
         yield "database", None if self.database is None else masked(self.database)

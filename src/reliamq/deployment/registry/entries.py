@@ -110,7 +110,7 @@ class Route(_Stored):
         successor: The identity of the broker to which the topic is moving or has moved.
         successor_url: That broker's URL, without secrets.
         partitions: The number of partitions that was last requested, or 0.
-        attempt: How many holds have timed out in this epoch.
+        hold_seconds: How long the present hold may last.
         drained: The identities of former brokers that have nothing left of the topic.
     """
 
@@ -119,7 +119,7 @@ class Route(_Stored):
     successor: str = ""
     successor_url: str = ""
     partitions: int = 0
-    attempt: int = 0
+    hold_seconds: float = 0.0
     drained: tuple[str, ...] = ()
 
     @property

@@ -169,6 +169,7 @@ class Plan:
         database = await stack.enter_async_context(new_database(self._server))
         changes: dict[str, object] = {
             "broker": broker.url,
+            "previous_broker": None,
             "database": database,
             "leases": None,
             "registry": broker.schema_registry,
@@ -216,6 +217,5 @@ class Plan:
 
     async def _open_publisher(self, stack: AsyncExitStack) -> Publisher:
         """Open the relay's publisher, which reports to the application's metrics and listeners."""
-        backend = self.app.backend
-        publisher = self.app._instrument(await stack.enter_async_context(backend.publisher()), backend.name)
+        publisher = await stack.enter_async_context(self.app._open_publisher(self.app.backend))
         return await stack.enter_async_context(self.app._features.wrap_relay_publisher(publisher, waits=True))

@@ -1,0 +1,53 @@
+"""Runs the consumers of a worker, and replaces those of a topic on request."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+import anyio
+
+from reliamq.consuming.consumer import Consumer
+
+__all__ = ["RestartingConsumers"]
+
+
+class RestartingConsumers:
+    """The consumers of one worker.
+
+    Args:
+        stop: Ends all consumers.
+    """
+
+    def __init__(self, stop: anyio.Event) -> None:
+        self._stop = stop
+        self._running: dict[anyio.Event, str] = {}  # the topic of each consumer, by the event that stops it
+
+    def restart(self, topic: str) -> None:
+        """Stop the consumers of a topic as in a shutdown (C8), and then start new ones."""
+        for stop, its_topic in self._running.items():
+            if its_topic == topic:
+                stop.set()
+
+    async def run(self, consumers: Iterable[tuple[str, Callable[[], Consumer]]]) -> None:
+        """Run a consumer for each topic and factory, until the worker stops."""
+        first = [(topic, create, create()) for topic, create in consumers]  # so that an error is not in a group
+
+        async with anyio.create_task_group() as tasks:
+            for topic, create, consumer in first:
+                tasks.start_soon(self._keep_running, topic, create, consumer)
+
+            await self._stop.wait()
+            for stop in self._running:
+                stop.set()
+
+    async def _keep_running(self, topic: str, create: Callable[[], Consumer], consumer: Consumer) -> None:
+        while not self._stop.is_set():
+            stop = anyio.Event()
+            self._running[stop] = topic
+            try:
+                await consumer.run(stop)
+            finally:
+                del self._running[stop]
+
+            if not self._stop.is_set():
+                consumer = create()

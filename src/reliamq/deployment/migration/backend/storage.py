@@ -1,0 +1,58 @@
+"""Declares and audits topics on both brokers of a migration."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, replace
+
+from reliamq.brokers.routes import Broker
+from reliamq.parts.rules import Audit
+from reliamq.spi import BrokerUnavailable, Durability, Finding, Storage, TopicSpec
+
+__all__ = ["MigratingStorage"]
+
+Operation = Callable[[Storage, Sequence[TopicSpec]], Awaitable[Sequence[Finding]]]
+
+
+@dataclass(frozen=True, slots=True)
+class MigratingStorage:
+    """A `reliamq.spi.Storage` for two brokers. If one of them is unavailable, that becomes a finding.
+
+    Attributes:
+        brokers: The new broker and the previous one.
+        adapt: Returns the specs for one of them.
+    """
+
+    brokers: Sequence[Broker]
+    adapt: Callable[[Broker, Sequence[TopicSpec]], Sequence[TopicSpec]]
+
+    async def declare(self, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
+        return await self._on_both(lambda storage, specs: storage.declare(specs), topics)
+
+    async def audit(self, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
+        return await self._on_both(lambda storage, specs: storage.audit(specs), topics)
+
+    async def _on_both(self, operation: Operation, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
+        async def run(broker: Broker) -> Sequence[Finding]:
+            async with broker.backend.storage() as storage:
+                return await operation(storage, self.adapt(broker, topics))
+
+        results = await asyncio.gather(*map(run, self.brokers), return_exceptions=True)
+        is_down = all(isinstance(result, BrokerUnavailable) for result in results)
+        findings: list[Finding] = []
+
+        for broker, result in zip(self.brokers, results, strict=True):
+            if isinstance(result, BrokerUnavailable) and not is_down:
+                findings += _unseen(broker, result)
+            elif isinstance(result, BaseException):
+                raise result
+            else:
+                findings += [replace(finding, subject=f"{broker}, {finding.subject}") for finding in result]
+        return findings
+
+
+def _unseen(broker: Broker, error: BrokerUnavailable) -> Sequence[Finding]:
+    audit = Audit(Durability.REPLICATED)
+    audit.unseen(str(broker), "durability", f"unknown ({error})", "Audit it again when it is available.")
+    return audit.findings

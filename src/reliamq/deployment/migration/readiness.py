@@ -1,0 +1,77 @@
+"""Decides whether every service is ready for the cutover of a topic. Nothing here does I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass
+
+from reliamq.deployment.registry.entries import Presence, Role
+from reliamq.deployment.registry.snapshot import LIVE_SECONDS, Snapshot
+from reliamq.spi import GroupListing
+
+__all__ = ["Readiness"]
+
+
+@dataclass(frozen=True, slots=True)
+class Readiness:
+    """The services on both brokers of a migration.
+
+    Attributes:
+        target: The metadata of the new broker.
+        source: The metadata of the previous broker.
+        target_identity: The identity of the new broker.
+    """
+
+    target: Snapshot
+    source: Snapshot
+    target_identity: str
+
+    def of_services(self, topic: str) -> list[str]:
+        """Name each running service that uses a topic, and could not follow it to the new broker."""
+        presences = (presence for presence in self.source.live_presences() if topic in presence.topics)
+        return list(dict.fromkeys(filter(None, map(self._find_problem, presences))))
+
+    def of_groups(self, topic: str, listing: GroupListing) -> list[str]:
+        """Name each group on the previous broker that would not get a topic's messages from the new one."""
+        served = {group for presence in self.target.live_presences() for group in presence.groups}
+        reasons = [self._describe_group(topic, name) for name in sorted(listing.names) if (topic, name) not in served]
+
+        if listing.incomplete_reason is not None:
+            reasons.append(f"the previous broker's list of groups is incomplete: {listing.incomplete_reason}")
+        return reasons
+
+    def notes(self, topics: Collection[str]) -> Iterator[str]:
+        """Name the services that were last seen with only the previous broker, and do not delay these topics."""
+        latest: dict[str, tuple[float, Presence]] = {}
+        for entry in sorted(self.source.presences.values(), key=lambda entry: entry.written_at):
+            latest[entry.value.service] = (self.source.age_of(entry), entry.value)
+
+        moved = {presence.service for presence in self.target.live_presences()}
+        for name, (age, presence) in sorted(latest.items()):
+            if presence.role != Role.ONLY or name in moved:
+                continue
+            if age >= LIVE_SECONDS:
+                yield f"service '{name}' is not running, and was last seen with only the previous broker"
+            elif not set(topics).intersection(presence.topics):
+                yield f"service '{name}' still uses only the previous broker, for other topics"
+
+    def _find_problem(self, presence: Presence) -> str | None:
+        service = f"service '{presence.service}'"
+        if presence.role == Role.ONLY:
+            return f"{service} has a process that uses only the previous broker; deploy it with both settings"
+        if presence.role == Role.TARGET:
+            return f"{service} has a process whose setting 'broker' is the previous broker; exchange its two URLs"
+        if not presence.partner:
+            return f"{service} has a process that has not reached the new broker"
+        if presence.partner != self.target_identity:
+            return f"{service} has a process that is moving to another broker; use the same settings in all services"
+        return None
+
+    def _describe_group(self, topic: str, group: str) -> str:
+        presences = (entry.value for entry in self.source.presences.values())
+        services = sorted({presence.service for presence in presences if (topic, group) in presence.groups})
+        owner = "".join(f" of service '{name}'" for name in services[:1])
+        return (
+            f"group '{group}'{owner} has no worker on the new broker; start one with both settings, or remove a "
+            "retired group with 'reliamq groups remove'"
+        )

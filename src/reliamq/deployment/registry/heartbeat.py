@@ -1,0 +1,110 @@
+"""Keeps the presence of a process in a broker's metadata, and deletes obsolete entries."""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterator
+
+from reliamq.deployment.registry.entries import LEADER, PRESENCE, Presence, Service
+from reliamq.deployment.registry.snapshot import HEARTBEAT_SECONDS, Snapshot
+from reliamq.deployment.registry.watcher import Watcher
+from reliamq.runtime.errors import summarize_error
+from reliamq.runtime.polling import poll
+from reliamq.spi import BrokerUnavailable, ConfigurationError
+
+__all__ = ["Heartbeat", "Usage"]
+
+logger = logging.getLogger("reliamq.deployment")
+
+TICK_SECONDS = 1.0
+DENIED_SECONDS = 60.0
+REPLACED_SECONDS = 600.0
+"""A process deletes the presences of its own service that are older than this."""
+RETIRED_SECONDS = 7 * 86_400.0
+"""It deletes those of other services after this long."""
+
+UNWRITABLE = "cannot write the metadata on %s, so a broker migration would not wait for this process: %s"
+
+
+class Usage:
+    """What a process uses on one broker.
+
+    Attributes:
+        topics: The topics that it declares or has published, except external ones.
+        groups: How many of its workers run each (topic, group).
+    """
+
+    def __init__(self) -> None:
+        self.topics: set[str] = set()
+        self.groups = Counter[tuple[str, str]]()
+
+
+class Heartbeat:
+    """Writes a presence whenever no other process with the same configuration has done so recently.
+
+    Args:
+        watcher: The broker.
+        partner: The other broker of a migration, or None.
+        usage: A live view of what the process uses.
+        identify: Returns the service.
+    """
+
+    def __init__(
+        self, watcher: Watcher, partner: Watcher | None, usage: Usage, identify: Callable[[], Awaitable[Service]]
+    ) -> None:
+        self._watcher = watcher
+        self._partner = partner
+        self._usage = usage
+        self._identify = identify
+        self._done: tuple[Snapshot, int, int] | None = None
+        self._has_warned = False
+
+    async def run(self) -> None:
+        """Write heartbeats until cancelled."""
+        await poll(self._beat, TICK_SECONDS, self._report)
+
+    async def _beat(self) -> None:
+        watcher = self._watcher
+        if watcher.error is not None:
+            return
+
+        snapshot = watcher.snapshot or await watcher.refresh()
+        state = (snapshot, len(self._usage.topics), len(+self._usage.groups))
+        if state == self._done:
+            return
+
+        presence = await self._describe()
+        stored = snapshot.presences.get(presence.name.removeprefix(PRESENCE))
+        is_due = stored is None or snapshot.age_of(stored) >= HEARTBEAT_SECONDS
+        if is_due and await watcher.write(presence.name, presence, 0 if stored is None else stored.revision):
+            for name in _obsolete(snapshot, presence):
+                await watcher.delete(name)
+
+        self._done = state
+
+    async def _describe(self) -> Presence:
+        service = await self._identify()
+        topics = tuple(sorted(self._usage.topics))
+        groups = tuple(sorted(+self._usage.groups))
+        partner = "" if self._partner is None else self._partner.identity
+        return Presence(service.name, service.database_id, self._watcher.role, partner, topics, groups)
+
+    def _report(self, error: Exception) -> float | None:
+        if isinstance(error, BrokerUnavailable) or self._watcher.error is not None:  # others report these
+            logger.debug("cannot write a heartbeat: %r", error)
+        elif not self._has_warned:
+            self._has_warned = True
+            logger.warning(UNWRITABLE, self._watcher.backend.url, summarize_error(error))
+        return DENIED_SECONDS if isinstance(error, ConfigurationError) else None
+
+
+def _obsolete(snapshot: Snapshot, own: Presence) -> Iterator[str]:
+    for key, entry in snapshot.presences.items():
+        limit = REPLACED_SECONDS if entry.value.owner == own.owner else RETIRED_SECONDS
+        if snapshot.age_of(entry) > limit and entry.value != own:
+            yield PRESENCE + key
+
+    for key, leader in snapshot.leaders.items():
+        if snapshot.age_of(leader) > REPLACED_SECONDS:
+            yield LEADER + key

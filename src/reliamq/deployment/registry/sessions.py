@@ -1,0 +1,144 @@
+"""Shares one connection to each broker's metadata between the publishers, the relay and the workers of a process."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
+from contextlib import asynccontextmanager
+from contextvars import copy_context
+from functools import partial
+from typing import Any
+
+import anyio
+
+from reliamq.brokers.composite import members_of
+from reliamq.deployment.registry.entries import Role, Service
+from reliamq.deployment.registry.heartbeat import Heartbeat, Usage
+from reliamq.deployment.registry.watcher import Watcher
+from reliamq.runtime.polling import poll
+from reliamq.runtime.tasks import end_tasks, keep_until_it_ends
+from reliamq.spi import Backend, KeepsMetadata
+
+__all__ = ["Session", "Sessions", "has_metadata", "open_session"]
+
+logger = logging.getLogger("reliamq.deployment")
+
+Identify = Callable[[], Awaitable[Service]]
+
+IDENTITY_SECONDS = 60.0
+IDENTITY_RETRY_SECONDS = 2.0
+FIRST_IDENTITY_SECONDS = 3.0
+"""The first heartbeat waits this long for the other broker's identity, because a presence without it delays a move."""
+
+
+def has_metadata(backend: Backend) -> bool:
+    """Return whether processes can coordinate through a broker, or through both brokers of a migration."""
+    return all(
+        isinstance(member, KeepsMetadata) and member.capabilities.shared_between_processes
+        for member in members_of(backend)
+    )
+
+
+class Session:
+    """The use of one broker's metadata by a process, or of both brokers' during a migration.
+
+    Args:
+        backend: The broker.
+        identify: Returns the service. Without it, the process has no presence.
+
+    Attributes:
+        watchers: The watcher of `broker`, and during a migration then that of `previous_broker`.
+        usage: What the presence says.
+    """
+
+    def __init__(self, backend: Backend, identify: Identify | None) -> None:
+        members = members_of(backend)
+        roles = [Role.ONLY] if len(members) == 1 else [Role.TARGET, Role.SOURCE]
+        self.watchers: Sequence[Watcher] = [Watcher(member, role) for member, role in zip(members, roles, strict=True)]
+        self.usage = Usage()
+        self._identify = identify
+        self._context = copy_context()  # the first publish may come from a handler or a request
+        self._tasks: list[asyncio.Task[None]] = []
+
+    @property
+    def is_started(self) -> bool:
+        return bool(self._tasks)
+
+    def start(self) -> None:
+        """Connect in the background. Further calls have no effect."""
+        if self.is_started:
+            return
+
+        for watcher in self.watchers:
+            partner = next((other for other in self.watchers if other is not watcher), None)
+            self._start(watcher.serve())
+            self._start(watcher.poll())
+            if partner is not None:
+                self._start(poll(partial(_read_identity, watcher), IDENTITY_SECONDS, _retry_identity))
+            if self._identify is not None:
+                self._start(self._send_heartbeats(watcher, partner, self._identify))
+
+    def _start(self, work: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.create_task(work, name="reliamq metadata", context=self._context.copy())
+        keep_until_it_ends(task)
+        self._tasks.append(task)
+
+    async def _send_heartbeats(self, watcher: Watcher, partner: Watcher | None, identify: Identify) -> None:
+        if partner is not None:
+            with anyio.move_on_after(FIRST_IDENTITY_SECONDS):
+                while not partner.identity:  # noqa: ASYNC110  # once for each process
+                    await asyncio.sleep(0.1)
+
+        await Heartbeat(watcher, partner, self.usage, identify).run()
+
+    async def close(self) -> None:
+        with anyio.CancelScope(shield=True):
+            await end_tasks(self._tasks)
+
+
+async def _read_identity(watcher: Watcher) -> None:
+    await watcher.read_identity()
+
+
+def _retry_identity(error: Exception) -> float:
+    logger.debug("cannot read the identity of a broker: %r", error)  # its watcher reports the outage
+    return IDENTITY_RETRY_SECONDS
+
+
+@asynccontextmanager
+async def open_session(backend: Backend) -> AsyncIterator[Session]:
+    """Open a session without a presence, for a command."""
+    session = Session(backend, None)
+    try:
+        session.start()
+        yield session
+    finally:
+        await session.close()
+
+
+class Sessions:
+    """The sessions of one application.
+
+    Args:
+        identify: Returns the application's service.
+    """
+
+    def __init__(self, identify: Identify) -> None:
+        self._identify = identify
+        self._open: dict[tuple[asyncio.AbstractEventLoop, str], tuple[Session, int]] = {}  # with the number of users
+
+    @asynccontextmanager
+    async def use(self, backend: Backend) -> AsyncIterator[Session]:
+        """Yield the session for a broker. It connects when `Session.start` is called."""
+        key = (asyncio.get_running_loop(), backend.url)
+        session, users = self._open.get(key) or (Session(backend, self._identify), 0)
+        self._open[key] = (session, users + 1)
+        try:
+            yield session
+        finally:
+            _, users = self._open.pop(key)
+            if users > 1:
+                self._open[key] = (session, users - 1)
+            else:
+                await session.close()

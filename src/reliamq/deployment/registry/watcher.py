@@ -1,0 +1,233 @@
+"""Keeps a recent snapshot of a broker's metadata, and says for how long a publisher may rely on it."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import time
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import Any, TypeVar, cast
+
+from reliamq.deployment.registry.entries import ROUTE, Leader, Presence, Role, Route
+from reliamq.deployment.registry.snapshot import Snapshot, parse
+from reliamq.runtime.backoff import RetryDelay
+from reliamq.runtime.errors import summarize_error
+from reliamq.runtime.outage_log import OutageLog
+from reliamq.spi import Backend, BrokerUnavailable, ConfigurationError, KeepsMetadata, KnowsIdentity, Metadata
+
+__all__ = ["LONG_LEASE_SECONDS", "SHORT_LEASE_SECONDS", "Watcher"]
+
+logger = logging.getLogger("reliamq.deployment")
+
+T = TypeVar("T")
+
+LONG_LEASE_SECONDS = 15.0
+"""For how long after a read a publisher may rely on an open route. A hold is announced this long in advance."""
+SHORT_LEASE_SECONDS = 1.0
+"""The same for a route with an announced hold."""
+POLL_SECONDS = 5.0
+CHANGING_POLL_SECONDS = 1.0
+REQUEST_TIMEOUT_SECONDS = 60.0
+
+UNREADABLE = (
+    "cannot read the metadata on %s, so this process would not notice a broker migration or added partitions: %s"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class _Request:
+    operation: Callable[[Metadata], Awaitable[Any]]
+    result: asyncio.Future[Any]
+    """The operation's result or its error, as a value, because the caller may no longer wait for it."""
+
+
+class Watcher:
+    """Reads and writes the metadata of one broker, while tasks run `serve` and `poll`.
+
+    Args:
+        backend: The broker, which must implement `KeepsMetadata`.
+        role: The setting that names it.
+
+    Attributes:
+        snapshot: The latest snapshot, or None before the first read has succeeded.
+        error: The error of the latest read, or None.
+        identity: The broker's identity as `read_identity` last returned it, or an empty string.
+    """
+
+    def __init__(self, backend: Backend, role: Role) -> None:
+        self.backend = backend
+        self.role = role
+        self.snapshot: Snapshot | None = None
+        self.error: Exception | None = None
+        self.identity = ""
+        self._requests = asyncio.Queue[_Request]()
+        self._excused_until = -math.inf
+        self._has_warned = False
+        self._failure_log = OutageLog(logger)
+
+    # --- leases ----------------------------------------------------------------------------------------------------
+
+    def route_of(self, topic: str) -> Route | None:
+        return None if self.snapshot is None else self.snapshot.route_of(topic)
+
+    def lease_end(self, topic: str) -> float:
+        """Return until when the known route of a topic is certainly not drained, on the monotonic clock."""
+        route = self.route_of(topic)
+        read_at = -math.inf if self.snapshot is None else self.snapshot.read_at
+        if route is not None and route.is_changing:
+            return read_at + SHORT_LEASE_SECONDS
+        return max(read_at + LONG_LEASE_SECONDS, self._excused_until)
+
+    def is_current(self, topic: str) -> bool:
+        """Return whether enough of a topic's lease is left for an ordinary send."""
+        return time.monotonic() + SHORT_LEASE_SECONDS / 2 < self.lease_end(topic)
+
+    # --- requests --------------------------------------------------------------------------------------------------
+
+    async def refresh(self) -> Snapshot:
+        """Return a snapshot whose read began after this call. Raises the errors of `Metadata.read`."""
+        requested_at = time.monotonic()
+        known = self.snapshot
+
+        async def read(metadata: Metadata) -> Snapshot:
+            if self.snapshot is None or self.snapshot is known or self.snapshot.read_at <= requested_at:
+                started = time.monotonic()
+                self.snapshot = parse(await metadata.read(), started, self.snapshot)
+                self.error = None
+                self._excused_until = -math.inf
+            return self.snapshot
+
+        try:
+            return await self._request(read)
+        except Exception as error:
+            self.error = error
+            if isinstance(error, ConfigurationError):
+                self._excuse(error)
+            raise
+
+    async def write(self, name: str, entry: Presence | Route | Leader, revision: int) -> bool:
+        """Store an entry if it still has this revision, and return whether it had. Raises its errors."""
+        return await self._request(lambda metadata: metadata.write(name, entry.encode(time.time()), revision=revision))
+
+    async def write_route(self, topic: str, route: Route, revision: int) -> bool:
+        """Like `write`, and refresh the snapshot afterwards."""
+        is_written = await self.write(ROUTE + topic, route, revision)
+        await self.refresh()
+        return is_written
+
+    async def delete(self, name: str) -> None:
+        await self._request(lambda metadata: metadata.delete(name))
+
+    async def read_identity(self) -> str:
+        """Return the broker's identity, which changes if the broker is wiped."""
+        self.identity = await cast("KnowsIdentity", self.backend).read_identity()
+        return self.identity
+
+    async def _request(self, operation: Callable[[Metadata], Awaitable[T]]) -> T:
+        request = _Request(operation, asyncio.get_running_loop().create_future())
+        self._requests.put_nowait(request)
+
+        result: T | Exception = await request.result
+        if isinstance(result, Exception):
+            raise result
+        return result
+
+    async def serve(self) -> None:
+        """Run the requests one at a time, until cancelled. One task owns the connection, as a backend requires."""
+        while True:
+            request = await self._next_request()
+            try:
+                async with cast("KeepsMetadata", self.backend).metadata() as metadata:
+                    while await self._run(request, metadata):
+                        request = await self._next_request()
+            except Exception as error:
+                logger.debug("the connection to the metadata on %s has failed: %r", self.backend.url, error)
+                if not request.result.done():
+                    self._fail(request, error)
+
+    async def _next_request(self) -> _Request:
+        while (request := await self._requests.get()).result.done():
+            continue
+        return request
+
+    async def _run(self, request: _Request, metadata: Metadata) -> bool:
+        """Run a request, and return whether the connection may be used again."""
+        try:
+            async with asyncio.timeout(REQUEST_TIMEOUT_SECONDS):
+                result = await request.operation(metadata)
+        except TimeoutError:
+            self._fail(request, BrokerUnavailable(self.backend.url, "a request for its metadata has timed out"))
+        except Exception as error:
+            self._fail(request, error)
+        else:
+            if not request.result.done():
+                request.result.set_result(result)
+            return True
+        return False
+
+    def _fail(self, request: _Request, error: Exception) -> None:
+        """Fail a request. In an outage, the waiting ones fail too, instead of each running into its own timeout."""
+        failed = [request]
+        while isinstance(error, BrokerUnavailable) and not self._requests.empty():
+            failed.append(self._requests.get_nowait())
+
+        for each in failed:
+            if not each.result.done():
+                each.result.set_result(error)
+
+    # --- polling ---------------------------------------------------------------------------------------------------
+
+    async def poll(self) -> None:
+        """Keep the snapshot recent, until cancelled."""
+        backoff = RetryDelay(first=0.1, ceiling=1.0)
+        while True:
+            if await self._poll_once():
+                backoff.reset()
+                routes = () if self.snapshot is None else self.snapshot.routes.values()
+                is_changing = any(entry.value.is_changing for entry in routes)
+                await asyncio.sleep(CHANGING_POLL_SECONDS if is_changing else POLL_SECONDS)
+            else:
+                await asyncio.sleep(backoff.longer())
+
+    async def _poll_once(self) -> bool:
+        """Read the metadata, and return False if that should be retried soon."""
+        if (error := await self._try_refresh()) is None:
+            return True
+        if isinstance(error, ConfigurationError):
+            return self.role is Role.ONLY
+
+        if self.role is not Role.ONLY:
+            self._failure_log.warning("waiting for %s: %s", self.backend.url, summarize_error(error))
+        elif await self._responds() and (error := await self._try_refresh()) is not None and await self._responds():
+            self._excuse(error)
+        else:
+            self._excused_until = -math.inf
+        return error is None
+
+    async def _try_refresh(self) -> Exception | None:
+        try:
+            await self.refresh()
+        except Exception as error:  # publishers report it if it stops them
+            logger.debug("cannot read the metadata on %s: %r", self.backend.url, error)
+            return error
+        return None
+
+    async def _responds(self) -> bool:
+        try:
+            async with self.backend.storage():
+                return True
+        except Exception as error:
+            logger.debug("probing %s failed: %r", self.backend.url, error)
+            return False
+
+    def _excuse(self, error: Exception) -> None:
+        """Let an application that is not migrating publish to a broker of which only the metadata is unavailable."""
+        if self.role is not Role.ONLY:
+            return
+
+        self._excused_until = time.monotonic() + 4 * LONG_LEASE_SECONDS
+        if not self._has_warned:
+            self._has_warned = True
+            logger.warning(UNREADABLE, self.backend.url, summarize_error(error))
