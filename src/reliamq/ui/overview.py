@@ -16,8 +16,18 @@ import anyio
 from reliamq.app import Reliamq, databases_of
 from reliamq.brokers import brokers_of
 from reliamq.brokers.groups import UncheckedGroup, find_other_groups
+from reliamq.deployment.memory.extension import MemoryExtension
+from reliamq.deployment.migration.extension import MigrationExtension
 from reliamq.history.results import ReconciliationStatus
-from reliamq.monitoring import open_group_reader, open_outbox_reader, outbox_delay_factor, poll_source, total_status
+from reliamq.monitoring import (
+    MigrationStatus,
+    Status,
+    open_group_reader,
+    open_outbox_reader,
+    outbox_delay_factor,
+    poll_source,
+    total_status,
+)
 from reliamq.operations.audit import audit_all
 from reliamq.runtime.polling import poll
 from reliamq.spi import Finding, GroupStatus, OutboxStatus, Severity
@@ -31,6 +41,8 @@ MAX_SAMPLES = 360
 AUDIT_SECONDS = 300.0
 FIRST_RESULT_WAIT_SECONDS = 1.5
 """How long a request waits for sources that have not responded yet."""
+DEPLOYMENT_DELAY_FACTOR = 20
+"""Counting the rows of a former topic reads a whole table, so it may take only a small part of the time."""
 RECONCILIATION_GRACE = timedelta(minutes=5)
 """The reconciliation status is out of date after this time plus three times `reconcile.every`."""
 
@@ -39,7 +51,8 @@ OUTBOX = "The outbox"
 PAUSES = "The list of paused groups"
 RECONCILIATION = "The reconciliation status"
 OTHER_GROUPS = "The list of other services' groups"
-OTHER_SOURCES = (OUTBOX, PAUSES, RECONCILIATION, OTHER_GROUPS)
+DEPLOYMENT = "The state of the deployment"
+OTHER_SOURCES = (OUTBOX, PAUSES, RECONCILIATION, OTHER_GROUPS, DEPLOYMENT)
 
 Connect = Callable[[], AbstractAsyncContextManager[Callable[[], Awaitable[Any]]]]
 """Connects to a source, and provides a function that reads its current state."""
@@ -113,6 +126,8 @@ class Overview:
         is_reconciliation_stale: Whether a newer result is overdue.
         is_reconciling: Whether this process has the setting `reconcile.every`.
         unchecked: The other groups of the application's topics, which no figure includes. Null until they are listed.
+        deployment: What earlier deployments have left behind, and the declarations that have no effect.
+        migration: The progress of the move from `previous_broker`. Null without that setting.
     """
 
     groups: list[GroupRow]
@@ -126,6 +141,8 @@ class Overview:
     is_reconciliation_stale: bool
     is_reconciling: bool
     unchecked: list[UncheckedGroup] | None
+    deployment: list[Finding]
+    migration: MigrationStatus | None
 
 
 class OverviewPoller:
@@ -168,6 +185,9 @@ class OverviewPoller:
             sources[RECONCILIATION] = (connect, outbox_delay_factor(databases))
 
         sources[PAUSES] = (partial(_open_gracefully, lambda: nullcontext(app.paused)), 0)
+
+        connect = partial(_open_gracefully, lambda: nullcontext(partial(_read_deployment, app)))
+        sources[DEPLOYMENT] = (connect, DEPLOYMENT_DELAY_FACTOR)
         return sources
 
     def refresh(self) -> None:
@@ -220,6 +240,7 @@ class OverviewPoller:
         outbox = self._outbox_status()
         reconciliation = self._reconciliation_status()
         unchecked = self._results.get(OTHER_GROUPS)
+        deployment = self._deployment_status()
         max_age = 3 * self._app.settings.reconcile.every + RECONCILIATION_GRACE
         return Overview(
             groups=rows,
@@ -234,6 +255,9 @@ class OverviewPoller:
             and reconciliation.checked_at < datetime.now(UTC) - max_age,
             is_reconciling=bool(self._app.settings.reconcile.every),
             unchecked=list(unchecked) if isinstance(unchecked, Sequence) else None,
+            # The troubles and the audit already say which server is unavailable
+            deployment=[finding for finding in deployment.findings if finding.severity is not Severity.UNSEEN],
+            migration=deployment.migration,
         )
 
     def group_history(self, topic: str, group: str) -> list[GroupSample]:
@@ -283,6 +307,10 @@ class OverviewPoller:
         result = self._results.get(RECONCILIATION)
         return result if isinstance(result, ReconciliationStatus) else None
 
+    def _deployment_status(self) -> Status:
+        result = self._results.get(DEPLOYMENT)
+        return result if isinstance(result, Status) else Status(None, (), None)
+
     def _error_messages(self) -> list[str]:
         results = {**self._results, "The audit": self._findings}
         if isinstance(by_tenant := results.get(OUTBOX), Mapping):
@@ -293,9 +321,19 @@ class OverviewPoller:
             for label, result in results.items()
             if isinstance(result, Exception)
         ]
-        awaited = [label for label in self._sources if label not in results and label != OTHER_GROUPS]
+        awaited = [label for label in self._sources if label not in results and label not in (OTHER_GROUPS, DEPLOYMENT)]
         pending = [f"{label} has not responded yet." for label in awaited]
         return failed + pending
+
+
+async def _read_deployment(app: Reliamq) -> Status:
+    """Return a status that has only the fields `findings` and `migration`."""
+    status = Status(None, (), None)
+    async with databases_of(app) as databases:
+        for extension in app._features.extensions:
+            if isinstance(extension, MemoryExtension | MigrationExtension):
+                status = await extension.status(status, databases)
+    return status
 
 
 @asynccontextmanager

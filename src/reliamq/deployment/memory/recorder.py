@@ -10,13 +10,15 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
+import anyio
+
 from reliamq.deployment.memory import changes
 from reliamq.deployment.memory.layout import Layout, Site
 from reliamq.deployment.memory.observation import Observation, observe
 from reliamq.deployment.memory.records import GroupKey, Lineup, Memory
 from reliamq.deployment.memory.restoring import describe_groups, find_retired, restore_groups
 from reliamq.runtime.errors import summarize_error
-from reliamq.spi import BrokerUnavailable, ConfigurationError
+from reliamq.spi import Backend, BrokerUnavailable, ConfigurationError
 
 if TYPE_CHECKING:  # it loads SQLAlchemy
     from reliamq.deployment.memory.storage import MemoryStore
@@ -26,6 +28,7 @@ __all__ = ["Recorder"]
 logger = logging.getLogger("reliamq.deployment")
 
 DATABASE_TIMEOUT_SECONDS = 5.0
+PREVIOUS_BROKER_SECONDS = 5.0
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -85,7 +88,8 @@ class Recorder:
         topics = [spec.name for spec in site.specs if spec.foreign is None]
         topics += [name for name in former_topics if memory.topics[name].groups and name not in topics]
 
-        found = await asyncio.gather(*(observe(member, topics) for member in site.members))
+        current, *previous = site.members
+        found = await asyncio.gather(observe(current, topics), *(_observe_briefly(old, topics) for old in previous))
         observations = [changes.recognize(memory, seen) for seen in found if seen is not None]
         is_complete = len(observations) == len(site.members)
 
@@ -165,3 +169,10 @@ class Recorder:
                 self._is_failing = True
             else:
                 self._is_failing = False
+
+
+async def _observe_briefly(backend: Backend, topics: Sequence[str]) -> Observation | None:
+    """Observe the previous broker of a migration, which may have been shut down."""
+    with anyio.move_on_after(PREVIOUS_BROKER_SECONDS):
+        return await observe(backend, topics)
+    return None
