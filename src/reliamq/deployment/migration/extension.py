@@ -11,7 +11,7 @@ from typing import cast
 
 import anyio
 
-from reliamq.brokers import brokers_of
+from reliamq.brokers import Brokers, brokers_of
 from reliamq.deployment.migration.backend import MigratingBackend
 from reliamq.deployment.migration.coordinator import Coordinator
 from reliamq.deployment.migration.gate import open_gate, open_migrating_gate
@@ -69,13 +69,14 @@ class MigrationExtension(Extension):
             for broker in migration.brokers:
                 broker.durability_check.reset()
 
-    async def declared(self, backend: Backend) -> None:
-        if not isinstance(backend, MigratingBackend):
+    async def opened(self, brokers: Brokers, databases: Databases) -> None:
+        if (migration := self._find_migration()) is None:
             return
 
         try:
-            identities = [await cast("KnowsIdentity", member).read_identity() for member in backend.members]
-        except BrokerUnavailable as error:  # they are compared again before a topic gets a route
+            async with asyncio.timeout(FIRST_READ_SECONDS):
+                identities = [await cast("KnowsIdentity", member).read_identity() for member in migration.members]
+        except (BrokerUnavailable, TimeoutError) as error:  # they are compared again before a topic gets a route
             logger.debug("cannot compare the identities of the brokers yet: %s", error)
         else:
             require_distinct(*identities)

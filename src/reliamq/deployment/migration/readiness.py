@@ -56,15 +56,15 @@ class Readiness:
                 yield f"service '{name}' still uses only the previous broker, for other topics"
 
     def _find_problem(self, presence: Presence) -> str | None:
-        service = f"service '{presence.service}'"
+        service = f"in the last {LIVE_SECONDS:.0f} s, service '{presence.service}'"
         if presence.role == Role.ONLY:
-            return f"{service} has a process that uses only the previous broker; deploy it with both settings"
+            return f"{service} ran with only the previous broker; deploy it with both settings"
         if presence.role == Role.TARGET:
-            return f"{service} has a process whose setting 'broker' is the previous broker; exchange its two URLs"
+            return f"{service} ran with the two URLs exchanged; use the same settings in all services"
         if not presence.partner:
-            return f"{service} has a process that has not reached the new broker"
+            return f"{service} ran without having reached the new broker"
         if presence.partner != self.target_identity:
-            return f"{service} has a process that is moving to another broker; use the same settings in all services"
+            return f"{service} ran with another new broker; use the same settings in all services"
         return None
 
     def _describe_group(self, topic: str, group: str) -> str:
