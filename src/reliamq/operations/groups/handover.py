@@ -7,7 +7,6 @@ is out of order anyway is republished: replays, repairs and non-blocking retries
 
 from __future__ import annotations
 
-import asyncio
 import sqlite3
 import time
 from abc import ABC, abstractmethod
@@ -49,7 +48,8 @@ from reliamq.topics.delay import DUE_HEADER, delay_left
 
 __all__ = ["Handover", "RenameContext", "Unfinished", "create_handover"]
 
-CATCH_UP_SECONDS = 60.0
+CATCH_UP_SECONDS = 35.0
+"""How long the old backlog may stay as it is before the command ends. That outlasts a short retry."""
 QUIET_SECONDS = 3.0
 """Without a listing, the search for settled messages ends when none has been delivered for this long."""
 MAX_ROUNDS = 10
@@ -336,14 +336,12 @@ class QueueHandover(Handover):
         context = self._context
         catch_up = CatchUp(self.backend, self.topic, context.old, ignores_retries=context.dead_letters_retries)
         has_workers = self.old_status is not None and bool(self.old_status.members)
-        deadline = time.monotonic() + (CATCH_UP_SECONDS if has_workers else 0.0)
 
-        while not await catch_up.check():
-            if time.monotonic() > deadline:
-                raise Unfinished(self._describe_backlog(catch_up, has_workers))
+        def show_progress() -> None:
             context.on_progress(f"topic '{self.topic}': waiting for group '{context.old}': {catch_up.obstacle}")
-            await asyncio.sleep(0.2)
 
+        if not await catch_up.wait(CATCH_UP_SECONDS if has_workers else 0.0, show_progress):
+            raise Unfinished(self._describe_backlog(catch_up, has_workers))
         await self.advance(Step.COVERED, has_early_retries=context.dead_letters_retries)
 
     def _describe_backlog(self, catch_up: CatchUp, has_workers: bool) -> str:

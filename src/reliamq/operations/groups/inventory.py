@@ -103,12 +103,12 @@ class Inventory:
         if status.members:
             return f"{subject} has live consumers ({', '.join(member.name for member in status.members)})"
 
-        # A broker may not notice a paused consumer
-        presences = await read_presences(backend) if is_paused else ()
+        # A broker may not notice a paused consumer, or one that has not answered in time
+        is_uncertain = is_paused or (backend.capabilities.networked and "members" in status.estimates)
+        presences = await read_presences(backend) if is_uncertain else ()
         if services := {presence.service for presence in presences if (status.topic, status.group) in presence.groups}:
             return (
-                f"{subject} has paused workers in {', '.join(sorted(services))} (a stopped one counts for "
-                f"{LIVE_SECONDS:g} s)"
+                f"{subject} has workers in {', '.join(sorted(services))} (a stopped one counts for {LIVE_SECONDS:g} s)"
             )
         return None
 

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import sqlite3
+import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -90,6 +92,7 @@ class CatchUp:
         self._key = (topic, group)
         self._ignores_retries = ignores_retries
         self._remaining: set[str] | None = None
+        self._count = math.inf
 
     async def check(self) -> bool:
         """Return whether the messages of the first complete listing are finished."""
@@ -99,18 +102,31 @@ class CatchUp:
             return False
 
         self.has_unlisted_retries = bool(listing.unlisted_retries)
+        self._count = listing.unlisted + len(listing.ids)
         if listing.unlisted:
-            self.obstacle = f"about {listing.unlisted + len(listing.ids)} messages are pending"
+            self.obstacle = f"about {self._count} messages are pending"
             return False
         if listing.unlisted_retries and not self._ignores_retries:
             self.obstacle = f"{listing.unlisted_retries} messages of this or other groups wait for a delayed retry"
             return False
 
         self._remaining = listing.ids if self._remaining is None else self._remaining & listing.ids
-        self.obstacle = f"{len(self._remaining)} messages are pending"
+        self._count = len(self._remaining)
+        self.obstacle = f"{self._count} messages are pending"
         return not self._remaining
 
-    async def wait(self) -> None:
-        """Return when `check` succeeds."""
-        while not await self.check():  # noqa: ASYNC110  # the broker can only be polled
+    async def wait(self, stall_seconds: float, on_poll: Callable[[], None] = lambda: None) -> bool:
+        """Return True when `check` succeeds, or False when the backlog has not shrunk for `stall_seconds`."""
+        lowest = math.inf
+        fell_at = time.monotonic()
+
+        while not await self.check():
+            if self._count < lowest:
+                lowest = self._count
+                fell_at = time.monotonic()
+            if time.monotonic() - fell_at >= stall_seconds:
+                return False
+
+            on_poll()
             await asyncio.sleep(POLL_SECONDS)
+        return True

@@ -23,6 +23,7 @@ from reliamq.operations.groups.handover import Handover, RenameContext, Unfinish
 from reliamq.operations.groups.inventory import Inventory, delete_group, read_dead_letters
 from reliamq.operations.groups.journal import Step, discard_progress
 from reliamq.operations.groups.records import open_lease_copier, open_records
+from reliamq.operations.groups.transfer import Stalled
 from reliamq.parts.paging import pages_of, remove_from
 from reliamq.spi import BrokerUnavailable, ConfigurationError, Confirmation, NotSupported
 from reliamq.spi.arguments import check_name
@@ -112,6 +113,9 @@ class Rename:
         is_paused = paused is not None and paused.by != pauses.BY_RENAME
 
         for handover in self._unfinished():
+            if group == self._context.new and not handover.is_exact and handover.progress.step >= Step.SKIPPED:
+                continue  # only replays are left to forward, which does not depend on the new group's backlog
+
             status = await inventory.read_status(handover.backend, handover.topic, group)
             if consumers := await inventory.describe_consumers(handover.backend, status, is_paused=is_paused):
                 return consumers
@@ -154,16 +158,13 @@ class Rename:
         settings = self._app.settings
 
         if unfinished := self._unfinished():
-            await pauses.hold(settings, context.new)
-            await self._prepare(unfinished)
-            await self._stop_old_group()
+            await self._skip_settled([handover for handover in unfinished if handover.progress.step < Step.SKIPPED])
 
-        for handover in unfinished:
-            if handover.progress.step < Step.SKIPPED:
-                await handover.skip_settled()
-
-        for handover in self.handovers:
-            await self._hand_over(handover, is_unfinished=handover in unfinished)
+        waiting = [
+            handover
+            for handover in self.handovers
+            if not await self._hand_over(handover, is_unfinished=handover in unfinished)
+        ]
 
         # The old name stays paused, so that a worker of an old release does not consume the topic from its start
         paused = (await pauses.read_pauses(settings, context.old)).get(context.old)
@@ -174,18 +175,40 @@ class Rename:
             await pauses.hold(settings, context.old)
             self.notes.append(f"group '{context.new}' is paused, as '{context.old}' was")
 
+        if waiting:
+            raise Unfinished(
+                f"the workers of '{context.new}' can start, but '{context.old}' cannot be deleted from topic "
+                f"'{waiting[0].topic}' yet, because some of its retries are not due; run this command again then"
+            )
+
         for handover in self.handovers:
             await discard_progress(handover.backend, handover.progress)
         self._add_notes()
 
-    async def _prepare(self, handovers: Sequence[Handover]) -> None:
+    async def _skip_settled(self, handovers: Sequence[Handover]) -> None:
+        """Bring the new group to the state of the old one. Until this ends, the old workers can take over again."""
+        if not handovers:
+            return
+
+        context = self._context
+        await pauses.hold(self._app.settings, context.new)
         for handover in handovers:
             if handover.progress.step < Step.DECLARED:
                 await handover.declare()
+        for handover in handovers:
+            await handover.cover()
+
+        try:
+            await self._stop_old_group()
+            for handover in handovers:
+                await handover.skip_settled()
+        except Unfinished:
+            if all(handover.progress.step < Step.SKIPPED for handover in self.handovers):
+                await pauses.release(self._app.settings, context.old)
+            raise
 
         for handover in handovers:
-            if handover.progress.step < Step.SKIPPED:
-                await handover.cover()
+            await handover.advance(Step.SKIPPED)
 
     async def _stop_old_group(self) -> None:
         context = self._context
@@ -199,11 +222,10 @@ class Rename:
                 f"group '{context.new}' is prepared, but {consumers}. Stop the workers, and run this command again"
             )
 
-    async def _hand_over(self, handover: Handover, *, is_unfinished: bool) -> None:
+    async def _hand_over(self, handover: Handover, *, is_unfinished: bool) -> bool:
+        """Move everything else, and return whether the old group could be deleted."""
         context = self._context
         topic = handover.topic
-        if is_unfinished and handover.progress.step < Step.SKIPPED:
-            await handover.advance(Step.SKIPPED)
 
         await context.records.copy_processed(topic, context.old, context.new, context.on_progress)
         has_all_records = context.leases is None
@@ -212,11 +234,17 @@ class Rename:
         await self._move_dead_letters(handover)
 
         if is_unfinished:
-            await handover.forward()
+            try:
+                await handover.forward()
+            except Stalled:
+                if handover.is_exact:
+                    raise
+                return False
             await handover.advance(Step.FORWARDED)
         if handover.progress.step:
             await delete_group(handover.backend, topic, context.old)
         await forget_group(self._app._features._app, topic, context.old)
+        return True
 
     async def _move_dead_letters(self, handover: Handover) -> None:
         context = self._context

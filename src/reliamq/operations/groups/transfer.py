@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Collection, Hashable, Sequence
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 
 from reliamq.operations.groups.pending import CatchUp
 from reliamq.runtime.tasks import end_tasks, run_shielded
 from reliamq.spi import Ack, Backend, BrokerUnavailable, Delivery, Message, Release, Retry, Settlement, Subscription
 
-__all__ = ["Skipper", "drain", "publish_in_order"]
+__all__ = ["Skipper", "Stalled", "drain", "publish_in_order"]
 
 LEASE = timedelta(seconds=30)
 BATCH = 500
@@ -19,9 +19,13 @@ BATCH_BYTES = 8 * 2**20
 RECEIVE_WAIT = timedelta(milliseconds=200)
 BLOCKED_SECONDS = 2.0
 """After this long without progress, the deliveries that are being held probably block the others."""
-STALL_SECONDS = 90.0
-"""After this long without progress, a command gives up. Joining a group can take a session timeout."""
+STALL_SECONDS = 60.0
+"""After this long without progress, a command gives up. That outlasts a short retry, and joining a group."""
 POSTPONEMENT = timedelta(seconds=60)
+
+
+class Stalled(BrokerUnavailable):
+    """The broker has stopped delivering the messages that a command waits for."""
 
 
 async def publish_in_order(publish: Callable[[Message], Awaitable[object]], messages: Sequence[Message]) -> None:
@@ -54,10 +58,12 @@ async def drain(
     This ends when `is_done` returns True, or by default when all messages from before the call are finished.
 
     Raises:
-        BrokerUnavailable: The broker failed, or stopped delivering messages.
+        Stalled: The remaining messages were not delivered, for example because they are not due.
+        BrokerUnavailable: The broker failed.
     """
     catch_up = None if is_done else CatchUp(backend, topic, group, ignores_retries=True)
-    waiting: asyncio.Task[None] | None = None
+    waiting: asyncio.Task[bool] | None = None
+    started_at = datetime.now(UTC)
 
     async with backend.subscription(topic, group, lease=LEASE) as subscription:
         received_at = time.monotonic()
@@ -66,16 +72,17 @@ async def drain(
                 if deliveries := await subscription.receive(BATCH, max_bytes=BATCH_BYTES, wait=RECEIVE_WAIT):
                     await process(deliveries)
                     await subscription.settle([Ack(delivery) for delivery in deliveries])
-                    received_at = time.monotonic()
-                elif time.monotonic() - received_at > STALL_SECONDS:
+                    if any(delivery.message.time < started_at for delivery in deliveries):  # new ones are no progress
+                        received_at = time.monotonic()
+                if is_done and time.monotonic() - received_at > STALL_SECONDS:
                     raise _stalled(backend, topic, group)
 
                 # Listing a long backlog again and again would slow the reading down
                 if catch_up is not None and waiting is None and len(deliveries) < BATCH:
-                    waiting = asyncio.create_task(catch_up.wait())
+                    waiting = asyncio.create_task(catch_up.wait(STALL_SECONDS))
 
-            if waiting is not None:
-                waiting.result()
+            if waiting is not None and not waiting.result():
+                raise _stalled(backend, topic, group)
         finally:
             await run_shielded(end_tasks([] if waiting is None else [waiting]))
 
@@ -156,9 +163,9 @@ class Skipper:
         await subscription.settle(settlements)
 
 
-def _stalled(backend: Backend, topic: str, group: str) -> BrokerUnavailable:
-    return BrokerUnavailable(
+def _stalled(backend: Backend, topic: str, group: str) -> Stalled:
+    return Stalled(
         backend.url,
         f"it has not delivered the remaining messages of group '{group}' of topic '{topic}' within "
-        f"{STALL_SECONDS:g} s; check that the group has no other consumer, and run the command again",
+        f"{STALL_SECONDS:g} s; they may wait for a retry, or another consumer has them. Run the command again",
     )
