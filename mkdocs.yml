@@ -101,6 +101,10 @@ nav:
           - operations/credentials.md
           - operations/tuning.md
           - operations/personal-data.md
+      - Change:
+          - operations/changes.md
+          - operations/consumer-groups.md
+          - operations/former-names.md
       - Observe:
           - operations/consumer-lag.md
           - operations/history.md
@@ -144,6 +148,7 @@ nav:
   - Internals:
       - internals/architecture.md
       - internals/life-of-a-message.md
+      - internals/migration.md
       - internals/writing-a-backend.md
       - reference/api/spi.md
       - reference/api/logkit.md

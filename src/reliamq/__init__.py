@@ -7,7 +7,7 @@ The packages, by role:
     guarantees    publishing  durability  consuming  outbox  idempotency
     application   app  topics  handlers  settings
     plugins       spi  backends  parts  logkit  → reliamq_kafka, reliamq_rabbitmq, reliamq_redis, …
-    features      sagas  schedules  history  tenancy  serializers  encryption  claim_check
+    features      sagas  schedules  history  deployment  tenancy  serializers  encryption  claim_check
     integrations  django  fastapi  litestar  starlette  asgi  web  sync
     tools         cli  ui  operations  testing  asyncapi
     internals     extensions  brokers  stores  database  monitoring  telemetry  runtime

@@ -11,7 +11,7 @@ from functools import cache
 from tests import ROOT
 
 KIT = ROOT / "src" / "reliamq" / "testing"
-NUMBERS = re.compile(r"\b([PSCOIG])(\d{1,2})(?:\s*[–-]\s*(?:[PSCOIG])?(\d{1,2}))?\b")  # C1, O2–O5
+NUMBERS = re.compile(r"\b([PSCOIGM])(\d{1,2})(?:\s*[–-]\s*(?:[PSCOIGM])?(\d{1,2}))?\b")  # C1, O2–O5
 PAGE = (ROOT / "docs" / "reference" / "promises.md").read_text("utf-8")
 ANCHORS: Mapping[str, str] = dict(re.findall(r"^- \*\*(\w+)\*\*\{#(\w+)\} ", PAGE, re.MULTILINE))
 """The anchor of each promise that the page states."""

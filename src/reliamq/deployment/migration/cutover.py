@@ -1,4 +1,4 @@
-"""Moves the publishers of one topic from the previous broker to the new one."""
+"""Moves the publishers of one topic from the previous broker to the new one (M1)."""
 
 from __future__ import annotations
 

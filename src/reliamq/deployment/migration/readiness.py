@@ -1,4 +1,4 @@
-"""Decides whether every service is ready for the cutover of a topic. Nothing here does I/O."""
+"""Decides whether every service is ready for the cutover of a topic (M2). Nothing here does I/O."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Raises the number of partitions of a live topic, behind the barrier of a migration.
+"""Raises the number of partitions of a live topic, behind the barrier of a migration (M3).
 
 More partitions move keys to other partitions. A key keeps its order only if its earlier messages are finished first.
 """

@@ -28,7 +28,10 @@ from tests.support.waiting import eventually
 
 OLD = "memory-log://old"
 NEW = "memory-log://new"
-CAPABILITIES = Capabilities(Durability.FSYNCED, networked=True, default_durability=Durability.FSYNCED)
+# Without `survives_restart` there are no checkpoints, which would take most of the processor time
+CAPABILITIES = Capabilities(
+    Durability.FSYNCED, networked=True, survives_restart=False, default_durability=Durability.FSYNCED
+)
 ACCOUNTS = 5
 ORDER_SECONDS = 1.0
 STATUS_SECONDS = 4
@@ -102,7 +105,7 @@ class System:
     def backend(self, url: str):
         """Return a new client. URLs that differ only in their query lead to the same broker."""
         address = url.partition("?")[0]
-        backend = self.brokers[address].backend(lambda *_: Fault.LOST_REQUEST if address in self.down else None)
+        backend = self.brokers[address].backend(lambda *_: Fault.LOST_REQUEST if self.down & {address, url} else None)
         return replace(backend, url=url, capabilities=CAPABILITIES)
 
     def create_app(self, service: str, broker: str, previous: str | None = None, **settings) -> Reliamq:

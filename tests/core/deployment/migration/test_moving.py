@@ -105,7 +105,8 @@ async def test_exchanging_the_urls_rolls_back(system, state):
 
         await system.deploy("billing", OLD, NEW)
         await anyio.sleep(25)
-        assert "service 'shop' has a process whose setting" in str(await system.migration("billing")) or state != "done"
+        if state == "done":
+            assert "service 'shop' ran with the two URLs exchanged" in str(await system.migration("billing"))
 
         await system.deploy("shop", OLD, NEW)
         await system.wait_for_state("done")

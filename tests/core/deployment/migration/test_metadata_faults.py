@@ -1,0 +1,57 @@
+"""An application that is not migrating keeps publishing if only the broker's metadata is unavailable."""
+
+from dataclasses import replace
+
+import anyio
+import pytest
+
+from reliamq import Reliamq, Settings
+from reliamq.spi import BrokerUnavailable, NotPermitted
+from tests.core.deployment.migration.system import CAPABILITIES, OLD, Order
+from tests.support.memory_log import MemoryBroker
+
+pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("virtual_time")]
+
+
+def create_app(policy):
+    app = Reliamq(Settings(), backend=replace(MemoryBroker().backend(policy), capabilities=CAPABILITIES))
+    return app, app.topic("orders", Order, groups=["billing"])
+
+
+def is_about_metadata(arguments):
+    return "meta" in str(arguments)
+
+
+@pytest.mark.parametrize(
+    "error", [NotPermitted(OLD, "read the metadata", "grant it"), BrokerUnavailable(OLD, "its queue has no leader")]
+)
+async def test_unreadable_metadata_causes_one_warning_and_no_outage(error, caplog):
+    def policy(operation, arguments):
+        if is_about_metadata(arguments):
+            raise error
+
+    app, orders = create_app(policy)
+
+    async with app:
+        for number in range(30):
+            await orders.publish(Order(number=number, account=0))
+            await anyio.sleep(5)
+
+    (warning,) = [record.getMessage() for record in caplog.records if record.name == "reliamq.deployment"]
+    assert "would not notice a broker migration" in warning
+
+
+async def test_publishing_does_not_read_the_metadata_for_each_message():
+    requests = []
+    app, orders = create_app(lambda operation, arguments: requests.append(is_about_metadata(arguments)))
+
+    async with app:
+        await orders.publish(Order(number=0, account=0))
+        await anyio.sleep(0.5)
+        requests.clear()
+
+        for number in range(200):
+            await orders.publish(Order(number=number, account=0))
+
+    assert len(requests) >= 200
+    assert not any(requests)

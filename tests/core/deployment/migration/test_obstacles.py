@@ -1,0 +1,154 @@
+"""A migration waits for what is not ready, says so, and survives outages and processes with the old settings."""
+
+import logging
+
+import anyio
+import pytest
+
+from reliamq import Rejected
+from tests.core.deployment.migration.system import NEW, OLD, Order
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.anyio
+
+LONGER_THAN_A_CUTOVER = 50
+
+
+async def waiting_for(system, topic="orders"):
+    progress = (await system.migration()).topics[topic]
+    assert progress.state == "waiting"
+    return "\n".join(progress.waiting_for)
+
+
+async def migrate(system):
+    for service in ("shop", "billing"):
+        await system.deploy(service, NEW, OLD)
+
+
+async def test_a_service_that_is_never_redeployed_loses_nothing_and_is_named(system):
+    """M2"""
+    await system.deploy("shop", NEW, OLD)
+    await anyio.sleep(LONGER_THAN_A_CUTOVER)
+    await system.place()
+
+    await system.assert_every_order_is_finished_once_and_in_order()
+    assert "service 'billing' ran with only the previous broker" in await waiting_for(system)
+    assert (await system.migration()).lines()[-1] == "previous_broker is still needed"
+
+
+async def test_the_group_of_a_stopped_service_keeps_its_topic_on_the_previous_broker(system):
+    await anyio.sleep(2)
+    await system.stop("billing")
+    await system.deploy("shop", NEW, OLD)
+    await anyio.sleep(LONGER_THAN_A_CUTOVER)
+    await system.place()
+
+    assert "group 'billing' of service 'billing' has no worker on the new broker" in await waiting_for(system)
+    assert "service 'billing' is not running" in str((await system.migration()).notes)
+
+    # Its receipts have moved meanwhile, because the shop is their only consumer
+    await system.start("billing", OLD)
+    await eventually(lambda: system.charged)
+    await system.deploy("billing", NEW, OLD)
+    await system.assert_every_order_is_finished_once_and_in_order()
+
+
+async def test_a_relay_with_the_old_settings_does_not_publish_a_topic_that_has_moved(system, caplog):
+    await migrate(system)
+    await system.wait_for_state("done")
+
+    await system.deploy("shop", OLD)
+    await system.place()
+    await anyio.sleep(10)
+
+    assert system.charged == []
+    assert (await system.app("shop").status()).outbox.waiting == 1
+    errors = [record.getMessage() for record in caplog.records if record.levelno == logging.ERROR]
+    assert any(f"topic 'orders' is published on {NEW}" in error for error in errors)
+    with pytest.raises(Rejected, match="set broker and previous_broker as in the other services"):
+        await system.app("shop").topics["orders"].publish(Order(number=0, account=0))
+
+    await system.deploy("shop", NEW, OLD)
+    await system.assert_every_order_is_finished_once_and_in_order()
+
+
+async def test_removing_previous_broker_too_early_holds_messages_instead_of_losing_them(system):
+    await system.deploy("shop", NEW, OLD)
+    await anyio.sleep(10)
+
+    await system.deploy("shop", NEW)
+    await system.place()
+    await anyio.sleep(10)
+    assert (await system.app("shop").status()).outbox.waiting == 1
+
+    await system.deploy("shop", NEW, OLD)
+    await system.assert_every_order_is_finished_once_and_in_order()
+
+
+async def test_a_paused_group_delays_the_cutover_and_not_the_topic(system):
+    await migrate(system)
+    await system.app("billing").pause("billing", by="operator")
+    await anyio.sleep(3)
+    await system.place()
+    await anyio.sleep(20)
+
+    for _ in range(3):
+        await anyio.sleep(10)
+        assert "group 'billing' must first catch up: 1 pending" in await waiting_for(system)
+
+    await system.app("billing").resume("billing", by="operator")
+    await system.wait_for_state("done")
+    await system.assert_every_order_is_finished_once_and_in_order()
+
+
+async def test_a_hold_that_does_not_drain_is_given_up_and_tried_again(system, caplog):
+    await migrate(system)
+    await system.wait_for_state("switching", topic="orders")
+    await system.place("retry 29")  # a blocking retry
+
+    await eventually(lambda: "topic 'orders' did not drain in time" in caplog.text)
+    other_key = await system.place()
+    await eventually(lambda: system.charged)
+    assert [order.number for order, _ in system.charged] == [other_key]
+
+    await system.wait_for_state("done")
+    await system.assert_every_order_is_finished_once_and_in_order()
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("broker", [OLD, NEW])
+@pytest.mark.parametrize("state", ["waiting", "switching", "done"])
+async def test_either_broker_may_be_down_for_a_minute(system, broker, state):
+    async with system.under_load():
+        await migrate(system)
+        await system.wait_for_state(state, topic="orders")
+
+        system.down.add(broker)
+        await anyio.sleep(60)
+        assert not (await system.migration()).is_complete
+        system.down.clear()
+        await system.wait_for_state("done")
+
+    await system.assert_every_order_is_finished_once_and_in_order()
+
+
+async def test_a_migration_that_begins_while_the_new_broker_is_down_keeps_publishing(system):
+    await anyio.sleep(2)
+    system.down.add(NEW)
+
+    await migrate(system)
+    await system.place()
+
+    await system.assert_every_order_is_finished_once_and_in_order()
+    assert "not checked" in (await system.migration()).errors[0]
+
+
+async def test_after_the_cutover_a_process_starts_without_the_previous_broker(system):
+    await migrate(system)
+    await system.wait_for_state("done")
+    system.down.add(OLD)
+
+    await migrate(system)
+    await system.place()
+
+    await system.assert_every_order_is_finished_once_and_in_order()
