@@ -18,7 +18,7 @@ from reliamq.runtime.errors import summarize_error
 from reliamq.settings import masked
 from reliamq.spi import Backend, BrokerUnavailable, ConfigurationError, Finding, KeepsMetadata, Severity
 
-__all__ = ["describe_former_broker", "find_former_brokers", "find_former_brokers_of"]
+__all__ = ["describe_former_broker", "find_former_brokers", "find_former_brokers_of", "read_routes"]
 
 logger = logging.getLogger("reliamq.deployment")
 
@@ -47,7 +47,7 @@ async def find_former_brokers_of(site: Site, memory: Memory) -> Sequence[FormerB
         return []
 
     current = [(await _identify_if_used(member, topics), masked(member.url)) for member in site.members]
-    snapshot = await _read_routes(site.members[0])
+    snapshot = await read_routes(site.members[0])
 
     former = []
     for identity, by_topic in candidates.items():
@@ -69,7 +69,8 @@ async def _identify_if_used(backend: Backend, topics: Mapping[str, TopicRecord])
     return "" if has_had_groups and is_empty else await identify(backend)
 
 
-async def _read_routes(backend: Backend) -> Snapshot:
+async def read_routes(backend: Backend) -> Snapshot:
+    """Return a broker's metadata, which is empty if the backend has none or the user may not read it."""
     if isinstance(backend, KeepsMetadata):
         try:
             return await read_snapshot(backend)

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 from reliamq.deployment.memory.checks.former_brokers import describe_former_broker, find_former_brokers
 from reliamq.deployment.memory.checks.former_names import find_former_names
+from reliamq.deployment.memory.checks.moved_topics import find_moved_topics
 from reliamq.deployment.memory.checks.partitions import find_ignored_partitions
 from reliamq.deployment.memory.checks.sharing import find_shared_groups
 from reliamq.deployment.memory.checks.starts import describe_ignored_start, find_ignored_starts
@@ -56,6 +57,7 @@ async def survey(layout: Layout, databases: Databases, *, with_partitions: bool)
         checks = {"earlier deployments": read_memory, "former brokers": check_brokers, "former names": check_names}
     if databases.settings.database is not None:
         checks["shared groups"] = lambda: find_shared_groups(layout)
+    checks["moved topics"] = lambda: find_moved_topics(layout)
     checks["start positions"] = check_starts
     if with_partitions:
         checks["partitions"] = lambda: find_ignored_partitions(layout)
