@@ -16,6 +16,15 @@ consumer knows neither how long a publisher keeps its rows nor which tenants it 
 REQUIREMENTS = "it needs outbox.keep there, and MODULE:APP unless the setting app is set"
 
 
+class _BrokerLosses:
+    """Counts the reports of this process. A backend may repair a loss without failing any call."""
+
+    count = 0
+
+
+broker_losses = _BrokerLosses()
+
+
 def report_data_loss(logger: logging.Logger, subject: str, evidence: str, *, since: float | None = None) -> None:
     """Log an error that names the affected time range and the command that sends the messages again.
 
@@ -25,6 +34,7 @@ def report_data_loss(logger: logging.Logger, subject: str, evidence: str, *, sin
         evidence: What shows the loss.
         since: Unix time of the newest state that is known to have survived, or None if it is unknown.
     """
+    broker_losses.count += 1
     start = "an unknown time" if since is None else _with_margin(since)
 
     logger.error(

@@ -48,12 +48,14 @@ class Recorder:
         layout: The application.
         memory: The result of the last successful read or write.
         identities: The identity of each broker at its last visit, by URL.
+        restorations: How often it has declared remembered groups.
     """
 
     def __init__(self, layout: Layout) -> None:
         self.layout = layout
         self.memory = Memory()
         self.identities: dict[str, str] = {}
+        self.restorations = 0
         self._visits: dict[str | None, _Visit] = {}
         self._lineup: Lineup | None = None
         self._running: set[GroupKey] = set()
@@ -108,7 +110,8 @@ class Recorder:
 
     async def _restore(self, site: Site, seen: Observation, groups: set[GroupKey]) -> Observation:
         try:
-            return await restore_groups(seen, site.specs, groups)
+            seen = await restore_groups(seen, site.specs, groups)
+            self.restorations += 1
         except BrokerUnavailable:
             if len(site.members) == 1:
                 raise

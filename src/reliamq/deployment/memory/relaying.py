@@ -11,10 +11,20 @@ from math import inf
 from reliamq.deployment.memory.layout import Site
 from reliamq.deployment.memory.observation import identify
 from reliamq.deployment.memory.recorder import Recorder
+from reliamq.parts.data_loss import broker_losses
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.tasks import end_tasks
 from reliamq.settings import masked
-from reliamq.spi import BrokerUnavailable, Confirmation, Message, Outcome, Publisher
+from reliamq.spi import (
+    BrokerUnavailable,
+    Confirmation,
+    InDoubt,
+    Message,
+    Outcome,
+    Publisher,
+    Rejection,
+    RejectionReason,
+)
 
 __all__ = ["RestoringPublisher"]
 
@@ -23,10 +33,13 @@ logger = logging.getLogger("reliamq.deployment")
 MAX_WAIT_SECONDS = 5.0
 """A batch waits for a check at most this long, and for at most half of its own time."""
 MIN_INTERVAL_SECONDS = 1.0
+HOLD_SECONDS = 30.0
+"""After a sign of a loss, rows stay in the outbox until the check has passed, but for at most this long."""
+UNCHECKED = "the broker has lost data, and may lack the groups of other services"
 
 
 class RestoringPublisher:
-    """A `reliamq.spi.Publisher` that checks the identity of a broker after a failure, which every wipe causes."""
+    """A `reliamq.spi.Publisher` that checks the identity of a broker after a failure or a report of data loss."""
 
     def __init__(self, publisher: Publisher, recorder: Recorder, sites: Sequence[Site]) -> None:
         self.gathering_rounds = publisher.gathering_rounds
@@ -36,14 +49,30 @@ class RestoringPublisher:
         self._in_doubt: dict[str | None, Site] = {}
         self._checks: dict[str | None, asyncio.Task[None]] = {}
         self._passed_at: dict[str | None, float] = {}
+        self._reported_losses = broker_losses.count
+        self._held_until = -inf
 
     def route(self, message: Message) -> Hashable:
         return self._publisher.route(message)
 
     async def send(self, batch: Sequence[Message], *, deadline: float, chained: bool = False) -> Sequence[Outcome]:
+        self._note_reported_losses()
         if self._in_doubt:
             await self._start_checks(batch, deadline)
 
+        restorations = self._recorder.restorations
+        if self._is_held(batch):
+            return await self._send_to_other_brokers(batch, deadline, chained)
+
+        outcomes = await self._send(batch, deadline, chained)
+        if self._note_reported_losses():  # the backend may have declared only its own groups again, and sent to those
+            await self._start_checks(batch, deadline)
+
+        if self._recorder.restorations == restorations and not self._is_held(batch):
+            return outcomes
+        return [InDoubt(its.message_id, UNCHECKED) if type(its) is Confirmation else its for its in outcomes]
+
+    async def _send(self, batch: Sequence[Message], deadline: float, chained: bool) -> Sequence[Outcome]:
         try:
             outcomes = await self._publisher.send(batch, deadline=deadline, chained=chained)
         except BrokerUnavailable:
@@ -51,11 +80,37 @@ class RestoringPublisher:
             raise
 
         if not all(type(outcome) is Confirmation for outcome in outcomes):
-            pairs = zip(batch, outcomes, strict=True)
-            self._in_doubt |= self._sites_of(
-                [message for message, outcome in pairs if type(outcome) is not Confirmation]
-            )
+            failed = [message for message, its in zip(batch, outcomes, strict=True) if type(its) is not Confirmation]
+            self._in_doubt |= self._sites_of(failed)
         return outcomes
+
+    async def _send_to_other_brokers(
+        self, batch: Sequence[Message], deadline: float, chained: bool
+    ) -> Sequence[Outcome]:
+        held = [self._is_held([message]) for message in batch]
+        others = [message for message, is_held in zip(batch, held, strict=True) if not is_held]
+        outcomes = iter(await self._send(others, deadline, chained) if others else ())
+        return [
+            Rejection(message.id, RejectionReason.UNAVAILABLE, UNCHECKED) if is_held else next(outcomes)
+            for message, is_held in zip(batch, held, strict=True)
+        ]
+
+    def _is_held(self, messages: Sequence[Message]) -> bool:
+        """Return whether the broker of a message may have been wiped, and may still lack groups."""
+        if not self._in_doubt or time.monotonic() >= self._held_until:
+            return False
+        return not self._in_doubt.keys().isdisjoint(self._sites_of(messages))
+
+    def _note_reported_losses(self) -> bool:
+        """Return whether a backend or a monitor has reported a loss since the last call."""
+        if self._reported_losses == broker_losses.count:
+            return False
+
+        self._reported_losses = broker_losses.count
+        self._in_doubt |= {site.name: site for site in self._sites.values()}
+        self._passed_at.clear()
+        self._held_until = time.monotonic() + HOLD_SECONDS
+        return True
 
     async def aclose(self) -> None:
         await end_tasks(self._checks.values())
@@ -76,19 +131,28 @@ class RestoringPublisher:
                 started.append(self._checks[name])
 
         if started:
-            await asyncio.wait(started, timeout=min(MAX_WAIT_SECONDS, (deadline - now) / 2))
+            await asyncio.wait(started, timeout=_wait_before(deadline))
 
     async def _check(self, site: Site) -> None:
         recorder = self._recorder
         broker = site.members[0]
+        reported_losses = broker_losses.count
 
         try:
             if await identify(broker) != recorder.identities.get(masked(broker.url)):
                 await recorder.load()
-                await recorder.visit(site)
+                if not await recorder.visit(site) and len(site.members) == 1:
+                    return
                 await recorder.store()
         except Exception as error:  # the relay reports the outage
             logger.debug("cannot check whether %s was wiped: %s", broker.url, summarize_error(error))
         else:
-            self._in_doubt.pop(site.name, None)
-            self._passed_at[site.name] = time.monotonic()
+            if reported_losses == broker_losses.count:  # otherwise the identity may be older than the loss
+                self._in_doubt.pop(site.name, None)
+                self._passed_at[site.name] = time.monotonic()
+            if not self._in_doubt:
+                self._held_until = -inf
+
+
+def _wait_before(deadline: float) -> float:
+    return min(MAX_WAIT_SECONDS, (deadline - time.monotonic()) / 2)

@@ -84,7 +84,7 @@ class Watch:
             yield
 
         with otel.quiet(), anyio.move_on_after(SHUTDOWN_TIMEOUT_SECONDS):
-            await self._update()
+            await (self._update() if self._has_all_responded else self.recorder.store())
 
     async def _run(self) -> None:
         due_at = time.monotonic() + FIRST_ROUND_SECONDS

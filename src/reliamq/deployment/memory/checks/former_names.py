@@ -61,7 +61,8 @@ async def find_former_names(layout: Layout, memory: Memory, databases: Databases
 
     own_id = (await identify_service(layout.app, may_write=False)).database_id if presences else ""
     moved = {key for other in presences if own_id and other.database_id != own_id for key in other.groups} & groups
-    live = {key for key in groups - moved if _has_consumers(key, statuses.get(key, []), presences)}
+    is_networked = layout.app.get_backend().capabilities.networked
+    live = {key for key in groups - moved if _has_consumers(key, statuses.get(key, []), presences, is_networked)}
     topics -= {topic for topic in topics if _is_in_use(topic, memory, live, presences, own_id)}
 
     group_work = {key: _work_of(statuses.get(key, [])) for key in groups - moved - live}
@@ -143,12 +144,14 @@ async def _with_dead_letters(site: Site, status: GroupStatus) -> GroupStatus:
     return replace(status, dead_letters=len(records))
 
 
-def _has_consumers(group: GroupKey, statuses: Sequence[GroupStatus], presences: Sequence[Presence]) -> bool:
+def _has_consumers(
+    group: GroupKey, statuses: Sequence[GroupStatus], presences: Sequence[Presence], is_networked: bool
+) -> bool:
     if any(status.members for status in statuses):
         return True
 
-    # A presence outlasts its process, so it counts only if the broker is not sure
-    is_certain = bool(statuses) and not any("members" in status.estimates for status in statuses)
+    # A presence outlasts its process, so it counts only if a consumer may have failed to answer the broker
+    is_certain = bool(statuses) and not (is_networked and any("members" in status.estimates for status in statuses))
     return not is_certain and any(group in presence.groups for presence in presences)
 
 
