@@ -15,6 +15,10 @@ from tests.backends.rabbitmq.test_acknowledgements import (
 from tests.backends.rabbitmq.test_audit import *  # noqa: F403  # the audit's tests
 from tests.backends.rabbitmq.test_groups import *  # noqa: F403  # listing and deleting groups
 from tests.backends.rabbitmq.test_identity import test_the_late_write_of_an_interrupted_call_never_changes_the_identity  # noqa: F401  # it depends on the order of redeliveries
+from tests.backends.rabbitmq.test_metadata import (
+    test_the_order_of_the_queue_decides_between_a_write_and_a_late_one,  # noqa: F401  # as above
+    test_waiting_readers_get_a_reply_that_reflects_every_completed_write,  # noqa: F401  # it needs direct reply-to
+)
 from tests.integrations.proving.test_prove import prove
 from tests.integrations.proving.test_prove_cluster import NO_VIOLATIONS
 from tests.support.brokers import on_rabbitmq
