@@ -15,9 +15,11 @@ from reliamq.backends import InstalledBackend, installed_backends, open_backend
 from reliamq.cli.arguments import Json
 from reliamq.cli.terminal import print_records
 from reliamq.spi import (
+    AddsPartitions,
     DeletesGroups,
     JoinsForeign,
     KeepsCheckpoints,
+    KeepsMetadata,
     KnowsIdentity,
     KnowsLimits,
     ListsGroups,
@@ -37,6 +39,8 @@ OPTIONAL_CAPABILITIES: dict[str, type] = {
     "identity": KnowsIdentity,
     "group_listing": ListsGroups,
     "group_deletion": DeletesGroups,
+    "metadata": KeepsMetadata,
+    "repartitioning": AddsPartitions,
     "external_topics": JoinsForeign,
 }
 PLACEHOLDER_LOCATIONS = ("broker.invalid", "broker.invalid/name", "/name")

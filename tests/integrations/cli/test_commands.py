@@ -277,6 +277,7 @@ def test_backends_lists_the_embedded_broker(run: Run) -> None:
         "identity",
         "group_listing",
         "group_deletion",
+        "metadata",
     ]
     assert all(names for backend in json.loads(done.stdout) for names in backend["optional"].values())
 

@@ -42,7 +42,7 @@ REHEARSAL_POLL_SECONDS = 1.0
 
 GRACE_SECONDS = 5.0
 """Other processes end a hold this long after its own coordinator should have."""
-MAX_ANNOUNCED_SECONDS = 120.0
+MAX_ANNOUNCED_SECONDS = 45.0
 MAX_RESIZING_SECONDS = 60.0
 
 

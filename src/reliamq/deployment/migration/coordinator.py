@@ -25,7 +25,7 @@ from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.outage_log import OutageLog
 from reliamq.runtime.polling import poll
 from reliamq.runtime.tasks import background_tasks, end_tasks
-from reliamq.spi import GroupListing, GroupSpec, ListsGroups, TopicSpec
+from reliamq.spi import GroupListing, GroupSpec, ListsGroups, NotPermitted, TopicSpec
 
 __all__ = ["Coordinator"]
 
@@ -38,6 +38,7 @@ DRAINED_SECONDS = 60.0
 """A drained topic is still checked this often, for the messages of a process that runs an older version."""
 LEADER_RENEWAL_SECONDS = 4.0
 LEADER_SECONDS = 12.0
+RESIGNATION_SECONDS = 60.0
 
 
 class Coordinator:
@@ -58,6 +59,7 @@ class Coordinator:
         self._is_leader = False
         self._attempts: dict[str, asyncio.Task[None]] = {}
         self._drained_at = -math.inf
+        self._resigned_until = -math.inf
         self._failure_log = OutageLog(logger)
 
     async def run(self) -> None:
@@ -70,6 +72,9 @@ class Coordinator:
                 await end_tasks(self._attempts.values())
 
     def _report(self, error: Exception) -> None:
+        if isinstance(error, NotPermitted):  # another process may have more permissions
+            self._resigned_until = time.monotonic() + RESIGNATION_SECONDS
+
         self._failure_log.warning(
             "the broker migration is waiting: %s", summarize_error(error), key=type(error).__name__
         )
@@ -77,7 +82,8 @@ class Coordinator:
     async def _start_cutovers(self) -> None:
         target = self._target
         source = self._source
-        self._is_leader = not (target.error or source.error) and await self._lead()
+        can_lead = not (target.error or source.error) and time.monotonic() >= self._resigned_until
+        self._is_leader = can_lead and await self._lead()
         if not self._is_leader:
             return
 

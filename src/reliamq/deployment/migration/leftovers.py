@@ -11,16 +11,20 @@ from datetime import timedelta
 
 from reliamq.deployment.migration.backlog import list_pending
 from reliamq.parts.paging import pages_of, remove_from, scan_of
+from reliamq.runtime.outage_log import OutageLog
 from reliamq.spi import Backend, Confirmation, DeadLetterRecord, DeadLetters, GroupListing, PendingListing
 
 __all__ = ["as_moved", "describe_pending", "find_dead_letters", "move_dead_letters"]
 
 logger = logging.getLogger("reliamq.deployment")
+_failure_log = OutageLog(logger)
 
 MAX_DEAD_LETTERS = 5_000
 MAX_DEAD_LETTER_BYTES = 64 * 2**20
 """One pass reads about this many dead letters, or bytes."""
 ADD_SECONDS = 30.0
+
+NOT_MOVED = "%d dead letters stay on the previous broker until the new one accepts them, or you replay or drop them: %s"
 
 
 async def describe_pending(source: Backend, listings: Mapping[str, GroupListing]) -> dict[str, list[str]]:
@@ -76,8 +80,10 @@ async def move_dead_letters(source: Backend, target: Backend, topics: Collection
             copied = await _copy(sorted(records, key=lambda record: record.died_at), new)
         await remove_from(old, copied)
 
-    if copied:
-        logger.info("moved %d dead letters to %s", len(copied), target.url)
+    if not copied:
+        return {record.message.topic for record in records}
+
+    logger.info("moved %d dead letters to %s", len(copied), target.url)
     return set(topics)
 
 
@@ -94,7 +100,7 @@ async def _copy(records: Sequence[DeadLetterRecord], store: DeadLetters) -> Sequ
                 problem = outcome.detail
 
     if problem is not None:
-        logger.warning("%d dead letters stay on the previous broker for now: %s", len(records) - len(copied), problem)
+        _failure_log.warning(NOT_MOVED, len(records) - len(copied), problem)
     return copied
 
 

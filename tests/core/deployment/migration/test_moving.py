@@ -38,6 +38,7 @@ async def test_two_services_move_under_load_in_either_order(system, services, ca
     assert max(charged_at - system.placed[order.number] for order, charged_at in system.charged) < 5
 
 
+@pytest.mark.full
 async def test_a_backlog_is_finished_before_later_messages_of_its_keys(system):
     system.handler_seconds = 0.8 * 5 * ORDER_SECONDS  # billing has only a little spare capacity
     await system.stop("billing")
@@ -81,6 +82,7 @@ async def test_long_retries_and_delayed_messages_run_and_dead_letters_move(syste
     await system.assert_every_order_is_finished_once_and_in_order()
 
 
+@pytest.mark.full
 async def test_a_dead_letter_can_be_replayed_before_its_topic_has_moved(system):
     await system.place("reject")
     await system.deploy("billing", NEW, OLD)
@@ -94,7 +96,8 @@ async def test_a_dead_letter_can_be_replayed_before_its_topic_has_moved(system):
     await system.assert_every_order_is_finished_once_and_in_order()
 
 
-@pytest.mark.parametrize("state", ["switching", pytest.param("done", marks=pytest.mark.full)])
+@pytest.mark.full
+@pytest.mark.parametrize("state", ["switching", "done"])
 async def test_exchanging_the_urls_rolls_back(system, state):
     await system.place("reject")
 
@@ -120,6 +123,7 @@ async def test_exchanging_the_urls_rolls_back(system, state):
     await system.assert_every_order_is_finished_once_and_in_order()
 
 
+@pytest.mark.full
 async def test_a_rollback_works_for_a_service_that_never_had_the_new_broker(system):
     async with system.under_load():
         await system.deploy("shop", NEW, OLD)
@@ -145,6 +149,7 @@ async def test_a_second_migration_follows_the_first(system):
     await system.assert_every_order_is_finished_once_and_in_order()
 
 
+@pytest.mark.full
 async def test_previous_broker_drains_a_broker_that_was_swapped_without_it(system):
     await system.stop("billing")
     for _ in range(5):

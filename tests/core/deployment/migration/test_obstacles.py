@@ -36,6 +36,7 @@ async def test_a_service_that_is_never_redeployed_loses_nothing_and_is_named(sys
     assert (await system.migration()).lines()[-1] == "previous_broker is still needed"
 
 
+@pytest.mark.full
 async def test_the_group_of_a_stopped_service_keeps_its_topic_on_the_previous_broker(system):
     await anyio.sleep(2)
     await system.stop("billing")
@@ -62,7 +63,9 @@ async def test_a_relay_with_the_old_settings_does_not_publish_a_topic_that_has_m
     await anyio.sleep(10)
 
     assert system.charged == []
-    assert (await system.app("shop").status()).outbox.waiting == 1
+    status = await system.app("shop").status()
+    assert status.outbox.waiting == 1
+    assert f"topic orders: its broker is {NEW}, required {OLD}" in "".join(map(str, status.findings))
     errors = [record.getMessage() for record in caplog.records if record.levelno == logging.ERROR]
     assert any(f"topic 'orders' is published on {NEW}" in error for error in errors)
     with pytest.raises(Rejected, match="set broker and previous_broker as in the other services"):
@@ -72,6 +75,7 @@ async def test_a_relay_with_the_old_settings_does_not_publish_a_topic_that_has_m
     await system.assert_every_order_is_finished_once_and_in_order()
 
 
+@pytest.mark.full
 async def test_removing_previous_broker_too_early_holds_messages_instead_of_losing_them(system):
     await system.deploy("shop", NEW, OLD)
     await anyio.sleep(10)
@@ -85,6 +89,7 @@ async def test_removing_previous_broker_too_early_holds_messages_instead_of_losi
     await system.assert_every_order_is_finished_once_and_in_order()
 
 
+@pytest.mark.full
 async def test_a_paused_group_delays_the_cutover_and_not_the_topic(system):
     await migrate(system)
     await system.app("billing").pause("billing", by="operator")
@@ -101,6 +106,7 @@ async def test_a_paused_group_delays_the_cutover_and_not_the_topic(system):
     await system.assert_every_order_is_finished_once_and_in_order()
 
 
+@pytest.mark.full
 async def test_a_hold_that_does_not_drain_is_given_up_and_tried_again(system, caplog):
     await migrate(system)
     await system.wait_for_state("switching", topic="orders")
@@ -132,6 +138,7 @@ async def test_either_broker_may_be_down_for_a_minute(system, broker, state):
     await system.assert_every_order_is_finished_once_and_in_order()
 
 
+@pytest.mark.full
 async def test_a_migration_that_begins_while_the_new_broker_is_down_keeps_publishing(system):
     await anyio.sleep(2)
     system.down.add(NEW)
@@ -143,6 +150,7 @@ async def test_a_migration_that_begins_while_the_new_broker_is_down_keeps_publis
     assert "not checked" in (await system.migration()).errors[0]
 
 
+@pytest.mark.full
 async def test_after_the_cutover_a_process_starts_without_the_previous_broker(system):
     await migrate(system)
     await system.wait_for_state("done")

@@ -47,6 +47,7 @@ async def test_each_key_keeps_its_order_when_partitions_are_added_under_load(sys
     assert [record.getMessage() for record in caplog.records if record.levelno >= logging.ERROR] == []
 
 
+@pytest.mark.full
 async def test_a_group_that_does_not_catch_up_is_named_and_nothing_changes(system):
     await system.stop("billing")
     await system.place()
@@ -60,7 +61,8 @@ async def test_a_group_that_does_not_catch_up_is_named_and_nothing_changes(syste
     assert await partitions(system) == 4
 
 
-@pytest.mark.parametrize(("step", "expected"), [("holding", 4), pytest.param("adding", 16, marks=pytest.mark.full)])
+@pytest.mark.full
+@pytest.mark.parametrize(("step", "expected"), [("holding", 4), ("adding", 16)])
 async def test_the_services_end_the_hold_of_a_killed_command(system, step, expected):
     await kill_command_at(system, step)
     await anyio.sleep(2)
@@ -73,6 +75,7 @@ async def test_the_services_end_the_hold_of_a_killed_command(system, step, expec
     assert await partitions(system) == expected
 
 
+@pytest.mark.full
 async def test_running_the_command_again_finishes_its_work(system):
     await kill_command_at(system, "adding")
 

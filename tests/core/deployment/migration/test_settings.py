@@ -107,6 +107,7 @@ async def test_the_test_harness_ignores_previous_broker(urls, tmp_path):
     assert list(tmp_path.glob("*.db")) == []
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("virtual_time")
 async def test_a_topic_with_a_named_broker_stays_there(urls, tmp_path):
     app = Reliamq(Settings(**urls, brokers={"legacy": urls["previous_broker"]}))
@@ -133,6 +134,7 @@ async def test_a_topic_with_a_named_broker_stays_there(urls, tmp_path):
     ]
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("virtual_time")
 async def test_the_outboxes_of_tenants_move_together(urls, tmp_path):
     tenants = [Tenant(name, database=f"sqlite:///{tmp_path}/{name}.sqlite") for name in ("acme", "globex")]
