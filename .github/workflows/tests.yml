@@ -69,6 +69,7 @@ jobs:
           - mysql
           - mariadb
           - upgrade
+          - migration
           - browser
           - tutorial
           - registry

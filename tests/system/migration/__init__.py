@@ -1,0 +1,1 @@
+"""Moves two running services between real brokers, and adds partitions to their topics."""
