@@ -95,12 +95,17 @@ def prove(
         ConnectionClass | None,
         typer.Option(help="Place and handle orders on this native connection instead of sessions; needs PostgreSQL."),
     ] = None,
+    migrate_to: Annotated[
+        str | None,
+        typer.Option(metavar="URL", help="Move to this broker halfway, while the orders and the kills continue."),
+    ] = None,
 ) -> None:
     """Start processes that place, relay and handle test orders, kill some of them, and account for every message.
 
     Exit code 0: no message was lost, duplicated or reordered, and no rolled-back order took effect.
 
-    Exit code 1: one of these violations was found, orders were not placed, or a process exited unexpectedly.
+    Exit code 1: one of these violations was found, orders were not placed, a process exited unexpectedly, or the move
+    to another broker did not complete.
 
     Exit code 2: invalid arguments or an unreachable server.
 
@@ -110,6 +115,10 @@ def prove(
         fail("--seconds, --messages and --input: give only one; with --input, each line is an order")
     if kill_broker is None and kill_broker_every is not None:
         fail("--kill-broker-every: requires --kill-broker")
+    if migrate_to is not None and (messages is not None or input is not None):
+        fail("--migrate-to: orders must continue until the move is complete; use --seconds, not --messages or --input")
+    if migrate_to is not None and broken is not None:
+        fail("--migrate-to and --break: give only one; a broken rule decides which processes are killed")
     if deadline is None:
         deadline = 60 if broken is None or broker is not None else 10
 
@@ -134,6 +143,7 @@ def prove(
             broken=broken,
             bodies=bodies,
             connection=connection,
+            migrate_to=migrate_to,
         )
         brokers = BrokerKiller(kill_broker, every=kill_broker_every or DEFAULT_BROKER_KILL_INTERVAL, seed=seed)
         console = Console(stderr=as_json)

@@ -33,8 +33,8 @@ class Ledger:
         """Append an event to the file.
 
         Args:
-            kind: `committed`, `rolled_back`, `confirmed`, `delivered`, `settled` or `exposed`. The last means that a
-                crash at this moment would reveal the broken rule.
+            kind: `committed`, `rolled_back`, `confirmed`, `confirmed_by_new`, `delivered`, `settled` or `exposed`.
+                The last means that a crash at this moment would reveal the broken rule.
             ids: The message ids, or the order numbers for `rolled_back`. Omitted for `settled` and `exposed`.
         """
         # A single unbuffered write, so that SIGKILL can leave at most the last line incomplete

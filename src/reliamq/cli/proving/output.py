@@ -11,8 +11,10 @@ from rich.console import Console
 from rich.live import Live
 from rich.table import Table
 
+from reliamq.cli.proving.move import COORDINATOR, Move
 from reliamq.cli.proving.plan import Plan
 from reliamq.cli.proving.proof import Progress, Result
+from reliamq.settings import masked
 
 __all__ = ["print_introduction", "print_result", "progress_reporter", "result_json"]
 
@@ -26,9 +28,15 @@ def print_introduction(plan: Plan, console: Console) -> None:
     kills = f" One of them is killed (SIGKILL) every {plan.kill_every:g} s." if plan.kill_every else ""
     driver = f" with {plan.connection}" if plan.connection else ""
     limit = f"for {plan.seconds:g} s" if plan.messages is None else f"until there are {plan.messages}"
+    move = ""
+    if plan.migrate_to is not None:
+        spared = f" Only {COORDINATOR}, which coordinates the move, is not killed meanwhile." if plan.kill_every else ""
+        move = f"Halfway, they move to {masked(plan.migrate_to)}, which adds about a minute.{spared}\n"
+
     console.print(
-        f"{count} processes place orders, relay their messages and apply their effects{driver}.{kills}\n"
+        f"{count} processes place orders, relay their messages and apply their effects{driver}.{kills}\n{move}"
         f"Orders are placed {limit}. Then every committed order must have been applied exactly once, in order.",
+        markup=False,
         highlight=False,
         soft_wrap=True,
     )
@@ -96,6 +104,8 @@ def print_result(result: Result, console: Console) -> None:
         write(f"{kind}: {', '.join(ids)}", "red")
     if result.unplaced:
         write(f"{result.unplaced} of {result.messages} planned orders were not placed", "red")
+    if result.move is not None:
+        write(_describe_move(result.move), "" if result.move.is_complete else "red")
 
     write(
         f"{verdict.committed} committed · {verdict.confirmed} confirmed · {verdict.effects} effects · "
@@ -109,6 +119,17 @@ def print_result(result: Result, console: Console) -> None:
     console.print(_verdict_line(result), style=style, highlight=False, soft_wrap=True)
 
 
+def _describe_move(move: Move) -> str:
+    if move.is_complete:
+        return (
+            f"moved to {move.broker} in {move.seconds:.1f} s, with {move.kills} kills; "
+            f"it confirmed {move.confirmed} messages"
+        )
+
+    reasons = f"; it was waiting for: {'; '.join(move.waiting_for)}" if move.waiting_for else ""
+    return f"the move to {move.broker} was incomplete after {move.seconds:.1f} s{reasons}"
+
+
 def _verdict_line(result: Result) -> str:
     verdict = result.verdict
     line = f"lost {verdict.lost} · doubled {verdict.doubled} · reordered {verdict.reordered}"
@@ -118,6 +139,8 @@ def _verdict_line(result: Result) -> str:
         )
     if result.unplaced or result.crashes:
         line += f" · not placed {result.unplaced} · crashes {len(result.crashes)}"
+    if result.move is not None and not result.move.is_complete:
+        line += " · not moved"
     return line
 
 
@@ -129,4 +152,6 @@ def result_json(result: Result) -> str:
     # Unless the run was interrupted, messages = committed + rolled_back + unplaced
     counters |= {name: getattr(result, name) for name in ("messages", "rolled_back", "unplaced", "interrupted")}
     counters |= {name: len(getattr(result, name)) for name in ("crashes", "kills", "broker_kills")}
+    if result.move is not None:
+        counters["migration"] = {**asdict(result.move), "seconds": round(result.move.seconds, 3)}
     return json.dumps({**counters, "seconds": round(result.seconds, 3)})

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
 
-__all__ = ["ConnectionClass", "Plan", "Rule"]
+__all__ = ["ConnectionClass", "Plan", "Release", "Rule"]
 
 
 class Rule(StrEnum):
@@ -36,6 +36,17 @@ class ConnectionClass(StrEnum):
     PSYCOPG = "psycopg.Connection"
 
 
+class Release(StrEnum):
+    """The broker settings with which a process was started. Without `--migrate-to`, there is only the first."""
+
+    FIRST = "first"
+    """`broker` is the first broker."""
+    MOVING = "moving"
+    """`broker` is the new broker, and `previous_broker` is the first one."""
+    MOVED = "moved"
+    """`broker` is the new broker."""
+
+
 @dataclass(frozen=True, slots=True)
 class Plan:
     """The options of a run of `reliamq prove`.
@@ -56,6 +67,7 @@ class Plan:
         broken: The rule to break, if any.
         bodies: The validated copy of `--input`, with one JSON object per line, if any.
         connection: The native connection on which orders are placed and applied, or None for sessions.
+        migrate_to: The URL of the broker to which the run moves halfway, if any.
     """
 
     broker: str = field(repr=False)
@@ -72,6 +84,13 @@ class Plan:
     broken: Rule | None = None
     bodies: Path | None = None
     connection: ConnectionClass | None = None
+    migrate_to: str | None = field(default=None, repr=False)
+
+    def brokers_of(self, release: Release) -> tuple[str, str | None]:
+        """Return the settings `broker` and `previous_broker` of a release."""
+        if self.migrate_to is None or release is Release.FIRST:
+            return self.broker, None
+        return self.migrate_to, self.broker if release is Release.MOVING else None
 
     @property
     def ledger(self) -> Path:

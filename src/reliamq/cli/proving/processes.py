@@ -18,7 +18,7 @@ from multiprocessing.process import BaseProcess
 from pathlib import Path
 
 from reliamq.cli.proving.ledger import Ledger
-from reliamq.cli.proving.plan import Plan
+from reliamq.cli.proving.plan import Plan, Release
 from reliamq.cli.proving.roles import preload, run_role
 
 __all__ = ["Child", "ProcessPool"]
@@ -34,19 +34,28 @@ class Child:
     Attributes:
         index: Its index among the processes of its role. A replacement has the same index.
         number: A unique id. A replacement has a new one.
+        release: Its broker settings.
         exit_code: None while it is running.
+        is_stopping: True once it was told to stop, in order to get new settings.
     """
 
     role: str
     index: int
     number: int
+    release: Release = Release.FIRST
     exit_code: int | None = None
+    is_stopping: bool = False
     started_at: float = field(default_factory=time.monotonic)
 
     @property
     def name(self) -> str:
         """The role and index of the process, such as `worker-0`."""
         return f"{self.role}-{self.index}"
+
+    @property
+    def has_stopped_early(self) -> bool:
+        """True if the process was told to stop before it had a signal handler."""
+        return self.is_stopping and self.exit_code == -signal.SIGTERM
 
     @property
     def ledger(self) -> str:
@@ -62,6 +71,7 @@ class ProcessPool:
     Attributes:
         kills: The Unix time and name of each killed process.
         crashes: A description of each process that exited with an error.
+        release: The broker settings of the processes that start from now on.
     """
 
     def __init__(self, plan: Plan) -> None:
@@ -75,21 +85,42 @@ class ProcessPool:
         self._children: dict[int, Child] = {}
         self.kills: list[tuple[float, str]] = []
         self.crashes: list[str] = []
+        self.release = Release.FIRST
 
     def start(self) -> None:
         """Start all processes of the plan."""
         for role, processes in self._plan.processes.items():
             for index in range(processes):
-                self._start(role, index)
+                self._start(role, index, self.release)
 
-    def _start(self, role: str, index: int) -> None:
-        child = Child(role, index, next(self._numbers))
+    def _start(self, role: str, index: int, release: Release) -> None:
+        child = Child(role, index, next(self._numbers), release)
         self._children[child.number] = child
         self._pipe.send(("start", child))
 
-    def _replace(self, child: Child) -> None:
+    def _replace(self, child: Child, release: Release | None = None) -> None:
         del self._children[child.number]
-        self._start(child.role, child.index)
+        self._start(child.role, child.index, release or self.release)
+
+    def redeploy(self, release: Release, only: str | None = None) -> bool:
+        """Take the next step of a rolling restart of the relays and workers, or of the one with the name `only`.
+
+        Returns:
+            Whether all of them have this release. Applications do not use the broker.
+        """
+        self._collect_exits()
+        children = [child for child in self._children.values() if child.role != "application"]
+        outdated = [child for child in children if child.release is not release and only in (None, child.name)]
+        if not outdated:
+            return True
+
+        child = outdated[0]
+        if child.exit_code == 0 or child.has_stopped_early:
+            self._replace(child, release)
+        elif not child.is_stopping:
+            child.is_stopping = True
+            self._pipe.send(("terminate", child))
+        return False
 
     def _collect_exits(self, seconds: float = 0.0) -> None:
         """Record the exit codes that the fork server reports, waiting up to `seconds` for the first."""
@@ -111,7 +142,7 @@ class ProcessPool:
     def restart_crashed(self) -> None:
         """Record and restart the processes that exited with an error."""
         self._collect_exits()
-        crashed = [child for child in self._children.values() if child.exit_code]
+        crashed = [child for child in self._children.values() if child.exit_code and not child.has_stopped_early]
         for child in crashed:
             self.crashes.append(f"{child.name} exited with code {child.exit_code}{self._last_log_line(child)}")
             self._replace(child)
@@ -191,9 +222,10 @@ def _execute(command: tuple[str, Child], processes: dict[int, BaseProcess], plan
     """Execute `start`, `kill` or `terminate` for a child, given the running processes by number."""
     action, child = command
     if action == "start":
-        preload(plan.broker, plan.database, plan.connection)
+        for url in filter(None, (plan.broker, plan.migrate_to)):
+            preload(url, plan.database, plan.connection)
         ledger = Ledger(plan.ledger, child.ledger)
-        arguments = (child.role, child.index, plan, ledger, _log_path(plan, child))
+        arguments = (child.role, child.index, plan, child.release, ledger, _log_path(plan, child))
         processes[child.number] = get_context("fork").Process(target=run_role, args=arguments, daemon=True)
         processes[child.number].start()
     elif process := processes.get(child.number):  # otherwise it has just exited

@@ -10,16 +10,18 @@ import random
 import signal
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from dataclasses import dataclass, field
 from types import FrameType
 
 import anyio
 from sqlalchemy import Connection, Engine, Table, select
 
+from reliamq.backends import open_backend
 from reliamq.cli.proving.brokers import BrokerKiller
 from reliamq.cli.proving.checker import Entry, Facts, Verdict, check
-from reliamq.cli.proving.plan import ConnectionClass, Plan
+from reliamq.cli.proving.move import Move, Mover, check_move
+from reliamq.cli.proving.plan import ConnectionClass, Plan, Release
 from reliamq.cli.proving.processes import Child, ProcessPool
 from reliamq.cli.proving.scenario import GROUP, accounts, effects, make_app, orders, remove_unsent, reset_tables
 from reliamq.cli.proving.traffic import Traffic
@@ -37,6 +39,8 @@ PROGRESS_EVENTS = {"application": "committed", "relay": "confirmed", "worker": "
 STOP_TIMEOUT = 15.0
 MAX_PENDING = 150
 """In a timed run, applications pause while more orders than this are pending, so that the backlog drains quickly."""
+MAX_PENDING_WHILE_MOVING = 30
+"""A cutover waits until the workers keep up, which they never would at full load on a slow machine."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +77,7 @@ class Result:
         latencies: The seconds from each commit to its effect.
         broker_kills: The Unix time and name of each killed broker.
         timeline: The sorted Unix times of each kind of event.
+        move: The result of `--migrate-to`, or None without that option.
     """
 
     verdict: Verdict
@@ -86,6 +91,7 @@ class Result:
     latencies: Sequence[float]
     broker_kills: Sequence[tuple[float, str]] = ()
     timeline: Mapping[str, Sequence[float]] = field(default_factory=dict)
+    move: Move | None = None
 
     @property
     def unplaced(self) -> int:
@@ -94,8 +100,9 @@ class Result:
 
     @property
     def holds(self) -> bool:
-        """True if all planned orders were placed, no process crashed, and the checker found no violation."""
-        return self.verdict.holds and not self.crashes and not self.unplaced
+        """True if all planned orders were placed, any move completed, and there was no crash and no violation."""
+        is_stuck = self.move is not None and not self.move.is_complete and not self.interrupted
+        return self.verdict.holds and not self.crashes and not self.unplaced and not is_stuck
 
 
 async def prepare(plan: Plan, brokers: BrokerKiller) -> None:
@@ -112,7 +119,8 @@ async def prepare(plan: Plan, brokers: BrokerKiller) -> None:
             f"{masked(plan.broker)} is in the memory of one process, but the prover runs several; "
             "use embedded:///file.db or a networked broker"
         )
-    if brokers.kills_brokers and not app.backend.capabilities.networked:
+    backends = [app.backend] if plan.migrate_to is None else [app.backend, open_backend(plan.migrate_to)]
+    if brokers.kills_brokers and not any(backend.capabilities.networked for backend in backends):
         raise ConfigurationError(f"--kill-broker: {masked(plan.broker)} is a file, not a server; pass --broker")
 
     async with open_engine(plan.database) as engine:
@@ -134,6 +142,8 @@ async def prepare(plan: Plan, brokers: BrokerKiller) -> None:
 
     async with app:  # opening the application checks the broker
         pass
+    if plan.migrate_to is not None:
+        await check_move(plan)
 
 
 async def _check_driver(connection: ConnectionClass, database: str, dialect: str) -> None:
@@ -164,7 +174,8 @@ def run(plan: Plan, pool: ProcessPool, brokers: BrokerKiller, show: Callable[[Pr
         stack.callback(brokers.wait)  # never leave a broker down
         stack.callback(pool.close)  # never leave a process running
 
-        proof = _Proof(plan, pool, brokers, Traffic(plan, engine), show)
+        mover = stack.enter_context(closing(Mover(plan, pool)))
+        proof = _Proof(plan, pool, brokers, mover, Traffic(plan, engine), show)
         for number in (signal.SIGINT, signal.SIGTERM):
             previous_handler = signal.signal(number, proof.interrupt)
             stack.callback(signal.signal, number, previous_handler)
@@ -189,11 +200,18 @@ class _Proof:
     """Implements the phases of a run, and chooses the processes to kill."""
 
     def __init__(
-        self, plan: Plan, pool: ProcessPool, brokers: BrokerKiller, traffic: Traffic, show: Callable[[Progress], None]
+        self,
+        plan: Plan,
+        pool: ProcessPool,
+        brokers: BrokerKiller,
+        mover: Mover,
+        traffic: Traffic,
+        show: Callable[[Progress], None],
     ) -> None:
         self._plan = plan
         self._pool = pool
         self._brokers = brokers
+        self._mover = mover
         self._traffic = traffic
         self._show = show
         self._random = random.Random(plan.seed)  # noqa: S311  # repeatable, not secret
@@ -211,11 +229,13 @@ class _Proof:
     def inject_faults(self) -> None:
         """Kill processes until all orders are placed and the minimum number of kills is reached."""
         while not (self._pool.has_placed_all() or self._pool.cannot_place()) or self._needs_kills():
-            self._poll("placing orders")
+            self._poll("moving to the new broker" if self._mover.is_active else "placing orders")
+            if self._mover.is_active or (self._mover.is_pending and self._is_halfway()):
+                self._mover.advance()
 
             # Keep placing orders past the time limit until there were enough kills, so that processes are killed
             # under load on a slow machine too
-            if self._seconds_left() == 0 and not self._needs_kills():
+            if self._seconds_left() == 0 and not self._needs_kills() and not self._mover.is_pending:
                 self._plan.stop_file.touch()
             if self._plan.kill_every and self._is_time_to_kill():
                 self._kill_random_process()
@@ -259,7 +279,7 @@ class _Proof:
         events = self._traffic.ledger.events
         progress = Progress(
             phase=phase,
-            seconds_left=self._seconds_left(),
+            seconds_left=None if self._mover.is_active else self._seconds_left(),
             committed=len(events["committed"]),
             confirmed=len(events["confirmed"]),
             delivered=len(events["delivered"]),
@@ -274,14 +294,19 @@ class _Proof:
         if self._plan.messages is not None:
             return None
 
-        elapsed = max(0.0, time.monotonic() - self._traffic.flowing_since)
+        # The time stands still during a move, so that the second half of the orders follows it
+        elapsed = max(0.0, time.monotonic() - self._traffic.flowing_since - self._mover.seconds)
         return max(0.0, self._plan.seconds - elapsed)
+
+    def _is_halfway(self) -> bool:
+        return (self._seconds_left() or 0.0) <= self._plan.seconds / 2
 
     def _apply_backpressure(self) -> None:
         """Pause the applications while too many orders are pending."""
         # Not with a broken rule: lost orders stay pending, and would pause the applications forever
         limited = self._plan.messages is None and self._plan.broken is None
-        if limited and self._traffic.pending > MAX_PENDING:
+        limit = MAX_PENDING_WHILE_MOVING if self._mover.is_active else MAX_PENDING
+        if limited and self._traffic.pending > limit:
             self._plan.throttle_file.touch()
         else:
             self._plan.throttle_file.unlink(missing_ok=True)
@@ -341,6 +366,8 @@ class _Proof:
         return self._traffic.ledger.first_read(child.ledger, event) is not None
 
     def _is_victim(self, child: Child) -> bool:
+        if self._mover.spares(child):
+            return False
         return self._plan.broken is None or child.role == self._plan.broken.victim
 
     def _has_worked(self, child: Child) -> bool:
@@ -385,7 +412,7 @@ class _Proof:
             effects=applied,
             confirmed=[id_ for id_, _ in events["confirmed"]],
             delivered=[id_ for id_, _ in events["delivered"]],
-            dead_letters=anyio.run(_dead_letters, self._plan),
+            dead_letters=anyio.run(_dead_letters, self._plan, self._pool.release),
             balances=balances,
             interrupted=self._interrupted,
         )
@@ -407,6 +434,7 @@ class _Proof:
             interrupted=self._interrupted,
             latencies=[max(0.0, effect.at - committed_at.get(effect.message_id, effect.at)) for effect in applied],
             timeline={kind: sorted(moments) for kind, moments in times.items()},
+            move=self._mover.result(len({id_ for id_, _ in events["confirmed_by_new"]})),
         )
 
 
@@ -415,8 +443,8 @@ def _read_entries(connection: Connection, table: Table, time_column: str, order_
     return [Entry(*row) for row in connection.execute(select(*columns).order_by(table.c[order_by]))]
 
 
-async def _dead_letters(plan: Plan) -> list[str]:
-    app, topic = make_app(plan)
+async def _dead_letters(plan: Plan, release: Release) -> list[str]:
+    app, topic = make_app(plan, release=release)
     async with app.dead_letters() as queue:
         letters = await queue.list(topic=topic.name, group=GROUP, limit=1_000_000)
         return [letter.message.id for letter in letters]

@@ -70,6 +70,9 @@ def write_report(path: Path, plan: Plan, result: Result) -> None:
         "seed": plan.seed,
     }
 
+    if result.move is not None:
+        settings["migrate to"] = result.move.broker
+
     page = PAGE.substitute(
         verdict=" · ".join(f"{name} {counters[name]}" for name in ("lost", "doubled", "reordered", "phantom")),
         quality="good" if result.holds and result.finished else "bad",
@@ -86,6 +89,9 @@ def write_report(path: Path, plan: Plan, result: Result) -> None:
 
 def _summary(plan: Plan, result: Result) -> str:
     summary = f"{len(result.kills)} processes and {len(result.broker_kills)} brokers killed in {result.seconds:.1f} s."
+    if (move := result.move) is not None:
+        outcome = "completed in" if move.is_complete else "was incomplete after"
+        summary += f" The move to {move.broker} {outcome} {move.seconds:.1f} s."
     if plan.broken:
         summary += f" The rule {plan.broken} was broken on purpose."
     if result.interrupted:

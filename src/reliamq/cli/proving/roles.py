@@ -25,7 +25,7 @@ from reliamq.app import Reliamq
 from reliamq.backends import open_backend
 from reliamq.cli.proving.ledger import Ledger
 from reliamq.cli.proving.native import native_handler, place_natively
-from reliamq.cli.proving.plan import ConnectionClass, Plan, Rule
+from reliamq.cli.proving.plan import ConnectionClass, Plan, Release, Rule
 from reliamq.cli.proving.scenario import (
     GROUP,
     RETRY,
@@ -69,13 +69,14 @@ def preload(broker: str, database: str, connection: ConnectionClass | None = Non
     gc.freeze()  # otherwise the first garbage collection in each child would copy all of this memory
 
 
-def run_role(role: str, index: int, plan: Plan, ledger: Ledger, log: Path) -> None:
+def run_role(role: str, index: int, plan: Plan, release: Release, ledger: Ledger, log: Path) -> None:
     """Run a child process until it is stopped or killed. An application also exits when it has placed its orders.
 
     Args:
         role: `application`, `relay` or `worker`.
         index: The index of this process among the processes of its role.
         plan: The options of the run.
+        release: Selects the process's broker settings.
         ledger: The process's ledger file.
         log: The file to which standard output and standard error are redirected.
     """
@@ -86,7 +87,7 @@ def run_role(role: str, index: int, plan: Plan, ledger: Ledger, log: Path) -> No
         os.dup2(file.fileno(), 2)
     logging.basicConfig(level=logging.WARNING, format="%(asctime)s %(message)s")
 
-    anyio.run(_main, role, index, plan, ledger)
+    anyio.run(_main, role, index, plan, release, ledger)
 
 
 def _die_with_parent() -> None:
@@ -95,9 +96,14 @@ def _die_with_parent() -> None:
     os.kill(os.getpid(), signal.SIGKILL)
 
 
-async def _main(role: str, index: int, plan: Plan, ledger: Ledger) -> None:
-    backend = RecordingBackend(open_backend(plan.broker), ledger, plan.broken)
-    app, topic = make_app(plan, backend)
+async def _main(role: str, index: int, plan: Plan, release: Release, ledger: Ledger) -> None:
+    def open_recording(url: str) -> RecordingBackend:
+        is_migrating = plan.migrate_to is not None
+        return RecordingBackend(
+            open_backend(url), ledger, plan.broken, is_migrating=is_migrating, is_new=url == plan.migrate_to
+        )
+
+    app, topic = make_app(plan, open_recording, release)
     stop = anyio.Event()
 
     async with anyio.create_task_group() as tasks:

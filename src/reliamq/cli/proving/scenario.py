@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import math
 import random
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from datetime import timedelta
 from itertools import count
 from typing import Any, NamedTuple
@@ -20,12 +20,13 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 from sqlalchemy.orm import Session
 
 from reliamq.app import Reliamq
-from reliamq.cli.proving.plan import Plan
+from reliamq.cli.proving.plan import Plan, Release
 from reliamq.database import BY_BYTES, now_seconds
+from reliamq.deployment.migration.backend import MigratingBackend
 from reliamq.handlers import Backoff
 from reliamq.outbox import OutboxMessage
 from reliamq.settings import OutboxSettings, ReconcileSettings, RelaySettings, WorkerSettings, load_settings
-from reliamq.spi import Backend, ConfigurationError, Delivery
+from reliamq.spi import Backend, ConfigurationError, Delivery, GroupSpec, TopicSpec
 from reliamq.topics import Topic
 from reliamq.topics.exact_json import ExactFloat
 
@@ -211,11 +212,15 @@ def record_effect(session: Session, order: Order, delivery: Delivery) -> None:
     connection.execute(INSERT_EFFECT, {"message_id": delivery.message.id, **effect})
 
 
-def make_app(plan: Plan, backend: Backend | None = None) -> tuple[Reliamq, Topic[Order]]:
-    """Return the application and the topic of a run. Without `backend`, the application opens `plan.broker`."""
+def make_app(
+    plan: Plan, open_broker: Callable[[str], Backend] | None = None, release: Release = Release.FIRST
+) -> tuple[Reliamq, Topic[Order]]:
+    """Return the application and the topic of a run. `open_broker` replaces how it gets the backend for a URL."""
+    broker, previous_broker = plan.brokers_of(release)
     settings = load_settings(
         profile="default",
-        broker=plan.broker,
+        broker=broker,
+        previous_broker=previous_broker,
         database=plan.database,
         worker=WorkerSettings(lease=LEASE, prefetch=50, stop_deadline=timedelta(seconds=10)),
         outbox=OutboxSettings(keep=timedelta(0)),
@@ -223,8 +228,13 @@ def make_app(plan: Plan, backend: Backend | None = None) -> tuple[Reliamq, Topic
         relay=RelaySettings(lease=LEASE, poll=timedelta(milliseconds=20), batch=200),
     )
 
-    app = Reliamq(settings, backend=backend)
     topic = order_topic(plan.topic)
+    backend = None if open_broker is None else open_broker(broker)
+    if backend is not None and open_broker is not None and previous_broker is not None:
+        specs = [TopicSpec(topic.name, (GroupSpec(GROUP),))]
+        backend = MigratingBackend(backend, open_broker(previous_broker), settings, {topic.name: topic}, lambda: specs)
+
+    app = Reliamq(settings, backend=backend)
     app.include(topic)
     return app, topic
 

@@ -33,12 +33,32 @@ from reliamq.spi import (
 __all__ = ["EarlyDeleteOutbox", "RecordingBackend"]
 
 LINGER_SECONDS = 1.0
+MIGRATION_METHODS = (
+    "metadata",
+    "read_identity",
+    "list_groups",
+    "delete_group",
+    "list_pending",
+    "scan_pending",
+    "status",
+)
 
 
 class RecordingBackend:
-    """Wraps a backend, and records its confirmations and deliveries in the ledger."""
+    """Wraps a backend, and records its confirmations and deliveries in the ledger.
 
-    def __init__(self, backend: Backend, ledger: Ledger, broken: Rule | None) -> None:
+    Args:
+        backend: The real backend.
+        ledger: The process's ledger file.
+        broken: The rule to break, if any.
+        is_migrating: Whether to offer the backend's optional capabilities that a migration needs.
+        is_new: Whether this is the broker to which the run moves.
+    """
+
+    def __init__(
+        self, backend: Backend, ledger: Ledger, broken: Rule | None, *, is_migrating: bool, is_new: bool
+    ) -> None:
+        self._events = ("confirmed", "confirmed_by_new") if is_new else ("confirmed",)
         self._backend = backend
         self._ledger = ledger
         self._broken = broken
@@ -48,12 +68,16 @@ class RecordingBackend:
         self.storage = backend.storage
         self.dead_letters = backend.dead_letters
 
+        for name in MIGRATION_METHODS if is_migrating else ():
+            if hasattr(backend, name):
+                setattr(self, name, getattr(backend, name))
+
     @asynccontextmanager
     async def publisher(self) -> AsyncIterator[Publisher]:
         """Open a publisher that records confirmations."""
         async with self._backend.publisher() as publisher:
             self._ledger.begin()
-            yield _RecordingPublisher(publisher, self._ledger)
+            yield _RecordingPublisher(publisher, self._ledger, self._events)
 
     @asynccontextmanager
     async def subscription(self, topic: str, group: str, *, lease: timedelta) -> AsyncIterator[Subscription]:
@@ -67,7 +91,8 @@ class RecordingBackend:
 
 
 class _RecordingPublisher:
-    def __init__(self, publisher: Publisher, ledger: Ledger) -> None:
+    def __init__(self, publisher: Publisher, ledger: Ledger, events: Sequence[str]) -> None:
+        self._events = events
         self._publisher = publisher
         self._ledger = ledger
         self.route = publisher.route
@@ -76,8 +101,8 @@ class _RecordingPublisher:
     async def send(self, batch: Sequence[Message], *, deadline: float, chained: bool = False) -> Sequence[Outcome]:
         outcomes = await self._publisher.send(batch, deadline=deadline, chained=chained)
         confirmed = [outcome.message_id for outcome in outcomes if isinstance(outcome, Confirmation)]
-        if confirmed:
-            self._ledger.write("confirmed", confirmed)
+        for event in self._events if confirmed else ():
+            self._ledger.write(event, confirmed)
         return outcomes
 
 
