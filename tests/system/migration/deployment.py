@@ -29,8 +29,8 @@ SERVICES = ("shop", "billing")
 STEP_SECONDS = 420.0
 """The timeout of each step. A cutover whose coordinator was killed takes minutes."""
 TICK_SECONDS = 0.1
-EXPECTED_WARNINGS = (ON_PURPOSE, "the audit of the broker found", "Sent messages are not kept")
-"""The handlers that fail on purpose, the single nodes, and the default profile."""
+EXPECTED_WARNINGS = (ON_PURPOSE, "has paused it", "the audit of the broker found", "Sent messages are not kept")
+"""The handlers that fail on purpose, the paused group, the single nodes, and the default profile."""
 
 
 class Deployment:
