@@ -120,7 +120,7 @@ async def test_a_renamed_saga_is_refused_and_its_open_instances_are_reported(tmp
             error = refusal
 
     assert renamed.handled == []
-    assert "reliamq groups rename MODULE:APP saga.checkout saga.purchase" in str(error)
+    assert "If the saga was renamed, deploy it under its former name" in str(error)
     (report,) = await reports_of(renamed, caplog)
     assert report.startswith("former saga 'checkout': unfinished work is 3 open instances")
 

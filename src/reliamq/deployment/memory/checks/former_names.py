@@ -187,8 +187,8 @@ def _describe(
                 f"former saga '{saga.removeprefix(SAGA_PREFIX)}'",
                 work,
                 "The application no longer includes it, so its instances never continue.",
-                f"If it was renamed, run 'reliamq groups rename MODULE:APP {saga} {SAGA_PREFIX}NEW'; otherwise include "
-                f"it again until it has finished, or discard its work with 'reliamq groups remove MODULE:APP {saga}'",
+                f"Include it again under this name until it has finished; to give it up, run "
+                f"'reliamq groups remove MODULE:APP {saga}'",
             )
 
     for topic in sorted(set(topics).difference(sagas)):

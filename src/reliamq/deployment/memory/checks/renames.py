@@ -52,7 +52,7 @@ async def check_for_renames(layout: Layout, memory: Memory, databases: Databases
         problem = (
             f"saga '{new.removeprefix(SAGA_PREFIX)}' is new, and would run again the retained messages of topic "
             f"'{topic}' that the former saga '{old.removeprefix(SAGA_PREFIX)}' has handled. If the saga was renamed, "
-            f"stop the workers and run 'reliamq groups rename MODULE:APP {old} {new}'"
+            "deploy it under its former name, which is stored with its instances"
         )
         if any(topic in lineup.sagas.get(old, ()) for lineup in previous):
             raise RenamedSaga(
