@@ -103,6 +103,7 @@ async def test_remove_refuses_live_consumers_and_unknown_groups(tmp_path: Path) 
     assert "still declares" in (await reliamq(operator, "groups remove billing --yes")).stderr
 
 
+@pytest.mark.full
 async def test_the_group_of_a_former_topic_can_be_removed(tmp_path: Path) -> None:
     before = Service(tmp_path).handle("billing")
     before.rejected.add("dead")

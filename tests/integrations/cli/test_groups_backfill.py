@@ -72,6 +72,7 @@ async def test_a_repeatable_handler_needs_a_confirmation(tmp_path: Path) -> None
     assert handled(shop) == ["a", "b", "c"]
 
 
+@pytest.mark.full
 async def test_messages_from_before_the_inbox_window_are_held_back(tmp_path: Path) -> None:
     shop = Service(tmp_path).handle("late")
     await shop.send(["forgotten"])
@@ -84,6 +85,7 @@ async def test_messages_from_before_the_inbox_window_are_held_back(tmp_path: Pat
     assert "may have expired (outbox.keep)" in result.stdout
 
 
+@pytest.mark.full
 async def test_the_temporary_group_is_deleted_after_an_error_or_by_the_next_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -79,6 +79,7 @@ async def test_the_new_group_gets_exactly_the_pending_messages(tmp_path: Path, e
         assert "h1" not in handled(new)
 
 
+@pytest.mark.full
 async def test_a_lost_message_from_before_the_rename_is_still_found(tmp_path: Path) -> None:
     old = Service(tmp_path).handle("old")
     await old.send(["a", "lost"])
@@ -91,6 +92,7 @@ async def test_a_lost_message_from_before_the_rename_is_still_found(tmp_path: Pa
 
 
 @pytest.mark.parametrize("has_log", [True, False])
+@pytest.mark.full
 async def test_a_first_run_prepares_while_the_old_workers_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_log: bool
 ) -> None:
@@ -116,6 +118,7 @@ async def test_a_first_run_prepares_while_the_old_workers_run(
     await check_result(new)
 
 
+@pytest.mark.full
 async def test_without_a_log_the_old_workers_must_finish_the_backlog(tmp_path: Path) -> None:
     old = Service(tmp_path).handle("old", effects="repeatable")
     await old.send(["a"])
@@ -188,6 +191,7 @@ async def test_a_rename_survives_a_failure_after_every_step(
     await check_result(new, "early")
 
 
+@pytest.mark.full
 async def test_a_new_group_that_has_run_must_start_afresh(tmp_path: Path) -> None:
     old = Service(tmp_path).handle("old")
     await old.send(["a"])
@@ -206,6 +210,7 @@ async def test_a_new_group_that_has_run_must_start_afresh(tmp_path: Path) -> Non
     assert handled(new) == ["c"]
 
 
+@pytest.mark.full
 async def test_a_pause_moves_and_the_old_name_stays_paused(tmp_path: Path) -> None:
     old = Service(tmp_path).handle("old")
     await old.send(["a"])
@@ -284,6 +289,7 @@ async def test_every_tenant_gets_its_inbox_and_its_leases(tmp_path: Path) -> Non
     assert await sql(new.database, query.format("lease")) == ["acme/r", "zeta/r"]
 
 
+@pytest.mark.full
 async def test_the_inbox_is_copied_in_pages(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(records, "PAGE", 3)
     old = Service(tmp_path).handle("old")
