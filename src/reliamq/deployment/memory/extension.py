@@ -117,7 +117,7 @@ class MemoryExtension(Extension):
 
         async with AsyncExitStack() as stack:
             watch = self._watch
-            sites = layout.sites
+            sites: Sequence[Site] = layout.sites
             if watch is None or not watch.has_started:
                 watch = Watch(layout)
                 with otel.quiet():

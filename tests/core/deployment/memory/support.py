@@ -14,7 +14,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 
 from reliamq import DeadLetter, Reliamq, Saga, SagaContext, Settings, outbox
 from reliamq.operations.audit import audit_all
-from reliamq.spi import Finding
+from reliamq.spi import Finding, GroupSpec, TopicSpec
 from tests.support.outbox import running
 from tests.support.waiting import eventually
 
@@ -107,14 +107,16 @@ class Service:
         """Run a worker until its groups have no backlog."""
 
         async def is_idle() -> bool:
-            return all(group.members and not group.unfinished for group in (await self.app.status()).groups or ())
+            return not any(group.unfinished for group in (await self.app.status()).groups or ())
 
         async with self.app, running(self.app.run_worker):
             await eventually(is_idle)
 
     async def groups(self) -> set[str]:
-        """Return the groups that the broker has for the topic."""
-        return set((await self.app.backend.list_groups([self.orders.name]))[self.orders.name].names)
+        """Return which of the groups `billing` and `mail` the broker has for the topic."""
+        spec = TopicSpec(self.orders.name, (GroupSpec("billing"), GroupSpec("mail")), self.app.required_durability)
+        async with self.app.backend.status() as reader:
+            return {status.group for status in await reader.read([spec])}
 
     async def audit(self, text: str) -> Sequence[Finding]:
         """Return the findings of `reliamq audit` that contain a text."""

@@ -37,7 +37,7 @@ async def find_former_brokers_of(site: Site, memory: Memory) -> Sequence[FormerB
         if spec.foreign is None and spec.name in memory.topics
     }
     configured = {masked(member.url) for member in site.members}
-    candidates: dict[str, dict[str, Sequence[str]]] = {}  # the URLs by identity and topic
+    candidates: dict[str, dict[str, list[str]]] = {}  # the URLs by identity and topic
 
     for name, topic in topics.items():
         for identity, urls in topic.brokers.items():

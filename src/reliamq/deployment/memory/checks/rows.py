@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping, Sequence
 from functools import cache
 from typing import Any
 
-from sqlalchemy import Boolean, Column, Double, MetaData, Row, Select, String, Table, false, func, select
+from sqlalchemy import Boolean, Column, Double, MetaData, Select, String, Table, false, func, select
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.database import READING, permanent_errors
@@ -69,10 +69,10 @@ def _stored_names(sagas: Collection[str]) -> list[str]:
     return [name.removeprefix(SAGA_PREFIX) for name in sagas]
 
 
-async def _query_all(databases: Databases, query: Select[Any]) -> Sequence[Row[Any]]:
+async def _query_all(databases: Databases, query: Select[Any, Any]) -> Sequence[Any]:
     """Return the rows from every database that has the table. The status reports a tenant that is unavailable."""
 
-    async def run(engine: AsyncEngine) -> Sequence[Row[Any]]:
+    async def run(engine: AsyncEngine) -> Sequence[Any]:
         try:
             with permanent_errors(engine.url):
                 async with engine.execution_options(**{READING: True}).connect() as connection:

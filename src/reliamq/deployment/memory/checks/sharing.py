@@ -41,7 +41,7 @@ COPIED_OUTBOX = (
 
 async def find_shared_groups(layout: Layout) -> Sequence[Finding]:
     """Return a finding for each group with handlers that a worker with another database is running now."""
-    findings = []
+    findings: list[Finding] = []
     for site in layout.sites:
         groups = {key for key in layout.handled if any(spec.name == key[0] for spec in site.specs)}
         presences = await read_presences(site) if groups else []
