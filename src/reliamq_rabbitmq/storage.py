@@ -5,7 +5,6 @@ Existing queues and exchanges are never weakened or deleted. Differences from th
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator, Awaitable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 
@@ -18,9 +17,10 @@ from reliamq_rabbitmq.audit.partitions import partition_findings
 from reliamq_rabbitmq.catalog.declarations import Declarations
 from reliamq_rabbitmq.catalog.external import check_external_options, check_external_topic
 from reliamq_rabbitmq.catalog.facts import TopicFacts, lock_topic, merge_records, read_facts, write_facts
+from reliamq_rabbitmq.catalog.group_declaration import declare_group
 from reliamq_rabbitmq.catalog.names import check_specs, others_exchange, partition_queue
+from reliamq_rabbitmq.catalog.propagation import wait_for_other_nodes
 from reliamq_rabbitmq.catalog.topology import count_partitions, exchange_exists, open_topology
-from reliamq_rabbitmq.groups.declaration import declare_group
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.client import Connection
 from reliamq_rabbitmq.wire.connection import (
@@ -28,18 +28,12 @@ from reliamq_rabbitmq.wire.connection import (
     open_connection,
     temporary_channel,
     translate_errors,
-    version_of,
 )
 
-__all__ = ["RabbitmqStorage", "open_storage", "wait_for_other_nodes"]
+__all__ = ["RabbitmqStorage", "open_storage"]
 
 PREDECLARED_EXCHANGE = "amq.fanout"
 """An exchange that exists in every virtual host."""
-ASYNC_BINDINGS_SINCE = (4, 2)
-"""From this version on, a new binding may reach other nodes shortly after the broker has replied (RabbitMQ's
-documentation, "Metadata store"). A message that is published on such a node in between would miss the new group.
-"""
-BINDING_PROPAGATION_SECONDS = 2.0
 
 
 class RabbitmqStorage:
@@ -187,12 +181,6 @@ class RabbitmqStorage:
 
         # Read it back, because early versions write their count without taking the lock
         return await count_partitions(self._connection, self._settings, topic, group)
-
-
-async def wait_for_other_nodes(connection: Connection) -> None:
-    """Give the other nodes time to learn of a change to the topology."""
-    if version_of(connection) >= ASYNC_BINDINGS_SINCE:
-        await asyncio.sleep(BINDING_PROPAGATION_SECONDS)
 
 
 def _size_findings(spec: TopicSpec, limit: int) -> Sequence[Finding]:

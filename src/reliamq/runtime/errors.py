@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import re
+
 from reliamq.runtime.masking import masked
 from reliamq.spi.errors import ReliamqError
 
 __all__ = ["summarize_error"]
 
+_ADDRESS_AND_COLON = re.compile(r"[\w+-]+://[\w.-]+:\d{1,5}:")
+"""How a broker's error begins. The colon after the port would make that look like a password."""
+
 
 def summarize_error(error: BaseException) -> str:
     """Return the first line of an error's message, with the secrets of URLs masked."""
     first_line = str(error).partition("\n")[0]
-    summary = " ".join(masked(word) for word in first_line.split(" "))
+    summary = " ".join(word if _ADDRESS_AND_COLON.fullmatch(word) else masked(word) for word in first_line.split(" "))
 
     if isinstance(error, ReliamqError):
         return summary

@@ -29,9 +29,9 @@ from aiormq.exceptions import ChannelNotFoundEntity
 from reliamq.parts.pause import wait_for_event
 from reliamq.spi import MetadataEntry
 from reliamq_rabbitmq.catalog.names import METADATA
+from reliamq_rabbitmq.catalog.propagation import wait_for_other_nodes
 from reliamq_rabbitmq.catalog.topology import NO_QUEUE, open_topology
 from reliamq_rabbitmq.settings import RabbitmqSettings
-from reliamq_rabbitmq.storage import wait_for_other_nodes
 from reliamq_rabbitmq.wire.channel import DIRECT_REPLY_TO, Channel, ConnectionLost, PublishResult, Received
 from reliamq_rabbitmq.wire.client import Connection
 from reliamq_rabbitmq.wire.connection import await_reply, close, connect, temporary_channel, translate_errors

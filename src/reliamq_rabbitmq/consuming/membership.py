@@ -15,6 +15,7 @@ from reliamq.runtime.outage_log import OutageLog
 from reliamq.runtime.tasks import end_tasks
 from reliamq.spi import BrokerUnavailable, Foreign, return_topic
 from reliamq_rabbitmq.catalog.declarations import Declarations
+from reliamq_rabbitmq.catalog.group_declaration import declare_group
 from reliamq_rabbitmq.catalog.names import others_exchange
 from reliamq_rabbitmq.catalog.topology import (
     NO_QUEUE,
@@ -31,7 +32,6 @@ from reliamq_rabbitmq.consuming.probe import Probe
 from reliamq_rabbitmq.consuming.reports import PartitionReport
 from reliamq_rabbitmq.consuming.roster import Roster, new_identity, open_roster
 from reliamq_rabbitmq.delays import DelayQueues
-from reliamq_rabbitmq.groups.declaration import declare_group
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel import ConnectionLost
 from reliamq_rabbitmq.wire.channel_pool import open_channel_pool

@@ -13,6 +13,7 @@ from aiormq.exceptions import ChannelAccessRefused, ChannelPreconditionFailed
 
 from reliamq.spi import BrokerUnavailable, ConfigurationError
 from reliamq_rabbitmq.catalog import names
+from reliamq_rabbitmq.catalog.propagation import wait_for_other_nodes
 from reliamq_rabbitmq.catalog.topology import (
     count_partitions,
     exchange_exists,
@@ -21,7 +22,6 @@ from reliamq_rabbitmq.catalog.topology import (
     queue_exists,
 )
 from reliamq_rabbitmq.settings import RabbitmqSettings
-from reliamq_rabbitmq.storage import wait_for_other_nodes
 from reliamq_rabbitmq.wire.client import Connection
 from reliamq_rabbitmq.wire.connection import open_connection, translate_errors
 

@@ -12,10 +12,10 @@ from collections.abc import Mapping, Sequence
 from reliamq.spi import ConfigurationError
 from reliamq_rabbitmq.catalog import names
 from reliamq_rabbitmq.catalog.facts import TopicFacts, lock_topic, read_facts, write_facts
+from reliamq_rabbitmq.catalog.propagation import wait_for_other_nodes
 from reliamq_rabbitmq.catalog.topology import Topology, count_partitions, exchange_exists, is_deleted, open_topology
 from reliamq_rabbitmq.groups.listing import list_groups
 from reliamq_rabbitmq.settings import RabbitmqSettings
-from reliamq_rabbitmq.storage import wait_for_other_nodes
 from reliamq_rabbitmq.wire.client import Connection
 from reliamq_rabbitmq.wire.connection import open_connection, translate_errors
 

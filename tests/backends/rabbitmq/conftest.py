@@ -51,7 +51,7 @@ def rabbitmq(rabbitmq: RabbitmqCluster, monkeypatch: pytest.MonkeyPatch) -> Rabb
         await anyio.to_thread.run_sync(rabbitmq.synchronize)
         return findings
 
-    monkeypatch.setattr("reliamq_rabbitmq.storage.BINDING_PROPAGATION_SECONDS", 0)
+    monkeypatch.setattr("reliamq_rabbitmq.catalog.propagation.BINDING_PROPAGATION_SECONDS", 0)
     monkeypatch.setattr(
         "reliamq_rabbitmq.groups.deletion.wait_for_other_nodes",
         lambda _: anyio.to_thread.run_sync(rabbitmq.synchronize),

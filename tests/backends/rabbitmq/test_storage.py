@@ -216,7 +216,7 @@ async def test_the_first_declaration_of_a_group_waits_until_all_nodes_know_its_b
 ) -> None:
     """C9: since RabbitMQ 4.2, a binding may reach a node after the broker has replied."""
     monkeypatch.setattr("reliamq_rabbitmq.storage.ASYNC_BINDINGS_SINCE", (3,))
-    monkeypatch.setattr("reliamq_rabbitmq.storage.BINDING_PROPAGATION_SECONDS", BINDING_PROPAGATION_SECONDS)
+    monkeypatch.setattr("reliamq_rabbitmq.catalog.propagation.BINDING_PROPAGATION_SECONDS", BINDING_PROPAGATION_SECONDS)
 
     started = time.monotonic()
     await declare(settings, "g")

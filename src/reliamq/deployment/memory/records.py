@@ -51,7 +51,7 @@ class TopicRecord:
     Attributes:
         since: When it was first recorded.
         broker_name: The name of its broker in the setting `brokers`, or None for the default one.
-        is_external: Whether another program owns it.
+        is_external: Whether an external system owns it.
         options: The fields of its `TopicSpec` that a relay without the application needs to declare it.
         brokers: The URLs of each broker that may have its messages, by identity. The newest URL is last.
         groups: Its groups by name, including those of other services.

@@ -163,10 +163,10 @@ def reopened(route: Route) -> Route:
 
 
 def has_timed_out(entry: Observed[Route]) -> bool:
-    """Return whether the coordinator of a change has probably crashed."""
+    """Return whether the coordinator of a change has probably crashed. A wrong answer only costs an attempt."""
     limits: dict[str, float] = {
         Phase.ANNOUNCED: MAX_ANNOUNCED_SECONDS,
         Phase.HOLDING: entry.value.hold_seconds + GRACE_SECONDS,
         Phase.RESIZING: MAX_RESIZING_SECONDS,
     }
-    return entry.value.phase in limits and time.monotonic() - entry.seen_at > limits[entry.value.phase]
+    return entry.value.phase in limits and time.monotonic() - entry.written_at > limits[entry.value.phase]

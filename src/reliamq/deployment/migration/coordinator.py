@@ -51,7 +51,8 @@ class Coordinator:
     """
 
     def __init__(self, session: Session, new_broker: Broker, specs: Mapping[str, TopicSpec]) -> None:
-        self._target, self._source = session.watchers
+        self._target = session.watchers[0]
+        self._source = session.watchers[1]
         self._usage = session.usage
         self._specs = specs
         self._cutover = Cutover(self._target, self._source, new_broker)

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import json
 import logging
+import math
 import time
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Generic, TypeVar
 
 from reliamq.deployment.registry.entries import LEADER, PRESENCE, ROUTE, Leader, Presence, Route
@@ -84,7 +85,7 @@ async def read_snapshot(backend: KeepsMetadata) -> Snapshot:
 
 def parse(entries: Mapping[str, MetadataEntry], read_at: float, previous: Snapshot | None = None) -> Snapshot:
     """Return the snapshot of a read that has just ended. `previous` is that of the read before."""
-    earlier = previous or Snapshot(read_at)
+    earlier = previous or Snapshot(-math.inf)
     return Snapshot(
         read_at,
         _parse_kind(Presence, PRESENCE, entries, earlier.presences, earlier.read_at),
@@ -116,10 +117,8 @@ def _parse_kind(
         try:
             fields = json.loads(stored.value)
             age = max(0.0, time.time() - fields["written_at"])
-            entry = Observed(kind.decode(fields), stored, now, now - age)
+            parsed[key] = Observed(kind.decode(fields), stored, now, max(now - age, earlier_read_at))
         except (ValueError, TypeError, KeyError) as error:
             logger.warning("ignoring the malformed entry %r in the broker's metadata: %r", name, error)
-            continue
-        parsed[key] = entry if known is None else replace(entry, written_at=max(entry.written_at, earlier_read_at))
 
     return parsed

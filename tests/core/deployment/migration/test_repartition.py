@@ -18,13 +18,13 @@ async def partitions(system):
     return (await system.backend(OLD).count_partitions(["orders"]))["orders"]
 
 
-async def kill_command_at(system, step):
+async def kill_command_at(system, step, after_seconds=0):
     """Run the command until it reports a step. From then on, none of its requests reaches the broker."""
     url = f"{OLD}?command"
 
     def report(line):
         if line.startswith(step):
-            system.down.add(url)
+            asyncio.get_running_loop().call_later(after_seconds, system.down.add, url)
 
     command = asyncio.create_task(resize_topic(system.backend(url), "orders", 16, 0, report))
     await asyncio.gather(command, return_exceptions=True)
@@ -99,3 +99,15 @@ async def test_partitions_are_not_added_during_a_migration(system):
         await check_repartition(system.app("billing").backend, "orders", 16)
     with pytest.raises(ConfigurationError, match="is part of a broker migration"):
         await resize_topic(system.app("shop").backend, "orders", 16, 0, lambda line: None)
+
+
+@pytest.mark.full
+async def test_restarts_do_not_keep_an_abandoned_announcement_alive(system, caplog):
+    await kill_command_at(system, "telling", after_seconds=2)
+
+    for _ in range(4):
+        await anyio.sleep(10)
+        for service in ("shop", "billing"):
+            await system.deploy(service, OLD)
+
+    assert "topic 'orders' continues unchanged" in caplog.text
