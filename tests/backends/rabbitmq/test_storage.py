@@ -13,10 +13,11 @@ import pytest
 
 from reliamq.spi import BrokerUnavailable, Confirmation, GroupSpec, Rejection, Severity, TopicSpec
 from reliamq_rabbitmq.catalog.names import ledger_queue, partition_queue
+from reliamq_rabbitmq.catalog.propagation import BINDING_PROPAGATION_SECONDS
 from reliamq_rabbitmq.catalog.topology import count_partitions, open_topology
 from reliamq_rabbitmq.publisher import open_publisher
 from reliamq_rabbitmq.settings import RabbitmqSettings
-from reliamq_rabbitmq.storage import BINDING_PROPAGATION_SECONDS, open_storage
+from reliamq_rabbitmq.storage import open_storage
 from reliamq_rabbitmq.wire.client import Connection
 from reliamq_rabbitmq.wire.connection import open_connection
 from tests.backends.rabbitmq.conftest import PARTITIONS, deadline, declare, delete_queue, describe_queue, drain, message
@@ -215,7 +216,7 @@ async def test_the_first_declaration_of_a_group_waits_until_all_nodes_know_its_b
     settings: RabbitmqSettings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """C9: since RabbitMQ 4.2, a binding may reach a node after the broker has replied."""
-    monkeypatch.setattr("reliamq_rabbitmq.storage.ASYNC_BINDINGS_SINCE", (3,))
+    monkeypatch.setattr("reliamq_rabbitmq.catalog.propagation.ASYNC_BINDINGS_SINCE", (3,))
     monkeypatch.setattr("reliamq_rabbitmq.catalog.propagation.BINDING_PROPAGATION_SECONDS", BINDING_PROPAGATION_SECONDS)
 
     started = time.monotonic()

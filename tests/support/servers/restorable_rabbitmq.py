@@ -55,7 +55,7 @@ def run_restorable_rabbitmq(folder: Path) -> Iterator[RestorableRabbitmq]:
     broker = RestorableRabbitmq(folder)
     try:
         broker.cluster.start()
-        with patch("reliamq_rabbitmq.catalog.propagation.BINDING_PROPAGATION_SECONDS", 0):  # there is no other node to wait for
+        with patch("reliamq_rabbitmq.catalog.propagation.BINDING_PROPAGATION_SECONDS", 0):  # it is the only node
             yield broker
     finally:
         broker.cluster.nodes[0].kill()
