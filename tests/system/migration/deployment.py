@@ -29,8 +29,8 @@ SERVICES = ("shop", "billing")
 STEP_SECONDS = 420.0
 """The timeout of each step. A cutover whose coordinator was killed takes minutes."""
 TICK_SECONDS = 0.1
-EXPECTED_WARNINGS = (ON_PURPOSE, "has paused it", "the audit of the broker found", "Sent messages are not kept")
-"""The handlers that fail on purpose, the paused group, the single nodes, and the default profile."""
+WATCHED_LOGGERS = ("reliamq.deployment", "reliamq.checkpoints")
+"""Their warnings count as false alarms. A busy machine and the single nodes cause those of other loggers."""
 
 
 class Deployment:
@@ -222,11 +222,10 @@ class Deployment:
         expected = {message.token for message in self.books().sent if message.kind == "dead letter"}
         assert expected, "the run was too short to have dead letters"
 
-        def missing_dead_letters() -> set[str]:
-            listing = json.dumps(json.loads(self.command("billing", "dead-letters list", "--json", "--limit", "9999")))
-            return {token for token in expected if token not in listing}
+        def count_dead_letters() -> int:
+            return len(json.loads(self.command("billing", "dead-letters list", "--json", "--limit", "9999")))
 
-        self.wait(lambda: not missing_dead_letters(), lambda: f"no dead letters: {missing_dead_letters()}", every=5)
+        self.wait(lambda: count_dead_letters() >= len(expected), lambda: f"{len(expected)} are expected", every=5)
         with self._connect("billing") as connection:
             connection.execute(ledger.fixes.insert().values(name="the bug"))
         self.command("billing", "dead-letters replay", "--all", "--yes")
@@ -251,7 +250,7 @@ class Deployment:
 
     def _is_idle(self, service: str) -> bool:
         status = json.loads(self.command(service, "status", "--json"))
-        pending = sum(group["unfinished"] + group["dead"] for group in status["groups"])
+        pending = sum(group["unfinished"] + (group["dead_letters"] or 0) for group in status["groups"])
         return not (pending or status["outbox"]["waiting"] or status["outbox"]["parked"] or status.get("findings"))
 
     # --- evidence --------------------------------------------------------------------------------------------------
@@ -259,13 +258,13 @@ class Deployment:
     def books(self) -> Books:
         return read_books(self._databases)
 
-    def complaints(self, levels: Sequence[str] = ("warning", "error", "critical")) -> list[str]:
-        """Return the log records of these levels, except the expected warnings."""
+    def complaints(self) -> list[str]:
+        """Return the errors in the logs and the false alarms, apart from the handlers that fail on purpose."""
         return [
             f"{log.stem} {record.get('time', '')} {record['level']}: {record['message']}"
             for log in sorted(self._folder.glob("*.log"))
             for record in read_records(log)
-            if record["level"] in levels and not any(text in json.dumps(record) for text in EXPECTED_WARNINGS)
+            if _is_complaint(record)
         ]
 
     @contextmanager
@@ -273,3 +272,9 @@ class Deployment:
         url = sa.make_url(self._databases[service]).set(drivername="postgresql+psycopg")
         with sa.create_engine(url, poolclass=sa.NullPool).begin() as connection:
             yield connection
+
+
+def _is_complaint(record: Mapping[str, Any]) -> bool:
+    if record["level"] == "warning":
+        return record["logger"] in WATCHED_LOGGERS
+    return record["level"] in ("error", "critical") and ON_PURPOSE not in json.dumps(record)

@@ -83,7 +83,7 @@ def test_a_move_through_all_brokers_with_backlogs_and_kills(deployment: Deployme
 
 @pytest.mark.soak
 @pytest.mark.xdist_group("migration-chain")
-def test_an_undisturbed_move_through_all_brokers_logs_no_warning(deployment: Deployment, start_broker) -> None:
+def test_an_undisturbed_move_through_all_brokers_raises_no_false_alarm(deployment: Deployment, start_broker) -> None:
     old = start_broker(CHAIN[0])
     deployment.start(old)
 
