@@ -29,6 +29,7 @@ LOGGER_NAMES = (
     "reliamq.cli",
     "reliamq.consuming",
     "reliamq.database",
+    "reliamq.deployment",
     "reliamq.django",
     "reliamq.history",
     "reliamq.idempotency",

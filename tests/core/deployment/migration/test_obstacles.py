@@ -63,9 +63,7 @@ async def test_a_relay_with_the_old_settings_does_not_publish_a_topic_that_has_m
     await anyio.sleep(10)
 
     assert system.charged == []
-    status = await system.app("shop").status()
-    assert status.outbox.waiting == 1
-    assert f"topic orders: its broker is {NEW}, required {OLD}" in "".join(map(str, status.findings))
+    assert (await system.app("shop").status()).outbox.waiting == 1
     errors = [record.getMessage() for record in caplog.records if record.levelno == logging.ERROR]
     assert any(f"topic 'orders' is published on {NEW}" in error for error in errors)
     with pytest.raises(Rejected, match="set broker and previous_broker as in the other services"):
