@@ -23,6 +23,7 @@ DIGITS = "123456789012"  # text that is also valid JSON
 EXAMPLES: dict[str, str | tuple[str, object]] = {
     "app": "shop:app",
     "broker": "kafka://host",
+    "previous_broker": "redis://host",
     "brokers.eu_west": "kafka://host",
     "database": "postgresql://host/shop",
     "leases": "redis://host",
@@ -39,6 +40,7 @@ EXAMPLES: dict[str, str | tuple[str, object]] = {
     "services.eu_west.url": "https://ledger.example.com",
 }
 PREREQUISITES = {
+    "previous_broker": {"broker": "kafka://host"},
     "services.eu_west.url": {"services.eu_west.token": DIGITS},
     "services.eu_west.token": {"services.eu_west.url": "https://ledger.example.com"},
     "registry.username": {"registry.password": "secret"},
