@@ -82,7 +82,7 @@ def test_a_brokers_page_has_its_settings_with_their_defaults_and_urls_that_are_a
 
 def test_the_pages_list_the_permissions_that_the_broker_tests_grant() -> None:
     from tests.backends.kafka.test_permissions import ROLES
-    from tests.backends.rabbitmq.test_permissions import DECLARES, PUBLISHES, WORKS
+    from tests.backends.rabbitmq.test_permissions import COORDINATES, DECLARES, WORKS
 
     rows = re.findall(
         r"^\|[^|]*\| (.+?) \| ((?:`[A-Z]\w+`(?:, )?)+) \|$", (DOCS / "brokers/kafka.md").read_text("utf-8"), re.M
@@ -97,7 +97,7 @@ def test_the_pages_list_the_permissions_that_the_broker_tests_grant() -> None:
 
     patterns = re.findall(r"(configure|write|read) +(.+)", titled("brokers/rabbitmq.md", "permissions"))
     shown = [dict(patterns[first : first + 3]) for first in (0, 3, 6)]
-    assert shown == [DECLARES, PUBLISHES, WORKS]
+    assert shown == [DECLARES, COORDINATES, WORKS]
 
 
 @pytest.mark.xdist_group("redis")
