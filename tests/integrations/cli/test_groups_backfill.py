@@ -36,7 +36,10 @@ async def add_late_group(folder: Path, effects: str = "transaction", **options: 
     return after
 
 
-@pytest.mark.parametrize(("option", "source"), [("", "the broker's log"), ("--from-outbox", "the outbox")])
+@pytest.mark.parametrize(
+    ("option", "source"),
+    [("", "the broker's log"), pytest.param("--from-outbox", "the outbox", marks=pytest.mark.full)],
+)
 async def test_a_group_gets_only_what_it_has_not_settled(tmp_path: Path, option: str, source: str) -> None:
     shop = await add_late_group(tmp_path)
     shop.rejected |= {"dead", "dropped"}
@@ -59,6 +62,7 @@ async def test_a_group_gets_only_what_it_has_not_settled(tmp_path: Path, option:
     assert "backfill" not in (await reliamq(shop, "groups list")).stdout
 
 
+@pytest.mark.full
 async def test_a_repeatable_handler_needs_a_confirmation(tmp_path: Path) -> None:
     shop = await add_late_group(tmp_path, "repeatable")
     until = datetime.now(UTC).isoformat()

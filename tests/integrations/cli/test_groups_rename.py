@@ -61,7 +61,10 @@ async def check_result(new: Service, *others: str) -> None:
     assert "\told\t" not in (await reliamq(new, "groups list")).stdout
 
 
-@pytest.mark.parametrize("effects", ["transaction", "repeatable", pytest.param("lease", marks=pytest.mark.full)])
+@pytest.mark.parametrize(
+    "effects",
+    ["transaction", pytest.param("repeatable", marks=pytest.mark.full), pytest.param("lease", marks=pytest.mark.full)],
+)
 async def test_the_new_group_gets_exactly_the_pending_messages(tmp_path: Path, effects: str) -> None:
     await build_history(Service(tmp_path).handle("old", effects=effects))
     new = Service(tmp_path).handle("new", effects=effects)
@@ -147,7 +150,8 @@ STEPS: list[tuple[Any, str]] = [
 ]
 
 
-@pytest.mark.parametrize("has_log", [True, pytest.param(False, marks=pytest.mark.full)])
+@pytest.mark.full
+@pytest.mark.parametrize("has_log", [True, False])
 async def test_a_rename_survives_a_failure_after_every_step(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_log: bool
 ) -> None:
