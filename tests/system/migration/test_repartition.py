@@ -11,12 +11,17 @@ pytestmark = [pytest.mark.full("migration"), pytest.mark.timeout(1800), pytest.m
 GROUPS = ("feed", "audit", "invoices")
 
 
+def partition_of(position: str) -> int:
+    """A position is `GROUP@TOPIC/PARTITION` on RabbitMQ, and `PARTITION/OFFSET` on the other brokers."""
+    first, _, second = position.partition("/")
+    return int(second if "@" in first else first)
+
+
 def partitions_in_use(deployment: Deployment) -> dict[str, int]:
-    """Count each group's partitions with an effect. A position begins with the number of its partition."""
+    """Count each group's partitions with an effect."""
     effects = deployment.books().effects
     return {
-        group: len({effect.position.partition("/")[0] for effect in effects if effect.group == group})
-        for group in GROUPS
+        group: len({partition_of(effect.position) for effect in effects if effect.group == group}) for group in GROUPS
     }
 
 

@@ -144,7 +144,7 @@ class Skipper:
             self._progress_at = time.monotonic()
 
     async def _unblock(self, subscription: Subscription) -> None:
-        """Make room as a worker would: postpone what need not be in order, and release what waits behind its key."""
+        """Make room as a worker would: postpone what need not be in order, and release the messages behind its key."""
         settlements: list[Settlement] = []
         held: list[Delivery] = []
         keys: set[bytes] = set()

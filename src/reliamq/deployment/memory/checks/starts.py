@@ -15,7 +15,7 @@ __all__ = ["describe_ignored_start", "find_ignored_starts", "groups_from_latest"
 
 
 def groups_from_latest(site: Site) -> Sequence[GroupKey]:
-    """Return the groups to check. Those of an external topic are left out, because another program may own them."""
+    """Return the groups to check. Those of an external topic are left out, because its owner may own them."""
     if not isinstance(site.members[0], KeepsMetadata):
         return []
 
