@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Hashable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Hashable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 
@@ -18,6 +18,7 @@ import anyio
 from reliamq.brokers.connection import closing_all, wait_for_first_attempts
 from reliamq.brokers.contract import OpenPublisher
 from reliamq.brokers.routes import Broker, Routes, describe_unknown_topic
+from reliamq.brokers.splitting import send_in_parts
 from reliamq.runtime.backoff import RetryDelay
 from reliamq.runtime.holds import HeldBack
 from reliamq.runtime.tasks import background_tasks
@@ -93,21 +94,11 @@ class _BatchRouter:
         return self._sender_for(message.topic)
 
     async def send(self, batch: Sequence[Message], *, deadline: float, chained: bool = False) -> Sequence[Outcome]:
+        async def send_part(sender: _BrokerSender | None, part: Sequence[Message]) -> Sequence[Outcome]:
+            return _reject_unknown_topics(part) if sender is None else await sender.send(part, deadline, chained)
+
         senders = {topic: self._sender_for(topic) for topic in {message.topic for message in batch}}
-        outcomes: dict[_BrokerSender | None, Iterator[Outcome]] = {}
-
-        async def send_part(sender: _BrokerSender | None) -> None:
-            part = [message for message in batch if senders[message.topic] is sender]
-            if sender is None:
-                outcomes[sender] = iter(_reject_unknown_topics(part))
-            else:
-                outcomes[sender] = iter(await sender.send(part, deadline, chained))
-
-        for error in await asyncio.gather(*map(send_part, set(senders.values())), return_exceptions=True):
-            if error is not None:
-                raise error
-
-        return [next(outcomes[senders[message.topic]]) for message in batch]
+        return await send_in_parts(batch, senders, send_part)
 
     def _sender_for(self, topic: str) -> _BrokerSender | None:
         broker = self._routes.find(topic)

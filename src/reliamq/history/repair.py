@@ -6,7 +6,6 @@ dead letter, which also makes a broker that deduplicates by id deliver it again.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Hashable, Iterator, Sequence
 from dataclasses import replace
 
@@ -20,7 +19,7 @@ from reliamq.history.tables import Event
 from reliamq.outbox.claims.rows import COLUMNS, outbox_row
 from reliamq.outbox.table import outbox_tables
 from reliamq.parts.replays import as_replayed
-from reliamq.runtime.tasks import end_tasks, run_shielded
+from reliamq.runtime.tasks import run_concurrently
 from reliamq.spi import CLAIM_BYTES, Message, PublishError
 from reliamq.topics.tenant import of_tenant
 
@@ -118,12 +117,7 @@ class Repair:
                 if self._group:
                     events.append(EventRecord.from_message(Event.REPAIRED, message, self._group, keep))
 
-        senders = [asyncio.create_task(publish_in_order(chain)) for chain in _group_by_key(messages)]
-        try:
-            await asyncio.gather(*senders)
-        except BaseException:
-            await run_shielded(end_tasks(senders))
-            raise
+        await run_concurrently(map(publish_in_order, _group_by_key(messages)))
 
         try:
             await add_events(self._source, events)

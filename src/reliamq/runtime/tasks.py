@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Collection, Coroutine
+from collections.abc import AsyncIterator, Collection, Coroutine, Iterable
 from contextlib import asynccontextmanager
 from typing import Any
 
 import anyio
 
-__all__ = ["background_tasks", "end_tasks", "keep_until_it_ends", "run_shielded"]
+__all__ = ["background_tasks", "end_tasks", "keep_until_it_ends", "run_concurrently", "run_shielded"]
 
 logger = logging.getLogger("reliamq.backends")
 
@@ -48,6 +48,16 @@ async def end_tasks(tasks: Collection[asyncio.Task[Any]]) -> None:
         for task in pending:
             task.cancel()
         _, pending = await asyncio.wait(pending, timeout=INSIST_SECONDS)
+
+
+async def run_concurrently(work: Iterable[Coroutine[Any, Any, None]]) -> None:
+    """Run coroutines as tasks. The first error ends the others, and is raised without an exception group around it."""
+    tasks = [asyncio.create_task(coroutine) for coroutine in work]
+    try:
+        await asyncio.gather(*tasks)
+    except BaseException:
+        await run_shielded(end_tasks(tasks))
+        raise
 
 
 @asynccontextmanager

@@ -19,11 +19,13 @@ from reliamq import GroupSpec
 from tests.core.history.reconciling import Order, Refund, Service
 from tests.integrations.cli.grouping import dead_letters, handled, reliamq, settle_dead_letter
 from tests.support.broker_app import Broker
+from tests.support.brokers import ON, broker_params
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.full, pytest.mark.usefixtures("_unhurried_history")]
 KEYS = 12
 RENAME = "groups rename old new --yes"
+WITH_A_LOG = [param for param in broker_params(*ON) if param.values != ("rabbitmq",)]
 
 
 def release(broker: Broker, folder: Path, **options: Any) -> Service:
@@ -130,11 +132,10 @@ async def test_a_rename_under_load_repeats_and_reorders_nothing(broker: Broker, 
     assert "\told\t" not in (await reliamq(new, "groups list")).stdout
 
 
+@pytest.mark.parametrize("broker", WITH_A_LOG, indirect=True)
 async def test_a_rename_skips_what_was_settled_behind_many_delayed_messages(broker: Broker, tmp_path: Path) -> None:
     old = release(broker, tmp_path).handle("old", effects="repeatable")
     new = release(broker, tmp_path).handle("new", effects="repeatable")
-    if not old.app.backend.capabilities.keeps_finished:
-        pytest.skip("the old workers finish the backlog")
 
     delayed = [f"delayed {number}" for number in range(6000)]
     async with old.app:

@@ -8,11 +8,13 @@ import time
 from collections.abc import Hashable, Sequence
 from math import inf
 
+from reliamq.brokers.splitting import send_in_parts
 from reliamq.deployment.memory.layout import Site
 from reliamq.deployment.memory.observation import identify
 from reliamq.deployment.memory.recorder import Recorder
 from reliamq.parts.data_loss import broker_losses
 from reliamq.runtime.errors import summarize_error
+from reliamq.runtime.holds import HeldBack
 from reliamq.runtime.tasks import end_tasks
 from reliamq.settings import masked
 from reliamq.spi import (
@@ -35,6 +37,8 @@ MAX_WAIT_SECONDS = 5.0
 MIN_INTERVAL_SECONDS = 1.0
 HOLD_SECONDS = 30.0
 """After a sign of a loss, rows stay in the outbox until the check has passed, but for at most this long."""
+EXPECTED_OUTCOMES = frozenset({Confirmation, HeldBack})
+"""Any other outcome may mean that the broker was restarted."""
 UNCHECKED = "the broker has lost data, and may lack the groups of other services"
 
 
@@ -79,21 +83,21 @@ class RestoringPublisher:
             self._in_doubt |= self._sites_of(batch)
             raise
 
-        if not all(type(outcome) is Confirmation for outcome in outcomes):
-            failed = [message for message, its in zip(batch, outcomes, strict=True) if type(its) is not Confirmation]
+        if not EXPECTED_OUTCOMES.issuperset(map(type, outcomes)):
+            pairs = zip(batch, outcomes, strict=True)
+            failed = [message for message, outcome in pairs if type(outcome) not in EXPECTED_OUTCOMES]
             self._in_doubt |= self._sites_of(failed)
         return outcomes
 
     async def _send_to_other_brokers(
         self, batch: Sequence[Message], deadline: float, chained: bool
     ) -> Sequence[Outcome]:
-        held = [self._is_held([message]) for message in batch]
-        others = [message for message, is_held in zip(batch, held, strict=True) if not is_held]
-        outcomes = iter(await self._send(others, deadline, chained) if others else ())
-        return [
-            Rejection(message.id, RejectionReason.UNAVAILABLE, UNCHECKED) if is_held else next(outcomes)
-            for message, is_held in zip(batch, held, strict=True)
-        ]
+        async def send_part(is_held: bool, part: Sequence[Message]) -> Sequence[Outcome]:
+            if is_held:
+                return [Rejection(message.id, RejectionReason.UNAVAILABLE, UNCHECKED) for message in part]
+            return await self._send(part, deadline, chained)
+
+        return await send_in_parts(batch, {message.topic: self._is_held([message]) for message in batch}, send_part)
 
     def _is_held(self, messages: Sequence[Message]) -> bool:
         """Return whether the broker of a message may have been wiped, and may still lack groups."""

@@ -24,7 +24,7 @@ from reliamq.deployment.registry.entries import Phase, Route
 from reliamq.deployment.registry.snapshot import Observed
 from reliamq.deployment.registry.watcher import LONG_LEASE_SECONDS, SHORT_LEASE_SECONDS, Watcher
 from reliamq.runtime.errors import summarize_error
-from reliamq.runtime.tasks import end_tasks
+from reliamq.runtime.tasks import run_concurrently
 from reliamq.spi import ListsGroups, ReliamqError
 
 __all__ = ["Barrier", "has_timed_out", "reopened"]
@@ -139,12 +139,7 @@ class Barrier:
         return listings[self._topic].names
 
     async def _wait_for_pending(self, groups: Collection[str], poll_seconds: float) -> None:
-        tasks = [asyncio.ensure_future(self._wait_for_group(group, poll_seconds)) for group in groups]
-        try:
-            await asyncio.gather(*tasks)
-        finally:
-            with anyio.CancelScope(shield=True):
-                await end_tasks(tasks)
+        await run_concurrently(self._wait_for_group(group, poll_seconds) for group in groups)
 
     async def _wait_for_group(self, group: str, poll_seconds: float) -> None:
         """Wait for the first listed messages only, because non-blocking retries may keep becoming due."""

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Callable, Hashable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Hashable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from operator import attrgetter
 from typing import NamedTuple
@@ -19,6 +19,7 @@ from typing import NamedTuple
 import anyio
 
 from reliamq.brokers.routes import Broker
+from reliamq.brokers.splitting import send_in_parts
 from reliamq.deployment.migration.endpoint import Endpoint, open_endpoint
 from reliamq.deployment.migration.homing import assign_home, find_home
 from reliamq.deployment.registry.entries import Phase, Role, Route
@@ -179,24 +180,17 @@ class Gate:
         deadline: float,
         chained: bool,
     ) -> Sequence[Outcome]:
-        outcomes: dict[str, Iterator[Outcome]] = {}
+        async def send_part(endpoint: Endpoint | None, part: Sequence[Message]) -> Sequence[Outcome]:
+            if endpoint is None:
+                return [_reject(message, refusals[message.topic]) for message in part]
 
-        async def send_part(endpoint: Endpoint) -> None:
-            part = [message for message in batch if message.topic in permits[endpoint]]
             try:
-                sent = await self._send(endpoint, permits[endpoint], part, deadline, chained)
+                return await self._send(endpoint, permits[endpoint], part, deadline, chained)
             except BrokerUnavailable as error:
-                sent = [_reject(message, _Refusal(Rejection, str(error), error)) for message in part]
-            outcomes.update(dict.fromkeys(permits[endpoint], iter(sent)))
+                return [_reject(message, _Refusal(Rejection, str(error), error)) for message in part]
 
-        for error in await asyncio.gather(*map(send_part, permits), return_exceptions=True):
-            if error is not None:
-                raise error
-
-        return [
-            _reject(message, refusals[message.topic]) if message.topic in refusals else next(outcomes[message.topic])
-            for message in batch
-        ]
+        endpoints = {topic: endpoint for endpoint, topics in permits.items() for topic in topics}
+        return await send_in_parts(batch, {**endpoints, **dict.fromkeys(refusals, None)}, send_part)
 
     async def _send(
         self,

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Collection, Hashable, Sequence
 from datetime import UTC, datetime, timedelta
 
 from reliamq.operations.groups.pending import CatchUp
-from reliamq.runtime.tasks import end_tasks, run_shielded
+from reliamq.runtime.tasks import end_tasks, run_concurrently, run_shielded
 from reliamq.spi import Ack, Backend, BrokerUnavailable, Delivery, Message, Release, Retry, Settlement, Subscription
 
 __all__ = ["Skipper", "Stalled", "drain", "publish_in_order"]
@@ -38,12 +38,7 @@ async def publish_in_order(publish: Callable[[Message], Awaitable[object]], mess
         for message in chain:
             await publish(message)
 
-    senders = [asyncio.create_task(send(chain)) for chain in chains.values()]
-    try:
-        await asyncio.gather(*senders)
-    except BaseException:
-        await run_shielded(end_tasks(senders))
-        raise
+    await run_concurrently(map(send, chains.values()))
 
 
 async def drain(

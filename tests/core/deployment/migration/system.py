@@ -90,6 +90,7 @@ class System:
 
     def __init__(self, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self.brokers = defaultdict[str, MemoryBroker](MemoryBroker)
+        self.capabilities = CAPABILITIES
         self.down: set[str] = set()
         self.placed: dict[int, float] = {}
         self.charged: list[tuple[Order, float]] = []
@@ -106,7 +107,7 @@ class System:
         """Return a new client. URLs that differ only in their query lead to the same broker."""
         address = url.partition("?")[0]
         backend = self.brokers[address].backend(lambda *_: Fault.LOST_REQUEST if self.down & {address, url} else None)
-        return replace(backend, url=url, capabilities=CAPABILITIES)
+        return replace(backend, url=url, capabilities=self.capabilities)
 
     def create_app(self, service: str, broker: str, previous: str | None = None, **settings) -> Reliamq:
         database = f"sqlite:///{self._folder}/{service}.db"

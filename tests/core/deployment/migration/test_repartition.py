@@ -2,12 +2,15 @@
 
 import asyncio
 import logging
+from dataclasses import replace
+from unittest.mock import patch
 
 import anyio
 import pytest
 
 from reliamq import ConfigurationError
 from reliamq.deployment.migration.repartition import check_repartition, resize_topic
+from reliamq.logkit import LogBackend
 from tests.core.deployment.migration.system import NEW, OLD
 from tests.support.waiting import eventually
 
@@ -111,3 +114,19 @@ async def test_restarts_do_not_keep_an_abandoned_announcement_alive(system, capl
             await system.deploy(service, OLD)
 
     assert "topic 'orders' continues unchanged" in caplog.text
+
+
+@pytest.mark.full
+async def test_a_relay_does_not_take_a_hold_for_a_restart_of_the_broker(system):
+    system.capabilities = replace(system.capabilities, survives_restart=True)
+    await system.deploy("shop", OLD)
+    await anyio.sleep(10)
+    await kill_command_at(system, "holding")
+    await anyio.sleep(2)
+
+    with patch.object(LogBackend, "read_identity", autospec=True, side_effect=LogBackend.read_identity) as reads:
+        await system.place()
+        await anyio.sleep(5)
+
+    assert system.charged == []
+    reads.assert_not_called()
