@@ -278,6 +278,13 @@ TOPIC = AlwaysRule(
     "{declare} If the topic existed before, its messages are lost: {repair}.",
     Severity.RISKS,
 )
+UNUSED_STREAMS = AlwaysRule(
+    "partitions",
+    "one for each stream",
+    "No worker reads the other streams. Adding partitions was interrupted, or a restore has undone it.",
+    "",
+    RISKS,
+)
 STREAM = AlwaysRule(
     "streams",
     "present",

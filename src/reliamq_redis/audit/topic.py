@@ -16,7 +16,7 @@ from reliamq.parts.rules import Audit, names_of
 from reliamq.spi import TopicSpec
 from reliamq_redis.audit import rules
 from reliamq_redis.audit.inspector import Inspector, gather_all
-from reliamq_redis.catalog.names import PartitionKeys, TopicKeys, stream_of
+from reliamq_redis.catalog.names import PARTITION_COUNTS, PartitionKeys, TopicKeys, stream_of
 from reliamq_redis.catalog.topics import TopicConfig, compare_config, compare_partitions
 from reliamq_redis.settings import RedisSettings
 from reliamq_redis.wire.records import order_of, pairs_of
@@ -67,6 +67,7 @@ async def audit_topic(audit: Audit, inspector: Inspector, settings: RedisSetting
 
     audit.findings += compare_config(spec.name, config, TopicConfig.from_spec(spec, settings.lanes))
     audit.findings += compare_partitions(settings, spec, config.partition_count)
+    await _audit_stream_count(audit, inspector, spec.name, config.partition_count)
     await _audit_groups(audit, inspector, spec, config.partition_count, frozenset(name.decode() for name in names))
 
 
@@ -136,6 +137,20 @@ class StreamInfo:
     def delivered(self, group: str) -> tuple[int, int]:
         """Return the group's last delivered id."""
         return order_of(self.groups[group]["last-delivered-id"])
+
+
+async def _audit_stream_count(audit: Audit, inspector: Inspector, topic: str, partition_count: int) -> None:
+    """Check for streams beyond the topic's partitions, as after restoring only the shard with its configuration."""
+    stream_count = partition_count
+    for count in (count for count in PARTITION_COUNTS if count > partition_count):
+        first_added = stream_of(topic, stream_count)
+        if await inspector.query_key(first_added, "TYPE", first_added) != b"stream":
+            break
+        stream_count = count
+
+    if stream_count > partition_count:
+        fix = f"Run: reliamq repartition MODULE:APP {quote(topic)} --partitions {stream_count}"
+        audit.say(rules.UNUSED_STREAMS, f"topic {topic}", f"{partition_count} for {stream_count} streams", fix)
 
 
 async def _audit_groups(

@@ -11,7 +11,7 @@ import pytest
 
 from reliamq.spi import Ack, ConfigurationError, Confirmation, GroupSpec, NotPermitted, Retry, Severity, TopicSpec
 from reliamq_redis.catalog.checkpoints import RedisCheckpoints, open_checkpoints
-from reliamq_redis.catalog.names import PartitionKeys, stream_of
+from reliamq_redis.catalog.names import PartitionKeys, TopicKeys, stream_of
 from reliamq_redis.catalog.partitions import add_partitions, count_partitions
 from reliamq_redis.consuming.subscription import open_subscription
 from reliamq_redis.pending import list_pending
@@ -59,6 +59,28 @@ async def test_only_a_chosen_number_of_partitions_is_compared(
         for findings in (await storage.declare([spec]), await storage.audit([spec])):
             found = [(finding.severity, fix in finding.fix) for finding in findings if finding.setting == "lanes"]
             assert found == ([] if fix is None else [(Severity.NOTE, True)])
+
+
+async def test_the_audit_finds_the_streams_that_a_restored_configuration_omits(
+    servers: RedisServers, settings: RedisSettings
+) -> None:
+    topic = await declare(settings, "g", partitions=4)
+    await add_partitions(settings, topic, 16)
+    await publish(settings, topic)
+
+    async def fixes() -> list[str]:
+        async with open_storage(settings) as storage:
+            findings = await storage.audit([TopicSpec(topic, (GroupSpec("g"),))])
+        return [finding.fix for finding in findings if finding.setting == "partitions"]
+
+    with servers.client(servers.primary) as primary:
+        primary.hset(TopicKeys(topic).config, "lanes", "4")
+        primary.hdel(TopicKeys(topic).config, "initial-lanes")
+    assert await fixes() == [f"Run: reliamq repartition MODULE:APP {topic} --partitions 16"]
+
+    await add_partitions(settings, topic, 16)
+    assert await fixes() == []
+    assert len((await list_pending(settings, [(topic, "g")]))[topic, "g"].ids) == KEYS
 
 
 async def test_an_unsupported_number_names_the_allowed_ones(settings: RedisSettings, topic: str) -> None:
