@@ -13,6 +13,7 @@ from dataclasses import replace
 from functools import lru_cache
 
 from reliamq.parts.chains import send_in_waves, too_large, unroutable
+from reliamq.runtime.tasks import gather_results
 from reliamq.spi import (
     NO_FOREIGN,
     BrokerUnavailable,
@@ -92,7 +93,7 @@ class RabbitmqPublisher:
             parts.setdefault(_channel_of(message), {})[index] = message
 
         sending = [self._send_part(number, messages, deadline) for number, messages in parts.items()]
-        results = await asyncio.gather(*sending, return_exceptions=True)
+        results = await gather_results(sending)
         failures = [result for result in results if isinstance(result, BaseException)]
         if failures and len(failures) == len(results):
             raise failures[0]

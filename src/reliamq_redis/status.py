@@ -9,8 +9,8 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from typing import Any
 
+from reliamq.runtime.tasks import gather_all
 from reliamq.spi import GroupStatus, MemberStatus, TopicSpec
-from reliamq_redis.audit.inspector import gather_all
 from reliamq_redis.catalog.dead_letters import DEAD_LETTER_INDEX
 from reliamq_redis.catalog.names import PartitionKeys, TopicKeys, external_config_name
 from reliamq_redis.catalog.topics import read_config, read_stream_groups

@@ -13,7 +13,7 @@ import anyio
 
 from reliamq.brokers.availability import is_transient
 from reliamq.runtime.retrying import retry
-from reliamq.runtime.tasks import end_tasks, run_shielded
+from reliamq.runtime.tasks import end_tasks, gather_all, run_shielded
 from reliamq.spi import Backend, BrokerUnavailable
 
 __all__ = ["BackgroundConnection", "closing_all", "wait_for_first_attempts"]
@@ -162,13 +162,7 @@ async def wait_for_first_attempts(connections: Collection[BackgroundConnection[A
 @asynccontextmanager
 async def closing_all(connections: Collection[BackgroundConnection[Any]]) -> AsyncIterator[None]:
     """Close all connections concurrently when the block ends, even if it is cancelled."""
-
-    async def close() -> None:
-        for error in await asyncio.gather(*(connection.close() for connection in connections), return_exceptions=True):
-            if error is not None:
-                raise error
-
     try:
         yield
     finally:
-        await run_shielded(close())
+        await run_shielded(gather_all(connection.close() for connection in connections))

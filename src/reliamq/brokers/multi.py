@@ -20,6 +20,7 @@ from reliamq.brokers.status import BrokerStatus, open_group_reader
 from reliamq.brokers.storage import RoutingStorage
 from reliamq.brokers.subscription import open_deferred_subscription
 from reliamq.durability.verification import default_durability, required_durability, verify_durability
+from reliamq.runtime.masking import Masked
 from reliamq.settings import Settings, masked
 from reliamq.spi import (
     Backend,
@@ -56,7 +57,7 @@ class MultiBroker:
 
         self.routes = routes
         self.name = "+".join(dict.fromkeys(broker.backend.name for broker in in_use))
-        self.url = ", ".join(f"{masked(broker.backend.url)} ({broker.name})" for broker in in_use)
+        self.url: str = Masked(", ".join(f"{masked(broker.backend.url)} ({broker.name})" for broker in in_use))
         self.capabilities = common_capabilities([broker.backend.capabilities for broker in in_use])
 
     @classmethod

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Awaitable, Callable, Hashable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
 from typing import TypeVar
 
+from reliamq.runtime.tasks import gather_all
 from reliamq.spi import Message, Outcome
 
 __all__ = ["send_in_parts"]
@@ -29,11 +29,6 @@ async def send_in_parts(
     for message in batch:
         parts.setdefault(destinations[message.topic], []).append(message)
 
-    results = await asyncio.gather(*map(send, parts, parts.values()), return_exceptions=True)
-    outcomes: dict[Destination, Iterator[Outcome]] = {}
-    for destination, result in zip(parts, results, strict=True):
-        if isinstance(result, BaseException):
-            raise result
-        outcomes[destination] = iter(result)
-
+    results = await gather_all(map(send, parts, parts.values()))
+    outcomes = dict(zip(parts, map(iter, results), strict=True))
     return [next(outcomes[destinations[message.topic]]) for message in batch]

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Iterable, Sequence
 from dataclasses import dataclass
 
 from reliamq.brokers.routes import Broker, Routes
 from reliamq.durability.verification import label_findings
 from reliamq.parts.rules import Audit
+from reliamq.runtime.tasks import gather_results
 from reliamq.spi import BrokerUnavailable, Durability, Finding, NotPermitted, TopicSpec
 
 __all__ = ["RoutingStorage"]
@@ -44,7 +44,7 @@ class RoutingStorage:
 
 async def _gather_findings(operations: Iterable[Awaitable[Sequence[Finding]]]) -> Sequence[Finding]:
     findings: list[Finding] = []
-    for result in await asyncio.gather(*operations, return_exceptions=True):
+    for result in await gather_results(operations):
         if isinstance(result, BaseException):
             raise result
         findings += result

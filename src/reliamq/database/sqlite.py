@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import sqlite3
 import time
+from pathlib import Path
 from typing import Any
 
 from sqlalchemy import URL, Connection, Engine, event
+from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.database.faults import is_busy
 from reliamq.database.sqlite_queue import BEGIN_WRITING, QueueingConnection
 
-__all__ = ["BUSY_SECONDS", "OWN_STATEMENT", "READING", "REPEATED", "is_in_memory", "wait_for_writers"]
+__all__ = ["BUSY_SECONDS", "OWN_STATEMENT", "READING", "REPEATED", "is_in_memory", "missing_file", "wait_for_writers"]
 
 BUSY_SECONDS = 60.0
 """A statement fails after waiting this long for another writer."""
@@ -139,3 +141,12 @@ def _stop_once(connection: Any) -> None:
         return stop()
 
     connection.stop = once
+
+
+def missing_file(engine: AsyncEngine) -> Path | None:
+    """Return the path of a SQLite database file that does not exist, or None for any other database."""
+    name = engine.url.database
+    if engine.dialect.name != "sqlite" or not name or name == ":memory:" or name.startswith("file:"):
+        return None
+    path = Path(name).absolute()
+    return None if path.exists() else path

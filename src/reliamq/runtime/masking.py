@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterator
 from urllib.parse import unquote_plus
 
-__all__ = ["masked"]
+__all__ = ["Masked", "masked"]
 
 Span = tuple[int, int]
 
@@ -25,8 +25,17 @@ _NESTED_SECRET = re.compile(r"://.*@|(?:pass|pwd|secret|token)\w*\s*=", re.IGNOR
 _KEYWORD = re.compile(r"(?:^|[\s;])\w*(?:password|pwd)\s*=\s*(?P<secret>'(?:\\.|[^'\\])*'|\S+)", re.IGNORECASE)
 
 
+class Masked(str):
+    """A text with several masked URLs. Masking it again would take what is between two of them for a password."""
+
+    __slots__ = ()
+
+
 def masked(url: str) -> str:
     """Return the URL with `***` for its password or token, and for the values of parameters that look secret."""
+    if isinstance(url, Masked):
+        return url
+
     # The patterns overlap in a URL that is not percent-encoded, so all of them are applied to the original text
     parts: list[str] = []
     position = 0

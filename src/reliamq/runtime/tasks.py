@@ -4,15 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Collection, Coroutine, Iterable
+from collections.abc import AsyncIterator, Awaitable, Collection, Coroutine, Iterable
 from contextlib import asynccontextmanager
-from typing import Any
+from typing import Any, TypeVar, cast
 
 import anyio
+import anyio.lowlevel
 
-__all__ = ["background_tasks", "end_tasks", "keep_until_it_ends", "run_concurrently", "run_shielded"]
+__all__ = [
+"background_tasks", "end_tasks", "gather_all", "gather_results", "keep_until_it_ends", "run_concurrently", "run_shielded",
+]
 
 logger = logging.getLogger("reliamq.backends")
+
+T = TypeVar("T")
 
 INSIST_SECONDS = 20.0
 """The time after which a task is cancelled again. Leaving a consumer group takes less."""
@@ -48,6 +53,25 @@ async def end_tasks(tasks: Collection[asyncio.Task[Any]]) -> None:
         for task in pending:
             task.cancel()
         _, pending = await asyncio.wait(pending, timeout=INSIST_SECONDS)
+
+
+async def gather_results(awaitables: Iterable[Awaitable[T]]) -> list[T | BaseException]:
+    """Like `asyncio.gather` with `return_exceptions=True`, which is unsafe inside a cancel scope of anyio."""
+    try:
+        return await asyncio.gather(*awaitables, return_exceptions=True)
+    except asyncio.CancelledError:
+        # If the last awaitable has already ended, `gather` raises a new error that the scope would not catch
+        await anyio.lowlevel.checkpoint_if_cancelled()
+        raise
+
+
+async def gather_all(awaitables: Iterable[Awaitable[T]]) -> list[T]:
+    """Like `asyncio.gather`, but raise the first error only after all awaitables have ended."""
+    results = await gather_results(awaitables)
+    for result in results:
+        if isinstance(result, BaseException):
+            raise result
+    return cast("list[T]", results)
 
 
 async def run_concurrently(work: Iterable[Coroutine[Any, Any, None]]) -> None:

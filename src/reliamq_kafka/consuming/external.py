@@ -16,7 +16,7 @@ from zlib import crc32
 from aiokafka import AIOKafkaConsumer, TopicPartition
 
 from reliamq.parts.window import Entry
-from reliamq.runtime.tasks import run_shielded
+from reliamq.runtime.tasks import gather_results, run_shielded
 from reliamq.spi import Foreign, Message
 from reliamq_kafka.consuming.membership import Membership
 from reliamq_kafka.consuming.window import Fetched, PartitionWindow
@@ -114,7 +114,7 @@ class ExternalMembership(Membership):
     async def _cancel_tasks(self) -> None:
         for task in self._tasks:
             task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await gather_results(self._tasks)
 
     def _read(self, part: TopicPartition, record: Record) -> Entry[Fetched]:
         stored = _as_stored(part, record, plain=self._external.plain)

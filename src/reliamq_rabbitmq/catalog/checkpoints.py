@@ -6,7 +6,6 @@ consumer, returns the highest record, and removes the others.
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
@@ -15,6 +14,7 @@ from typing import TypeVar
 
 from aiormq.exceptions import ChannelNotFoundEntity
 
+from reliamq.runtime.tasks import gather_all
 from reliamq.spi import BrokerUnavailable
 from reliamq_rabbitmq.catalog.names import checkpoint_queue
 from reliamq_rabbitmq.catalog.topology import NO_QUEUE, open_topology
@@ -62,10 +62,7 @@ class RabbitmqCheckpoints:
                 writer = await self._pool.get(self._deadline())
                 for start in range(0, len(queues), CONCURRENT_QUEUES):
                     calls = [operation(writer, queue) for queue in queues[start : start + CONCURRENT_QUEUES]]
-                    for result in await asyncio.gather(*calls, return_exceptions=True):
-                        if isinstance(result, BaseException):
-                            raise result
-                        results.append(result)
+                    results += await gather_all(calls)
         except BrokerUnavailable:
             await self._pool.close()  # a consumer that could not be closed would block the readers of other processes
             raise

@@ -15,6 +15,7 @@ from datetime import timedelta
 from reliamq.parts.attempts import Attempts
 from reliamq.parts.shares import PostponingSubscription, present
 from reliamq.parts.window import Entry
+from reliamq.runtime.tasks import gather_results
 from reliamq.spi import NO_FOREIGN, Delivery, Foreign, Message, return_topic
 from reliamq_rabbitmq.catalog.declarations import Declarations
 from reliamq_rabbitmq.catalog.names import partition_queue, source_queue
@@ -117,7 +118,7 @@ class RabbitmqSubscription(PostponingSubscription[Partition, QueueEntry]):
 
     async def write(self, partitions: Collection[Partition]) -> Collection[Partition]:
         """Acknowledge finished messages, store changed attempt counts, and return the partitions that were lost."""
-        results = await asyncio.gather(*[partition.write() for partition in partitions], return_exceptions=True)
+        results = await gather_results([partition.write() for partition in partitions])
 
         lost: list[Partition] = []
         write_errors: list[LedgerWriteError] = []

@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from reliamq.parts.rules import Audit
+from reliamq.runtime.tasks import gather_results
 from reliamq.spi import Durability, Finding, Severity, TopicSpec
 from reliamq_redis.audit.external import audit_external
 from reliamq_redis.audit.inspector import Inspector
@@ -125,7 +126,7 @@ async def _inspect_replicas(
 
     # Concurrently, so that the timeouts of unreachable replicas do not add up
     requests = [inspect_server(inspector, address) for address in addresses]
-    for address, result in zip(addresses, await asyncio.gather(*requests, return_exceptions=True), strict=True):
+    for address, result in zip(addresses, await gather_results(requests), strict=True):
         if isinstance(result, ServerInfo):
             reachable[address] = result
         elif isinstance(result, CLIENT_ERRORS):

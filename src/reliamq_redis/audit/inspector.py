@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine, Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 from redis.exceptions import AskError, ClusterDownError, ResponseError, TryAgainError
 
@@ -13,10 +12,9 @@ from reliamq_redis.settings import RedisSettings
 from reliamq_redis.wire.errors import may_have_moved
 from reliamq_redis.wire.servers import Address, Servers
 
-__all__ = ["Inspector", "gather_all"]
+__all__ = ["Inspector"]
 
 MAX_CONCURRENT_REQUESTS = 8
-Reply = TypeVar("Reply")
 
 
 class Inspector:
@@ -50,12 +48,3 @@ class Inspector:
         except BrokerUnavailable:
             return None
         return await self.query_server(address, *command, **options)
-
-
-async def gather_all(requests: Iterable[Coroutine[Any, Any, Reply]]) -> list[Reply]:
-    """Like `asyncio.gather`, but wait for all requests to finish before raising the first error."""
-    replies = await asyncio.gather(*requests, return_exceptions=True)
-    for reply in replies:
-        if isinstance(reply, BaseException):
-            raise reply
-    return replies  # type: ignore[return-value]  # no exception is among them

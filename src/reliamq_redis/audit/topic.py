@@ -13,9 +13,10 @@ from shlex import quote
 from typing import Any
 
 from reliamq.parts.rules import Audit, names_of
+from reliamq.runtime.tasks import gather_all
 from reliamq.spi import TopicSpec
 from reliamq_redis.audit import rules
-from reliamq_redis.audit.inspector import Inspector, gather_all
+from reliamq_redis.audit.inspector import Inspector
 from reliamq_redis.catalog.names import PARTITION_COUNTS, PartitionKeys, TopicKeys, stream_of
 from reliamq_redis.catalog.topics import TopicConfig, compare_config, compare_partitions
 from reliamq_redis.settings import RedisSettings

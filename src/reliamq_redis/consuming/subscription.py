@@ -6,7 +6,6 @@ and moves long non-blocking retries out of the stream.
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import AsyncIterator, Collection
 from contextlib import asynccontextmanager, suppress
@@ -15,6 +14,7 @@ from typing import TypeGuard, cast
 
 from reliamq.parts.shares import LONG, ShareSubscription, present
 from reliamq.parts.window import Entry, Window
+from reliamq.runtime.tasks import gather_results
 from reliamq.spi import Ack, BrokerUnavailable, Message, Retry, Settlement
 from reliamq_redis.consuming.lease import PartitionLost
 from reliamq_redis.consuming.membership import Membership
@@ -51,7 +51,7 @@ class RedisSubscription(ShareSubscription[StreamPartition, Message]):
 
     async def write(self, partitions: Collection[StreamPartition]) -> Collection[StreamPartition]:
         """Store the settlements of these partitions, and return the partitions that this consumer has lost."""
-        results = await asyncio.gather(*[partition.write() for partition in partitions], return_exceptions=True)
+        results = await gather_results([partition.write() for partition in partitions])
 
         lost: list[StreamPartition] = []
         failures: list[BaseException] = []

@@ -12,6 +12,7 @@ import pytest
 from reliamq import CloudEvents, GroupSpec, Tenant
 from reliamq.history.continuous import rounds
 from tests.core.history.reconciling import Refund, Service, counts_of, next_status, shop_in
+from tests.integrations.cli.grouping import reliamq
 from tests.support.databases import KINDS, database_url
 from tests.support.tenants import sql
 from tests.support.waiting import eventually
@@ -57,9 +58,9 @@ async def test_a_group_is_remembered_after_a_wipe_until_it_is_retired(
 
     wiped = await next_status(shop)
     assert wiped.unknown == 1
-    assert "if it is retired" in wiped.unchecked[0].reason
+    assert [entry.group for entry in wiped.unchecked] == ["billing"]
 
-    await sql(shop.database, "DELETE FROM reliamq_history_group WHERE group_name = 'billing'")
+    await reliamq(shop, "groups remove billing --yes")
     retired = await next_status(shop)
     assert (retired.unknown, retired.unchecked) == (0, ())
 

@@ -226,6 +226,8 @@ async def test_a_group_that_the_broker_rejects_does_not_stop_the_repair_of_other
     shop = publisher_for(billing).handle("mail")
     await shop.send(["a", "b"])
     shop.wipe()
+    await shop.start()
+    await shop.app.backend.delete_group("orders", "billing")
 
     result = await shop.app.reconcile(repair=True)
 

@@ -18,6 +18,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from reliamq.database import READING, now_seconds, permanent_errors
 from reliamq.database.restores import require_restored
+from reliamq.database.sqlite import missing_file
 from reliamq.deployment.memory.records import (
     ROW_PREFIX,
     SAGA_PREFIX,
@@ -29,6 +30,7 @@ from reliamq.deployment.memory.records import (
 )
 from reliamq.idempotency.versions import is_conflict, retry_if
 from reliamq.outbox.transaction_settings import set_idle_timeout
+from reliamq.runtime.tasks import gather_results
 from reliamq.stores import Databases
 from reliamq.stores.history_tables import (
     REFRESH_SECONDS,
@@ -128,10 +130,12 @@ class MemoryStore:
             async with asyncio.timeout(seconds):
                 return await operation
 
-        return await asyncio.gather(*map(run, operations), return_exceptions=True)
+        return await gather_results(map(run, operations))
 
     async def _read_copy(self, tenant: str | None) -> _Copy:
         engine = await self._databases.engine(tenant)
+        if missing_file(engine):  # a connection would create it
+            return _Copy(engine, 0, {})
 
         with permanent_errors(engine.url):
             async with engine.execution_options(**{READING: True}).connect() as connection:

@@ -18,7 +18,7 @@ from reliamq.deployment.memory.checks.former_names import find_former_names
 from reliamq.deployment.memory.layout import Layout, Site
 from reliamq.deployment.memory.recorder import Recorder
 from reliamq.runtime.errors import summarize_error
-from reliamq.runtime.tasks import background_tasks
+from reliamq.runtime.tasks import background_tasks, gather_results
 from reliamq.spi import Finding
 from reliamq.telemetry import otel
 
@@ -113,7 +113,7 @@ class Watch:
             return
 
         await self.recorder.load()
-        results = await asyncio.gather(*map(self.recorder.visit, self._sites.values()), return_exceptions=True)
+        results = await gather_results(map(self.recorder.visit, self._sites.values()))
         for error in results:
             if isinstance(error, BaseException):
                 logger.debug("cannot compare a broker with the remembered groups: %r", error)

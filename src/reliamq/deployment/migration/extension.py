@@ -23,7 +23,7 @@ from reliamq.deployment.registry.service import identify_service
 from reliamq.deployment.registry.sessions import Session, Sessions, has_metadata
 from reliamq.extensions import AppContext, Extension, WorkerContext
 from reliamq.monitoring import Status
-from reliamq.runtime.tasks import background_tasks
+from reliamq.runtime.tasks import background_tasks, gather_results
 from reliamq.settings import Settings
 from reliamq.spi import Backend, BrokerUnavailable, KnowsIdentity, Publisher
 from reliamq.stores import Databases
@@ -144,4 +144,4 @@ async def _wait_for_first_reads(sessions: Sequence[Session]) -> None:
     """Read the routes before a worker subscribes, so that it notices every later change of partitions."""
     watchers = [watcher for session in sessions for watcher in session.watchers if watcher.snapshot is None]
     with anyio.move_on_after(FIRST_READ_SECONDS):
-        await asyncio.gather(*(watcher.refresh() for watcher in watchers), return_exceptions=True)
+        await gather_results(watcher.refresh() for watcher in watchers)

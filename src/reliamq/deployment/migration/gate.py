@@ -9,7 +9,6 @@ A publisher may rely on a route that it has read for the length of a lease. It c
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Hashable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -27,6 +26,7 @@ from reliamq.deployment.registry.sessions import Session
 from reliamq.deployment.registry.watcher import Watcher
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.holds import HeldBack
+from reliamq.runtime.tasks import gather_results
 from reliamq.spi import (
     Backend,
     BrokerUnavailable,
@@ -222,7 +222,7 @@ async def _validate(
 
     if any(watcher.lease_end(topic) <= sent_at for topic in expired):
         with anyio.move_on_after(max(VALIDATION_SECONDS, deadline - sent_at)):
-            await asyncio.gather(watcher.refresh(), return_exceptions=True)  # after an error, the lease stays expired
+            await gather_results([watcher.refresh()])  # after an error, the lease stays expired
 
     def was_accepted(topic: str) -> bool:
         route = watcher.route_of(topic) or NO_ROUTE
@@ -240,7 +240,7 @@ async def _validate(
 async def _refresh(watchers: Sequence[Watcher]) -> None:
     """Refresh the watchers that are not failing. Each keeps its own error, and a failing one retries by itself."""
     working = [watcher for watcher in watchers if watcher.error is None]
-    await asyncio.gather(*(watcher.refresh() for watcher in working), return_exceptions=True)
+    await gather_results(watcher.refresh() for watcher in working)
 
 
 def _unreadable(watcher: Watcher) -> _Refusal:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from functools import partial
-from pathlib import Path
 
 from sqlalchemy import BindParameter, TextClause, bindparam, text
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
+from reliamq.database.sqlite import missing_file
 from reliamq.parts.rules import Audit, Rule
 from reliamq.settings import DEFAULT_TABLES, TableSettings, masked
 from reliamq.spi import BrokerUnavailable, Durability, Finding, Severity
@@ -312,7 +312,7 @@ async def audit_database(engine: AsyncEngine, *, tables: TableSettings = DEFAULT
     if rules is None:
         fix = "Check its durability manually."
         audit.unseen(subject, "durability", f"reliamq does not know {engine.dialect.name}", fix)
-    elif (missing := _missing_file(engine)) is not None:  # a connection would create it
+    elif (missing := missing_file(engine)) is not None:  # a connection would create it
         audit.say(NO_FILE, subject, f"missing ({missing})")
     else:
         try:
@@ -331,13 +331,6 @@ NO_FILE = _rule(
 )
 
 
-def _missing_file(engine: AsyncEngine) -> Path | None:
-    """Return the path of a SQLite database file that does not exist, or None for any other database."""
-    name = engine.url.database
-    if engine.dialect.name != "sqlite" or not name or name == ":memory:" or name.startswith("file:"):
-        return None
-    path = Path(name).absolute()
-    return None if path.exists() else path
 
 
 async def _check(

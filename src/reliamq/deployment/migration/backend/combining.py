@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TypeVar
 
 from reliamq.brokers import open_group_reader
 from reliamq.parts.pending import Listing
+from reliamq.runtime.tasks import gather_results
 from reliamq.spi import Backend, BrokerUnavailable, GroupListing, GroupStatus, PendingListing, TopicSpec
 
 __all__ = ["CombinedStatus", "combine", "combine_groups", "combine_pending"]
@@ -62,7 +62,7 @@ class CombinedStatus:
     backends: Sequence[Backend]
 
     async def read(self, topics: Sequence[TopicSpec]) -> Sequence[GroupStatus]:
-        results = await asyncio.gather(*(_read(backend, topics) for backend in self.backends), return_exceptions=True)
+        results = await gather_results(_read(backend, topics) for backend in self.backends)
         available = [result for result in results if not isinstance(result, BaseException)]
         for result in results:
             if isinstance(result, BaseException) and not (available and isinstance(result, BrokerUnavailable)):

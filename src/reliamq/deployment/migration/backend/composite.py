@@ -20,6 +20,7 @@ from reliamq.deployment.migration.gate import open_migrating_gate
 from reliamq.deployment.registry.sessions import has_metadata, open_session
 from reliamq.durability.verification import required_durability, verify_durability
 from reliamq.parts.pending import NewListing, ScansPending, TopicGroup
+from reliamq.runtime.masking import Masked, masked
 from reliamq.settings import Settings
 from reliamq.settings.brokers import DEFAULT_BROKER
 from reliamq.spi import (
@@ -88,7 +89,7 @@ class MigratingBackend(CompositeBackend):
             _require_support(backend)
 
         self.name = new.name
-        self.url = f"{new.url} (migrating from {previous.url})"
+        self.url: str = Masked(f"{masked(new.url)} (migrating from {masked(previous.url)})")
         self.capabilities = common_capabilities([new.capabilities, previous.capabilities])
         self.brokers: Sequence[Broker] = [
             _MigratingBroker("broker", new, DurabilityCheck(partial(self._verify, 0))),

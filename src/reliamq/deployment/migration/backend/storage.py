@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 
 from reliamq.brokers.routes import Broker
 from reliamq.parts.rules import Audit
+from reliamq.runtime.tasks import gather_results
 from reliamq.spi import BrokerUnavailable, Durability, Finding, Storage, TopicSpec
 
 __all__ = ["MigratingStorage"]
@@ -38,7 +38,7 @@ class MigratingStorage:
             async with broker.backend.storage() as storage:
                 return await operation(storage, self.adapt(broker, topics))
 
-        results = await asyncio.gather(*map(run, self.brokers), return_exceptions=True)
+        results = await gather_results(map(run, self.brokers))
         is_down = all(isinstance(result, BrokerUnavailable) for result in results)
         findings: list[Finding] = []
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 
+from reliamq.runtime.tasks import gather_results
 from reliamq.spi import BrokerUnavailable, KeepsMetadata, Metadata
 from reliamq.testing.conformance._optional.selection import require
 from reliamq.testing.harness import Stage, promise
@@ -91,7 +91,7 @@ async def test_concurrent_metadata_writes_lose_no_update(stage: Stage) -> None:
                 assert value.count(digit) == written
                 written += await metadata.write(name, value + digit, revision=0 if entry is None else entry.revision)
 
-    for error in await asyncio.gather(*(append(b"%d" % number) for number in range(WRITERS)), return_exceptions=True):
+    for error in await gather_results(append(b"%d" % number) for number in range(WRITERS)):
         if error is not None:
             raise error
 

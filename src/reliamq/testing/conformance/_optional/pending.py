@@ -6,7 +6,7 @@ from time import monotonic
 
 import anyio
 
-from reliamq.spi import Ack, ListsPending, Message, PendingListing, Retry
+from reliamq.spi import Ack, KeepsMetadata, ListsPending, Message, PendingListing, Retry
 from reliamq.testing.conformance._optional.selection import require
 from reliamq.testing.harness import HOUR, PATIENCE, Stage, promise
 
@@ -65,6 +65,7 @@ async def test_the_pending_listing_covers_every_unfinished_message(stage: Stage)
 @promise("S4")
 async def test_only_non_blocking_retries_are_listed_as_deferred(stage: Stage) -> None:
     backend = require(stage.make_backend(), ListsPending)
+    require(stage.backend, KeepsMetadata)  # only a backend that can take part in a migration must tell them apart
     stage.require("waits_in_order")
     messages = [stage.message(key=key) for key in (b"running", b"blocking", b"delayed", None)]
     running, blocking, delayed, keyless = messages
