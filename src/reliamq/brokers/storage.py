@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from reliamq.brokers.routes import Broker, Routes
 from reliamq.durability.verification import label_findings
 from reliamq.parts.rules import Audit
-from reliamq.runtime.tasks import gather_results
+from reliamq.runtime.tasks import gather_all
 from reliamq.spi import BrokerUnavailable, Durability, Finding, NotPermitted, TopicSpec
 
 __all__ = ["RoutingStorage"]
@@ -44,9 +44,7 @@ class RoutingStorage:
 
 async def _gather_findings(operations: Iterable[Awaitable[Sequence[Finding]]]) -> Sequence[Finding]:
     findings: list[Finding] = []
-    for result in await gather_results(operations):
-        if isinstance(result, BaseException):
-            raise result
+    for result in await gather_all(operations):
         findings += result
 
     return findings

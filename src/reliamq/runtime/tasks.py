@@ -12,7 +12,13 @@ import anyio
 import anyio.lowlevel
 
 __all__ = [
-"background_tasks", "end_tasks", "gather_all", "gather_results", "keep_until_it_ends", "run_concurrently", "run_shielded",
+    "background_tasks",
+    "end_tasks",
+    "gather_all",
+    "gather_results",
+    "keep_until_it_ends",
+    "run_concurrently",
+    "run_shielded",
 ]
 
 logger = logging.getLogger("reliamq.backends")

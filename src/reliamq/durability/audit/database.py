@@ -331,8 +331,6 @@ NO_FILE = _rule(
 )
 
 
-
-
 async def _check(
     audit: Audit, connection: AsyncConnection, subject: str, queries: Rules, tables: TableSettings
 ) -> None:

@@ -13,5 +13,6 @@ async def system(virtual_time, tmp_path, monkeypatch):
         yield system
     finally:
         system.down.clear()
+        system.frozen.clear()
         for service in list(system.running):
             await system.stop(service)

@@ -23,7 +23,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from reliamq import DeadLetter, Reliamq, RetryAfter, Settings, outbox
 from reliamq.settings import RelaySettings
 from reliamq.spi import Capabilities, Delivery, Durability
-from tests.support.memory_log import Fault, MemoryBroker
+from tests.support.memory_log import Fault, FaultyLog, MemoryBroker
 from tests.support.waiting import eventually
 
 OLD = "memory-log://old"
@@ -81,6 +81,7 @@ class System:
 
     Attributes:
         down: The URLs of the brokers that are unavailable.
+        frozen: The URLs of the brokers that do not respond.
         placed: When each order was committed, by number.
         charged: The orders in the order of their charges, each with its time.
         filed: The receipts in the order in which the shop has filed them.
@@ -92,6 +93,7 @@ class System:
         self.brokers = defaultdict[str, MemoryBroker](MemoryBroker)
         self.capabilities = CAPABILITIES
         self.down: set[str] = set()
+        self.frozen: set[str] = set()
         self.placed: dict[int, float] = {}
         self.charged: list[tuple[Order, float]] = []
         self.filed: list[Receipt] = []
@@ -107,7 +109,18 @@ class System:
         """Return a new client. URLs that differ only in their query lead to the same broker."""
         address = url.partition("?")[0]
         backend = self.brokers[address].backend(lambda *_: Fault.LOST_REQUEST if self.down & {address, url} else None)
-        return replace(backend, url=url, capabilities=self.capabilities)
+
+        async def transmit() -> None:
+            await asyncio.sleep(0)
+            while address in self.frozen:  # in virtual time
+                await asyncio.sleep(1)
+
+        def connect() -> FaultyLog:
+            log = backend.make_log()
+            log.transmit = transmit
+            return log
+
+        return replace(backend, url=url, capabilities=self.capabilities, make_log=connect)
 
     def create_app(self, service: str, broker: str, previous: str | None = None, **settings) -> Reliamq:
         database = f"sqlite:///{self._folder}/{service}.db"

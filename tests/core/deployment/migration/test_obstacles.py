@@ -122,15 +122,17 @@ async def test_a_hold_that_does_not_drain_is_given_up_and_tried_again(system, ca
 @pytest.mark.full
 @pytest.mark.parametrize("broker", [OLD, NEW])
 @pytest.mark.parametrize("state", ["waiting", "switching", "done"])
-async def test_either_broker_may_be_down_for_a_minute(system, broker, state):
+@pytest.mark.parametrize("fault", ["down", "frozen"])
+async def test_either_broker_may_be_down_for_a_minute(system, broker, state, fault):
     async with system.under_load():
         await migrate(system)
         await system.wait_for_state(state, topic="orders")
 
-        system.down.add(broker)
+        getattr(system, fault).add(broker)
         await anyio.sleep(60)
-        assert not (await system.migration()).is_complete
-        system.down.clear()
+        if fault == "down":
+            assert not (await system.migration()).is_complete
+        getattr(system, fault).clear()
         await system.wait_for_state("done")
 
     await system.assert_every_order_is_finished_once_and_in_order()

@@ -9,6 +9,7 @@ from pydantic import BaseModel
 from sqlalchemy.ext.asyncio import AsyncSession
 
 from reliamq import CloudEvents, ConfigurationError, Reliamq, Settings, Tenant, outbox
+from reliamq.settings import masked
 from reliamq.spi import NotSupported
 from reliamq.testing import run
 from tests.core.deployment.migration.system import Deployment
@@ -53,6 +54,14 @@ def test_the_password_of_the_previous_broker_is_masked(monkeypatch):
 
     assert settings.previous_broker == "redis://:secret@old"
     assert "secret" not in repr(settings) + repr(Reliamq(settings).backend)
+
+
+@pytest.mark.parametrize("credentials", ["", "user:secret@"])
+def test_masking_keeps_both_urls_readable(credentials):
+    backend = Reliamq(Settings(broker="kafka://new:9092", previous_broker=f"redis://{credentials}old:6379")).backend
+
+    assert masked(backend.url).startswith("kafka://new:9092 (migrating from redis://")
+    assert "secret" not in masked(backend.url)
 
 
 async def test_another_url_of_the_same_broker_is_refused(tmp_path):
