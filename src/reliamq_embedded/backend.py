@@ -105,7 +105,7 @@ class EmbeddedBackend:
             member = await join(self._database, topic, group)
             subscription = EmbeddedSubscription(self._database, topic, group, member, lease)
             try:
-                async with sending_heartbeats(self._database, topic, group):
+                async with sending_heartbeats(self._database, topic, group, subscription.idle_seconds):
                     yield subscription
             finally:
                 with anyio.CancelScope(shield=True):

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import sqlite3
+import time
 import uuid
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
+from reliamq.runtime.polling import poll
 from reliamq.runtime.tasks import background_tasks
 from reliamq.spi import BrokerUnavailable, ConfigurationError
 from reliamq_embedded.connection import has_table
@@ -18,6 +19,7 @@ __all__ = ["TIMEOUT_SECONDS", "count_heartbeats", "has_heartbeat", "sending_hear
 
 logger = logging.getLogger(__name__)
 
+CHECK_SECONDS = 1.0
 INTERVAL_SECONDS = 20.0
 TIMEOUT_SECONDS = 60.0
 
@@ -45,9 +47,15 @@ def count_heartbeats(connection: sqlite3.Connection, topic: str, group: str, now
 
 
 @asynccontextmanager
-async def sending_heartbeats(database: Database, topic: str, group: str) -> AsyncIterator[None]:
-    """Record a live consumer during the block. The record's removal is committed with or before the next write."""
+async def sending_heartbeats(
+    database: Database, topic: str, group: str, get_idle_seconds: Callable[[], float]
+) -> AsyncIterator[None]:
+    """Record a live consumer during the block, except while it does not receive, as in a pause.
+
+    The record's removal is committed with or before the next write.
+    """
     values = {"consumer": uuid.uuid4().hex, "topic": topic, "group": group}
+    sent_at: float | None = None
 
     def write(connection: sqlite3.Connection) -> None:
         now = database.clock()
@@ -55,20 +63,26 @@ async def sending_heartbeats(database: Database, topic: str, group: str) -> Asyn
         connection.execute(DELETE_EXPIRED, {"now": now})
         connection.execute(WRITE, {**values, "now": now})
 
-    async def send() -> None:
-        try:
-            await database.write(write, durable=False)
-        except (BrokerUnavailable, ConfigurationError) as error:  # a full file must not stop the consumer
-            logger.warning("group '%s' on '%s': cannot store a heartbeat; retrying: %s", group, topic, error)
+    def remove() -> None:  # if this fails, the heartbeat expires
+        database.write_later(lambda connection: connection.execute(DELETE, values).rowcount, wakes=frozenset())
 
-    async def send_periodically() -> None:
-        while True:
-            await asyncio.sleep(INTERVAL_SECONDS)
-            await send()
+    async def update() -> None:
+        nonlocal sent_at
+        if get_idle_seconds() > INTERVAL_SECONDS:
+            if sent_at is not None:
+                remove()
+            sent_at = None
+        elif sent_at is None or time.monotonic() >= sent_at + INTERVAL_SECONDS:
+            sent_at = time.monotonic()
+            try:
+                await database.write(write, durable=False)
+            except (BrokerUnavailable, ConfigurationError) as error:  # a full file must not stop the consumer
+                logger.warning("group '%s' on '%s': cannot store a heartbeat; retrying: %s", group, topic, error)
 
     try:
-        await send()
-        async with background_tasks(send_periodically(), name="reliamq heartbeats"):
+        await update()
+        updating = poll(update, CHECK_SECONDS, initial_delay=CHECK_SECONDS)
+        async with background_tasks(updating, name="reliamq heartbeats"):
             yield
-    finally:  # if this fails, the heartbeat expires
-        database.write_later(lambda connection: connection.execute(DELETE, values).rowcount, wakes=frozenset())
+    finally:
+        remove()

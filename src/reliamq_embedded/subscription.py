@@ -66,6 +66,7 @@ class EmbeddedSubscription:
         self._group = group
         self._member = member
 
+        self._receiving_until = time.monotonic()
         self._last_claim_was_full = False
         self._polled_at = 0.0
 
@@ -73,9 +74,14 @@ class EmbeddedSubscription:
         self._settled: set[Receipt] = set()
         self._settled_before: set[Receipt] = set()
 
+    def idle_seconds(self) -> float:
+        """Return for how long `receive` has not been called."""
+        return max(0.0, time.monotonic() - self._receiving_until)
+
     async def receive(self, limit: int, *, max_bytes: int, wait: timedelta) -> Sequence[Delivery]:
         """Lease up to `limit` messages, waiting for the first; see `reliamq.spi.Subscription.receive`."""
         deadline = time.monotonic() + wait.total_seconds()
+        self._receiving_until = deadline
         if limit <= 0:
             return ()
 
