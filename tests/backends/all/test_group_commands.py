@@ -139,9 +139,10 @@ async def test_a_rename_skips_what_was_settled_behind_many_delayed_messages(brok
 
     delayed = [f"delayed {number}" for number in range(6000)]
     async with old.app:
-        async with anyio.create_task_group() as tasks:
-            for message_id in delayed:
-                tasks.start_soon(partial(old.orders.publish, Order(), id=message_id, delay=timedelta(hours=1)))
+        for start in range(0, len(delayed), 200):  # all at once would miss their deadline on a busy machine
+            async with anyio.create_task_group() as tasks:
+                for message_id in delayed[start : start + 200]:
+                    tasks.start_soon(partial(old.orders.publish, Order(), id=message_id, delay=timedelta(hours=1)))
         await old.orders.publish(Order(), id="handled")
         await old.work(retrying=len(delayed))
         await old.orders.publish(Order(), id="pending")
