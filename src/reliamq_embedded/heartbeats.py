@@ -2,87 +2,84 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import sqlite3
-import time
 import uuid
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
-from reliamq.runtime.polling import poll
 from reliamq.runtime.tasks import background_tasks
 from reliamq.spi import BrokerUnavailable, ConfigurationError
 from reliamq_embedded.connection import has_table
 from reliamq_embedded.database import Database
 
-__all__ = ["TIMEOUT_SECONDS", "count_heartbeats", "has_heartbeat", "sending_heartbeats"]
+__all__ = ["TIMEOUT_SECONDS", "count_receiving", "has_heartbeat", "sending_heartbeats"]
 
 logger = logging.getLogger(__name__)
 
-CHECK_SECONDS = 1.0
 INTERVAL_SECONDS = 20.0
 TIMEOUT_SECONDS = 60.0
+PAUSED_SECONDS = 10.0
+PAUSED = " paused"
+"""Follows the id of a consumer that has not tried to receive for `PAUSED_SECONDS`."""
 
 CREATE = """
 CREATE TABLE IF NOT EXISTS heartbeat (
   consumer TEXT PRIMARY KEY, topic TEXT NOT NULL, group_name TEXT NOT NULL, at REAL NOT NULL
 ) WITHOUT ROWID"""
 IS_RECENT = f"abs(at - :now) < {TIMEOUT_SECONDS}"  # the clock may have stepped back
-WRITE = "INSERT OR REPLACE INTO heartbeat VALUES (:consumer, :topic, :group, :now)"
+WRITE = "INSERT OR REPLACE INTO heartbeat VALUES (:consumer || :suffix, :topic, :group, :now)"
 DELETE_EXPIRED = f"DELETE FROM heartbeat WHERE NOT {IS_RECENT}"
-DELETE = "DELETE FROM heartbeat WHERE consumer = :consumer"
-COUNT = f"SELECT count(*) FROM heartbeat WHERE topic = :topic AND group_name = :group AND {IS_RECENT}"
+DELETE = f"DELETE FROM heartbeat WHERE consumer IN (:consumer, :consumer || '{PAUSED}')"
+FIND = f"SELECT consumer FROM heartbeat WHERE topic = :topic AND group_name = :group AND {IS_RECENT}"
 
 
 def has_heartbeat(connection: sqlite3.Connection, topic: str, group: str, now: float) -> bool:
     """Return whether a consumer of the group has a recent heartbeat. Those of version 0.2 and earlier send none."""
-    return count_heartbeats(connection, topic, group, now) > 0
+    return bool(_read_consumers(connection, topic, group, now))
 
 
-def count_heartbeats(connection: sqlite3.Connection, topic: str, group: str, now: float) -> int:
-    """Return how many consumers of the group have a recent heartbeat."""
+def count_receiving(connection: sqlite3.Connection, topic: str, group: str, now: float) -> int:
+    """Return how many consumers of the group have a recent heartbeat, and are not paused."""
+    return sum(not consumer.endswith(PAUSED) for consumer in _read_consumers(connection, topic, group, now))
+
+
+def _read_consumers(connection: sqlite3.Connection, topic: str, group: str, now: float) -> list[str]:
     if not has_table(connection, "heartbeat"):
-        return 0
-    return int(connection.execute(COUNT, {"topic": topic, "group": group, "now": now}).fetchone()[0])
+        return []
+    return [consumer for (consumer,) in connection.execute(FIND, {"topic": topic, "group": group, "now": now})]
 
 
 @asynccontextmanager
 async def sending_heartbeats(
     database: Database, topic: str, group: str, get_idle_seconds: Callable[[], float]
 ) -> AsyncIterator[None]:
-    """Record a live consumer during the block, except while it does not receive, as in a pause.
-
-    The record's removal is committed with or before the next write.
-    """
+    """Record a live consumer during the block. The record's removal is committed with or before the next write."""
     values = {"consumer": uuid.uuid4().hex, "topic": topic, "group": group}
-    sent_at: float | None = None
 
     def write(connection: sqlite3.Connection) -> None:
         now = database.clock()
+        suffix = PAUSED if get_idle_seconds() > PAUSED_SECONDS else ""
         connection.execute(CREATE)
         connection.execute(DELETE_EXPIRED, {"now": now})
-        connection.execute(WRITE, {**values, "now": now})
+        connection.execute(DELETE, values)
+        connection.execute(WRITE, {**values, "suffix": suffix, "now": now})
 
-    def remove() -> None:  # if this fails, the heartbeat expires
-        database.write_later(lambda connection: connection.execute(DELETE, values).rowcount, wakes=frozenset())
+    async def send() -> None:
+        try:
+            await database.write(write, durable=False)
+        except (BrokerUnavailable, ConfigurationError) as error:  # a full file must not stop the consumer
+            logger.warning("group '%s' on '%s': cannot store a heartbeat; retrying: %s", group, topic, error)
 
-    async def update() -> None:
-        nonlocal sent_at
-        if get_idle_seconds() > INTERVAL_SECONDS:
-            if sent_at is not None:
-                remove()
-            sent_at = None
-        elif sent_at is None or time.monotonic() >= sent_at + INTERVAL_SECONDS:
-            sent_at = time.monotonic()
-            try:
-                await database.write(write, durable=False)
-            except (BrokerUnavailable, ConfigurationError) as error:  # a full file must not stop the consumer
-                logger.warning("group '%s' on '%s': cannot store a heartbeat; retrying: %s", group, topic, error)
+    async def send_periodically() -> None:
+        while True:
+            await asyncio.sleep(INTERVAL_SECONDS)
+            await send()
 
     try:
-        await update()
-        updating = poll(update, CHECK_SECONDS, initial_delay=CHECK_SECONDS)
-        async with background_tasks(updating, name="reliamq heartbeats"):
+        await send()
+        async with background_tasks(send_periodically(), name="reliamq heartbeats"):
             yield
-    finally:
-        remove()
+    finally:  # if this fails, the heartbeat expires
+        database.write_later(lambda connection: connection.execute(DELETE, values).rowcount, wakes=frozenset())

@@ -9,7 +9,7 @@ from datetime import datetime
 
 from reliamq.spi import GroupStatus, MemberStatus, TopicSpec
 from reliamq_embedded.database import Database
-from reliamq_embedded.heartbeats import count_heartbeats
+from reliamq_embedded.heartbeats import count_receiving
 from reliamq_embedded.rows import DEFERRED, LEASED, READY, REQUEUED, WAITING
 
 __all__ = ["EmbeddedStatus"]
@@ -91,7 +91,7 @@ def _status(connection: sqlite3.Connection, topic: str, group: str, now: float) 
     # A consumer has a name only while it holds a lease. The heartbeats show how many others there are
     names = [f"member {number}" for number in sorted(json.loads(owners))]
     names += [
-        f"idle member {number + 1}" for number in range(count_heartbeats(connection, topic, group, now) - len(names))
+        f"idle member {number + 1}" for number in range(count_receiving(connection, topic, group, now) - len(names))
     ]
     members = tuple(map(MemberStatus, names))
     estimates = frozenset({"members", "unfinished"} if estimated else {"members"})
