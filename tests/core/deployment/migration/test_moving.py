@@ -1,6 +1,7 @@
 """A live migration between two brokers loses, doubles and reorders nothing (M1)."""
 
 import logging
+from dataclasses import replace
 from datetime import timedelta
 
 import anyio
@@ -167,3 +168,16 @@ async def test_previous_broker_drains_a_broker_that_was_swapped_without_it(syste
     await system.wait_for_state("done")
 
     await system.assert_every_order_is_finished_once_and_in_order()
+
+
+@pytest.mark.full
+async def test_the_next_migration_does_not_report_the_drained_broker_of_the_last(system, caplog):
+    system.capabilities = replace(system.capabilities, survives_restart=True)  # so that brokers are remembered
+    for service in ("shop", "billing"):
+        await system.deploy(service, NEW, OLD)
+    await system.wait_for_state("done")
+
+    await system.stop("shop")
+    await system.start("shop", "memory-log://third", NEW)
+
+    assert "former broker" not in caplog.text

@@ -47,13 +47,15 @@ async def find_former_brokers_of(site: Site, memory: Memory) -> Sequence[FormerB
         return []
 
     current = [(await _identify_if_used(member, topics), masked(member.url)) for member in site.members]
-    snapshot = await read_routes(site.members[0])
+    # Until its next cutover, only the previous broker's route says what an earlier migration has drained
+    snapshots = [await read_routes(member) for member in site.members]
 
     former = []
     for identity, by_topic in candidates.items():
         urls = next(iter(by_topic.values()))
         if not any(is_same_broker(identity, urls, *broker) for broker in current):
-            former.append(FormerBroker(identity, urls[-1], sorted(by_topic), is_drained(snapshot, identity, by_topic)))
+            drained = all(any(is_drained(snapshot, identity, [name]) for snapshot in snapshots) for name in by_topic)
+            former.append(FormerBroker(identity, urls[-1], sorted(by_topic), drained))
     return former
 
 
