@@ -43,8 +43,4 @@ class RoutingStorage:
 
 
 async def _gather_findings(operations: Iterable[Awaitable[Sequence[Finding]]]) -> Sequence[Finding]:
-    findings: list[Finding] = []
-    for result in await gather_all(operations):
-        findings += result
-
-    return findings
+    return [finding for findings in await gather_all(operations) for finding in findings]

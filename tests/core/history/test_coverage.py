@@ -59,6 +59,7 @@ async def test_a_group_is_remembered_after_a_wipe_until_it_is_retired(
     wiped = await next_status(shop)
     assert wiped.unknown == 1
     assert [entry.group for entry in wiped.unchecked] == ["billing"]
+    assert "no known service runs the group" in wiped.unchecked[0].reason
 
     await reliamq(shop, "groups remove billing --yes")
     retired = await next_status(shop)

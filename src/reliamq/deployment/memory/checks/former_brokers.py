@@ -54,7 +54,7 @@ async def find_former_brokers_of(site: Site, memory: Memory) -> Sequence[FormerB
     for identity, by_topic in candidates.items():
         urls = next(iter(by_topic.values()))
         if not any(is_same_broker(identity, urls, *broker) for broker in current):
-            drained = all(any(is_drained(snapshot, identity, [name]) for snapshot in snapshots) for name in by_topic)
+            drained = all(is_drained(snapshots, identity, name) for name in by_topic)
             former.append(FormerBroker(identity, urls[-1], sorted(by_topic), drained))
     return former
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 
-from reliamq.runtime.tasks import gather_results
+from reliamq.runtime.tasks import gather_all
 from reliamq.spi import BrokerUnavailable, KeepsMetadata, Metadata
 from reliamq.testing.conformance._optional.selection import require
 from reliamq.testing.harness import Stage, promise
@@ -91,9 +91,7 @@ async def test_concurrent_metadata_writes_lose_no_update(stage: Stage) -> None:
                 assert value.count(digit) == written
                 written += await metadata.write(name, value + digit, revision=0 if entry is None else entry.revision)
 
-    for error in await gather_results(append(b"%d" % number) for number in range(WRITERS)):
-        if error is not None:
-            raise error
+    await gather_all(append(b"%d" % number) for number in range(WRITERS))
 
     async with _open(stage) as metadata:
         assert len((await metadata.read())[name].value) == WRITERS * INCREMENTS
