@@ -240,6 +240,11 @@ class Lifecycle(Declarations):
                 await self._load_schema_ids()
 
             self._sessions = await stack.enter_async_context(aclosing(Sessions(databases_of(self))))
+            if self.settings.database is not None:
+                from reliamq.outbox.wakeup import close_senders  # it loads SQLAlchemy
+
+                stack.callback(close_senders, self.settings.database)
+
             specs = self.specs()
             self._brokers = self._brokers_for_publishing()
 

@@ -49,11 +49,13 @@ async def run_relays(
 
     @asynccontextmanager
     async def publishing() -> AsyncIterator[Publisher]:
-        from reliamq.outbox.listening import listening  # it loads SQLAlchemy
+        from reliamq.outbox.wakeup import listening  # it loads SQLAlchemy
 
         async with AsyncExitStack() as stack:
-            if settings.relay.listen:
-                await stack.enter_async_context(listening(require_database(settings, "the outbox"), settings.tables))
+            is_required = bool(settings.relay.listen)
+            if is_required or (settings.relay.listen is None and settings.database):
+                url = require_database(settings, "the outbox")
+                await stack.enter_async_context(listening(url, settings.tables, is_required=is_required))
 
             publisher = await stack.enter_async_context(brokers.open_relay_publisher(connect_and_trace, stop))
             yield await stack.enter_async_context(features.wrap_relay_publisher(publisher, waits=False))

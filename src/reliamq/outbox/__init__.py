@@ -12,7 +12,7 @@ from reliamq.outbox.insert import (
     insert as insert,
     insert_async as insert_async,
 )
-from reliamq.outbox.listening import (
+from reliamq.outbox.wakeup.trigger import (
     create_notify_trigger as create_notify_trigger,
     create_notify_trigger_async as create_notify_trigger_async,
     drop_notify_trigger as drop_notify_trigger,

@@ -34,7 +34,7 @@ from reliamq.outbox.key_locks import check_locked, key_locks, lock_number, locke
 from reliamq.outbox.messages import create_message, may_be_pending
 from reliamq.outbox.table import OutboxMessage, columns_of
 from reliamq.outbox.target import Target, target_of
-from reliamq.outbox.wakeup import wake_relays
+from reliamq.outbox.wakeup import destination_of
 from reliamq.spi import Message
 from reliamq.spi.messages import NO_HEADERS
 from reliamq.topics import Topic
@@ -42,8 +42,8 @@ from reliamq.topics import Topic
 __all__ = ["add", "add_all", "cancel", "insert_last_message"]
 
 M = TypeVar("M")
-ADDED_TARGETS = "reliamq_has_added"
-"""The `Session.info` key for the outboxes that a session has written to since its last commit."""
+DESTINATIONS = "reliamq_has_added"
+"""The `Session.info` key for the relays that the session's next commit wakes."""
 KNOWN_TABLES = "reliamq_has_found"
 """The `Connection.info` key for the tables of delayed messages that are known to exist."""
 
@@ -172,7 +172,7 @@ def add(
     """
     due = due_of(topic.name, at, delay)
     message = create_message(session, topic, model, id=id, headers=headers, correlation_id=correlation_id, due=due)
-    _add(session, target_of(topic), [message], due, ignore_duplicate)
+    _add(session, topic, [message], due, ignore_duplicate)
     return message.id
 
 
@@ -198,20 +198,27 @@ def add_all(
         create_message(session, topic, model, headers=headers, correlation_id=correlation_id, due=due)
         for model in models
     ]
-    _add(session, target_of(topic), messages, due)
+    _add(session, topic, messages, due)
     return [message.id for message in messages]
 
 
 def _add(
     session: Session | AsyncSession,
-    target: Target,
+    topic: Topic[Any],
     messages: Sequence[Message],
     due: Due | None,
     ignore_duplicate: bool = False,
 ) -> None:
     sync_session = session.sync_session if isinstance(session, AsyncSession) else session
     bind = sync_session.get_bind(OutboxMessage)
-    refuse_autocommit(bind.get_execution_options(), bind.dialect)
+    options = bind.get_execution_options()
+    refuse_autocommit(options, bind.dialect)
+
+    target = target_of(topic)
+    if due is None and messages:
+        schema = (options.get("schema_translate_map") or {}).get(None)
+        destination = destination_of(topic, target, bind.dialect.name, bind.engine.url, schema)
+        sync_session.info.setdefault(DESTINATIONS, set()).add(destination)
 
     if ignore_duplicate or (messages and may_be_pending(session, messages[0])):
         sync_session.add_all([_ignorable_row(target, message, due) for message in messages])
@@ -316,12 +323,11 @@ def _before_insert(_mapper: object, connection: Connection, message: _NewMessage
     if message.locked or session is None:
         return
 
-    _prepare_insert(session, connection, [instance for instance in session.new if isinstance(instance, _NewMessage)])
+    _prepare_insert(connection, [instance for instance in session.new if isinstance(instance, _NewMessage)])
 
 
-def _prepare_insert(session: Session, connection: Connection, added: Sequence[_NewMessage]) -> None:
+def _prepare_insert(connection: Connection, added: Sequence[_NewMessage]) -> None:
     _require_transaction(connection)
-    session.info.setdefault(ADDED_TARGETS, set()).update(row.target for row in added)
     _lock_keys(connection, added)
 
 
@@ -356,7 +362,7 @@ def insert_last_message(session: Session) -> None:
         return
 
     connection = session.connection()
-    _prepare_insert(session, connection, [row])
+    _prepare_insert(connection, [row])
     columns = row.insertion.table.c
     connection.execute(row.insertion, {name: value for name, value in vars(row).items() if name in columns})
     session.expunge(row)
@@ -367,6 +373,6 @@ def insert_last_message(session: Session) -> None:
 def _after_commit(session: Session) -> None:
     """Wake the relays when a session has committed messages."""
     # This event also fires for a savepoint, whose rows are not yet visible to other transactions
-    if session.info.get(ADDED_TARGETS) and not session.in_nested_transaction():
-        for target in session.info.pop(ADDED_TARGETS):
-            wake_relays(target.tables.settings)
+    if session.info.get(DESTINATIONS) and not session.in_nested_transaction():
+        for destination in session.info.pop(DESTINATIONS):
+            destination.wake()

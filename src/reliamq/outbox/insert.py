@@ -10,7 +10,7 @@ import inspect
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from datetime import datetime, timedelta
-from functools import cache, partial
+from functools import cache
 from typing import Any, TypeVar
 
 from sqlalchemy import BigInteger, ClauseElement, Dialect, Double, Insert, Table, bindparam, insert as insert_into
@@ -32,7 +32,7 @@ from reliamq.outbox.key_locks import check_locked, key_locks, lock_number, locke
 from reliamq.outbox.messages import create_message, may_be_pending
 from reliamq.outbox.table import columns_of
 from reliamq.outbox.target import Target, target_of
-from reliamq.outbox.wakeup import wake_relays
+from reliamq.outbox.wakeup import destination_of
 from reliamq.spi import ConfigurationError, Message, TransactionRequired
 from reliamq.spi.messages import NO_HEADERS
 from reliamq.topics import Topic
@@ -115,9 +115,10 @@ def insert(
     finally:
         cursor.close()
 
-    if driver_connection is not connection:  # Django
-        connection.on_commit(partial(wake_relays, target.tables.settings))
-    _wake_on_commit(connection, target)
+    if driver_connection is connection:
+        _wake_on_commit(connection, topic, target, dialect)
+    else:  # Django
+        connection.on_commit(destination_of(topic, target, dialect.name).wake)
     return message.id
 
 
@@ -157,7 +158,7 @@ async def insert_async(
         is_added = await _execute(connection, dialect, text, parameters)
     if ignore_duplicate and not is_added:
         await _check_skipped_async(connection, target.tables.message, message, dialect)
-    _wake_on_commit(connection, target)
+    _wake_on_commit(connection, topic, target, dialect)
     return message.id
 
 
@@ -197,10 +198,12 @@ async def cancel_inserted_async(connection: Any, topic: Topic[Any], id: str) -> 
     return True
 
 
-def _wake_on_commit(connection: Any, target: Target) -> None:
-    """Make the commit wake the relays, if reliamq performs it."""
-    if (loan := loan_of(connection)) is not None:
-        loan.on_commit[target] = partial(wake_relays, target.tables.settings)
+def _wake_on_commit(connection: Any, topic: Topic[Any], target: Target, dialect: Dialect) -> None:
+    if (loan := loan_of(connection)) is None:
+        destination_of(topic, target, dialect.name).expect_commit()
+    else:
+        destination = destination_of(topic, target, dialect.name, loan.url, loan.schema)
+        loan.on_commit[destination] = destination.wake
 
 
 @contextmanager

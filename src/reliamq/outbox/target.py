@@ -10,7 +10,7 @@ from reliamq.outbox.table import OutboxTables, outbox_tables
 from reliamq.settings import DEFAULT_TABLES, Settings, TableSettings
 from reliamq.topics import Topic
 
-__all__ = ["Target", "target_for", "target_of"]
+__all__ = ["Target", "settings_of", "target_for", "target_of"]
 
 
 @dataclass(frozen=True, eq=False)
@@ -29,14 +29,19 @@ class Target:
 
 def target_of(topic: Topic[Any]) -> Target:
     """Return the outbox of the topic's application, or the configured outbox if the topic has no application."""
-    tables = configured_tables() if topic.home is None else topic.home.settings.tables
+    tables = settings_of(topic).tables
     return target_for(tables.prefix, tables.schema, topic.namespaces.has_own_locks)
 
 
+def settings_of(topic: Topic[Any]) -> Settings:
+    """Return the settings of the topic's application, or the configured ones if the topic has no application."""
+    return configured_settings() if topic.home is None else topic.home.settings
+
+
 @cache
-def configured_tables() -> TableSettings:
-    """Return the `tables` section of the environment and the settings files, which are read only once."""
-    return Settings().tables
+def configured_settings() -> Settings:
+    """Return the settings of the environment and the settings files, which are read only once."""
+    return Settings()
 
 
 @cache  # keyed by strings, because comparing settings objects would cost a third as much as an INSERT

@@ -14,6 +14,7 @@ from anyio.abc import TaskGroup
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.outbox import SqlOutboxStore
+from reliamq.outbox.wakeup import locate
 from reliamq.runtime.backoff import RetryDelay
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.tasks import background_tasks, end_tasks
@@ -154,9 +155,12 @@ class TenantRelays:
         settings = self._settings
 
         shared = Shared(self._send_lock, database.background_slots, lambda: database.tenant_count)
-        store = WithoutCleaning(self._create_store(await tenant_db.engine()))
+        engine = await tenant_db.engine()
+        store = WithoutCleaning(self._create_store(engine))
+        name = tenant_db.tenant.name
+        location = locate(engine.url, tenant_db.tenant.schema)
         options = relay_options(settings)
-        state.relay = TenantRelay(store, publisher, tenant_db.tenant.name, shared, pulse=state.health, **options)
+        state.relay = TenantRelay(store, publisher, name, location, shared, pulse=state.health, **options)
 
         if tenant_db.tenant.schema is not None and database not in self._schema_watchers:
             wake = partial(self._wake, database)

@@ -5,14 +5,14 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Callable, MutableMapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator, MutableMapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
 from reliamq.outbox.rejections import OutboxLabel
 from reliamq.outbox.relay import Relay
-from reliamq.outbox.wakeup import Wakeup
+from reliamq.outbox.wakeup import Wakeup, register_wakeup
 from reliamq.runtime.backoff import with_jitter
 from reliamq.spi import Message, OutboxClaims, Outcome, Publisher
 from reliamq.topics.tenant import of_tenant
@@ -45,27 +45,33 @@ class TenantRelay(Relay):
         store: The tenant's outbox.
         publisher: The shared publisher.
         tenant: The name of the tenant.
+        location: Identifies the tenant's commits; see `reliamq.outbox.wakeup.locate`.
         shared: The state that is shared with other tenants' relays.
         **options: The options of `reliamq.outbox.Relay`.
     """
 
-    def __init__(self, store: OutboxClaims, publisher: Publisher, tenant: str, shared: Shared, **options: Any) -> None:
+    def __init__(
+        self, store: OutboxClaims, publisher: Publisher, tenant: str, location: str, shared: Shared, **options: Any
+    ) -> None:
         super().__init__(store, TenantPublisher(publisher, tenant), **options)
         self._label = OutboxLabel(f"tenant '{tenant}': ", tenant)
         self._shared = shared
         self._send_lock = shared.send_lock
-        self._wakeup = Wakeup()
+        self._location = location
+        self._wakeup: Wakeup | None = None
         self._busy_at = time.monotonic()
         self._log = _TenantLogAdapter(logging.getLogger("reliamq.outbox"), {"tenant": tenant})
 
     def wake(self) -> None:
         """Poll now, and frequently for a while, because a row was inserted whose transaction may still be open."""
         self._busy_at = time.monotonic()
-        self._wakeup.notify()
+        if self._wakeup is not None:
+            self._wakeup.notify()
 
-    def _open_wakeup(self) -> AbstractContextManager[Wakeup]:
-        # A commit in this process does not identify its tenant, and must not make every tenant's relay poll
-        return nullcontext(self._wakeup)
+    @contextmanager
+    def _open_wakeup(self) -> Iterator[Wakeup]:
+        with register_wakeup(self._tables, self._location) as self._wakeup:
+            yield self._wakeup
 
     def _idle_seconds(self) -> float:
         # Together, the idle tenants of a database then poll about as often as a single relay without tenants

@@ -13,7 +13,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq import Reliamq, outbox
 from reliamq.database import open_engine
-from reliamq.outbox.listening import listening
+from reliamq.outbox.wakeup import listening
 from reliamq.settings import RelaySettings, Settings
 from reliamq.spi import ConfigurationError
 from tests.support.outbox import Order, Recorder, orders

@@ -19,9 +19,8 @@ from reliamq import ConfigurationError, FencingToken, Reliamq, Settings, Topic, 
 from reliamq.database import open_engine, open_sync_engine
 from reliamq.durability.audit import audit_database
 from reliamq.durability.audit.database import TABLES
-from reliamq.outbox.listening import listening
-from reliamq.outbox.target import configured_tables
-from reliamq.outbox.wakeup import Wakeup, register_wakeup
+from reliamq.outbox.target import configured_settings
+from reliamq.outbox.wakeup import Wakeup, listening, register_wakeup
 from reliamq.settings import OutboxSettings, TableSettings
 from tests.support.databases import MYSQL, database_url
 from tests.support.outbox import running
@@ -186,9 +185,9 @@ def test_the_metadata_for_a_migration_has_the_prefix_in_every_name() -> None:
 @pytest.fixture
 def configured(monkeypatch: pytest.MonkeyPatch) -> Iterator[TableSettings]:
     monkeypatch.setenv("RELIAMQ_TABLES__PREFIX", "shop_")
-    configured_tables.cache_clear()
+    configured_settings.cache_clear()
     yield TableSettings(prefix="shop_")
-    configured_tables.cache_clear()
+    configured_settings.cache_clear()
 
 
 async def test_a_topic_without_an_application_follows_the_configured_settings(

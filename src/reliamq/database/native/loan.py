@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable
 from typing import Any
 
+from sqlalchemy import URL
+
 from reliamq.database.session_state import SessionState
 from reliamq.database.transaction_control import ends_transaction
 from reliamq.spi import TransactionRequired
@@ -44,9 +46,11 @@ class Loan:
         on_idle: A function to call when the last operation in progress ends, or None.
         on_commit: The functions to call after the commit. Each key registers one function.
         owner: The object that began the transaction, if it needs to be found from the connection.
+        url: The database.
+        schema: The schema of the tenant, if it has one.
     """
 
-    __slots__ = ("_has_ended", "_state", "is_over", "on_commit", "on_idle", "owner", "running", "suffix")
+    __slots__ = ("_has_ended", "_state", "is_over", "on_commit", "on_idle", "owner", "running", "schema", "suffix", "url")
 
     def __init__(self, has_ended: Callable[[], bool], suffix: str, state: SessionState) -> None:
         self._state = state
@@ -57,6 +61,8 @@ class Loan:
         self.on_idle: Callable[[], None] | None = None
         self.on_commit: dict[Hashable, Callable[[], None]] = {}
         self.owner: Any = None
+        self.url: URL | None = None
+        self.schema: str | None = None
 
     def __enter__(self) -> None:
         """Begin an operation, or raise the error of `check`."""

@@ -69,6 +69,7 @@ class NativePool:
     """The connections of one driver. With a synchronous engine, the coroutines block and are thread-safe."""
 
     def __init__(self, engine: AsyncEngine | Engine, size: int, max_idle: int, hooks: Hooks = ()) -> None:
+        self.url = engine.url
         self._max_idle = max_idle
         self._engine = engine
         self._size = size

@@ -78,6 +78,8 @@ class NativeTransaction:
         # Drivers cache prepared statements by their text, with the first schema's types
         suffix = "" if self._schema is None else f"\n/* {crc32(self._schema.encode())} */"
         self._loan = Loan(link.has_ended, suffix, link.state)
+        self._loan.url = self._pool.url
+        self._loan.schema = self._schema
         return link.lend(self._loan)
 
     async def execute(self, text: str) -> str:

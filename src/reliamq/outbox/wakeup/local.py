@@ -1,8 +1,4 @@
-"""Wakes the relays of this process when one of its transactions has committed messages.
-
-This only reduces latency. If another process commits the messages, or this process dies before it wakes a relay, the
-relays find the messages on their next poll.
-"""
+"""The relays of this process, which any thread can wake."""
 
 from __future__ import annotations
 
@@ -13,7 +9,7 @@ from contextlib import contextmanager
 
 from reliamq.settings import TableSettings
 
-__all__ = ["Wakeup", "register_wakeup", "wake_relays", "was_woken"]
+__all__ = ["Wakeup", "register_wakeup", "wake_local_relays", "was_woken"]
 
 
 class Wakeup:
@@ -36,41 +32,46 @@ class Wakeup:
         self._event.clear()  # skipped on cancellation, so that the notification is kept for the next wait
 
 
-_wakeups: set[Wakeup] = set()  # needs no lock, because adding, discarding and copying are atomic
+_wakeups: dict[str, set[Wakeup]] = {}  # by location. It needs no lock, because each operation on it is atomic
 _woken: set[TableSettings | None] = set()
 if hasattr(os, "register_at_fork"):  # a forked child has none of its parent's relays
     os.register_at_fork(after_in_child=_wakeups.clear)
 
 
 @contextmanager
-def register_wakeup(tables: TableSettings | None = None) -> Iterator[Wakeup]:
-    """Yield a `Wakeup` that `wake_relays` notifies, for the outbox in `tables` or, by default, for all outboxes."""
+def register_wakeup(tables: TableSettings | None = None, location: str = "") -> Iterator[Wakeup]:
+    """Yield a `Wakeup` that is notified of commits to an outbox.
+
+    Args:
+        tables: The prefix and schema of the outbox. By default, all outboxes match.
+        location: For a tenant's outbox, the result of `reliamq.outbox.wakeup.channel.locate`.
+    """
     wakeup = Wakeup(tables)
-    _wakeups.add(wakeup)
+    registered = _wakeups.setdefault(location, set())
+    registered.add(wakeup)
     try:
         yield wakeup
     finally:
-        _wakeups.discard(wakeup)
+        registered.discard(wakeup)
 
 
-def wake_relays(tables: TableSettings | None = None) -> None:
-    """Make the relays of this process poll for new messages immediately. This is thread-safe.
+def wake_local_relays(tables: TableSettings | None, location: str = "") -> bool:
+    """Wake the relays of an outbox in this process, and return whether there are any.
 
-    Commits of SQLAlchemy sessions and of Django call this automatically. Call it yourself after a commit on a plain
-    connection; otherwise a relay finds the messages on its next poll. A relay that is backing off after a broker or
-    database failure finishes its backoff first.
-
-    Args:
-        tables: Wake only the relays of the outbox with this prefix and schema. By default, wake all relays.
+    If no relay has the location, those without a location are woken.
     """
     _woken.add(tables)
-    for wakeup in _wakeups.copy():
+
+    is_found = False
+    for wakeup in tuple(_wakeups.get(location) or _wakeups.get("", ())):
         if tables is None or wakeup.tables in (None, tables):
             wakeup.notify()
+            is_found = True
+    return is_found
 
 
 def was_woken(tables: TableSettings) -> bool:
-    """Return whether `wake_relays` was called for this outbox since the last call of this function."""
+    """Return whether the relays of this outbox were woken since the last call of this function."""
     found = tables in _woken
     _woken.discard(tables)
     return found

@@ -1,0 +1,17 @@
+"""Wakes idle relays when a transaction has committed messages.
+
+    commit ─► a relay in this process, if there is one
+           └► sender ─► NOTIFY on PostgreSQL ─► listener ─► the relays of other processes
+
+This only reduces latency. Relays also poll, and so find the messages of a commit whose notification was lost.
+"""
+
+from reliamq.outbox.wakeup.channel import locate as locate
+from reliamq.outbox.wakeup.commits import (
+    Destination as Destination,
+    destination_of as destination_of,
+    wake_relays as wake_relays,
+)
+from reliamq.outbox.wakeup.listener import listening as listening
+from reliamq.outbox.wakeup.local import Wakeup as Wakeup, register_wakeup as register_wakeup, was_woken as was_woken
+from reliamq.outbox.wakeup.sender import close_senders as close_senders

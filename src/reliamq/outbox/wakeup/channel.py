@@ -1,0 +1,56 @@
+"""The notification channel of an outbox, and the conditions under which a process keeps a connection for it.
+
+That connection is optional, so it must never take a slot that a transaction needs.
+"""
+
+from __future__ import annotations
+
+import zlib
+
+from sqlalchemy import URL
+
+from reliamq.outbox.table import outbox_tables
+from reliamq.settings import TableSettings
+
+__all__ = ["HAS_LISTENER", "HAS_SPARE_CONNECTIONS", "LISTENER_NAME", "NO_SPARE_CONNECTIONS", "channel_of", "locate"]
+
+LISTENER_NAME = "reliamq relay listener"
+"""The `application_name` of a listening connection. Unlike its statement, this is visible to every role."""
+
+HAS_LISTENER = f"""EXISTS (
+  SELECT FROM pg_stat_activity WHERE datname = current_database() AND application_name = '{LISTENER_NAME}'
+)"""  # noqa: S608  # a constant
+
+HAS_SPARE_CONNECTIONS = """(
+  SELECT bool_and(allowed < 0 OR allowed - used >= greatest(5, allowed / 5))
+  FROM (
+    SELECT
+      count(*) AS of_server,
+      count(*) FILTER (WHERE datname = current_database()) AS of_database,
+      count(*) FILTER (WHERE usename = session_user) AS of_role
+    FROM pg_stat_activity
+    WHERE datname IS NOT NULL AND usename IS NOT NULL
+  ) AS sessions,
+  LATERAL (
+    VALUES
+      (current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int, of_server),
+      ((SELECT datconnlimit FROM pg_database WHERE datname = current_database()), of_database),
+      ((SELECT rolconnlimit FROM pg_roles WHERE rolname = session_user), of_role)
+  ) AS limits (allowed, used)
+)"""
+"""The condition that a fifth of the server's, the database's and the role's connections is free, and at least five."""
+
+NO_SPARE_CONNECTIONS = "the database has few free connections"
+
+
+def channel_of(tables: TableSettings) -> str:
+    """Return the name of the notification channel of an outbox. A payload is empty, or a tenant's location."""
+    name = outbox_tables(tables).message.name
+    # Channels have no schema, and the name is too short to include the schema name, so it gets a checksum
+    return name if tables.schema is None else f"{name}_{zlib.crc32(tables.schema.encode()):08x}"
+
+
+def locate(url: URL, schema: str | None) -> str:
+    """Return the location of a tenant's outbox. It is a checksum, because every role can listen to a channel."""
+    place = url.host or url.query.get("host"), url.port, url.database, schema
+    return f"{zlib.crc32(repr(place).encode()):08x}"

@@ -1,0 +1,147 @@
+"""Receives the notifications of other processes on one connection, and wakes the relays of this process."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from typing import Any
+
+from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
+
+from reliamq.database import open_engine
+from reliamq.database.connecting import IS_BEHIND_POOLER
+from reliamq.database.urls import parse_url
+from reliamq.outbox.wakeup.channel import HAS_SPARE_CONNECTIONS, LISTENER_NAME, NO_SPARE_CONNECTIONS, channel_of
+from reliamq.outbox.wakeup.local import wake_local_relays
+from reliamq.runtime.backoff import RetryDelay
+from reliamq.runtime.errors import summarize_error
+from reliamq.runtime.log_throttle import LogThrottle
+from reliamq.runtime.tasks import background_tasks
+from reliamq.settings import DEFAULT_TABLES, TableSettings
+from reliamq.spi import ConfigurationError
+
+__all__ = ["listening"]
+
+logger = logging.getLogger("reliamq.outbox")
+RECONNECT_DELAYS = {"first": 0.5, "ceiling": 10.0}
+PROBE_SECONDS = 30.0
+"""How often a statement checks the connection, because a half-open connection stays silent forever."""
+ONLY_POLLS = "cannot listen for PostgreSQL notifications, so the relay only polls for now: %s"
+BEHIND_POOLER = (
+    "the relay only polls, because the database is behind a pooler such as PgBouncer; if the pooler is in session "
+    "mode, set relay.listen = true"
+)
+
+
+@asynccontextmanager
+async def listening(
+    url: str, tables: TableSettings = DEFAULT_TABLES, *, is_required: bool = True
+) -> AsyncIterator[None]:
+    """Wake the relays of this process on each notification, while the `with` block runs.
+
+    Args:
+        url: The database.
+        tables: The prefix and schema of the outbox.
+        is_required: If false, listen only to PostgreSQL, without a pooler, and while it has connections to spare.
+
+    Raises:
+        ConfigurationError: The URL is invalid, or listening is required and the database is not PostgreSQL.
+    """
+    if url.startswith("postgres"):
+        async with open_engine(url, pool_size=1) as engine:
+            async with background_tasks(_Listener(engine, tables, is_required).run()):
+                yield
+    elif is_required:
+        database = parse_url(url).get_backend_name()
+        raise ConfigurationError(f"relay.listen needs PostgreSQL, and the database is {database}")
+    else:
+        yield
+
+
+class _Listener:
+    def __init__(self, engine: AsyncEngine, tables: TableSettings, is_required: bool) -> None:
+        self._engine = engine.execution_options(isolation_level="AUTOCOMMIT")
+        self._channel = channel_of(tables)
+        self._wake = partial(wake_local_relays, tables)
+        self._is_required = is_required
+        self._delay = RetryDelay(**RECONNECT_DELAYS)
+        self._log_throttle = LogThrottle()
+
+    async def run(self) -> None:
+        while True:
+            try:
+                async with self._connect() as connection:
+                    # In transaction mode, LISTEN would send the notifications to the pooler's other clients
+                    if connection.info[IS_BEHIND_POOLER] and not self._is_required:
+                        logger.info(BEHIND_POOLER)
+                        return
+                    await self._listen(connection)
+            except Exception as error:  # driver errors have no common base class, and the relay works without this
+                self._log(logging.WARNING, summarize_error(error))
+                await asyncio.sleep(self._delay.longer())
+            else:
+                self._log(logging.INFO, NO_SPARE_CONNECTIONS)
+                await asyncio.sleep(PROBE_SECONDS)
+
+    def _log(self, level: int, reason: str) -> None:
+        if self._log_throttle.admit():
+            logger.log(level, ONLY_POLLS, reason)
+
+    @asynccontextmanager
+    async def _connect(self) -> AsyncIterator[AsyncConnection]:
+        async with self._engine.connect() as connection:
+            try:
+                yield connection
+            finally:
+                await connection.invalidate()  # so that the pool does not keep it open
+
+    async def _listen(self, connection: AsyncConnection) -> None:
+        """Receive notifications until the database needs the connection for other clients."""
+        if not await self._may_keep(connection):
+            return
+
+        driver = (await connection.get_raw_connection()).driver_connection
+        if not connection.info[IS_BEHIND_POOLER]:
+            await connection.exec_driver_sql(f"SET application_name = '{LISTENER_NAME}'")
+        subscribe = _subscribe_asyncpg if connection.dialect.driver == "asyncpg" else _subscribe_psycopg
+        receive = await subscribe(driver, self._channel, self._wake)
+
+        self._delay.reset()
+        self._wake()  # messages may have been committed while disconnected
+        while True:
+            await receive()
+            if not await self._may_keep(connection):
+                return
+
+    async def _may_keep(self, connection: AsyncConnection) -> bool:
+        has_spare = (await connection.exec_driver_sql(f"SELECT {HAS_SPARE_CONNECTIONS}")).scalar()
+        return has_spare or self._is_required
+
+
+Receive = Callable[[], Any]
+"""A coroutine function that passes notifications on for `PROBE_SECONDS`, or until the connection is lost."""
+
+
+async def _subscribe_asyncpg(driver: Any, channel: str, wake: Callable[[str], object]) -> Receive:
+    is_lost = asyncio.Event()
+    driver.add_termination_listener(lambda _: is_lost.set())
+    await driver.add_listener(channel, lambda _connection, _process, _channel, payload: wake(payload))
+
+    async def receive() -> None:
+        with suppress(TimeoutError):
+            await asyncio.wait_for(is_lost.wait(), PROBE_SECONDS)
+
+    return receive
+
+
+async def _subscribe_psycopg(driver: Any, channel: str, wake: Callable[[str], object]) -> Receive:
+    await driver.execute(f"LISTEN {channel}")
+
+    async def receive() -> None:
+        async for notification in driver.notifies(timeout=PROBE_SECONDS):
+            wake(notification.payload)
+
+    return receive

@@ -1,0 +1,203 @@
+"""Notifies the relays of other processes after commits, from a thread with a connection of its own.
+
+A NOTIFY inside the business transaction would serialize the commits of the whole server, and one after it on the same
+connection would delay the caller. A thread serves async and synchronous code alike, and needs no open application.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import threading
+import time
+from math import inf
+from typing import Any
+
+from reliamq.database import open_sync_engine
+from reliamq.database.connecting import IS_BEHIND_POOLER
+from reliamq.outbox.wakeup.channel import HAS_LISTENER, HAS_SPARE_CONNECTIONS, NO_SPARE_CONNECTIONS, channel_of
+from reliamq.runtime.backoff import RetryDelay
+from reliamq.runtime.errors import summarize_error
+from reliamq.settings import TableSettings
+from reliamq.telemetry import otel
+
+__all__ = ["Sender", "close_senders", "sender_for", "senders_of"]
+
+logger = logging.getLogger("reliamq.outbox")
+
+MIN_PAUSE_SECONDS = 0.002
+MAX_PAUSE_SECONDS = 0.016
+"""The commits during a pause share the next notification. The pause doubles for as long as there are such commits."""
+CHECK_SECONDS = 4.0
+"""How often a sender checks that its connection is still wanted. DROP DATABASE waits five seconds for it to close."""
+IDLE_SECONDS = 60.0
+"""The connection is closed, and the thread ends, after this long without a commit."""
+RECONNECT_DELAYS = {"first": 0.5, "ceiling": 30.0}
+
+
+class Sender:
+    """Sends the notifications of one outbox. Its methods are thread-safe, and do no I/O.
+
+    Args:
+        url: The PostgreSQL database to which the relays listen.
+        tables: The prefix and schema of the outbox.
+        is_required: Whether to notify through a pooler too, behind which no listener can be seen.
+    """
+
+    def __init__(self, url: str, tables: TableSettings, is_required: bool) -> None:
+        self.url = url
+        self.tables = tables
+        self._is_required = is_required
+
+        self._changed = threading.Condition(threading.Lock())
+        self._locations: set[str] = set()
+        self._due_at = inf
+        self._repeat_at = -inf
+        self._is_running = False
+        self._is_closing = False
+        self._retry_at = -inf
+        self._delay = RetryDelay(**RECONNECT_DELAYS)
+
+    def notify(self, location: str = "", *, delay: float = 0.0, repeat_after: float = 0.0) -> None:
+        """Have a notification sent, unless that has recently turned out to be impossible or useless.
+
+        Args:
+            location: The payload.
+            delay: The seconds after which it is due.
+            repeat_after: If greater than `delay`, the seconds after which it is due again.
+        """
+        now = time.monotonic()
+        if now < self._retry_at:
+            return
+
+        with self._changed:
+            self._locations.add(location)
+            self._repeat_at = max(self._repeat_at, now + repeat_after)
+            self._is_closing = False
+            if now + delay < self._due_at:
+                self._due_at = now + delay
+                self._changed.notify()
+            if not self._is_running:
+                self._start()
+
+    def close(self) -> None:
+        """Make the thread close its connection and end, once it has sent what is due. `notify` starts another."""
+        with self._changed:
+            self._is_closing = True
+            self._changed.notify()
+
+    def _start(self) -> None:
+        try:
+            threading.Thread(target=self._run, name="reliamq-notify", daemon=True).start()
+        except RuntimeError as error:  # the interpreter is shutting down, or has no more threads
+            self._back_off(str(error))
+        else:
+            self._is_running = True
+
+    def _back_off(self, reason: str) -> None:
+        logger.debug("not notifying relays for now, so they find messages by polling: %s", reason)
+        self._retry_at = time.monotonic() + self._delay.longer()
+
+    def _run(self) -> None:
+        try:
+            with otel.quiet():
+                reason = self._connect_and_send()
+        except Exception as error:  # driver errors have no common base class, and the caller has committed already
+            reason = summarize_error(error)
+
+        with self._changed:
+            self._is_running = False
+            if reason is not None:
+                self._back_off(reason)
+                self._locations.clear()
+                self._due_at = inf
+            elif self._locations:  # a commit came while the connection was closing
+                self._start()
+
+    def _connect_and_send(self) -> str | None:
+        """Send notifications until the sender is idle or closed. Otherwise, return why it has stopped."""
+        with open_sync_engine(self.url, pool_size=1) as engine, engine.connect() as connection:
+            is_behind_pooler = connection.info[IS_BEHIND_POOLER]
+            if is_behind_pooler and not self._is_required:
+                return "the database is behind a pooler"
+
+            connection.execution_options(isolation_level="AUTOCOMMIT")
+            cursor = connection.connection.cursor()
+            idle_at = time.monotonic() + IDLE_SECONDS
+            try:
+                while not self._is_done(idle_at):
+                    if not is_behind_pooler and (reason := _check(cursor)):
+                        return reason
+                    self._delay.reset()
+                    if self._send_until(cursor, time.monotonic() + CHECK_SECONDS):
+                        idle_at = time.monotonic() + IDLE_SECONDS
+            finally:
+                connection.invalidate()  # the pool would try to reset a broken connection, and log that
+        return None
+
+    def _is_done(self, idle_at: float) -> bool:
+        return not self._locations and (self._is_closing or time.monotonic() >= idle_at)
+
+    def _send_until(self, cursor: Any, deadline: float) -> bool:
+        """Send notifications as they become due, and return whether there were any."""
+        channel = channel_of(self.tables)
+        pause = MIN_PAUSE_SECONDS
+        has_sent = False
+
+        while locations := self._take_due(deadline):
+            cursor.execute("; ".join(f"NOTIFY {channel}, '{location}'" for location in locations))
+            has_sent = True
+
+            time.sleep(pause)
+            is_busy = self._due_at <= time.monotonic()
+            pause = min(2 * pause, MAX_PAUSE_SECONDS) if is_busy else MIN_PAUSE_SECONDS
+        return has_sent
+
+    def _take_due(self, deadline: float) -> list[str]:
+        """Wait until a notification is due, and return its locations. At the deadline or when closed, return none."""
+        with self._changed:
+            while (now := time.monotonic()) < deadline and not self._is_done(inf):
+                if now < self._due_at:
+                    self._changed.wait(min(self._due_at, deadline) - now)
+                    continue
+
+                locations = list(self._locations)
+                if now < self._repeat_at:
+                    self._due_at = self._repeat_at
+                else:
+                    self._due_at = inf
+                    self._locations.clear()
+                return locations
+        return []
+
+
+def _check(cursor: Any) -> str | None:
+    """Return why the connection should be closed, or None."""
+    cursor.execute(f"SELECT {HAS_LISTENER}, {HAS_SPARE_CONNECTIONS}")
+    has_listener, has_spare_connections = cursor.fetchone()
+    if not has_listener:
+        return "no relay is listening"
+    return None if has_spare_connections else NO_SPARE_CONNECTIONS
+
+
+_senders: dict[tuple[str, TableSettings, bool], Sender] = {}
+if hasattr(os, "register_at_fork"):  # a forked child has none of the threads, and their locks may be held
+    os.register_at_fork(after_in_child=_senders.clear)
+
+
+def sender_for(url: str, tables: TableSettings, is_required: bool) -> Sender:
+    """Return this process's sender for an outbox. See `Sender` for the arguments."""
+    key = url, tables, is_required
+    return _senders.get(key) or _senders.setdefault(key, Sender(*key))
+
+
+def senders_of(tables: TableSettings | None) -> list[Sender]:
+    """Return the senders for the outboxes with this prefix and schema that this process has written to, or all."""
+    return [sender for sender in list(_senders.values()) if tables in (None, sender.tables)]
+
+
+def close_senders(url: str) -> None:
+    """Close the connections to a database in the background."""
+    for key in [key for key in list(_senders) if key[0] == url]:
+        if (sender := _senders.pop(key, None)) is not None:
+            sender.close()
