@@ -1,7 +1,6 @@
 """Three PostgreSQL tables as a `reliamq.logkit.Log`."""
 
 import json
-import time
 from collections.abc import AsyncGenerator, Mapping, Sequence
 
 import asyncpg
@@ -44,7 +43,6 @@ class PostgresqlLog:
         return {f"server {self._pool.url}": audit.server_values(rows[0])}
 
     async def append(self, topic: str, records: Sequence[Record]) -> Sequence[int | Exception]:
-        started_at = time.monotonic()
         partitions = [record.share for record in records]
 
         counts = dict.fromkeys(sorted(partitions), 0)
@@ -65,7 +63,7 @@ class PostgresqlLog:
             return [Refused(reason, str(error))] * len(records)
 
         ends = {row[0]: row[1] for row in rows}
-        self._notifier.notify(topic, ends, started_at)
+        self._notifier.notify(topic, ends)
         return [ends[partition] - following for partition, following in zip(partitions, successors, strict=True)]
 
     async def read(self, topic: str, share: int, after: int) -> Sequence[Record]:

@@ -3,10 +3,14 @@
 A publisher sends `NOTIFY` only after its commit, because the commits of all notifying transactions on a server are
 serialized. A notification is therefore lost if the process crashes in between, so readers also poll.
 Readers in the publisher's own process are woken directly.
+
+The payload `TOPIC PARTITION:END …` names the new end positions, which saves the readers a statement. It is followed by
+the payload `TOPIC`, the only one that version 0.2 sends and understands.
 """
 
 import asyncio
 import logging
+import re
 import time
 from collections.abc import Mapping
 from math import inf
@@ -25,8 +29,14 @@ POLL_SECONDS = 2.0
 POOLER_POLL_SECONDS = 0.1
 """The polling interval behind a pooler such as PgBouncer, through which no notifications arrive."""
 BUSY_SECONDS = 0.03
-"""For this long after new records, readers poll every `BUSY_POLL_SECONDS`, and publishers need not notify."""
+"""For this long after records that no notification has announced, readers poll every `BUSY_POLL_SECONDS`.
+
+A publisher of version 0.2 relies on that: it sends no notification this soon after its previous commit.
+"""
 BUSY_POLL_SECONDS = 0.01
+PAUSE_SECONDS = 0.003
+"""The commits during this pause after a notification share the next one."""
+DETAILED = re.compile(r"\S+( \d{1,5}:\d{1,19})+", re.ASCII)
 
 
 class Notifier:
@@ -35,8 +45,7 @@ class Notifier:
     def __init__(self, pool: Pool) -> None:
         self._pool = pool
 
-        self._unsent_topics: set[str] = set()
-        self._last_append_at: dict[str, float] = {}
+        self._unsent: dict[str, dict[int, int]] = {}  # end positions by topic and partition
         self._send_task = asyncio.create_task(asyncio.sleep(0))  # a placeholder until there is work
 
         self._watch_task = self._send_task
@@ -44,36 +53,36 @@ class Notifier:
         self._wakeup = asyncio.Event()
         self._ends: dict[str, dict[int, int]] = {}  # the last positions of the topics that are read
         self._waiters: dict[asyncio.Future[int | Exception], tuple[str, int, int]] = {}
-        self._grown_at = -inf
+        self._unannounced: dict[tuple[str, int | None], float] = {}  # when each partition grew without a notification
+        self._last_detailed: tuple[int, str] | None = None  # the process and the topic of the previous notification
 
-    def notify(self, topic: str, ends: Mapping[int, int], started_at: float) -> None:
-        """Make sure that readers learn of a commit.
-
-        Args:
-            topic: The topic that has new records.
-            ends: The last position of each partition that has new records.
-            started_at: When the statement was sent, in monotonic seconds.
-        """
-        # `_ends` is left to the poll, which must see the growth in order to keep polling quickly
-        self._wake_readers({topic: ends})
-
-        previous = self._last_append_at.get(topic, -inf)
-        self._last_append_at[topic] = started_at
-        if time.monotonic() - previous < BUSY_SECONDS:  # readers are still polling because of the previous commit
-            return
-
-        self._unsent_topics.add(topic)
+    def notify(self, topic: str, ends: Mapping[int, int]) -> None:
+        """Make sure that readers learn of a commit. `ends` has the last position of each partition that has grown."""
+        self._learn(topic, ends)
+        self._unsent.setdefault(topic, {}).update(ends)
         if self._send_task.done():
             self._send_task = asyncio.create_task(self._send_notifications())
 
     async def _send_notifications(self) -> None:
-        while self._unsent_topics:
-            topics = list(self._unsent_topics)
-            self._unsent_topics = set()
+        while self._unsent:
+            payloads = [payload for topic, ends in self._unsent.items() for payload in _payloads(topic, ends)]
+            self._unsent = {}
             try:
-                await self._pool.run(statements.NOTIFY, topics)
+                await self._pool.run(statements.NOTIFY, payloads)
             except (BrokerUnavailable, ConfigurationError) as error:
                 logger.debug("cannot notify readers, so they will find the messages by polling: %s", error)
+            await asyncio.sleep(PAUSE_SECONDS)
+
+    def _learn(self, topic: str, ends: Mapping[int, int]) -> None:
+        """Record the end positions that a publisher has announced, and wake their readers."""
+        if (known := self._ends.get(topic)) is None:
+            return
+
+        for partition, end in ends.items():
+            if end >= known.get(partition, 0):
+                known[partition] = end
+                self._unannounced.pop((topic, partition), None)
+        self._wake_readers({topic: known})
 
     async def wait_for_records(self, topic: str, partition: int, position: int) -> int | None:
         """Wait until a partition ends beyond a position, and return its end, or None after `MAX_WAIT_SECONDS`."""
@@ -120,7 +129,7 @@ class Notifier:
             else:
                 self._wake_readers(self._ends)
 
-            if started_at < self._grown_at + BUSY_SECONDS:
+            if started_at < max(self._unannounced.values(), default=-inf) + BUSY_SECONDS:
                 interval = BUSY_POLL_SECONDS
             elif self._listener is None or self._listener.direct:
                 interval = POLL_SECONDS
@@ -132,13 +141,23 @@ class Notifier:
         if self._listener is None or self._listener.connection.is_closed():
             self._listener = await self._pool.connect(self._on_notification)
 
-        for topic, partition, end in await self._pool.run(statements.END_POSITIONS, list(self._ends)):
-            if self._ends[topic].get(partition) != end:
+        before = {topic: dict(ends) for topic, ends in self._ends.items()}
+        for topic, partition, end in await self._pool.run(statements.END_POSITIONS, list(before)):
+            known = self._ends[topic].get(partition, 0)
+            # An end goes back after a data loss, but a notification that arrived during the statement is newer
+            if end > known or end < known == before[topic].get(partition):
                 self._ends[topic][partition] = end
-                self._grown_at = time.monotonic()
+                self._unannounced[topic, partition] = time.monotonic()
 
-    def _on_notification(self, _connection: object, _process: int, _channel: str, topic: object) -> None:
-        if topic in self._ends:
+    def _on_notification(self, _connection: object, process: int, _channel: str, payload: str) -> None:
+        topic, *pairs = payload.split(" ")
+        is_repetition = self._last_detailed == (process, payload)
+        self._last_detailed = (process, topic) if pairs else None
+
+        if pairs and DETAILED.fullmatch(payload):
+            self._learn(topic, {int(pair.partition(":")[0]): int(pair.partition(":")[2]) for pair in pairs})
+        elif topic in self._ends and not is_repetition:
+            self._unannounced[topic, None] = time.monotonic()
             self._wakeup.set()
 
     async def aclose(self) -> None:
@@ -146,3 +165,9 @@ class Notifier:
         await end_tasks({self._send_task, self._watch_task})
         if self._listener is not None:
             self._pool.discard(self._listener)
+
+
+def _payloads(topic: str, ends: Mapping[int, int]) -> list[str]:
+    # Even 64 partitions use only a fifth of the 8,000 bytes that PostgreSQL allows
+    detailed = " ".join([topic, *(f"{partition}:{end}" for partition, end in ends.items())])
+    return [detailed, topic]

@@ -39,7 +39,7 @@ FROM ends
 """
 
 END_POSITIONS = "SELECT topic, share, last_position FROM reliamq_share WHERE topic = ANY ($1::text[])"
-NOTIFY = "SELECT pg_notify('reliamq_broker', topic) FROM unnest($1::text[]) AS topic"
+NOTIFY = "SELECT pg_notify('reliamq_broker', payload) FROM unnest($1::text[]) AS payload"
 
 # For each requested partition, up to 500 records, ending with the one that reaches 2 MiB
 READ = """

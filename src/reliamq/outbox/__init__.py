@@ -12,11 +12,6 @@ from reliamq.outbox.insert import (
     insert as insert,
     insert_async as insert_async,
 )
-from reliamq.outbox.wakeup.trigger import (
-    create_notify_trigger as create_notify_trigger,
-    create_notify_trigger_async as create_notify_trigger_async,
-    drop_notify_trigger as drop_notify_trigger,
-)
 from reliamq.outbox.relay import Relay as Relay
 from reliamq.outbox.store import SqlOutboxStore as SqlOutboxStore
 from reliamq.outbox.table import (
@@ -27,3 +22,8 @@ from reliamq.outbox.table import (
     metadata as metadata,
 )
 from reliamq.outbox.wakeup import wake_relays as wake_relays
+from reliamq.outbox.wakeup.trigger import (
+    create_notify_trigger as create_notify_trigger,
+    create_notify_trigger_async as create_notify_trigger_async,
+    drop_notify_trigger as drop_notify_trigger,
+)

@@ -28,6 +28,7 @@ CHECK_SECONDS = 5.0
 TOLERANCE_SECONDS = 2.0
 LEASE_MARGIN_SECONDS = 60.0
 """A relay that did not observe the step allows for other relays whose leases are this much longer than its own."""
+_NOW = select(now_seconds())
 
 
 def retry_seconds(attempts: int) -> float:
@@ -53,7 +54,7 @@ class ClockSteps:
             return
 
         async with self._open_reader() as reader:
-            now = float((await reader.execute(select(now_seconds()))).scalar_one())
+            now = float((await reader.execute(_NOW)).one()[0])
         after = time.monotonic()
 
         if self._min_offset is None:

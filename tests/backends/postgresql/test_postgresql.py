@@ -215,14 +215,15 @@ async def test_a_process_shares_its_connections_and_consumers_send_no_notificati
     stage = Stage(lambda: backend)
     await stage.declare(*"abcdef")
     async with connected(postgresql_url) as owner, AsyncExitStack() as stack:
-        await owner.add_listener("reliamq_broker", lambda *notification: notified.append(notification[-1]))
+        await owner.add_listener("reliamq_broker", lambda *notification: notified.append(notification[-1].split()[0]))
         consumers = [await stack.enter_async_context(stage.member(group)) for group in "abcdef"]
         await stage.publish(stage.message())
         for consumer in consumers:
             await consumer.handle(1)
 
         others = "SELECT count(*) - 1 FROM pg_stat_activity WHERE datname = current_database() AND usename IS NOT NULL"
-        assert (await owner.fetchval(others), notified) == (3, [stage.topic])
+        assert await owner.fetchval(others) == 3
+        assert notified == [stage.topic] * 2  # with and without the end positions
 
 
 async def test_a_publisher_does_not_wait_for_the_commit_of_another_partition(postgresql_url: str) -> None:

@@ -11,6 +11,7 @@ import sys
 from collections.abc import Sequence
 from datetime import timedelta
 from functools import partial
+from typing import Any
 
 import anyio
 from sqlalchemy import event
@@ -18,10 +19,11 @@ from sqlalchemy import event
 from reliamq.backends import open_backend
 from reliamq.database import open_engine
 from reliamq.outbox import Relay, SqlOutboxStore, store as store_module
+from reliamq.outbox.claims.postgresql import PostgresqlClaims
 from reliamq.spi import CLAIM_BYTES, OutboxRow, Rejection
 
 BEFORE = {"replaying": "DELETE", "settling": "UPDATE reliamq_outbox_lease"}
-AFTER = {"leasing": "WITH free AS", "cleaning": "DELETE FROM reliamq_outbox_sent"}
+AFTER = {"cleaning": "DELETE FROM reliamq_outbox_sent"}
 """For each stage, the prefix of the statement before or after which the process halts."""
 
 
@@ -36,6 +38,12 @@ def halt_at(stage: str, prefix: str, _connection: object, _cursor: object, state
     """An event listener that halts at the statements with this prefix."""
     if statement.startswith(prefix):
         report_and_block(stage)
+
+
+async def lease_and_halt(*arguments: Any, take_lease: Any = PostgresqlClaims.lease, **options: Any) -> object:
+    lease = await take_lease(*arguments, **options)
+    report_and_block("leasing")
+    return lease
 
 
 async def finds_changes(*_: object, **__: object) -> bool:
@@ -77,6 +85,8 @@ async def main(database: str, broker: str, stage: str, lease: float, keep: float
         for moment, stages in {"before_cursor_execute": BEFORE, "after_cursor_execute": AFTER}.items():
             if stage in stages:
                 event.listen(engine.sync_engine, moment, partial(halt_at, stage, stages[stage]))
+        if stage == "leasing":
+            PostgresqlClaims.lease = lease_and_halt
         if stage == "settling":  # only a settlement that checks each row has a transaction to halt in
             store_module.settle_unchanged = finds_changes
         if stage == "replaying":

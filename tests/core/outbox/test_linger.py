@@ -6,13 +6,14 @@ from datetime import timedelta
 
 import anyio
 import pytest
-from sqlalchemy import Engine, event, text
+from sqlalchemy import Engine, text
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.outbox import Relay, SqlOutboxStore
 from reliamq.outbox.table import BUCKETS
 from tests.support.databases import servers_in_full
 from tests.support.outbox import Recorder, add, running
+from tests.support.statements import observing
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
@@ -48,13 +49,13 @@ async def test_a_single_row_is_read_without_holding_a_lease_lock(
     await add(engine, ("anna", 1))
     unlocked = []
 
-    @event.listens_for(engine.sync_engine, "before_cursor_execute")
-    def count_unlocked(_connection: object, _cursor: object, statement: str, *_: object) -> None:
+    def count_unlocked(statement: str, _parameters: object) -> None:
         if ".body" in statement:
             with sync_engine.connect() as other:
                 unlocked.append(len(other.execute(text("TABLE reliamq_outbox_lease FOR UPDATE SKIP LOCKED")).all()))
 
-    assert await store.claim("one", limit=1000, lease=timedelta(seconds=30))
+    with observing(engine.sync_engine, count_unlocked):
+        assert await store.claim("one", limit=1000, lease=timedelta(seconds=30))
     assert unlocked == [BUCKETS]
 
 

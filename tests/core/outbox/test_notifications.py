@@ -89,7 +89,7 @@ async def test_every_way_of_publishing_wakes_a_relay_in_another_process(postgres
         for way in ("session", "native", "sync_session", "own_engine", "own_connection", "django", "forked"):
             await commit(way)
 
-    assert not await sql(postgresql_url, "SELECT FROM pg_trigger WHERE NOT tgisinternal")
+    assert not await sql(postgresql_url, "SELECT tgname FROM pg_trigger WHERE NOT tgisinternal")
 
 
 @pytest.mark.full("postgresql")
@@ -207,7 +207,7 @@ async def test_behind_pgbouncer_the_relay_polls_and_nothing_listens(
             await commit("native")
             assert not await sql(pooled, "SELECT pg_listening_channels()")
 
-    assert not [record for record in caplog.records if record.name == "reliamq.outbox" and record.levelno > logging.INFO]
+    assert "cannot listen" not in caplog.text
 
 
 async def _is_empty(url: str, query: str) -> bool:

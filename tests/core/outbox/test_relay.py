@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import time
 from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import anyio
 import pytest
-from sqlalchemy import event, func, insert, literal, select, text, update
+from sqlalchemy import func, insert, literal, select, text, update
 from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 
 from reliamq import ConfigurationError
@@ -19,6 +19,7 @@ from reliamq.database import now_seconds, open_engine
 from reliamq.outbox import OutboxMessage, Relay, SqlOutboxStore
 from reliamq.outbox.table import OutboxLease, columns_of
 from reliamq.outbox.topic_backoff import TopicBackoff
+from reliamq.outbox.transaction_settings import INDEX_SCAN_SETTINGS, set_local
 from reliamq.outbox.wakeup import was_woken
 from reliamq.settings import DEFAULT_TABLES
 from reliamq.spi import (
@@ -46,6 +47,7 @@ from tests.support.outbox import (
     relaying,
     wait_for_backlog,
 )
+from tests.support.statements import observing
 from tests.support.tiers import soak
 from tests.support.waiting import eventually
 
@@ -266,14 +268,14 @@ async def test_a_thousand_keys_awaiting_a_retry_do_not_block_other_keys(
 
 @servers_in_full
 async def test_a_relay_that_finds_nothing_due_takes_no_lease_and_writes_nothing(
-    engine: AsyncEngine, store: SqlOutboxStore
+    engine: AsyncEngine, store: SqlOutboxStore, statements: Counter[str]
 ) -> None:
     await add(engine, ("a", 1))
     async with engine.begin() as connection:
         await connection.execute(update(OutboxMessage).values(available_at=now_seconds() + 300))
     await add(engine, ("a", 2))
     assert await store.claim("relay", limit=10, lease=LEASE) == []  # the first claim also checks permissions
-    statements = _count_statements(engine)
+    statements.clear()
 
     assert await store.claim("relay", limit=10, lease=LEASE) == []
 
@@ -282,15 +284,12 @@ async def test_a_relay_that_finds_nothing_due_takes_no_lease_and_writes_nothing(
         assert await connection.scalar(select(func.count(OutboxLease.owner))) == 0
 
 
-def _count_statements(engine: AsyncEngine) -> Counter[str]:
-    """Count the following statements by their first word."""
+@pytest.fixture
+def statements(engine: AsyncEngine) -> Iterator[Counter[str]]:
+    """Counts the statements by their first word."""
     counted: Counter[str] = Counter()
-
-    @event.listens_for(engine.sync_engine, "before_cursor_execute")
-    def count(_connection: object, _cursor: object, statement: str, *_: object) -> None:
-        counted[statement.split(None, 1)[0]] += 1
-
-    return counted
+    with observing(engine.sync_engine, lambda statement, _: counted.update(statement.split(None, 1)[:1])):
+        yield counted
 
 
 @pytest.mark.parametrize("excluded_topics", [("unordered", "others"), *soak(())])
@@ -302,21 +301,20 @@ async def test_a_claim_uses_the_index_even_if_all_rows_are_in_one_bucket(
     was_woken(DEFAULT_TABLES)  # as if another process had added them, so that the claim runs all its queries
     queries: list[tuple[str, Any]] = []
 
-    @event.listens_for(engine.sync_engine, "before_cursor_execute")
-    def record(_connection: object, _cursor: object, statement: str, parameters: Any, *_: object) -> None:
-        if statement.startswith(("SELECT", "WITH")):
+    def record(statement: str, parameters: Any) -> None:
+        if statement.startswith(("SELECT", "WITH")) and "reliamq_outbox.bucket" in statement:
             queries.append((statement, parameters))
 
     await analyze(engine, "reliamq_outbox")
-    assert len(await store.claim("relay", limit=500, lease=LEASE, resting=excluded_topics)) == 500
+    with observing(engine.sync_engine, record):
+        assert len(await store.claim("relay", limit=500, lease=LEASE, resting=excluded_topics)) == 500
 
     explain = "EXPLAIN QUERY PLAN" if engine.dialect.name == "sqlite" else "EXPLAIN"
     planned = 0
     async with engine.connect() as connection:
-        for statement, parameters in queries.copy():
-            if "reliamq_outbox.bucket" not in statement:  # planner settings, and the query for open transactions
-                await connection.exec_driver_sql(statement, parameters)
-                continue
+        if engine.dialect.name == "postgresql":
+            await connection.execute(set_local(**INDEX_SCAN_SETTINGS))
+        for statement, parameters in queries:
             plan = str((await connection.exec_driver_sql(f"{explain} {statement}", parameters)).all())
             assert "Bitmap" not in plan, plan
             if "reliamq_outbox.attempts >" in statement:  # the first claim looks for retries that a clock step extended
@@ -618,7 +616,7 @@ STARTUP_SELECTS = 3
 @pytest.mark.parametrize("outage", ["unavailable", "transient", "doubt"])
 @servers_in_full
 async def test_an_outage_uses_no_attempt_and_causes_no_busy_loop(
-    engine: AsyncEngine, store: SqlOutboxStore, outage: str, caplog: pytest.LogCaptureFixture
+    engine: AsyncEngine, store: SqlOutboxStore, outage: str, statements: Counter[str], caplog: pytest.LogCaptureFixture
 ) -> None:
     await add(engine, *((f"account-{number}", number) for number in range(100)))
     has_recovered = False
@@ -638,7 +636,7 @@ async def test_an_outage_uses_no_attempt_and_causes_no_busy_loop(
         return rejection(message, RejectionReason.UNAVAILABLE)
 
     recorder = Unavailable(decide)
-    statements = _count_statements(engine)
+    statements.clear()
     started = time.monotonic()
     async with relaying(store, recorder):
         await eventually(lambda: recorder.calls >= 4)

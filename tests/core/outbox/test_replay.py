@@ -31,6 +31,7 @@ from tests.support.outbox import (
     unordered,
     wait_for_backlog,
 )
+from tests.support.statements import observing
 from tests.support.tiers import full
 from tests.support.waiting import eventually
 
@@ -107,12 +108,9 @@ async def test_without_retention_its_tables_are_neither_created_nor_queried(
 ) -> None:
     queries: list[str] = []
 
-    @event.listens_for(engine.sync_engine, "before_cursor_execute")
-    def record(_connection: object, _cursor: object, statement: str, *_: object) -> None:
-        queries.append(statement)
-
-    await add(engine, ("a", 1), ("a", 2))
-    await drain(store, Recorder())
+    with observing(engine.sync_engine, lambda statement, _: queries.append(statement)):
+        await add(engine, ("a", 1), ("a", 2))
+        await drain(store, Recorder())
     async with engine.connect() as connection:
         tables = await connection.run_sync(lambda plain: inspect(plain).get_table_names())
 

@@ -12,7 +12,7 @@ from typing import Any
 import anyio
 import psycopg
 import pytest
-from sqlalchemy import Engine, event, text
+from sqlalchemy import Engine, text
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
@@ -27,6 +27,7 @@ from reliamq.topics.tenant import of_tenant
 from tests.core.topics.support import dead_letters_of
 from tests.support.databases import MYSQL, database_url
 from tests.support.outbox import running
+from tests.support.statements import observing
 from tests.support.tenants import Order, sql
 from tests.support.waiting import eventually
 
@@ -381,15 +382,11 @@ async def test_idle_schemas_share_one_pool_and_are_read_as_rarely_as_one_outbox(
     hotel = Hotel(postgresql_url, *tenants)
     statements = list[str]()
 
-    def record(*given: Any) -> None:
-        statements.append(given[2])
-
     async with hotel.app, running(hotel.app.run_relay):
         await anyio.sleep(count / 8)
-        event.listen(Engine, "before_cursor_execute", record)
         began = anyio.current_time()
-        await anyio.sleep(10)
-        event.remove(Engine, "before_cursor_execute", record)
+        with observing(Engine, lambda statement, _: statements.append(statement)):
+            await anyio.sleep(10)
         seconds = anyio.current_time() - began
         (connections,) = await sql(
             postgresql_url, "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database()"

@@ -50,7 +50,18 @@ class Loan:
         schema: The schema of the tenant, if it has one.
     """
 
-    __slots__ = ("_has_ended", "_state", "is_over", "on_commit", "on_idle", "owner", "running", "schema", "suffix", "url")
+    __slots__ = (
+        "_has_ended",
+        "_state",
+        "is_over",
+        "on_commit",
+        "on_idle",
+        "owner",
+        "running",
+        "schema",
+        "suffix",
+        "url",
+    )
 
     def __init__(self, has_ended: Callable[[], bool], suffix: str, state: SessionState) -> None:
         self._state = state

@@ -8,7 +8,21 @@ from datetime import datetime
 from functools import cache
 from typing import Any
 
-from sqlalchemy import ARRAY, Executable, Integer, Select, bindparam, case, func, literal_column, select, true, update
+from sqlalchemy import (
+    ARRAY,
+    Executable,
+    Integer,
+    Select,
+    String,
+    all_,
+    bindparam,
+    case,
+    func,
+    literal_column,
+    select,
+    true,
+    update,
+)
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 from sqlalchemy.sql.dml import ReturningUpdate
 
@@ -85,8 +99,9 @@ class PostgresqlClaims:
         parameters = {"relay": relay, "seconds": seconds, "watermarks": self._watermarks.positions}
         statement = _lease(self._rows, bool(excluded), take_half)
         found = (await connection.execute(statement, {**parameters, **exclusion_parameters(excluded)})).one()
-        self._watermarks.record_server(found.server_started_at)
-        return Lease(found.buckets or (), found.lacks_rows, found.has_standby, found.server_started_at)
+        buckets, lacks_rows, has_standby, server_started_at, _ = found
+        self._watermarks.record_server(server_started_at)
+        return Lease(buckets or (), lacks_rows, has_standby, server_started_at)
 
     async def first_rows(
         self, connection: Executor, buckets: Sequence[int], limit: int, max_bytes: int, excluded: Sequence[str]
@@ -104,7 +119,7 @@ class PostgresqlClaims:
         query = _first_rows(self._rows, bool(excluded))
         found: Sequence[Any] = (await connection.execute(query, parameters)).all()
         if found:
-            self._watermarks.record_claim(found[-1].position, len(found))
+            self._watermarks.record_claim(found[-1][0], len(found))
         return found
 
     async def confirm_replication(self, connection: AutocommitConnection, lease: Lease) -> None:
@@ -125,7 +140,9 @@ def _first(rows: Rows, bucket: Any, has_excluded: bool) -> Select[Any]:
     not_parked = func.coalesce(rows.earlier.parked_at, 0) == 0
     blocked = rows.waiting_for_retry(rows.row.bucket, not_parked).offset(0).exists()
     from_watermark = rows.row.position >= watermark_of(bucket)
-    return rows.first_positions(bucket, from_watermark, *rows.due, *rows.not_excluded(has_excluded), ~blocked)
+    # The condition is expensive, because the database reads every row of these topics
+    not_excluded = [rows.row.topic != all_(bindparam("excluded_topics", type_=ARRAY(String)))] if has_excluded else []
+    return rows.first_positions(bucket, from_watermark, *rows.due, *not_excluded, ~blocked)
 
 
 @cache

@@ -50,6 +50,7 @@ FEW_ROWS_FACTOR = 25
 """The interval is this much longer until `FEW_ROWS` were claimed. A refresh costs more than so few dead rows."""
 FULL_SCAN_SECONDS = 5.0
 """How often a relay checks for rows below its watermarks."""
+_SERVER_START = select(func.pg_postmaster_start_time())
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,7 +120,7 @@ class LowWatermarks:
             self._is_refreshing = False
 
     async def _refresh(self, connection: AutocommitConnection, now: float) -> None:
-        started_at = await connection.scalar(select(func.pg_postmaster_start_time()))
+        started_at = await connection.scalar(_SERVER_START)
         if started_at != self._server_started_at:  # a new server may reuse positions that the old server lost
             self._server_started_at = started_at
             self.reset()
@@ -140,21 +141,21 @@ class LowWatermarks:
         """Reset all watermarks if a row is pending below any of them."""
         known = self.positions
         found = await connection.execute(_first_pending(self._rows), {"watermarks": [0] * BUCKETS})
-        if any(row.position < known[row.number] for row in found):  # requeued, replayed, or the sequence restarted
+        if any(position < known[bucket] for bucket, position in found):  # requeued, replayed, or the sequence restarted
             self.reset()
 
     async def _advance(self, connection: AutocommitConnection, limit: int) -> None:
         """Advance each watermark to its bucket's first row, but not beyond the position `limit`."""
         known = self.positions
         rows = await connection.execute(_first_pending(self._rows), {"watermarks": known})
-        found = {row.number: row.position for row in rows}
+        found = dict(map(tuple, rows))
         if self.positions is known:  # otherwise the watermarks were reset in the meantime
             # New rows may still appear at `limit` and above
             self.positions = [min(found.get(bucket, limit), limit) for bucket in range(BUCKETS)]
 
 
 async def _writers(connection: AutocommitConnection, rows: Rows) -> frozenset[str]:
-    return frozenset(await connection.scalars(_table_lock_holders(rows)))
+    return frozenset(row[0] for row in await connection.execute(_table_lock_holders(rows)))
 
 
 @cache

@@ -19,7 +19,7 @@ LISTENER_NAME = "reliamq relay listener"
 
 HAS_LISTENER = f"""EXISTS (
   SELECT FROM pg_stat_activity WHERE datname = current_database() AND application_name = '{LISTENER_NAME}'
-)"""  # noqa: S608  # a constant
+)"""  # a constant
 
 HAS_SPARE_CONNECTIONS = """(
   SELECT bool_and(allowed < 0 OR allowed - used >= greatest(5, allowed / 5))

@@ -51,9 +51,11 @@ async def listening(
         ConfigurationError: The URL is invalid, or listening is required and the database is not PostgreSQL.
     """
     if url.startswith("postgres"):
-        async with open_engine(url, pool_size=1) as engine:
-            async with background_tasks(_Listener(engine, tables, is_required).run()):
-                yield
+        async with (
+            open_engine(url, pool_size=1) as engine,
+            background_tasks(_Listener(engine, tables, is_required).run()),
+        ):
+            yield
     elif is_required:
         database = parse_url(url).get_backend_name()
         raise ConfigurationError(f"relay.listen needs PostgreSQL, and the database is {database}")

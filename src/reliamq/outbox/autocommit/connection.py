@@ -1,0 +1,178 @@
+"""Borrows a connection from an engine's pool, and translates the driver's errors into SQLAlchemy's."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import AbstractAsyncContextManager
+from typing import Any, Self, TypeAlias
+from weakref import WeakSet
+
+from sqlalchemy import Dialect, Executable, PoolProxiedConnection, event
+from sqlalchemy.exc import DBAPIError
+from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
+
+from reliamq.database import READING
+from reliamq.database.connecting import backend_pid_of
+from reliamq.database.pinging import is_relay_checkout
+from reliamq.database.replication import UnreplicatedCommit, replicated_commit
+from reliamq.database.sqlalchemy_internals import run_in_greenlet
+from reliamq.outbox.autocommit.drivers import Query, Translator, fetch
+from reliamq.outbox.autocommit.settings import APPLY_SESSION_SETTINGS, RESTORE, restore_settings, restoring
+
+__all__ = ["Autocommit", "AutocommitConnection", "Executor", "reader_of"]
+
+_prepared_dialects: WeakSet[Dialect] = WeakSet()  # engines that share a pool also share their dialect
+
+
+class Found(list[Any]):
+    """The rows of a result as sequences, with the methods of SQLAlchemy's results that an `Executor` needs."""
+
+    def all(self) -> Self:
+        return self
+
+    def one(self) -> Any:
+        (row,) = self
+        return row
+
+
+class Autocommit:
+    """Provides `AutocommitConnection`s from the pool of a PostgreSQL engine."""
+
+    def __init__(self, engine: AsyncEngine) -> None:
+        self._engine = engine
+        schemas = engine.get_execution_options().get("schema_translate_map") or {}
+        self._translator = Translator(engine.dialect.driver, schemas)
+
+        if engine.dialect not in _prepared_dialects:
+            _prepared_dialects.add(engine.dialect)
+            event.listen(engine.pool, "checkout", restore_settings)
+
+    def connect(self) -> AutocommitConnection:
+        """Return a connection for an `async with` block."""
+        return AutocommitConnection(self._engine, self._translator)
+
+
+class AutocommitConnection:
+    """A connection on which each statement is a transaction of its own.
+
+    The connection needs no ping. If it turns out to be lost, the first statement is repeated on a new connection, so
+    that statement must be idempotent. All further statements use the same connection as the first.
+    """
+
+    def __init__(self, engine: AsyncEngine, translator: Translator) -> None:
+        self._engine = engine
+        self._translator = translator
+        self._is_asyncpg = engine.dialect.driver == "asyncpg"
+        self._pooled: PoolProxiedConnection | None = None
+        self._has_set_autocommit = False
+        self._is_used = False
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        if self._pooled is not None:
+            await run_in_greenlet(self._check_in, self._pooled)
+
+    async def execute(self, statement: Executable, parameters: Mapping[str, Any] | None = None) -> Found:
+        """Run and commit a statement. If the call fails or is cancelled, the statement may have committed.
+
+        Args:
+            statement: A statement that is built only once. It has no expanding parameters.
+            parameters: The values of its parameters.
+
+        Raises:
+            UnreplicatedCommit: The commit's wait for a synchronous standby was cancelled.
+        """
+        query = self._translator.translate(statement, parameters or {})
+        if self._is_used:
+            if self._pooled is None:
+                raise ConnectionError("the connection to the database was closed after an error")
+            return await self._fetch(self._pooled, query)
+
+        self._is_used = True
+        try:
+            return await self._fetch(await run_in_greenlet(self._check_out, True), query)
+        except DBAPIError as error:
+            if not error.connection_invalidated:
+                raise
+
+        # With a ping, because the pool's other connections are probably lost too
+        return await self._fetch(await run_in_greenlet(self._check_out, False), query)
+
+    async def scalar(self, statement: Executable, parameters: Mapping[str, Any] | None = None) -> Any:
+        """Like `execute`, but return the first value of the first row, or None."""
+        found = await self.execute(statement, parameters)
+        return found[0][0] if found else None
+
+    async def _fetch(self, pooled: PoolProxiedConnection, query: Query) -> Found:
+        driver: Any = pooled.driver_connection
+        try:
+            if not self._is_asyncpg and not driver.autocommit:
+                await driver.set_autocommit(True)
+                self._has_set_autocommit = True
+            if RESTORE not in pooled.info:
+                pooled.info[RESTORE] = await self._apply_session_settings(driver)
+            with replicated_commit(driver):
+                return Found(await fetch(driver, query, has_settings=pooled.info[RESTORE] is not None))
+        except BaseException as error:
+            # The connection may be in a transaction, have unknown settings, or lead to a server that is read-only now
+            is_lost = driver.is_closed() if self._is_asyncpg else driver.closed
+            await run_in_greenlet(self._discard, pooled)
+            if isinstance(error, Exception) and not isinstance(error, UnreplicatedCommit):
+                raise DBAPIError(query.text, None, error, connection_invalidated=is_lost) from error
+            raise
+
+    async def _apply_session_settings(self, driver: Any) -> str | None:
+        text = APPLY_SESSION_SETTINGS.format(process=backend_pid_of(driver, self._engine.dialect.driver))
+        if not self._is_asyncpg:
+            return restoring(await fetch(driver, Query(text, None), has_settings=True))
+
+        # Only a statement without a result is sent in one request, and so is safe behind a pooler
+        if await driver.execute(f"SELECT WHERE pg_backend_pid() = {driver.get_server_pid()}") == "SELECT 0":
+            return None
+        return restoring(await driver.fetch(text))
+
+    def _check_out(self, skips_ping: bool) -> PoolProxiedConnection:
+        engine = self._engine.sync_engine
+        token = is_relay_checkout.set(skips_ping)
+        try:
+            pooled = engine.raw_connection()
+        except engine.dialect.loaded_dbapi.Error as error:
+            raise DBAPIError.instance(None, None, error, engine.dialect.loaded_dbapi.Error) from error
+        finally:
+            is_relay_checkout.reset(token)
+
+        self._pooled = pooled
+        self._has_set_autocommit = False
+        return pooled
+
+    def _check_in(self, pooled: PoolProxiedConnection) -> None:
+        adapter: Any = pooled.dbapi_connection
+        self._pooled = None
+        try:
+            if self._has_set_autocommit:
+                adapter.autocommit = False
+        finally:
+            pooled.close()
+
+    def _discard(self, pooled: PoolProxiedConnection) -> None:
+        """Close the connection without waiting for the server, which a cancelled task could not do."""
+        driver: Any = pooled.driver_connection
+        self._pooled = None
+        if self._is_asyncpg:
+            driver.terminate()
+        else:
+            driver.pgconn.finish()
+        pooled.invalidate()
+
+
+Executor: TypeAlias = AsyncConnection | AutocommitConnection
+"""A connection for statements that need not share a transaction."""
+
+
+def reader_of(engine: AsyncEngine) -> Callable[[], AbstractAsyncContextManager[Executor]]:
+    """Return a function that opens the cheapest connection for a relay's polls, on any database."""
+    if engine.dialect.name == "postgresql":
+        return Autocommit(engine).connect
+    return engine.execution_options(**{READING: True}).connect  # no write lock on SQLite
