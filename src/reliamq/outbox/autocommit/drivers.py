@@ -81,14 +81,12 @@ async def fetch(connection: Any, query: Query, *, has_settings: bool) -> Sequenc
 
 
 async def _fetch_with_asyncpg(connection: Any, query: Query, has_settings: bool) -> Sequence[Any]:
-    rows: Sequence[Any]
     if has_settings:
-        rows = await connection.fetch(query.text, *query.values)
-        return rows
+        return list(await connection.fetch(query.text, *query.values))
 
     await connection.execute(f"BEGIN; {TRANSACTION_SETTINGS}")
     unnamed = await connection.prepare(query.text, name="")  # a pooler would lose a named statement
-    rows = await unnamed.fetch(*query.values)
+    rows = list(await unnamed.fetch(*query.values))
     await connection.execute("COMMIT")
     return rows
 
