@@ -127,10 +127,11 @@ reference: $(VENV)/.installed-dev
 docs: $(VENV)/.installed-dev
 	NO_MKDOCS_2_WARNING=1 $(BIN)/python -m mkdocs build --strict --site-dir build/site
 
-# Compares reliamq with hand-written code, bare clients and peers, in an environment that has the peers. It takes less than
-# 20 minutes, and writes docs/about/performance.md and the README's figures. Running clusters are stopped first: each
+# Compares reliamq with its peers, in an environment that has them, and writes docs/about/performance.md and the README's
+# figures. It takes about 30 minutes, and refuses to start on a busy machine. Running clusters are stopped first: each
 # starts empty, and runs only for its own parts.
-# Selected parts, without changing the page: make bench PARTS="job kafka". All options: make bench PARTS=--help
+# Selected parts, without changing the page: make bench PARTS="job kafka". The page again, from the saved results:
+# make bench PARTS=--page. Chosen contestants: build/bench/bin/python -m benchmarks.job --help
 BENCH := build/bench
 bench: $(VENV)/.installed-dev $(BENCH)/.installed
 	$(BIN)/python -m tests.support.servers stop

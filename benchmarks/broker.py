@@ -26,14 +26,13 @@ BarePublishing: TypeAlias = Callable[[str, Sequence[Message]], AbstractAsyncCont
 class Broker(ABC):
     """A running broker.  url: reliamq's URL of it.
 
-    messages: how many each contestant publishes and consumes in a round.  seconds: for all rounds.
+    messages: how many each contestant publishes and consumes in a round.
     texts: the text of the orders, by the name of the work that publishes them.
     keeps_messages: True if a bare consumer leaves the messages there for the next one.
     """
 
     title: ClassVar[str]
     messages: ClassVar[int] = 20_000
-    seconds: ClassVar[float] = 30.0
     texts: ClassVar[Mapping[str, str]] = {"publish": TEXT}
     keeps_messages: ClassVar[bool] = True
 
@@ -64,6 +63,11 @@ class Broker(ABC):
     @abstractmethod
     def bare_batches(self, topic: str) -> AsyncGenerator[Sequence[bytes], None]:
         """Yield the bodies of the topic's messages, and acknowledge each batch when the next one is asked for."""
+
+    @property
+    def default_url(self) -> str:
+        """reliamq's URL with the default number of partitions."""
+        return self.url
 
     def our_urls(self) -> Mapping[str, str]:
         """Return the URL for each way in which reliamq takes part, by the name of the contestant."""

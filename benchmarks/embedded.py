@@ -11,20 +11,20 @@ import sqlite3
 import tempfile
 from collections.abc import AsyncGenerator, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, closing, contextmanager
-from functools import partial
 from typing import Self
 
 from benchmarks.broker import BATCH, Broker, gathering
 from benchmarks.measuring import Send
 from benchmarks.orders import Order, order
-from benchmarks.throughput import main, measure_on
+from benchmarks.throughput import main
 from reliamq.spi import Message, cloudevent_attributes
 
-__all__ = ["BROKER", "Order", "measure", "order"]
+__all__ = ["BROKER", "Order", "order"]
 
 
 class Embedded(Broker):
-    title, seconds, keeps_messages = "embedded", 8.0, False
+    title = "embedded"
+    keeps_messages = False
 
     def __init__(self, url: str, bare: sqlite3.Connection) -> None:
         super().__init__(url)
@@ -62,7 +62,7 @@ class Embedded(Broker):
                 self._bare.execute(f'DELETE FROM "{topic}" WHERE seq <= ?', rows[-1][:1])
 
 
-BROKER, measure = Embedded, partial(measure_on, Embedded)
+BROKER = Embedded
 
 if __name__ == "__main__":
     main(Embedded)

@@ -11,6 +11,8 @@ from contextlib import asynccontextmanager
 from benchmarks.measuring import Reading
 
 OURS = "reliamq"
+MIN_ROUNDS = 5
+"""No figure is published from fewer rounds."""
 CPU = ", µs of CPU"
 PEER_TIMEOUT_SECONDS = 40.0
 """A peer that takes longer for one turn counts as stuck."""
@@ -20,6 +22,7 @@ class Figures(dict[str, list[float]]):
     """The values by their labels.  A contestant's rate has the label ``WORK: CONTESTANT``.
 
     absent: why a contestant has no figures, by its name.  versions: those of the servers, by their names.
+    samples: the single measurements of each round, by label, for percentiles.
     """
 
     def __init__(
@@ -27,9 +30,11 @@ class Figures(dict[str, list[float]]):
         values: Mapping[str, list[float]] | None = None,
         absent: Mapping[str, str] | None = None,
         versions: Mapping[str, str] | None = None,
+        samples: Mapping[str, list[list[float]]] | None = None,
     ) -> None:
         super().__init__(values or {})
         self.absent, self.versions = dict(absent or {}), dict(versions or {})
+        self.samples = dict(samples or {})
 
     def add(self, label: str, value: float) -> None:
         self.setdefault(label, []).append(value)
@@ -60,6 +65,11 @@ class Figures(dict[str, list[float]]):
         """Return one value divided by the other for each round; nothing if either was not measured in every round."""
         ours, theirs = self.get(label, []), self.get(other, [])
         return [one / another for one, another in zip(ours, theirs, strict=True)] if len(ours) == len(theirs) else []
+
+    def percentile(self, label: str, percent: int) -> float | None:
+        """Return a percentile of the samples of all rounds, by the nearest rank, or None if there are none."""
+        samples = sorted(sample for in_round in self.samples.get(label, ()) for sample in in_round)
+        return samples[math.ceil(len(samples) * percent / 100) - 1] if samples else None
 
     def beside(self, work: str, contestant: str) -> list[float]:
         """Return reliamq's rate as a multiple of a contestant's, for each round."""

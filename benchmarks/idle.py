@@ -73,9 +73,9 @@ async def _cpu_percent() -> float:
     return 100 * (time.process_time() - cpu_before) / (time.monotonic() - started)
 
 
-def measure(quick: bool = False) -> Figures:
+def measure() -> Figures:
     with running("redis") as broker:
-        return asyncio.run(sample_idle_worker(broker, 1 if quick else SAMPLES))
+        return asyncio.run(sample_idle_worker(broker, SAMPLES))
 
 
 if __name__ == "__main__":

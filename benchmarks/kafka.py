@@ -11,7 +11,6 @@ import asyncio
 import uuid
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager
-from functools import partial
 from typing import ClassVar, Self
 
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer
@@ -22,7 +21,7 @@ from tests.support.servers.kafka import KafkaCluster
 from benchmarks.broker import BATCH, Broker
 from benchmarks.measuring import Send
 from benchmarks.orders import TEXT
-from benchmarks.throughput import main, measure_on
+from benchmarks.throughput import main
 from reliamq.spi import Message
 from reliamq_kafka.wire.partition_queue import MAX_BATCH_BYTES
 from reliamq_kafka.wire.records import headers_of
@@ -32,12 +31,18 @@ SAFE_TOPIC = {"min.insync.replicas": "2", "unclean.leader.election.enable": "fal
 
 
 class Kafka(Broker):
-    title, messages, seconds = "Kafka", 30_000, 60.0
+    title = "Kafka"
+    messages = 30_000
     texts: ClassVar[Mapping[str, str]] = {"publish": TEXT, "publish 4 KiB": "x" * 3900}
 
     def __init__(self, cluster: KafkaCluster) -> None:
         super().__init__(f"{cluster.url}?partitions={PARTITIONS}")
         self.addresses = cluster.addresses
+        self._cluster = cluster
+
+    @property
+    def default_url(self) -> str:
+        return self._cluster.url
 
     @classmethod
     @contextmanager
@@ -96,7 +101,7 @@ async def _leaders(admin: AIOKafkaAdminClient, topic: str) -> int:
     return sum(part["leader"] >= 0 for found in await admin.describe_topics([topic]) for part in found["partitions"])
 
 
-BROKER, measure = Kafka, partial(measure_on, Kafka)
+BROKER = Kafka
 
 if __name__ == "__main__":
     main(Kafka)

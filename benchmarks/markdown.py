@@ -6,7 +6,7 @@ import statistics
 import textwrap
 from collections.abc import Iterable, Sequence
 
-from benchmarks.figures import rounded
+from benchmarks.figures import Figures, rounded
 
 COLUMNS = 100
 
@@ -28,3 +28,9 @@ def table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 def median(values: Sequence[float] | None) -> str:
     """Return the rounded median, or a dash if nothing was measured."""
     return rounded(statistics.median(values)) if values else "–"
+
+
+def percentiles(figures: Figures, label: str) -> list[str]:
+    """Return the rounded p50 and p99 of a label's samples, or dashes if nothing was measured."""
+    values = (figures.percentile(label, percent) for percent in (50, 99))
+    return ["–" if value is None else rounded(value) for value in values]

@@ -105,11 +105,11 @@ def reading_since(began: tuple[float, float], messages: int) -> Reading:
     return Reading(messages / (seconds - began[0]), (cpu - began[1]) / messages * 1e6)
 
 
-def rounds(seconds: float) -> Iterator[int]:
-    """Count rounds: at least three, and more while another one fits into the time.  No seconds: one round."""
+def rounds(seconds: float, fewest: int = FEWEST_ROUNDS) -> Iterator[int]:
+    """Count rounds: at least `fewest`, and more while another one fits into the time.  No seconds: one round."""
     began = time.monotonic()
     for done in range(MOST_ROUNDS if seconds else 1):
-        if done >= FEWEST_ROUNDS and (time.monotonic() - began) * (done + 1) / done > seconds:
+        if done >= fewest and (time.monotonic() - began) * (done + 1) / done > seconds:
             return
         yield done
 

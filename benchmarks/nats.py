@@ -9,7 +9,6 @@ from __future__ import annotations
 import uuid
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
-from functools import partial
 from typing import Self
 
 import nats
@@ -19,7 +18,7 @@ from tests.support.servers.nats import NatsCluster
 
 from benchmarks.broker import BATCH, Broker
 from benchmarks.measuring import Send
-from benchmarks.throughput import main, measure_on
+from benchmarks.throughput import main
 from reliamq.logkit import Record
 from reliamq.spi import Message, cloudevent_attributes
 from reliamq_nats.records import encode_headers
@@ -28,7 +27,6 @@ from reliamq_nats.records import encode_headers
 class Nats(Broker):
     title = "NATS"
     messages = 10_000
-    seconds = 28.0
 
     @classmethod
     @contextmanager
@@ -78,7 +76,6 @@ class Nats(Broker):
 
 
 BROKER = Nats
-measure = partial(measure_on, Nats)
 
 if __name__ == "__main__":
     main(Nats)

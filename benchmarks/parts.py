@@ -1,17 +1,23 @@
 """The parts of `make bench`, in the order in which they run.
 
-`python -m benchmarks.parts PART FILE RUN [--quick]` measures one part in this process, and saves its result.
+`python -m benchmarks.parts PART FILE RUN [--quick]` measures one part in this process, and saves its result. `RUN` is
+the JSON form of a `Run`.
 """
 
 from __future__ import annotations
 
+import json
 import logging
 import pkgutil
 import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from benchmarks.results import Result
+from tests.support.servers.__main__ import KINDS
+
+from benchmarks.results import Result, Run
 
 
 @dataclass(frozen=True)
@@ -31,29 +37,32 @@ class Part:
     arguments: tuple[str, ...] = ()
 
 
+BROKERS = {"kafka": "Kafka", "rabbitmq": "RabbitMQ", "redis": "Redis", "nats": "NATS"}
+"""The brokers other than PostgreSQL, with their names on the page. Each has a part."""
+
+
 def _job_on(broker: str) -> Part:
-    return Part("benchmarks.job.comparison:measure_broker", 150, broker, (broker,))
+    return Part("benchmarks.job.comparison:measure_broker", 600, broker, (broker,))
 
 
-# The most important parts come first, in case the run reaches its deadline. On each cluster, the raw throughput comes
-# before the main job, whose light load would not warm up the servers.
 PARTS = {
-    "job": Part("benchmarks.job.comparison:measure_peers", 480),
-    "redis": Part("benchmarks.redis:measure", 150, "redis"),
-    "job-redis": _job_on("redis"),
-    "idle": Part("benchmarks.idle:measure", 90, "redis"),
-    "kafka": Part("benchmarks.kafka:measure", 270, "kafka"),
-    "job-kafka": _job_on("kafka"),
-    "rabbitmq": Part("benchmarks.rabbitmq:measure", 210, "rabbitmq"),
-    "job-rabbitmq": _job_on("rabbitmq"),
-    "job-workers": Part("benchmarks.job.comparison:measure_workers", 180),
-    "postgresql": Part("benchmarks.postgresql:measure", 60),
-    "embedded": Part("benchmarks.embedded:measure", 60),
-    "nats": Part("benchmarks.nats:measure", 120, "nats"),
-    "job-nats": _job_on("nats"),
-    "switches": Part("benchmarks.switches:measure", 90, "redis"),
-    "tasks": Part("benchmarks.tasks:measure", 90, "redis"),
+    "job": Part("benchmarks.job.comparison:measure_peers", 2400),
+    "production": Part("benchmarks.production:measure", 480),
+    "kafka": _job_on("kafka"),
+    "rabbitmq": _job_on("rabbitmq"),
+    "nats": _job_on("nats"),
+    "redis": _job_on("redis"),
+    "switches": Part("benchmarks.switches:measure", 240, "redis"),
 }
+
+
+@contextmanager
+def stopping_afterwards(cluster: str | None) -> Iterator[None]:
+    """Stop a cluster that the block starts, because even an idle cluster takes CPU time from later measurements."""
+    with ExitStack() as stack:
+        if cluster is not None and not KINDS[cluster].runs():
+            stack.callback(KINDS[cluster].stop_shared)
+        yield
 
 
 def main(name: str, file: str, run: str, *flags: str) -> None:
@@ -61,9 +70,7 @@ def main(name: str, file: str, run: str, *flags: str) -> None:
     part = PARTS[name]
     figures = pkgutil.resolve_name(part.function)(*part.arguments, quick="--quick" in flags)
 
-    result = Result.of(run, figures)
-    result.save(Path(file))
-    result.figures.show()
+    Result.of(Run(**json.loads(run)), figures).save(Path(file))
 
 
 if __name__ == "__main__":

@@ -9,7 +9,6 @@ from __future__ import annotations
 import json
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
-from functools import partial
 from typing import Self
 
 import asyncpg
@@ -18,7 +17,7 @@ from tests.support.servers.postgresql import PORTS, run_postgresql
 
 from benchmarks.broker import BATCH, Broker, gathering
 from benchmarks.measuring import Send
-from benchmarks.throughput import main, measure_on
+from benchmarks.throughput import main
 from reliamq.spi import Message, cloudevent_attributes
 
 TABLES = """CREATE TABLE "{0}" (seq bigserial PRIMARY KEY, key bytea, attributes text, body bytea);
@@ -27,7 +26,7 @@ INSERT = 'INSERT INTO "{}" (key, attributes, body) SELECT * FROM unnest($1::byte
 
 
 class Postgresql(Broker):
-    title, seconds = "PostgreSQL", 10.0
+    title = "PostgreSQL"
 
     @classmethod
     @contextmanager
@@ -72,7 +71,7 @@ class Postgresql(Broker):
                 await connection.execute(f'UPDATE "{topic}-done" SET seq = $1', done := rows[-1]["seq"])
 
 
-BROKER, measure = Postgresql, partial(measure_on, Postgresql)
+BROKER = Postgresql
 
 if __name__ == "__main__":
     main(Postgresql)

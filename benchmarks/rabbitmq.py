@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager
-from functools import partial
 from typing import Self
 
 import aio_pika
@@ -21,7 +20,7 @@ from tests.support.servers.rabbitmq import RabbitmqCluster
 from benchmarks.broker import BATCH, Broker
 from benchmarks.figures import OURS
 from benchmarks.measuring import Send
-from benchmarks.throughput import main, measure_on
+from benchmarks.throughput import main
 from reliamq.spi import Message, cloudevent_attributes
 
 POLICY = "leaders-of-the-benchmark"
@@ -34,7 +33,6 @@ class Rabbitmq(Broker):
 
     title = "RabbitMQ"
     messages = 5_000
-    seconds = 45.0
     keeps_messages = False
 
     def __init__(self, cluster: RabbitmqCluster) -> None:
@@ -53,8 +51,12 @@ class Rabbitmq(Broker):
         finally:
             cluster.control(cluster.nodes[0], "clear_policy", POLICY)
 
+    @property
+    def default_url(self) -> str:
+        return self._first_node
+
     def our_urls(self) -> Mapping[str, str]:
-        return {OURS: self.url, f"{OURS}, 4 queues": self._first_node}
+        return {OURS: self.url, f"{OURS}, 4 queues": self.default_url}
 
     @asynccontextmanager
     async def _channel(self) -> AsyncIterator[AbstractChannel]:
@@ -104,7 +106,6 @@ def _amqp_message(message: Message, number: int) -> aio_pika.Message:
 
 
 BROKER = Rabbitmq
-measure = partial(measure_on, Rabbitmq)
 
 if __name__ == "__main__":
     main(Rabbitmq)

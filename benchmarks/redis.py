@@ -10,7 +10,6 @@ from __future__ import annotations
 import uuid
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager
-from functools import partial
 from typing import ClassVar, Self
 
 from redis.asyncio import Redis as Client
@@ -18,14 +17,13 @@ from tests.support.servers.redis import RedisServers, ValkeyServers
 
 from benchmarks.broker import BATCH, BarePublishing, Broker, gathering
 from benchmarks.measuring import CALLERS, Send
-from benchmarks.throughput import main, measure_on
+from benchmarks.throughput import main
 from reliamq.spi import Message
 from reliamq_redis.wire.records import DATA, fields_of
 
 
 class Redis(Broker):
     title = "Redis"
-    seconds = 30.0
     servers: ClassVar[type[RedisServers]] = RedisServers
 
     @classmethod
@@ -92,7 +90,6 @@ class Valkey(Redis):
 
 
 BROKER = Redis
-measure = partial(measure_on, Redis)
 
 if __name__ == "__main__":
     main(Redis, valkey=Valkey)

@@ -1,4 +1,4 @@
-"""The result of each part, stored as a JSON file."""
+"""The result of each part, stored as a JSON file, and the conditions for publishing the results."""
 
 from __future__ import annotations
 
@@ -6,59 +6,99 @@ import json
 import os
 import platform
 from dataclasses import asdict, dataclass, field
+from datetime import UTC, datetime
 from importlib import metadata
 from pathlib import Path
 from typing import Self
 
-from benchmarks.figures import Figures
+import psutil
 
-LIBRARIES = ("reliamq", "pydantic", "SQLAlchemy", "aiokafka", "aio-pika", "redis", "nats-py", "asyncpg", "psycopg")
-OTHERS = ("uvloop", "pgqueuer", "procrastinate", "faststream-outbox", "FastStream", "Celery", "dramatiq")
+from benchmarks.figures import MIN_ROUNDS, Figures
+from benchmarks.job.workload import REPEATED_TURNS
+
+LIBRARIES = ("reliamq", "pydantic", "SQLAlchemy", "Django", "asyncpg", "psycopg", "uvloop")
+CLIENTS = ("aiokafka", "aio-pika", "redis", "nats-py")
+PEERS = ("pgqueuer", "faststream-outbox")
+IDLE_SAMPLE_SECONDS = 5.0
+MAX_BUSY_PERCENT = 10.0
+"""The CPU use, in percent of one core, up to which the machine counts as idle."""
+
+
+class NotPublishable(Exception):
+    """The figures do not come from one run on an idle machine, with enough rounds."""
+
+
+@dataclass(frozen=True)
+class Run:
+    """When and where the parts were measured.
+
+    Attributes:
+        started: The time in UTC.
+        machine: A description of the machine.
+        busy_percent: The CPU use of the whole machine just before the run, in percent of one core.
+    """
+
+    started: str
+    machine: str
+    busy_percent: float
+
+    @classmethod
+    def start(cls) -> Self:
+        """Sample the machine's CPU use for a few seconds, and return a run that starts then."""
+        busy_percent = sum(psutil.cpu_percent(IDLE_SAMPLE_SECONDS, percpu=True))
+        gibibytes = psutil.virtual_memory().total / 2**30
+        machine = f"{platform.system()} on {platform.machine()} with {os.cpu_count()} cores and {gibibytes:.0f} GiB"
+        return cls(f"{datetime.now(UTC):%Y-%m-%d %H:%M:%S}", machine, busy_percent)
+
+    def check_idle(self) -> None:
+        """Raise `NotPublishable` unless the machine was idle at the start."""
+        if self.busy_percent > MAX_BUSY_PERCENT:
+            raise NotPublishable(
+                f"the machine was not idle at the start: other processes used {self.busy_percent:.0f} % of a core, "
+                f"and the limit is {MAX_BUSY_PERCENT:.0f} %; stop them, and run `make bench` again"
+            )
 
 
 @dataclass(frozen=True)
 class Result:
-    """What one part has measured, and where.
+    """What one part has measured.
 
     Attributes:
-        run: When the run of the benchmarks started, in UTC. All parts of a run have the same value.
-        machine: A description of the machine.
-        cores: The number of its cores.
-        python: The version of Python.
+        run: The run that the part belongs to.
         values: One value per round, by label.
+        samples: The single measurements of each round, by label.
         absent: Why a contestant has no figures, by its name.
         versions: The versions of servers and libraries, by name.
         failure: Why the whole part has no figures.
     """
 
-    run: str = ""
-    machine: str = ""
-    cores: int = 0
-    python: str = ""
+    run: Run
     values: dict[str, list[float]] = field(default_factory=dict)
+    samples: dict[str, list[list[float]]] = field(default_factory=dict)
     absent: dict[str, str] = field(default_factory=dict)
     versions: dict[str, str] = field(default_factory=dict)
     failure: str = ""
 
     @classmethod
-    def of(cls, run: str, figures: Figures, *, failure: str = "") -> Self:
-        """Return the result of a part that has run on this machine."""
-        return cls(
-            run=run,
-            machine=_machine(),
-            cores=os.cpu_count() or 1,
-            python=platform.python_version(),
-            values=dict(figures),
-            absent=figures.absent,
-            versions=figures.versions | _installed_versions(),
-            failure=failure,
-        )
+    def of(cls, run: Run, figures: Figures, *, failure: str = "") -> Self:
+        """Return the result of a part that has run in this environment."""
+        versions = figures.versions | _installed_versions()
+        return cls(run, dict(figures), figures.samples, figures.absent, versions, failure)
+
+    @classmethod
+    def read(cls, file: Path) -> Self:
+        fields = json.loads(file.read_text("utf-8"))
+        return cls(Run(**fields.pop("run")), **fields)
 
     @property
     def figures(self) -> Figures:
         """The values, without those of contestants that failed in any round."""
-        kept = {label: values for label, values in self.values.items() if label.partition(": ")[2] not in self.absent}
-        return Figures(kept, self.absent)
+        values = {label: values for label, values in self.values.items() if self._is_kept(label)}
+        samples = {label: samples for label, samples in self.samples.items() if self._is_kept(label)}
+        return Figures(values, self.absent, samples=samples)
+
+    def _is_kept(self, label: str) -> bool:
+        return label.partition(": ")[2] not in self.absent
 
     def save(self, file: Path) -> None:
         """Write the file atomically."""
@@ -73,16 +113,30 @@ class Results(dict[str, Result]):
 
     @classmethod
     def read(cls, folder: Path) -> Self:
-        files = sorted(folder.glob("*.json"))
-        return cls({file.stem: Result(**json.loads(file.read_text("utf-8"))) for file in files})
+        return cls({file.stem: Result.read(file) for file in sorted(folder.glob("*.json"))})
 
     def __missing__(self, part: str) -> Result:
-        return Result()
+        return Result(self.run)
 
     @property
-    def earliest(self) -> Result:
-        """A result of the earliest run."""
-        return min(self.values(), key=lambda result: result.run)
+    def run(self) -> Run:
+        return next(iter(self.values())).run
+
+    def check_publishable(self) -> None:
+        """Raise `NotPublishable` unless every figure has enough rounds, from one run that began on an idle machine."""
+        if len({result.run for result in self.values()}) > 1:
+            raise NotPublishable("the results are from different runs; run `make bench` again")
+        self.run.check_idle()
+        if not self["job"].figures:
+            raise NotPublishable("the part `job` has no figures; fix the cause, and run `make bench` again")
+
+        for part, result in self.items():
+            figures = result.figures
+            for label, rounds in (*figures.items(), *figures.samples.items()):
+                if len(rounds) < MIN_ROUNDS and not label.startswith(REPEATED_TURNS):
+                    raise NotPublishable(
+                        f"'{label}' in the part `{part}` has {len(rounds)} of the required {MIN_ROUNDS} rounds"
+                    )
 
     def failures(self) -> list[str]:
         """Return a sentence for each part and each contestant that has no figures."""
@@ -91,18 +145,13 @@ class Results(dict[str, Result]):
             if result.failure:
                 sentences.append(f"The part `{part}` has no figures: {result.failure}.")
             for contestant, cause in result.absent.items():
-                sentences.append(f"In the part `{part}`, {contestant} has no figures: {cause}.")
+                sentences.append(f"In the part `{part}`, `{contestant}` has no figures: {cause}.")
         return sentences
 
 
-def _machine() -> str:
-    gibibytes = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / 2**30
-    return f"{platform.system()} on {platform.machine()} with {os.cpu_count()} cores and {gibibytes:.0f} GiB"
-
-
 def _installed_versions() -> dict[str, str]:
-    versions = {}
-    for name in (*LIBRARIES, *OTHERS):
+    versions = {"Python": platform.python_version()}
+    for name in (*LIBRARIES, *CLIENTS, *PEERS):
         for distribution in metadata.distributions(name=name):
             versions["redis-py" if name == "redis" else name] = distribution.version
     return versions

@@ -2,37 +2,33 @@
 
 from __future__ import annotations
 
-from benchmarks import idle
 from benchmarks.figures import spread
 from benchmarks.job import contestants
-from benchmarks.job.workload import LATENCY, THROUGHPUT
+from benchmarks.job.workload import IDLE_LATENCY, THROUGHPUT, TOTAL_CPU
+from benchmarks.parts import BROKERS
 from benchmarks.results import Results
 
-JOB_RATIOS = (
-    (THROUGHPUT, contestants.ASYNCPG, contestants.PGQUEUER),
-    (THROUGHPUT, contestants.PSYCOPG, contestants.PGQUEUER),
-    (THROUGHPUT, contestants.BATCHES, contestants.PGQUEUER),
-    *(
-        (THROUGHPUT, sessions, other)
-        for sessions in (contestants.SESSIONS, contestants.ASYNCPG_SESSIONS)
-        for other in (contestants.RELEASE, contestants.FASTSTREAM_OUTBOX, contestants.PROCRASTINATE)
-    ),
-    (LATENCY, contestants.SESSIONS, contestants.RELEASE),
-    (LATENCY, contestants.ASYNCPG, contestants.RELEASE),
-    (LATENCY, contestants.BATCHES, contestants.RELEASE),
+RATIOS = (
+    ("job", THROUGHPUT, contestants.SESSION, contestants.PGQUEUER_SESSION),
+    ("job", THROUGHPUT, contestants.ASYNCPG_SESSION, contestants.PGQUEUER_ASYNCPG_SESSION),
+    ("job", THROUGHPUT, contestants.ASYNCPG_SESSION, contestants.FASTSTREAM_OUTBOX),
+    ("job", THROUGHPUT, contestants.ASYNCPG, contestants.PGQUEUER),
+    ("job", THROUGHPUT, contestants.BATCH, contestants.PGQUEUER),
+    ("job", THROUGHPUT, contestants.ASYNCPG_ONE_PROCESS, contestants.PGQUEUER_ONE_PROCESS),
+    ("job", THROUGHPUT, contestants.DJANGO, contestants.RELEASED_DJANGO),
+    ("job", THROUGHPUT, contestants.PRODUCTION, contestants.SESSION),
+    ("production", TOTAL_CPU, contestants.PRODUCTION, contestants.SESSION),
+    ("job", IDLE_LATENCY, contestants.SESSION, contestants.PGQUEUER_SESSION),
+    ("job", IDLE_LATENCY, contestants.ASYNCPG, contestants.PGQUEUER),
+    ("job", IDLE_LATENCY, contestants.ASYNCPG_ONE_PROCESS, contestants.PGQUEUER_ONE_PROCESS),
+    *((part, IDLE_LATENCY, contestants.SESSION, contestants.RELEASED_SESSION) for part in ("job", *BROKERS)),
 )
-BARE_RATIOS = (("consume", "redis"), ("consume", "kafka"), ("publish", "kafka"))
 
 
 def render(results: Results) -> str:
     """Return a line for each ratio that was measured: its median, and its range over the rounds."""
-    rows = {}
-    for metric, first, second in JOB_RATIOS:
-        ratios = results["job"].figures.ratios(f"{metric}: {first.name}", f"{metric}: {second.name}")
-        rows[f"{metric}: {first.name} ÷ {second.name}"] = ratios
-    for work, broker in BARE_RATIOS:
-        rows[f"{work} on {broker}: reliamq ÷ bare client"] = results[broker].figures.beside(work, "bare")
-    for label in (idle.CPU_PERCENT, idle.CONNECTIONS, idle.CONNECTIONS_AFTER_MESSAGES):
-        rows[f"idle worker on redis: {label}"] = results["idle"].figures.get(label, [])
-
-    return "\n".join(f"{spread(values):22} {label}" for label, values in rows.items() if values)
+    lines = []
+    for part, metric, first, second in RATIOS:
+        if ratios := results[part].figures.ratios(first.label(metric), second.label(metric)):
+            lines.append(f"{spread(ratios):22} {part:11} {metric}: {first.name} ÷ {second.name}")
+    return "\n".join(lines)

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from importlib.util import find_spec
 
 from benchmarks.broker import running
-from benchmarks.figures import Figures
+from benchmarks.figures import MIN_ROUNDS, Figures
 from benchmarks.variants import Variant, compare
 
 MESSAGES = 8_000
@@ -58,7 +58,7 @@ def measure(quick: bool = False) -> Figures:
         name: Variant(f"benchmarks.switches:{name}") for name in SWITCHES if name not in figures.absent
     }
     with running("redis") as broker:
-        figures |= asyncio.run(compare(broker, variants, *((2_000, 0) if quick else (MESSAGES, SECONDS))))
+        figures |= asyncio.run(compare(broker, variants, *((2_000, 0) if quick else (MESSAGES, SECONDS, MIN_ROUNDS))))
     return figures
 
 

@@ -37,19 +37,16 @@ class Comparison:
     Args:
         broker: The running broker.
         messages: The number of messages that each contestant publishes and consumes in a round.
-        detailed: Also measure large messages, and a bare consumer that validates the model.
     """
 
-    def __init__(self, broker: Broker, messages: int, *, detailed: bool) -> None:
+    def __init__(self, broker: Broker, messages: int) -> None:
         self._broker = broker
         self._messages = messages
-        self._detailed = detailed
         self._figures = Figures()
         self._peer: FastStream | None = None
         self._ready = {
             work: messages_of(range(messages if work == "publish" else min(TURN, messages)), text)
             for work, text in broker.texts.items()
-            if detailed or work == "publish"
         }
 
     async def run(self, seconds: float) -> Figures:
@@ -103,11 +100,10 @@ class Comparison:
     def _consumers(self, topics: Mapping[str, str]) -> Mapping[str, Callable[[], Awaitable[Reading]]]:
         urls = self._broker.our_urls()
         bare = topics["bare"]
-        validating = {"bare, validating": partial(self._bare_consume, bare, validates=True)}
         return {
             **{name: partial(ours.consume, url, topics[name], self._messages) for name, url in urls.items()},
             "bare": partial(self._bare_consume, bare, validates=False),
-            **(validating if self._detailed else {}),
+            "bare, validating": partial(self._bare_consume, bare, validates=True),
             **(self._peer.consumers(topics[PEER], self._messages) if self._peer else {}),
         }
 
@@ -129,15 +125,8 @@ class Comparison:
             await call_side_by_side(len(ready), send)
 
 
-def measure_on(kind: type[Broker], quick: bool = False) -> Figures:
-    """Measure a broker for the performance page. A quick run has one round of few messages."""
-    with kind.running() as broker:
-        comparison = Comparison(broker, MIN_MESSAGES if quick else kind.messages, detailed=False)
-        return asyncio.run(comparison.run(0 if quick else kind.seconds))
-
-
 def main(kind: type[Broker], **others: type[Broker]) -> None:
-    """Run three detailed rounds, and print their figures. Each keyword adds a flag that selects another broker."""
+    """Run three rounds, and print their figures. Each keyword adds a flag that selects another broker."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("messages", nargs="?", type=int, default=kind.messages, help="for each contestant and round")
     for flag, other in others.items():
@@ -145,4 +134,4 @@ def main(kind: type[Broker], **others: type[Broker]) -> None:
     given = parser.parse_args(namespace=argparse.Namespace(kind=kind))
     logging.disable()
     with given.kind.running() as broker:
-        asyncio.run(Comparison(broker, max(MIN_MESSAGES, given.messages), detailed=True).run(seconds=1)).show()
+        asyncio.run(Comparison(broker, max(MIN_MESSAGES, given.messages)).run(seconds=1)).show()

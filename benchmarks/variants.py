@@ -20,7 +20,7 @@ from dataclasses import astuple, dataclass, field
 from benchmarks import ours
 from benchmarks.broker import Broker
 from benchmarks.figures import Figures
-from benchmarks.measuring import WARMING, Reading, in_turn, rounds
+from benchmarks.measuring import FEWEST_ROUNDS, WARMING, Reading, in_turn, rounds
 
 WORKS = ("publish", "consume")
 
@@ -38,7 +38,9 @@ class Variant:
     environment: Mapping[str, str] = field(default_factory=lambda: os.environ)
 
 
-async def compare(broker: Broker, variants: Mapping[str, Variant], messages: int, seconds: float) -> Figures:
+async def compare(
+    broker: Broker, variants: Mapping[str, Variant], messages: int, seconds: float, fewest_rounds: int = FEWEST_ROUNDS
+) -> Figures:
     """Return the figures of each variant, with labels such as ``publish on Redis: VARIANT``."""
     figures = Figures()
     async with broker.fresh_name() as prefix, AsyncExitStack() as stack:
@@ -48,7 +50,7 @@ async def compare(broker: Broker, variants: Mapping[str, Variant], messages: int
         }
         for name, process in processes.items():
             await _answer(name, process)
-        for number in rounds(seconds):
+        for number in rounds(seconds, fewest_rounds):
             for name in in_turn(list(variants), number):
                 processes[name].stdin.write(b"\n")
                 for work, reading in zip(WORKS, await _answer(name, processes[name]), strict=True):

@@ -1,23 +1,28 @@
-"""Lets the contestants of the main job take turns. Each turn has a new database and a new topic."""
+"""Lets the contestants of the main job take turns. Each turn has new processes, a new database and a new topic."""
 
 from __future__ import annotations
 
 import asyncio
+import statistics
 import time
-from collections.abc import Sequence
-from contextlib import AsyncExitStack, nullcontext
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass, field
 
 import psycopg
 from tests.support.servers.cluster import free_ports
 from tests.support.servers.postgresql import PORTS, PostgresqlServer, run_postgresql
 
+from benchmarks import ours
 from benchmarks.broker import Broker, running
-from benchmarks.figures import Figures
-from benchmarks.job.contestants import ON_OTHER_BROKERS, ON_POSTGRESQL, WITH_WORKERS, Contestant
-from benchmarks.job.observer import WrongEffects
-from benchmarks.job.process import ContestantProcess, TurnFailed
-from benchmarks.job.workload import LATENCY, REPEATED_TURNS, THROUGHPUT, Load, Servers
+from benchmarks.figures import MIN_ROUNDS, Figures
+from benchmarks.job.contestants import ON_OTHER_BROKERS, ON_POSTGRESQL, Contestant
+from benchmarks.job.observer import WrongEffects, observing
+from benchmarks.job.process import Deployments, TurnFailed
+from benchmarks.job.workload import IDLE_LATENCY, LATENCIES, REPEATED_TURNS, TABLES, THROUGHPUT, Load, Servers
+
+BROKER_WARMUP_MESSAGES = 10_000
+"""The job's load is too light to warm up a broker that has just started."""
 
 
 @dataclass(frozen=True)
@@ -25,19 +30,18 @@ class Schedule:
     """The length of a comparison.
 
     Attributes:
-        rounds: The maximum number of rounds.
-        seconds: Another round starts only if it is expected to end within this time.
+        rounds: The number of turns of each contestant.
         load: The size of each turn.
         turn_timeout: The seconds after which a turn has failed.
     """
 
-    rounds: int
-    seconds: float
-    load: Load = Load()  # noqa: RUF009  # it is immutable
-    turn_timeout: float = 40.0
+    rounds: int = MIN_ROUNDS
+    load: Load = field(default_factory=Load)
+    turn_timeout: float = 90.0
 
 
-QUICK = Schedule(rounds=1, seconds=0, load=Load(warmup_orders=50, seconds=0.5, idle_orders=3), turn_timeout=120)
+QUICK_LOAD = Load(warmup_orders=50, full_seconds=0.5, fixed_rate_seconds=0.5, idle_orders=3, one_key_seconds=0.1)
+QUICK = Schedule(rounds=1, load=QUICK_LOAD, turn_timeout=180)
 
 
 class Comparison:
@@ -56,81 +60,87 @@ class Comparison:
         self._database = database
         self._broker = broker
         self._schedule = schedule
+        self._deployments = Deployments(schedule.turn_timeout)
         self._figures = Figures()
 
     async def run(self, contestants: Sequence[Contestant]) -> Figures:
-        processes = {
-            contestant.name: ContestantProcess(contestant, self._schedule.turn_timeout) for contestant in contestants
-        }
-        async with AsyncExitStack() as stack:
-            for process in processes.values():
-                stack.push_async_callback(process.stop)
+        if self._broker:
+            self._figures.versions[self._broker.title] = await self._broker.version()
+            async with self._broker.fresh_name() as topic:
+                await ours.round_trip(self._broker.url, topic, BROKER_WARMUP_MESSAGES)
 
-            started = time.monotonic()
+        try:
             for number in range(self._schedule.rounds):
-                round_started = time.monotonic()
-                # Every other round runs backwards, so that a drift of the machine's speed favours no contestant.
-                for name in reversed(processes) if number % 2 else processes:
-                    await self._measure(name, processes[name])
-
-                now = time.monotonic()
-                if (now - started) + (now - round_started) > self._schedule.seconds:
-                    break
+                # Every other round runs backwards, so that a drift of the machine's speed favors no contestant.
+                for contestant in reversed(contestants) if number % 2 else contestants:
+                    await self._measure(contestant, number)
+        finally:
+            await self._deployments.close()
         return self._figures
 
-    async def _measure(self, name: str, process: ContestantProcess) -> None:
-        repeated = f"{REPEATED_TURNS}: {name}"
-        while name not in self._figures.absent:
+    async def _measure(self, contestant: Contestant, number: int) -> None:
+        repeated = contestant.label(REPEATED_TURNS)
+        while contestant.name not in self._figures.absent:
+            started = time.monotonic()
             try:
-                await self._take_turn(name, process)
+                values = await self._take_turn(contestant, number)
             except (TurnFailed, WrongEffects) as error:
-                print(f"  {name} FAILED: {error}", flush=True)
+                print(f"  {contestant.name} FAILED: {error}", flush=True)
                 if isinstance(error, WrongEffects) or repeated in self._figures:
-                    self._figures.absent[name] = str(error)
+                    self._figures.absent[contestant.name] = str(error)
                 else:
                     self._figures.add(repeated, 1)
             else:
+                self._record(contestant, values)
+                seconds = time.monotonic() - started
+                print(f"  round {number + 1}: {contestant.name:28} {_headline(values)} ({seconds:.0f} s)", flush=True)
                 return
 
-    async def _take_turn(self, name: str, process: ContestantProcess) -> None:
-        started = time.monotonic()
+    async def _take_turn(self, contestant: Contestant, number: int) -> Mapping[str, list[float]]:
         async with self._broker.fresh_name() if self._broker else nullcontext("orders") as topic:
             with self._database.fresh_database() as database:
-                servers = Servers(database, self._broker.url if self._broker else database, topic)
-                try:
-                    figures = await process.take_turn(servers, self._schedule.load)
-                except BaseException:
-                    await process.stop()  # before its database and its topic are removed
-                    raise
+                with psycopg.connect(database) as connection:
+                    connection.execute(TABLES)
+                    self._figures.versions["PostgreSQL"] = str(connection.info.parameter_status("server_version"))
 
-        for metric, value in figures.items():
-            self._figures.add(f"{metric}: {name}", value)
-        seconds = time.monotonic() - started
-        print(f"  {name:45} {figures[THROUGHPUT]:6,.0f}/s {figures[LATENCY]:6.1f} ms  ({seconds:.0f} s)", flush=True)
+                servers = Servers(database, self._broker.default_url if self._broker else database, topic)
+                values = await self._deployments.take_turn(contestant, servers, self._schedule.load, seed=number)
+                async with observing(database, {}) as observer:
+                    await observer.check_effects()  # after the workers have stopped, so that late duplicates count
+        return values
+
+    def _record(self, contestant: Contestant, values: Mapping[str, list[float]]) -> None:
+        for metric, measured in values.items():
+            if metric == LATENCIES:
+                self._figures.samples.setdefault(contestant.label(metric), []).append(measured)
+            else:
+                self._figures.setdefault(contestant.label(metric), []).extend(measured)
 
 
-def compare(contestants: Sequence[Contestant], schedule: Schedule, broker: Broker | None = None) -> Figures:
-    """Start a PostgreSQL server, and run a comparison on it."""
+def _headline(values: Mapping[str, list[float]]) -> str:
+    formats = {THROUGHPUT: "{:,.0f}/s", IDLE_LATENCY: "idle {:.1f} ms"}
+    return ", ".join(text.format(statistics.median(values[key])) for key, text in formats.items() if key in values)
+
+
+@contextmanager
+def database_server() -> Iterator[PostgresqlServer]:
+    """Run a PostgreSQL server that flushes every commit to disk, and records its time."""
     (port,) = free_ports(1, PORTS)
-    with run_postgresql(port=port, fsync="on", track_commit_timestamp="on", max_connections="300") as database:
-        figures = asyncio.run(Comparison(database, broker, schedule).run(contestants))
-        with psycopg.connect(database.url("postgres")) as connection:
-            figures.versions["PostgreSQL"] = str(connection.info.parameter_status("server_version"))
-    return figures
+    with run_postgresql(port=port, fsync="on", track_commit_timestamp="on", max_connections="300") as server:
+        yield server
+
+
+def compare(contestants: Sequence[Contestant], schedule: Schedule, broker: str | None = None) -> Figures:
+    """Start the servers, and run a comparison on them. Without the name of a broker, PostgreSQL is the broker."""
+    with running(broker) if broker else nullcontext() as servers, database_server() as database:
+        return asyncio.run(Comparison(database, servers, schedule).run(contestants))
 
 
 def measure_peers(quick: bool) -> Figures:
-    """Compare reliamq with its peers, its last release and hand-written code, on PostgreSQL alone."""
-    return compare(ON_POSTGRESQL, QUICK if quick else Schedule(rounds=5, seconds=360))
-
-
-def measure_workers(quick: bool) -> Figures:
-    """Compare different numbers of worker processes, on PostgreSQL alone."""
-    return compare(WITH_WORKERS, QUICK if quick else Schedule(rounds=3, seconds=120, load=Load(idle_orders=7)))
+    """Compare reliamq with its peers and its last release, on PostgreSQL alone."""
+    return compare(ON_POSTGRESQL, QUICK if quick else Schedule())
 
 
 def measure_broker(name: str, quick: bool) -> Figures:
-    """Measure reliamq with another broker."""
-    with running(name) as broker:
-        schedule = QUICK if quick else Schedule(rounds=3, seconds=70, load=Load(seconds=2, idle_orders=9))
-        return compare(ON_OTHER_BROKERS, schedule, broker)
+    """Compare reliamq with its last release, on another broker."""
+    return compare(ON_OTHER_BROKERS, QUICK if quick else Schedule(), name)

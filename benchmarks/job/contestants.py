@@ -3,9 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from typing import Self
 
 from tests.system.upgrade.released import LATEST_RELEASE
+
+from benchmarks.job.workload import PHASES
+
+_PACKAGE = "benchmarks.job.implementations"
+_RELIAMQ = f"{_PACKAGE}.reliamq:ReliamqJob"
+_PGQUEUER = f"{_PACKAGE}.pgqueuer:PgqueuerJob"
 
 
 @dataclass(frozen=True)
@@ -13,56 +20,88 @@ class Contestant:
     """One implementation of the job, with its options.
 
     Attributes:
-        name: Its name in the results and on the page.
-        function: `MODULE:NAME` in `benchmarks.job.implementations`.
-        guarantee: What its documentation promises.
-        options: Keyword arguments of the function.
-        version: The version of reliamq that its process imports: `today` or a commit.
+        name: Its name in the results and on the command line.
+        title: Its name on the page.
+        job: `MODULE:NAME` of its subclass of `Job`.
+        options: Keyword arguments of that class.
+        phases: The phases of the load that it runs.
+        one_process: Whether the relay and the worker run in the producer's process.
+        version: The version of reliamq that its processes import: `today` or a commit.
     """
 
     name: str
-    function: str
-    guarantee: str
+    title: str
+    job: str
     options: Mapping[str, object] = field(default_factory=dict)
+    phases: tuple[str, ...] = ("full", "rate", "idle")
+    one_process: bool = False
     version: str = "today"
 
+    def label(self, metric: str) -> str:
+        """Return the label of one of its metrics in the figures."""
+        return f"{metric}: {self.name}"
 
-_OURS = "Exactly-once effects, ordered per key"
-_BY_HAND = "Exactly-once effects; no retries, no order"
+    def at(self, commit: str, *phases: str) -> Self:
+        """Return the same contestant on another version of reliamq, optionally with other phases."""
+        return replace(self, name=f"{self.name}@{commit}", version=commit, phases=phases or self.phases)
 
-SESSIONS = Contestant("reliamq, session on psycopg (default)", "reliamq:with_sessions", _OURS)
-ASYNCPG_SESSIONS = Contestant("reliamq, session on asyncpg", "reliamq:with_sessions", _OURS, {"driver": "asyncpg"})
-PSYCOPG = Contestant("reliamq, psycopg connection", "reliamq:with_psycopg", _OURS)
-ASYNCPG = Contestant("reliamq, asyncpg connection", "reliamq:with_asyncpg", _OURS)
-BATCHES = Contestant("reliamq, asyncpg connection, batches", "reliamq:with_asyncpg", _OURS, {"batches": True})
-RELEASE = Contestant(
-    f"reliamq, release {LATEST_RELEASE}, default session", "reliamq:with_sessions", _OURS, version=LATEST_RELEASE
+    def in_one_process(self) -> Self:
+        return replace(self, name=f"{self.name}-one-process", one_process=True, phases=("full", "idle"))
+
+
+SESSION = Contestant("session", "reliamq (default)", _RELIAMQ, phases=tuple(PHASES))
+PRODUCTION = Contestant("production", "reliamq, production profile", _RELIAMQ, {"profile": "production"})
+PGQUEUER_SESSION = Contestant("pgqueuer-session", "pgqueuer", _PGQUEUER, {"library": "session"})
+
+_ON_ASYNCPG = {"library": "session", "driver": "asyncpg"}
+ASYNCPG_SESSION = Contestant("asyncpg-session", "reliamq", _RELIAMQ, _ON_ASYNCPG)
+PGQUEUER_ASYNCPG_SESSION = Contestant("pgqueuer-asyncpg-session", "pgqueuer", _PGQUEUER, _ON_ASYNCPG)
+FASTSTREAM_OUTBOX = Contestant("faststream-outbox", "faststream-outbox", f"{_PACKAGE}.faststream_outbox:FaststreamJob")
+
+ASYNCPG = Contestant("asyncpg", "reliamq", _RELIAMQ, {"library": "asyncpg"}, phases=tuple(PHASES))
+BATCH = Contestant("batch", "reliamq, `Batch()`", _RELIAMQ, {"library": "asyncpg", "batch": True})
+PGQUEUER = Contestant("pgqueuer", "pgqueuer", _PGQUEUER, {"library": "asyncpg"})
+
+DJANGO = Contestant("django", "reliamq", f"{_PACKAGE}.django:DjangoJob")
+
+ASYNCPG_ONE_PROCESS = ASYNCPG.in_one_process()
+PGQUEUER_ONE_PROCESS = PGQUEUER.in_one_process()
+RELEASED_SESSION = SESSION.at(LATEST_RELEASE, "idle")
+RELEASED_DJANGO = DJANGO.at(LATEST_RELEASE, "full")
+
+
+@dataclass(frozen=True)
+class Group:
+    """Contestants on the same database library. The throughput of each is divided by that of `peer`."""
+
+    title: str
+    contestants: tuple[Contestant, ...]
+    peer: Contestant | None
+
+
+SESSIONS = Group("SQLAlchemy on psycopg", (SESSION, PRODUCTION, PGQUEUER_SESSION), PGQUEUER_SESSION)
+ASYNCPG_SESSIONS = Group(
+    "SQLAlchemy on asyncpg", (ASYNCPG_SESSION, PGQUEUER_ASYNCPG_SESSION, FASTSTREAM_OUTBOX), PGQUEUER_ASYNCPG_SESSION
 )
-PGQUEUER = Contestant("pgqueuer", "pgqueuer:run", "At least once; no order per key")
-PROCRASTINATE = Contestant(
-    "procrastinate", "procrastinate:run", "At least once if you requeue stalled jobs; order needs locks, not used here"
-)
-FASTSTREAM_OUTBOX = Contestant("faststream-outbox", "faststream_outbox:run", "At least once; no order per key")
-BY_HAND = Contestant("hand-written asyncpg", "by_hand:run", _BY_HAND)
-BY_HAND_BATCHES = Contestant("hand-written asyncpg, batches", "by_hand:run", _BY_HAND, {"batches": True})
+CONNECTIONS = Group("asyncpg", (ASYNCPG, BATCH, PGQUEUER), PGQUEUER)
+DJANGO_ALONE = Group("Django", (DJANGO,), None)
+GROUPS = (SESSIONS, ASYNCPG_SESSIONS, CONNECTIONS, DJANGO_ALONE)
 
-PEERS = (PGQUEUER, PROCRASTINATE, FASTSTREAM_OUTBOX)
-# Neighbours run one after the other, so the pairs whose ratios matter most are next to each other.
+# Neighbors run one after the other, so the pairs whose ratios matter most are next to each other.
 ON_POSTGRESQL = (
-    BY_HAND_BATCHES,
-    BY_HAND,
-    BATCHES,
-    PGQUEUER,
-    ASYNCPG,
-    PSYCOPG,
-    ASYNCPG_SESSIONS,
-    RELEASE,
-    SESSIONS,
+    RELEASED_SESSION,
+    PRODUCTION,
+    SESSION,
+    PGQUEUER_SESSION,
     FASTSTREAM_OUTBOX,
-    PROCRASTINATE,
+    ASYNCPG_SESSION,
+    PGQUEUER_ASYNCPG_SESSION,
+    ASYNCPG,
+    PGQUEUER,
+    BATCH,
+    ASYNCPG_ONE_PROCESS,
+    PGQUEUER_ONE_PROCESS,
+    DJANGO,
+    RELEASED_DJANGO,
 )
-ON_OTHER_BROKERS = (SESSIONS, ASYNCPG)
-WITH_WORKERS = tuple(
-    Contestant(name, "reliamq:with_worker_processes", _OURS, {"workers": workers})
-    for workers, name in ((1, "1 worker"), (2, "2 workers"), (4, "4 workers"))
-)
+ON_OTHER_BROKERS = (replace(SESSION, phases=("full", "rate", "idle")), RELEASED_SESSION)

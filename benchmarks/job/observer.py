@@ -3,21 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-import os
-import socket
-import struct
-import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager, suppress
 
 import asyncpg
 import psutil
 
-from benchmarks.job.workload import TABLES
+from benchmarks.job.workload import COMMITS, CONNECTIONS, CPU, SERVER, TOTAL_CPU, WAL_BYTES
 
 POLL_SECONDS = 0.025
-DATA_SEGMENTS_OFFSET = 156
-"""The position of `tcpi_data_segs_out` in Linux's `struct tcp_info`."""
 
 PROGRESS = "SELECT coalesce(pg_sequence_last_value('effects_position_seq'), 0)"
 COUNTS = """
@@ -28,10 +22,12 @@ COUNTS = """
 """
 TIMES = """
     SELECT extract(epoch FROM max(applied) - min(placed))::float8,
-           percentile_cont(0.5) WITHIN GROUP (ORDER BY extract(epoch FROM applied - placed))
+           array_agg(round(extract(epoch FROM applied - placed) * 1000, 3)::float8)
     FROM (SELECT pg_xact_commit_timestamp(orders.xmin) AS placed, pg_xact_commit_timestamp(effects.xmin) AS applied
           FROM orders JOIN effects USING (number) WHERE number >= $1) AS commits
 """
+# A transaction gets an id only if it writes or notifies.
+WRITES = "SELECT (pg_current_wal_insert_lsn() - '0/0')::float8, pg_snapshot_xmax(pg_current_snapshot())::text::float8"
 
 
 class WrongEffects(Exception):
@@ -39,12 +35,19 @@ class WrongEffects(Exception):
 
 
 class Observer:
-    """A separate connection to the database of a turn. The server needs `track_commit_timestamp = on`."""
+    """A separate connection to the database of a turn. The server needs `track_commit_timestamp = on`.
 
-    def __init__(self, connection: asyncpg.Connection, server_port: int, own_port: int) -> None:
+    Args:
+        connection: The connection, to a server on this machine.
+        processes: The process ids of the contestant, by role.
+    """
+
+    def __init__(self, connection: asyncpg.Connection, processes: Mapping[str, int]) -> None:
         self._connection = connection
-        self._server_port = server_port
-        self._own_port = own_port
+        self._processes = {role: psutil.Process(pid) for role, pid in processes.items()}
+
+    async def query(self, statement: str) -> float:
+        return float(await self._connection.fetchval(statement))
 
     async def progress(self) -> int:
         """Return the number of effects that were inserted, including uncommitted ones. This scans no table."""
@@ -61,41 +64,51 @@ class Observer:
         if any(counts.values()):
             raise WrongEffects(", ".join(f"{count} {kind}" for kind, count in counts.items()))
 
-    async def commit_times(self, first_order: int) -> tuple[float, float]:
-        """Return the seconds from the first order to the last effect, and the median from an order to its effect."""
-        duration, latency = await self._connection.fetchrow(TIMES, first_order)
-        return duration, latency
+    async def commit_times(self, first_order: int) -> tuple[float, list[float]]:
+        """Return the seconds from the first order to the last effect, and the milliseconds from each to its effect."""
+        duration, latencies = await self._connection.fetchrow(TIMES, first_order)
+        return duration, latencies
 
-    def requests_sent(self) -> dict[int, int]:
-        """Return the number of TCP segments with data that each connection has sent to PostgreSQL, by local port.
+    async def costs(self) -> dict[str, float]:
+        """Return the running total of each metric that is reported per order."""
+        cpu = {CPU[role]: _cpu_milliseconds(process) for role, process in self._processes.items()}
+        cpu[CPU[SERVER]] = self._server_cpu_milliseconds()
+        wal_bytes, commits = await self._connection.fetchrow(WRITES)
+        return {**cpu, TOTAL_CPU: sum(cpu.values()), WAL_BYTES: wal_bytes, COMMITS: commits}
 
-        The result has the open connections of this process except the observer's. It is empty except on Linux.
-        """
-        if sys.platform != "linux":
-            return {}
+    async def connections(self) -> dict[str, float]:
+        """Return the number of open connections to PostgreSQL for each role, without the observer's."""
+        server_port, own_port = await self._connection.fetchrow("SELECT inet_server_port(), inet_client_port()")
+        return {
+            CONNECTIONS[role]: sum(
+                bool(socket.raddr) and socket.raddr.port == server_port and socket.laddr.port != own_port
+                for socket in process.net_connections("tcp")
+            )
+            for role, process in self._processes.items()
+        }
 
-        segments = {}
-        for connection in psutil.Process().net_connections("tcp"):
-            if connection.raddr and connection.raddr.port == self._server_port:
-                with suppress(OSError):  # a thread has closed the connection since it was listed
-                    segments[connection.laddr.port] = _data_segments_sent(connection.fd)
-        segments.pop(self._own_port, None)
-        return segments
+    def _server_cpu_milliseconds(self) -> float:
+        """Return the CPU time of the server's running and finished processes, except the observer's."""
+        own_backend = psutil.Process(self._connection.get_server_pid())
+        postmaster = own_backend.parent()
+        backends = [backend for backend in postmaster.children() if backend != own_backend]
+
+        total = _cpu_milliseconds(postmaster)
+        for backend in backends:
+            with suppress(psutil.NoSuchProcess):
+                total += _cpu_milliseconds(backend)
+        return total
 
 
 @asynccontextmanager
-async def observing(database: str) -> AsyncIterator[Observer]:
-    """Create the job's tables in an empty database, and yield its observer."""
+async def observing(database: str, processes: Mapping[str, int]) -> AsyncIterator[Observer]:
     connection = await asyncpg.connect(database)
     try:
-        await connection.execute(TABLES)
-        server_port, own_port = await connection.fetchrow("SELECT inet_server_port(), inet_client_port()")
-        yield Observer(connection, server_port, own_port)
+        yield Observer(connection, processes)
     finally:
         await connection.close()
 
 
-def _data_segments_sent(descriptor: int) -> int:
-    with socket.socket(fileno=os.dup(descriptor)) as duplicate:
-        info = duplicate.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, DATA_SEGMENTS_OFFSET + 4)
-    return struct.unpack_from("I", info, DATA_SEGMENTS_OFFSET)[0]
+def _cpu_milliseconds(process: psutil.Process) -> float:
+    times = process.cpu_times()
+    return 1000 * (times.user + times.system + times.children_user + times.children_system)

@@ -1,4 +1,4 @@
-"""Controls the process of a contestant, which runs `benchmarks.job.turn`."""
+"""Controls the processes that run `benchmarks.job.deployment`."""
 
 from __future__ import annotations
 
@@ -10,77 +10,91 @@ import sys
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import asdict
-from typing import Any
 
+from tests import ROOT
 from tests.system.upgrade.released import environment
 
 from benchmarks.job.contestants import Contestant
-from benchmarks.job.observer import WrongEffects
 from benchmarks.job.workload import Load, Servers
+
+MAX_ANSWER_BYTES = 2**24
 
 
 class TurnFailed(Exception):
     """A contestant raised an exception, exited or timed out."""
 
 
-class ContestantProcess:
-    """The process starts on demand and stays up between turns, in which it holds no connection and uses no CPU.
+class Deployments:
+    """One process for each implementation and version. It starts on demand, and uses no CPU between turns.
 
     Args:
-        contestant: What the process runs.
-        timeout: The seconds that starting, or one turn, may take.
+        timeout: The seconds that one turn may take.
     """
 
-    def __init__(self, contestant: Contestant, timeout: float) -> None:
-        self._contestant = contestant
+    def __init__(self, timeout: float) -> None:
         self._timeout = timeout
-        self._process: asyncio.subprocess.Process | None = None
+        self._processes: dict[tuple[str, str], asyncio.subprocess.Process] = {}
 
-    async def take_turn(self, servers: Servers, load: Load) -> Mapping[str, float]:
-        """Return the figures of one turn.
+    async def take_turn(
+        self, contestant: Contestant, servers: Servers, load: Load, seed: int
+    ) -> Mapping[str, list[float]]:
+        """Return the values of each metric. The turn's processes have exited, also after an error.
 
         Raises:
             TurnFailed: The turn did not finish.
-            WrongEffects: An order does not have exactly one effect.
         """
-        process = self._process or await self._start()
-        request = {"servers": asdict(servers), "load": asdict(load)}
+        key = (contestant.job, contestant.version)
+        if key not in self._processes:
+            self._processes[key] = await _start(contestant)
+
+        request = {
+            "options": contestant.options,
+            "one_process": contestant.one_process,
+            "servers": asdict(servers),
+            "load": asdict(load.only(contestant.phases)),
+            "seed": seed,
+        }
+        try:
+            return await self._ask(self._processes[key], request)
+        except BaseException:
+            await _kill(self._processes.pop(key))
+            raise
+
+    async def close(self) -> None:
+        while self._processes:
+            await _kill(self._processes.popitem()[1])
+
+    async def _ask(self, process: asyncio.subprocess.Process, request: object) -> Mapping[str, list[float]]:
         assert process.stdin
-        process.stdin.write(json.dumps(request).encode() + b"\n")
-
-        answer = await self._read_answer(process)
-        if "error" in answer:
-            raise (WrongEffects if answer["wrong_effects"] else TurnFailed)(answer["error"])
-        return answer["figures"]
-
-    async def stop(self) -> None:
-        """Kill the process and the workers that it has started."""
-        if self._process is None:
-            return
-
-        with suppress(ProcessLookupError):
-            os.killpg(self._process.pid, signal.SIGKILL)
-        await self._process.wait()
-        self._process = None
-
-    async def _start(self) -> asyncio.subprocess.Process:
-        self._process = await asyncio.create_subprocess_exec(
-            *(sys.executable, "-m", "benchmarks.job.turn"),
-            *(self._contestant.function, json.dumps(self._contestant.options)),
-            stdin=asyncio.subprocess.PIPE,
-            stdout=asyncio.subprocess.PIPE,
-            env=environment(self._contestant.version),
-            start_new_session=True,
-        )
-        await self._read_answer(self._process)
-        return self._process
-
-    async def _read_answer(self, process: asyncio.subprocess.Process) -> dict[str, Any]:
         assert process.stdout
+        process.stdin.write(json.dumps(request).encode() + b"\n")
         try:
             line = await asyncio.wait_for(process.stdout.readline(), self._timeout)
         except TimeoutError:
             raise TurnFailed(f"it did not finish a turn within {self._timeout:g} s") from None
         if not line:
             raise TurnFailed(f"its process exited with code {await process.wait()}")
-        return json.loads(line)
+
+        answer = json.loads(line)
+        if "error" in answer:
+            raise TurnFailed(answer["error"])
+        return answer["values"]
+
+
+async def _start(contestant: Contestant) -> asyncio.subprocess.Process:
+    return await asyncio.create_subprocess_exec(
+        *(sys.executable, "-m", "benchmarks.job.deployment", contestant.job),
+        stdin=asyncio.subprocess.PIPE,
+        stdout=asyncio.subprocess.PIPE,
+        limit=MAX_ANSWER_BYTES,
+        cwd=ROOT,
+        env=environment(contestant.version),
+        start_new_session=True,
+    )
+
+
+async def _kill(process: asyncio.subprocess.Process) -> None:
+    """Kill a process and its children."""
+    with suppress(ProcessLookupError):
+        os.killpg(process.pid, signal.SIGKILL)
+    await process.wait()

@@ -1,10 +1,10 @@
-"""What all contestants share: the tables, the statements and the load."""
+"""What all contestants share: the tables, the statements, the load and the metrics."""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
-from typing import TypeAlias
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from dataclasses import dataclass, field, replace
+from typing import Self, TypeAlias
 
 from benchmarks.orders import Order
 
@@ -13,10 +13,24 @@ CONCURRENCY = 16
 """The number of handlers that run at once, which is reliamq's default."""
 MAX_PENDING = 256
 """Callers wait while this many orders have no effect yet, so that the rate is one that the whole path sustains."""
+FIXED_RATE = 50
+"""The mean number of orders per second in the phase with a fixed rate."""
+
+PRODUCER = "producer"
+RELAY = "relay"
+WORKER = "worker"
+SERVER = "PostgreSQL"
 
 THROUGHPUT = "orders per second"
-LATENCY = "idle latency, ms"
-ROUND_TRIPS = "round trips per order"
+ONE_KEY_THROUGHPUT = "orders per second with one key"
+IDLE_LATENCY = "idle latency, ms"
+LATENCIES = "latencies at a fixed rate, ms"
+CPU = {role: f"ms of CPU per order in the {role}" for role in (PRODUCER, RELAY, WORKER)}
+CPU[SERVER] = "ms of CPU per order in PostgreSQL"
+TOTAL_CPU = "ms of CPU per order"
+CONNECTIONS = {role: f"connections of the {role}" for role in (PRODUCER, RELAY, WORKER)}
+COMMITS = "commits per order"
+WAL_BYTES = "bytes of WAL per order"
 REPEATED_TURNS = "repeated turns"
 
 # `effects` has no unique constraint, so a duplicate is stored and the check finds it.
@@ -35,6 +49,9 @@ PSYCOPG_ORDER = INSERT_ORDER.format("%s", "%s", "%s")
 PSYCOPG_EFFECT = INSERT_EFFECT.format("%s", "%s", "%s")
 SQLALCHEMY_ORDER = INSERT_ORDER.format(":number", ":account", ":amount")
 SQLALCHEMY_EFFECT = INSERT_EFFECT.format(":number", ":account", ":amount")
+
+PHASES = {"full": "full_seconds", "rate": "fixed_rate_seconds", "idle": "idle_orders", "key": "one_key_seconds"}
+"""The attribute of `Load` that has the size of each phase."""
 
 PlaceOrder: TypeAlias = Callable[[Order], Awaitable[None]]
 """Commits an order together with its message."""
@@ -57,17 +74,29 @@ class Servers:
 
 @dataclass(frozen=True)
 class Load:
-    """The size of a turn.
+    """The size of each phase of a turn. A phase of size zero is skipped.
 
     Attributes:
         warmup_orders: The number of orders that open connections and prepare statements. They are not measured.
-        seconds: How long the callers place orders for the throughput.
-        idle_orders: The number of single orders for the latency.
+        full_seconds: How long the callers place orders as fast as they can, for the throughput and the costs.
+        full_intervals: How often that phase runs. Each interval has its own figures.
+        fixed_rate_seconds: How long orders arrive at `FIXED_RATE`.
+        idle_orders: The number of single orders for the idle latency.
+        one_key_seconds: Like `full_seconds`, but all orders have the same key.
+        queries: Further metrics: a query for each, which runs after each interval of full load.
     """
 
     warmup_orders: int = 300
-    seconds: float = 2.5
-    idle_orders: int = 13
+    full_seconds: float = 3.0
+    full_intervals: int = 1
+    fixed_rate_seconds: float = 4.0
+    idle_orders: int = 15
+    one_key_seconds: float = 0.5
+    queries: Mapping[str, str] = field(default_factory=dict)
+
+    def only(self, phases: Collection[str]) -> Self:
+        """Return the load with only these of the `PHASES`."""
+        return replace(self, **{size: 0 for phase, size in PHASES.items() if phase not in phases})
 
 
 def row_of(order: Order) -> tuple[int, str, int]:

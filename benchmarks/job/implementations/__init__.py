@@ -1,6 +1,5 @@
 """The main job, written with each library.
 
-Each implementation is a context manager that starts the workers and yields the function that places an order. If a
-library promises at-least-once delivery, its handler inserts the order's number into `processed` in the transaction of
-the effect, so that all contestants do the same job.
+If a library promises at-least-once delivery, its handler inserts the order's number into `processed` in the transaction
+of the effect, so that all contestants do the same job.
 """

@@ -6,59 +6,54 @@ It fetches more often and more rows than by default, and deletes finished rows i
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import asynccontextmanager
 
+import anyio
 from faststream_outbox import OutboxBroker, make_outbox_table
-from sqlalchemy import MetaData, make_url, text
-from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy import MetaData
+from sqlalchemy.ext.asyncio import AsyncSession
 
-from benchmarks.job.workload import (
-    CONCURRENCY,
-    INSERT_PROCESSED,
-    SQLALCHEMY_EFFECT,
-    SQLALCHEMY_ORDER,
-    PlaceOrder,
-    Servers,
-    parameters_of,
-)
+from benchmarks.job.implementations.shared import SESSION_ORDER, Job, apply_once_with_session, open_engine
+from benchmarks.job.workload import CALLERS, CONCURRENCY, PlaceOrder, parameters_of
 from benchmarks.orders import Order
 
-POOL_SIZE = 64
-"""Enough for the callers, the handlers, and the connection that each of its workers keeps."""
-ORDER = text(SQLALCHEMY_ORDER)
-EFFECT = text(SQLALCHEMY_EFFECT)
-PROCESSED = text(INSERT_PROCESSED.format(":number"))
+WORKER_POOL_SIZE = 3 * CONCURRENCY
+"""Enough for the handlers, the fetches, and the connection that each of its workers keeps."""
+TABLE = make_outbox_table(MetaData(), table_name="outbox")
+QUEUE = "orders"
 
 
-@asynccontextmanager
-async def run(servers: Servers) -> AsyncIterator[PlaceOrder]:
-    engine = create_async_engine(make_url(servers.database).set(drivername="postgresql+asyncpg"), pool_size=POOL_SIZE)
-    table = make_outbox_table(MetaData(), table_name="outbox")
-    broker = OutboxBroker(engine, outbox_table=table, logger=None)
+class FaststreamJob(Job):
+    @asynccontextmanager
+    async def producer(self) -> AsyncIterator[PlaceOrder]:
+        async def place(order: Order) -> None:
+            async with AsyncSession(engine) as session:
+                await session.execute(SESSION_ORDER, parameters_of(order))
+                await broker.publish(order, queue=QUEUE, session=session)
+                await session.commit()
 
-    @broker.subscriber(
-        "orders",
-        max_workers=CONCURRENCY,
-        fetch_batch_size=100,
-        terminal_flush_batch_size=100,
-        min_fetch_interval=0.01,
-        max_fetch_interval=0.1,
-    )
-    async def apply(order: Order) -> None:
-        async with AsyncSession(engine) as session, session.begin():
-            if await session.scalar(PROCESSED, {"number": order.number}):
-                await session.execute(EFFECT, parameters_of(order))
+        async with open_engine(self.servers.database, "asyncpg", CALLERS) as engine:
+            async with engine.begin() as connection:
+                await connection.run_sync(TABLE.metadata.create_all)
 
-    async def place(order: Order) -> None:
-        async with AsyncSession(engine) as session, session.begin():
-            await session.execute(ORDER, parameters_of(order))
-            await broker.publish(order, queue="orders", session=session)
+            async with OutboxBroker(engine, outbox_table=TABLE, logger=None) as broker:
+                yield place
 
-    async with AsyncExitStack() as stack:
-        stack.push_async_callback(engine.dispose)
-        async with engine.begin() as connection:
-            await connection.run_sync(table.metadata.create_all)
+    async def serve(self, role: str, stop: anyio.Event) -> None:
+        async with open_engine(self.servers.database, "asyncpg", WORKER_POOL_SIZE) as engine:
+            broker = OutboxBroker(engine, outbox_table=TABLE, logger=None)
 
-        await broker.start()
-        stack.push_async_callback(broker.stop)
-        yield place
+            @broker.subscriber(
+                QUEUE,
+                max_workers=CONCURRENCY,
+                fetch_batch_size=100,
+                terminal_flush_batch_size=100,
+                min_fetch_interval=0.01,
+                max_fetch_interval=0.1,
+            )
+            async def apply(order: Order) -> None:
+                await apply_once_with_session(engine, order)
+
+            await broker.start()
+            await stop.wait()
+            await broker.stop()

@@ -1,17 +1,79 @@
-"""Helpers for several implementations."""
+"""The interface of an implementation, and the database code that the peers share."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Coroutine
-from contextlib import asynccontextmanager
+import gc
+import signal
+from abc import ABC, abstractmethod
+from collections.abc import AsyncIterator
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from typing import ClassVar
 
+import anyio
 import asyncpg
+from sqlalchemy import make_url, text
+from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, create_async_engine
 
-from benchmarks.job.workload import ASYNCPG_EFFECT, INSERT_PROCESSED, row_of
+from benchmarks.job.workload import (
+    ASYNCPG_EFFECT,
+    INSERT_PROCESSED,
+    SQLALCHEMY_EFFECT,
+    SQLALCHEMY_ORDER,
+    WORKER,
+    PlaceOrder,
+    Servers,
+    parameters_of,
+    row_of,
+)
 from benchmarks.orders import Order
 
+SESSION_ORDER = text(SQLALCHEMY_ORDER)
+SESSION_EFFECT = text(SQLALCHEMY_EFFECT)
+SESSION_PROCESSED = text(INSERT_PROCESSED.format(":number"))
 ASYNCPG_PROCESSED = INSERT_PROCESSED.format("$1")
+
+
+class Job(ABC):
+    """The job with one library. Each process of a turn gets a copy, so the constructor must not open anything.
+
+    Attributes:
+        roles: The services that run beside the producer.
+    """
+
+    roles: ClassVar[tuple[str, ...]] = (WORKER,)
+
+    def __init__(self, servers: Servers) -> None:
+        self.servers = servers
+
+    @abstractmethod
+    def producer(self) -> AbstractAsyncContextManager[PlaceOrder]:
+        """Create the library's tables, and yield the function that places an order."""
+
+    @abstractmethod
+    async def serve(self, role: str, stop: anyio.Event) -> None:
+        """Run a service until `stop` is set."""
+
+    def main(self, role: str) -> None:
+        """Run a service as this process's only work, until SIGTERM."""
+
+        async def serve_until_signal() -> None:
+            stop = anyio.Event()
+            asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
+            gc.freeze()  # as `reliamq run` does
+            await self.serve(role, stop)
+
+        asyncio.run(serve_until_signal())
+
+    @asynccontextmanager
+    async def in_this_process(self) -> AsyncIterator[None]:
+        """Run all services during the block, which is inside `producer`."""
+        stop = anyio.Event()
+        async with anyio.create_task_group() as tasks:
+            for role in self.roles:
+                tasks.start_soon(self.serve, role, stop)
+            yield
+            stop.set()
 
 
 def create_pool(database: str, size: int) -> asyncpg.Pool:
@@ -23,18 +85,27 @@ def create_pool(database: str, size: int) -> asyncpg.Pool:
     return asyncpg.create_pool(database, min_size=0, max_size=size, reset=skip_reset)
 
 
-async def apply_once(pool: asyncpg.Pool, order: Order) -> None:
+@asynccontextmanager
+async def open_engine(database: str, driver: str, size: int) -> AsyncIterator[AsyncEngine]:
+    """Yield an engine that keeps all its connections, reuses the most recent one, and does not ping it."""
+    url = make_url(database).set(drivername=f"postgresql+{driver}")
+    engine = create_async_engine(url, pool_size=size, max_overflow=0, pool_use_lifo=True)
+    try:
+        yield engine
+    finally:
+        await engine.dispose()
+
+
+async def apply_once_with_asyncpg(pool: asyncpg.Pool, order: Order) -> None:
     """Insert the effect of an order, unless the order has been processed before."""
     async with pool.acquire() as connection, connection.transaction():
         if await connection.fetchval(ASYNCPG_PROCESSED, order.number):
             await connection.execute(ASYNCPG_EFFECT, *row_of(order))
 
 
-@asynccontextmanager
-async def in_background(*coroutines: Coroutine[object, None, object]) -> AsyncIterator[None]:
-    """Run coroutines during the block, and cancel them at its end."""
-    async with asyncio.TaskGroup() as group:
-        tasks = [group.create_task(coroutine) for coroutine in coroutines]
-        yield
-        for task in tasks:
-            task.cancel()
+async def apply_once_with_session(engine: AsyncEngine, order: Order) -> None:
+    """Insert the effect of an order, unless the order has been processed before."""
+    async with AsyncSession(engine) as session:
+        if await session.scalar(SESSION_PROCESSED, {"number": order.number}):
+            await session.execute(SESSION_EFFECT, parameters_of(order))
+        await session.commit()
