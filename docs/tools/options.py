@@ -7,6 +7,7 @@ import inspect
 from pkgutil import resolve_name
 
 from docs.tools.markup import as_python, descriptions, table
+from reliamq.handlers.options import DEFAULT_BATCH_WAIT
 
 
 def render(name: str) -> str:
@@ -25,6 +26,8 @@ def _default(documented: object, parameter: inspect.Parameter) -> str:
     default = parameter.default
     if default is parameter.empty:
         return "required"
+    if default is DEFAULT_BATCH_WAIT:  # it stands for an omitted argument
+        return "no wait"
 
     if dataclasses.is_dataclass(documented):
         (field,) = (field for field in dataclasses.fields(documented) if field.name == parameter.name)

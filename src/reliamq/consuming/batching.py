@@ -13,6 +13,7 @@ from contextvars import Context
 from typing import cast
 
 from reliamq.consuming.attempt import AttemptRunner
+from reliamq.consuming.batch_sizing import BatchSizer
 from reliamq.consuming.context import run_in_context
 from reliamq.consuming.dispatcher import Dispatcher
 from reliamq.consuming.in_flight import InFlight, InFlightSet
@@ -36,19 +37,20 @@ class _PendingBatch:
         is_open: Whether the batch waits for more messages.
     """
 
-    def __init__(self, pipeline: Pipeline, first: InFlight, item: BatchItem, max_download: int) -> None:
+    def __init__(self, pipeline: Pipeline, first: InFlight, item: BatchItem, size: int, max_download: int) -> None:
         self._pipeline = pipeline
+        self._size = size
         self._download_room = max(0, max_download - item.download_size)
         self._scope = pipeline.scope_of(first.delivery)
         self.entries = [first]
         self.items = [item]
         self.keys = {first.key} - {None}
-        self.is_open = item.batch.size > 1 and self._download_room > 0
+        self.is_open = size > 1 and self._download_room > 0
 
     def admit(self, entry: InFlight) -> bool:
         """Add a message if it has the same handler and scope, and there is room. Otherwise stop waiting for more."""
         # The scope is compared first, so that a message is not decoded again for the batch of each other tenant
-        fits = len(self.entries) < self.items[0].batch.size and self._pipeline.scope_of(entry.delivery) == self._scope
+        fits = len(self.entries) < self._size and self._pipeline.scope_of(entry.delivery) == self._scope
         item = _to_batch_item(self._pipeline, entry) if fits else None
         if item is None or item.invoker is not self.items[0].invoker or item.download_size > self._download_room:
             self.is_open = False  # waiting for more would delay this message
@@ -59,7 +61,7 @@ class _PendingBatch:
         self.items.append(item)
         if entry.key is not None:
             self.keys.add(entry.key)
-        self.is_open &= len(self.entries) < item.batch.size
+        self.is_open &= len(self.entries) < self._size
         return True
 
 
@@ -81,10 +83,12 @@ class BatchDispatcher(Dispatcher):
         context: Context,
         pipeline: Pipeline,
         in_flight: InFlightSet,
+        sizer: BatchSizer,
     ) -> None:
         super().__init__(attempts, settler, observer, context)
         self._pipeline = pipeline
         self._in_flight = in_flight
+        self._sizer = sizer
         self._is_collecting = False
 
     def add(self, received: Iterable[InFlight]) -> None:
@@ -111,20 +115,32 @@ class BatchDispatcher(Dispatcher):
                 await self._wait_for_work(waker, task)
                 continue
 
-            batch = None
-            if (item := _to_batch_item(self._pipeline, entry)) is not None:
-                pending = _PendingBatch(self._pipeline, entry, item, self._attempts.downloads.limit)
-                batch = await self._collect(pending, waker, task)
-
-            if batch is not None and (len(batch.entries) > 1 or self._halted):
-                attempt = self._handle_batch(batch, TimeLimit(task))
+            if (item := _to_batch_item(self._pipeline, entry)) is None:
+                await run_in_context(self._context.copy(), self._handle(entry, TimeLimit(task), time.monotonic()))
             else:
-                attempt = self._handle(entry, TimeLimit(task), time.monotonic())
-
-            await run_in_context(self._context.copy(), attempt)
+                await self._collect_and_handle(entry, item, waker, task)
             self._wake_all()  # the next messages of these keys may now run, or join a batch
 
-    async def _collect(self, batch: _PendingBatch, waker: asyncio.Event, task: asyncio.Task[None]) -> _PendingBatch:
+    async def _collect_and_handle(
+        self, first: InFlight, item: BatchItem, waker: asyncio.Event, task: asyncio.Task[None]
+    ) -> None:
+        scope = self._pipeline.scope_of(first.delivery)
+        size = self._sizer.size_for(item, scope, len(self._in_flight))
+        batch = _PendingBatch(self._pipeline, first, item, size, self._attempts.downloads.limit)
+        if size > 1:
+            await self._collect(batch, waker, task)
+
+        limit = TimeLimit(task)
+        if len(batch.entries) > 1 or self._halted:
+            attempt = self._handle_batch(batch, limit)
+        else:
+            attempt = self._handle(first, limit, time.monotonic())
+        await run_in_context(self._context.copy(), attempt)
+
+        if limit.calls:
+            self._sizer.record(item, scope, limit.calls, limit.call_seconds)
+
+    async def _collect(self, batch: _PendingBatch, waker: asyncio.Event, task: asyncio.Task[None]) -> None:
         """Add queued messages to a batch until it closes, the prefetch limit is reached, or the dispatcher halts."""
         seconds = batch.items[0].batch.within.total_seconds()
         timer = asyncio.get_running_loop().call_later(seconds, self._close_batch, batch)
@@ -142,7 +158,6 @@ class BatchDispatcher(Dispatcher):
             timer.cancel()
             self._is_collecting = False
             self._wake_all()
-        return batch
 
     def _close_batch(self, batch: _PendingBatch) -> None:
         batch.is_open = False

@@ -23,6 +23,7 @@ from math import inf
 import anyio
 
 from reliamq.consuming.attempt import AttemptRunner
+from reliamq.consuming.batch_sizing import BatchSizer
 from reliamq.consuming.batching import BatchDispatcher
 from reliamq.consuming.byte_budget import ByteBudget
 from reliamq.consuming.crash_isolation import CrashIsolation
@@ -119,7 +120,8 @@ class Consumer:
             attempts = AttemptRunner(
                 subscription, self._pipeline, self._isolation, self._threads, downloads, has_hooks=bool(hooks)
             )
-            dispatcher = self._create_dispatcher(attempts, settler, in_flight)
+            limit = PrefetchLimit(self._concurrency * self._pipeline.largest_batch)
+            dispatcher = self._create_dispatcher(attempts, settler, in_flight, limit)
 
             async with anyio.create_task_group() as tasks:
                 for work in (settler.run, in_flight.renew_leases, in_flight.watch_attempts):
@@ -127,7 +129,6 @@ class Consumer:
                 tasks.start_soon(self._report, subscription, in_flight)
                 tasks.start_soon(self._suspend_without_database, in_flight)
 
-                limit = PrefetchLimit(self._concurrency * self._pipeline.largest_batch)
                 health = self._observer.health
                 receiver = Receiver(subscription, in_flight, settler, dispatcher, health, self._pauses, limit)
                 await self._consume(receiver, dispatcher, stop)
@@ -139,12 +140,15 @@ class Consumer:
                     logger.error("%s: timed out settling messages with the broker; it will redeliver them", self._label)
                 tasks.cancel_scope.cancel()
 
-    def _create_dispatcher(self, attempts: AttemptRunner, settler: Settler, in_flight: InFlightSet) -> Dispatcher:
+    def _create_dispatcher(
+        self, attempts: AttemptRunner, settler: Settler, in_flight: InFlightSet, limit: PrefetchLimit
+    ) -> Dispatcher:
         context = copy_context()
         context.run(is_sensitive.set, self._pipeline.is_sensitive)
 
-        if self._pipeline.has_batches:
-            return BatchDispatcher(attempts, settler, self._observer, context, self._pipeline, in_flight)
+        if self._pipeline.batch_sizes:
+            sizer = BatchSizer(self._pipeline.batch_sizes, self._concurrency, limit)
+            return BatchDispatcher(attempts, settler, self._observer, context, self._pipeline, in_flight, sizer)
         return Dispatcher(attempts, settler, self._observer, context)
 
     async def _report(self, subscription: Subscription, in_flight: InFlightSet) -> None:

@@ -49,8 +49,8 @@ class InFlightSet:
         """How many more messages, and how many more bytes, the consumer may receive (C10)."""
         return self.settings.prefetch - len(self._entries), self.settings.prefetch_bytes - self._size
 
-    def __bool__(self) -> bool:
-        return bool(self._entries)
+    def __len__(self) -> int:
+        return len(self._entries)
 
     def add(self, deliveries: Sequence[Delivery]) -> list[InFlight]:
         """Start tracking received deliveries, and return their entries."""

@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Iterator, Sequence
 from contextvars import copy_context
 from dataclasses import dataclass
 from functools import partial
+from time import monotonic
 from typing import Any, Protocol, cast
 
 from reliamq.consuming.admission import Admission
@@ -221,6 +222,7 @@ def _as_lists(batch: Sequence[BatchItem]) -> tuple[list[Input], list[Delivery]]:
 
 def _iterate_batch(batch: Sequence[BatchItem], limit: TimeLimit) -> Iterator[BatchItem]:
     """Yield each message of a batch, and meanwhile make it the current message for logs and new messages."""
+    began = monotonic() - limit.call_seconds  # after a conflict, the batch runs again
     for item in batch:
         if limit.expired:  # a thread cannot be cancelled, and the messages are already being handled one at a time
             raise TimeoutError("the batch was interrupted")
@@ -232,6 +234,7 @@ def _iterate_batch(batch: Sequence[BatchItem], limit: TimeLimit) -> Iterator[Bat
             yield item
         finally:
             cause.message = None
+        limit.call_seconds = monotonic() - began  # includes the flush, which may be the slow part
     handling.set(None)
 
 

@@ -130,8 +130,8 @@ class Pipeline:
             if (batch := self._batch_of(handler)) is not None:
                 self._batches[handler.message_type] = batch
 
-        self.has_batches = bool(self._batches)
-        self.largest_batch = max((batch.size for batch in self._batches.values()), default=1)
+        self.batch_sizes = {message_type: batch.size for message_type, batch in self._batches.items()}
+        self.largest_batch = max(self.batch_sizes.values(), default=1)
         self.is_sensitive = topic.sensitive or any(handler._is_sensitive for handler in handlers)
         self.has_downloads = topic.codec.has_downloads
 

@@ -31,6 +31,8 @@ class TimeLimit:
         phase: `HANDLER`, `CALL`, `MIDDLEWARE`, or empty while none of them runs.
         seconds: The time limit of the phase.
         handler_ran: Stays False for a duplicate, and for a message that is addressed to another group.
+        calls: How many calls of the handler have ended before the attempt expired.
+        call_seconds: How long they took in total.
         thread_effects: The handler's `effects` while it runs in a thread, and otherwise empty.
         has_no_handler: The message was skipped, because the group has no handler for its type.
         upcast_type: The type of a message after it was unwrapped and upcast, and otherwise empty.
@@ -38,6 +40,8 @@ class TimeLimit:
 
     __slots__ = (
         "_deadline",
+        "call_seconds",
+        "calls",
         "expired",
         "handler_ran",
         "has_no_handler",
@@ -55,16 +59,25 @@ class TimeLimit:
         self.seconds = inf
         self._deadline = inf
         self.handler_ran = False
+        self.calls = 0
+        self.call_seconds = 0.0
         self.thread_effects = ""
         self.has_no_handler = False
         self.upcast_type = ""
 
     def enter(self, phase: str = "", seconds: float | None = None) -> None:
         """Start a phase with a new time limit, which is `OVERHEAD_SECONDS` by default."""
-        if not self.expired:
-            self.phase = phase
-            self.seconds = OVERHEAD_SECONDS if seconds is None else seconds
-            self._deadline = monotonic() + self.seconds
+        if self.expired:
+            return
+
+        now = monotonic()
+        if self.phase == HANDLER:
+            self.calls += 1
+            self.call_seconds += now - (self._deadline - self.seconds)
+
+        self.phase = phase
+        self.seconds = OVERHEAD_SECONDS if seconds is None else seconds
+        self._deadline = now + self.seconds
 
     def check(self, now: float) -> None:
         """Stop the attempt if its deadline has passed. `now` is in monotonic seconds."""
