@@ -21,9 +21,9 @@ from benchmarks.job.workload import (
 )
 from benchmarks.markdown import median, paragraph, table
 from benchmarks.results import Results
+from reliamq_postgresql.settings import PostgresqlSettings
 
-PARTITIONS = 16
-"""The default of the PostgreSQL broker."""
+PARTITIONS = PostgresqlSettings.model_fields["shares"].default
 MAX_CONNECTIONS = 100
 RESERVED_CONNECTIONS = 3
 """PostgreSQL's defaults."""

@@ -15,8 +15,8 @@ import os
 import pkgutil
 import sys
 import traceback
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, nullcontext
+from collections.abc import Callable, Collection, Mapping
+from contextlib import nullcontext
 from multiprocessing.connection import Connection, wait
 from multiprocessing.process import BaseProcess
 from typing import Any
@@ -49,18 +49,18 @@ class Turn:
 
     def take(self) -> dict[str, Any]:
         """Return the `values` of each metric, or an `error`. All processes have exited when this returns."""
+        processes = {role: _fork(self._serve, role) for role in (() if self._one_process else self._job.roles)}
+        services = {role: process.pid for role, process in processes.items()}
         receiver, sender = FORK.Pipe(duplex=False)
-        with receiver, sender, ExitStack() as stack:
-            roles = () if self._one_process else self._job.roles
-            processes = {role: stack.enter_context(_forked(self._serve, role)) for role in roles}
-            services = {role: process.pid for role, process in processes.items()}
-            processes[PRODUCER] = stack.enter_context(_forked(self._produce, services, sender))
+        with receiver, sender:
+            processes[PRODUCER] = _fork(self._produce, services, sender)
 
-            sentinels = {process.sentinel: role for role, process in processes.items()}
-            ready = wait([receiver, *sentinels])
-            if receiver.poll():
-                return receiver.recv()
-            return {"error": f"its {sentinels[ready[0]]} exited"}
+            roles = {process.sentinel: role for role, process in processes.items()}
+            ready = wait([receiver, *roles])
+            answer = receiver.recv() if receiver.poll() else {"error": f"its {roles[ready[0]]} exited"}
+
+        _stop(processes.values())
+        return answer
 
     def _serve(self, role: str) -> None:
         self._tables_exist.wait()
@@ -80,18 +80,21 @@ class Turn:
             self._job.in_this_process() if self._one_process else nullcontext(),
         ):
             self._tables_exist.set()
+            if not self._one_process:
+                await observer.wait_until(self._job.ready_query)
             return await LoadGenerator(place, observer, self._seed).run(self._load)
 
 
-@contextmanager
-def _forked(function: Callable[..., None], *arguments: object) -> Iterator[BaseProcess]:
-    """Run a function in a new process. At the end of the block, send it SIGTERM and wait for its exit."""
+def _fork(function: Callable[..., None], *arguments: object) -> BaseProcess:
     process = FORK.Process(target=function, args=arguments)
     process.start()
-    try:
-        yield process
-    finally:
+    return process
+
+
+def _stop(processes: Collection[BaseProcess]) -> None:
+    for process in processes:
         process.terminate()
+    for process in processes:
         process.join()
 
 

@@ -49,6 +49,10 @@ class Observer:
     async def query(self, statement: str) -> float:
         return float(await self._connection.fetchval(statement))
 
+    async def wait_until(self, query: str) -> None:
+        while not await self._connection.fetchval(query):  # noqa: ASYNC110
+            await asyncio.sleep(POLL_SECONDS)
+
     async def progress(self) -> int:
         """Return the number of effects that were inserted, including uncommitted ones. This scans no table."""
         return await self._connection.fetchval(PROGRESS)

@@ -86,7 +86,7 @@ class Load:
         queries: Further metrics: a query for each, which runs after each interval of full load.
     """
 
-    warmup_orders: int = 300
+    warmup_orders: int = 200
     full_seconds: float = 3.0
     full_intervals: int = 1
     fixed_rate_seconds: float = 4.0

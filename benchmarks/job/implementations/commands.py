@@ -20,10 +20,20 @@ served = SimpleNamespace()
 """Has the application of this process, because the commands load it by name."""
 
 
+def _ready_query() -> str:
+    """Return the query for a listening relay, because a producer that finds none stops notifying for a while."""
+    try:
+        from reliamq.outbox.wakeup.channel import HAS_LISTENER
+    except ModuleNotFoundError:  # an older version, whose relay only polls
+        return Job.ready_query
+    return f"SELECT {HAS_LISTENER}"
+
+
 class CommandsJob(Job):
     """Runs `reliamq relay`, and the worker process that `reliamq run` starts."""
 
     roles = (RELAY, WORKER)
+    ready_query = _ready_query()
 
     @property
     @abstractmethod

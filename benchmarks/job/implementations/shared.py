@@ -39,9 +39,11 @@ class Job(ABC):
 
     Attributes:
         roles: The services that run beside the producer.
+        ready_query: A query that returns true once separate services are ready for the first order.
     """
 
     roles: ClassVar[tuple[str, ...]] = (WORKER,)
+    ready_query: ClassVar[str] = "SELECT true"
 
     def __init__(self, servers: Servers) -> None:
         self.servers = servers

@@ -11,6 +11,7 @@ from benchmarks.figures import Figures
 from benchmarks.job import contestants, workload
 from benchmarks.job.comparison import Comparison, Schedule, database_server
 from benchmarks.job.contestants import Contestant
+from benchmarks.job.implementations.commands import CommandsJob
 from benchmarks.job.implementations.shared import Job, create_pool
 from benchmarks.job.workload import ASYNCPG_EFFECT, ASYNCPG_ORDER, Load, PlaceOrder, row_of
 from benchmarks.orders import Order
@@ -71,6 +72,10 @@ async def test_separate_processes_yield_every_metric(server: PostgresqlServer) -
     assert all(figures[label(metric)][0] >= 1 for metric in workload.CONNECTIONS.values())
     assert figures[label(workload.COMMITS)][0] >= 2
     assert [len(latencies) for latencies in figures.samples[label(workload.LATENCIES)]] == [2]
+
+
+def test_a_turn_waits_until_the_relay_listens() -> None:
+    assert "pg_stat_activity" in CommandsJob.ready_query
 
 
 async def test_a_duplicate_during_shutdown_fails_the_contestant(server: PostgresqlServer) -> None:
