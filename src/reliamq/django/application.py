@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -17,6 +17,7 @@ from reliamq.django.configuration import Configuration
 from reliamq.django.connections import with_fresh_connections
 from reliamq.django.database_url import database_url
 from reliamq.django.guard import open_guard
+from reliamq.django.reuse import reusing_connections
 from reliamq.django.tables import check_migrated
 from reliamq.handlers import Effects
 from reliamq.handlers.functions import label_of
@@ -80,6 +81,13 @@ class DjangoReliamq(Reliamq):
         database = require_database(self.settings, "a table")
         await check_migrated(database, self.settings.tables, self.alias, self._features.tables(self.settings.tables))
         await super().create_tables(tenant=tenant)  # validates them, and creates newer tables if permitted
+
+    async def run_worker(
+        self, stop: anyio.Event, *, groups: Collection[str] = (), topics: Collection[str] = ()
+    ) -> None:
+        """Run `reliamq.Reliamq.run_worker`. Meanwhile, its handlers reuse connections to PostgreSQL."""
+        with reusing_connections(self.settings.database_pool_size):
+            await super().run_worker(stop, groups=groups, topics=topics)
 
     async def audit(self) -> Sequence[Finding]:
         """Run `reliamq.Reliamq.audit`, and also check the durability of Django's own SQLite connections."""

@@ -1,7 +1,7 @@
 """Closes Django's stale connections around each handler, as Django does around each request.
 
 A connection on which a handler has left session state is stale too. Connections are thread-local, so each is closed in
-the thread that runs the handler's queries.
+the thread that runs the handler's queries. See `reliamq.django.reuse` for those that are closed only in Django's view.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from django.db import Error, close_old_connections, connections, reset_queries, 
 from reliamq.database.connecting import REFUSES_WRITES
 from reliamq.database.faults import codes_of
 from reliamq.database.postgresql import failover_options, session_settings
+from reliamq.django.reuse import enable_reuse, keep_for_reuse
 from reliamq.django.session_state import changed_connections, watch_connections
 from reliamq.spi import TransactionRequired
 
@@ -67,15 +68,17 @@ def fresh_connections() -> Iterator[None]:
         finalizer.atexit = False
 
     _close_stale()
+    has_succeeded = False
     try:
         yield
         if aliases := [connection.alias for connection in connections_in_atomic()]:
             raise TransactionRequired(f"the handler left an atomic() open on {aliases}, so its changes are rolled back")
+        has_succeeded = True
     except Error as error:
         _discard_if_read_only(error)
         raise
     finally:
-        _close_stale()
+        _close_stale(may_reuse=has_succeeded)
 
 
 def follow_primary(connection: Any) -> None:
@@ -141,17 +144,28 @@ def _close(connection: Any) -> None:
         logger.info("discarded a broken database connection: %s", error)
 
 
-def _close_stale() -> None:
+def _close_stale(*, may_reuse: bool = False) -> None:
     reset_queries()  # with DEBUG, each connection keeps a log of its queries
     try:
         for connection in connections_in_atomic():
             _abandon_transaction(connection)
         for connection in changed_connections():
             discard_connection(connection)
+        for connection in connections.all():
+            enable_reuse(connection)
+            if may_reuse and connection.connection is not None:
+                _keep(connection)
         close_old_connections()
         watch_connections()
     except Exception:  # this must not fail an attempt whose effect may already have happened
         logger.exception("cannot close a stale database connection")
+
+
+def _keep(connection: Any) -> None:
+    if connection.vendor == "postgresql" and connection.connection in _limited_sessions:
+        keep_for_reuse(connection, session_settings(connection.connection.info.backend_pid))
+    else:
+        keep_for_reuse(connection)
 
 
 def _abandon_transaction(connection: Any) -> None:
@@ -167,15 +181,17 @@ async def _dedicated_orm_thread() -> AsyncIterator[None]:
     # By default all coroutines share one thread, in which one handler would close the connection of another
     thread = _acquire_thread()
     thread.submit(_close_stale)  # the thread runs its jobs in order, so there is no need to wait
+    has_succeeded = False
     try:
         async with ThreadSensitiveContext(executor=thread):
             yield
+        has_succeeded = True
     except Error as error:
         thread.submit(_discard_if_read_only, error)
         raise
     finally:
         # After a timeout a query may still be running, so the thread is only released once it is idle
-        thread.submit(_close_stale).add_done_callback(lambda _: _idle_threads.put(thread))
+        thread.submit(_close_stale, may_reuse=has_succeeded).add_done_callback(lambda _: _idle_threads.put(thread))
 
 
 def _acquire_thread() -> ThreadPoolExecutor:

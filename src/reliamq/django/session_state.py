@@ -77,7 +77,7 @@ def _report(connection: Any, change: str) -> None:
     settings = connection.settings_dict
     if _is_behind_pooler(connection):
         logger.error(LEFT_ON_POOLER, change, connection.alias)
-    elif settings["CONN_MAX_AGE"] != 0 or settings["OPTIONS"].get("pool"):  # otherwise it would be closed anyway
+    elif settings["CONN_MAX_AGE"] != 0 or settings["OPTIONS"].get("pool"):  # the user expects reuse
         _change_log.report(change)
 
 

@@ -62,7 +62,8 @@ class Project:
         self.url = url
         shutil.copytree(EXAMPLE, folder, ignore=GENERATED_FILES)
         shutil.copytree(Path(__file__).parent / "testapp", folder / "testapp", ignore=GENERATED_FILES)
-        self.environment = {**os.environ, "DJANGO_SETTINGS_MODULE": "testapp_settings", "PYTHONPATH": str(ROOT)}
+        paths = os.pathsep.join([str(ROOT), str(ROOT / "src")])
+        self.environment = {**os.environ, "DJANGO_SETTINGS_MODULE": "testapp_settings", "PYTHONPATH": paths}
         self.configure(SETTINGS, f"DATABASES = {{'default': {entry_of(url)}}}")
 
     def configure(self, *lines: str) -> None:

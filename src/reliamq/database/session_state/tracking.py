@@ -77,6 +77,11 @@ class SessionState:
         """
         return self._is_behind_pooler and self._statement_change is not None
 
+    @property
+    def has_listeners(self) -> bool:
+        """Whether a callback has been added to the driver. Unlike an adapter, it would run twice if added again."""
+        return any(count for name, count in self._registrations.items() if name.startswith("add_"))
+
     def find_change(self) -> str | None:
         """Describe a change, or return None if the connection can be reused. Call this outside a transaction."""
         if self._statement_change is not None:
