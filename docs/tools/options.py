@@ -7,6 +7,7 @@ import inspect
 from pkgutil import resolve_name
 
 from docs.tools.markup import as_python, descriptions, table
+
 from reliamq.handlers.options import DEFAULT_BATCH_WAIT
 
 
