@@ -46,13 +46,12 @@ class Sessions:
     @asynccontextmanager
     async def transaction(self, tenant: str | None) -> AsyncIterator[AsyncSession]:
         """See `reliamq.Reliamq.transaction`."""
-        from sqlalchemy.ext.asyncio import AsyncSession
-
         from reliamq.database.checked_session import CheckedSession
+        from reliamq.database.owned_session import OwnedSession
 
         source = await self.databases.for_transaction(tenant)
         engine = await source.session_engine()
-        async with AsyncSession(engine, sync_session_class=CheckedSession, **SESSION_OPTIONS) as session:
+        async with OwnedSession(engine, sync_session_class=CheckedSession, **SESSION_OPTIONS) as session:
             yield session
             await session.run_sync(_commit)
 

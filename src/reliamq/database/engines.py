@@ -13,6 +13,7 @@ from sqlalchemy.pool import ConnectionPoolEntry
 
 from reliamq.database.asyncpg_commits import note_asyncpg_errors
 from reliamq.database.connecting import configure_connect, detect_lost_servers
+from reliamq.database.direct import allow_direct_inserts
 from reliamq.database.pinging import set_ping_policy
 from reliamq.database.replication import check_every_commit
 from reliamq.database.sqlalchemy_internals import wrap_isolation_errors
@@ -38,6 +39,7 @@ _SERVER_SETUP = (
     note_asyncpg_errors,
     wrap_isolation_errors,
     expire_after_migrations,
+    allow_direct_inserts,
 )
 
 

@@ -108,7 +108,13 @@ def lacks_table(error: BaseException, table: str) -> bool:
 
 def known_status(connection: Connection) -> int | None:
     """Return libpq's transaction status, or None if reading it would take a round trip, as with asyncpg."""
-    return getattr(getattr(connection.connection.driver_connection, "info", None), "transaction_status", None)
+    return status_of(connection.connection.driver_connection)
+
+
+def status_of(driver: Any) -> int | None:
+    """Like `known_status`, for a driver connection."""
+    source = getattr(driver, "pgconn", None) or getattr(driver, "info", None)  # psycopg builds `info` on each access
+    return getattr(source, "transaction_status", None)
 
 
 def has_failed(connection: Connection) -> bool:

@@ -1,7 +1,8 @@
 """All of reliamq's uses of SQLAlchemy's private and undocumented names.
 
-Each is needed for correctness and has no public equivalent. `pyproject.toml` has an upper bound on SQLAlchemy for them,
-and `tests/core/database/test_private_names.py` fails if one of them disappears.
+None has a public equivalent. `has_listeners` and `raise_as_statement_error` make `reliamq.database.direct` possible,
+and the others are needed for correctness. `pyproject.toml` has an upper bound on SQLAlchemy for them, and
+`tests/core/database/test_private_names.py` fails if one of them disappears.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from __future__ import annotations
 from asyncio import CancelledError
 from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 from sqlalchemy import Connection, Dialect, Engine
 from sqlalchemy.exc import DBAPIError
@@ -25,6 +26,8 @@ __all__ = [
     "empty_entry",
     "engine_isolation_level",
     "flush_last",
+    "has_listeners",
+    "raise_as_statement_error",
     "run_in_greenlet",
     "wrap_isolation_errors",
 ]
@@ -54,6 +57,25 @@ def engine_isolation_level(dialect: Dialect) -> str | None:
     """Return the `isolation_level` that was passed to `create_engine`, or None."""
     # The public alternatives need a connection, but `outbox.add` must refuse autocommit without opening one
     return getattr(dialect, "_on_connect_isolation_level", None)
+
+
+def has_listeners(connection: Connection) -> bool:
+    """Return whether code other than reliamq's may have a listener that sees the statements of a connection."""
+    # The public `event.contains` only finds a given function
+    if connection._has_events or connection.engine._has_events:
+        return True
+    for listener in connection.dialect.dispatch.do_execute:
+        if not str(getattr(listener, "__module__", "")).startswith("reliamq."):
+            return True
+    return False
+
+
+def raise_as_statement_error(connection: Connection, error: BaseException) -> NoReturn:
+    """Handle an exception from the driver connection as if `Connection.execute` had caught it. Call this in `except`.
+
+    It wraps a driver's error, calls the `handle_error` listeners, and invalidates a lost or interrupted connection.
+    """
+    connection._handle_dbapi_exception(error, None, None, None, None)
 
 
 def wrap_isolation_errors(engine: Engine) -> None:

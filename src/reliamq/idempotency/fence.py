@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import Any, NoReturn
 
 from reliamq.database import MYSQL
-from reliamq.database.faults import IDLE, has_code
+from reliamq.database.faults import IDLE, has_code, status_of
 from reliamq.database.transaction_control import ends_transaction
 from reliamq.handlers import DeadLetter
 from reliamq.spi import ProcessedId, TransactionRequired
@@ -126,7 +126,7 @@ class CommitFence:
             return not driver.in_transaction
         if hasattr(driver, "is_in_transaction"):  # asyncpg
             return not driver.is_closed() and not driver.is_in_transaction()
-        return getattr(getattr(driver, "info", None), "transaction_status", None) == IDLE
+        return status_of(driver) == IDLE
 
     def _has_lost_savepoint(self) -> bool:
         if self._dialect not in MYSQL:

@@ -23,10 +23,11 @@ from typing import Any, TypeVar
 import anyio
 import anyio.to_thread
 from sqlalchemy import Engine, Insert
-from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
+from sqlalchemy.ext.asyncio import AsyncEngine
 from sqlalchemy.orm import Session
 
 from reliamq.database.native import NativeSource, run_blocking
+from reliamq.database.owned_session import OwnedSession
 from reliamq.handlers.fingerprints import fingerprint_in
 from reliamq.idempotency.blockers import report_blockers
 from reliamq.idempotency.cleaning import TableCleaner
@@ -83,8 +84,9 @@ class TransactionGuard:
         self._table = placed(processed, tables)
         self._waits = LockWaits(partial(report_blockers, engine, self._table))
 
+        has_own_insert = type(self).marking is TransactionGuard.marking
         self._sqlalchemy = SqlAlchemyDriver(
-            sync_engine, self._table, self._waits, keep=self._keep, build_insert=self.marking
+            sync_engine, self._table, self._waits, keep=self._keep, build_insert=self.marking, is_direct=has_own_insert
         )
         self._driver: TransactionDriver = self._sqlalchemy  # for plain `def` handlers; a subclass may replace it
         self._native: dict[str, AsyncTransactionDriver] = {}  # by the name of the connection class
@@ -146,7 +148,7 @@ class TransactionGuard:
             raise ConfigurationError("an async def handler needs an async engine")
 
         # Leaving the block without a commit rolls back, also on cancellation
-        async with AsyncSession(self._engine, expire_on_commit=False) as session:
+        async with OwnedSession(self._engine, expire_on_commit=False) as session:
             transaction = SessionTransaction(self._sqlalchemy, session.sync_session, identity)
             if not await session.run_sync(lambda _: run_blocking(_begin(transaction, identity))):
                 return False

@@ -4,18 +4,19 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
-from typing import Self
+from typing import Any, Self
 from weakref import WeakKeyDictionary, WeakSet, ref
 
-from sqlalchemy import Connection, Engine, Table, event, select
+from sqlalchemy import Connection, Dialect, Engine, Table, event, select
 from sqlalchemy.exc import DBAPIError, IntegrityError, TimeoutError as PoolTimeout
 from sqlalchemy.orm import Session
-from sqlalchemy.pool import ConnectionPoolEntry, Pool
+from sqlalchemy.pool import ConnectionPoolEntry, Pool, PoolProxiedConnection
 
 from reliamq.database import MYSQL, has_failed, is_about_values
+from reliamq.database.direct import insert_directly
 from reliamq.database.faults import InvalidCredentials
 from reliamq.database.replication import UnreplicatedCommit, checks_every_commit, replicated_commit
 from reliamq.database.session_state.hooks import SetupFailed
@@ -53,7 +54,9 @@ HAS_FINGERPRINT = "reliamq_has_fingerprint"  # whether the first has one, so tha
 
 _fenced: WeakKeyDictionary[Session | Connection, ref[CommitFence]] = WeakKeyDictionary()
 """The sessions and connections that must not commit. Those of a failed handler stay here for as long as they exist."""
-_watched_engines: WeakSet[Engine] = WeakSet()
+_owners: WeakKeyDictionary[PoolProxiedConnection, ref[Connection]] = WeakKeyDictionary()
+"""The fenced connections by their checkouts, because a dialect's `do_commit` receives only the latter."""
+_watched_dialects: WeakSet[Dialect] = WeakSet()
 _WATCHING_LOCK = threading.Lock()
 
 
@@ -66,10 +69,18 @@ class SqlAlchemyDriver(TransactionDriver):
         waits: Provides the lock timeouts.
         keep: For how many seconds processed ids are kept.
         build_insert: Returns the first statement of a transaction.
+        is_direct: Whether that statement is suitable for `insert_directly`.
     """
 
     def __init__(
-        self, engine: Engine | None, table: Table, waits: LockWaits, *, keep: float, build_insert: BuildInsert
+        self,
+        engine: Engine | None,
+        table: Table,
+        waits: LockWaits,
+        *,
+        keep: float,
+        build_insert: BuildInsert,
+        is_direct: bool,
     ) -> None:
         self._engine = engine
         self.table = table
@@ -77,8 +88,7 @@ class SqlAlchemyDriver(TransactionDriver):
         self.keep = keep
         self.partly_applied: set[ProcessedId] = set()  # from failed batches, until each has had its own attempt
         self.build_insert = build_insert
-        if engine is not None:  # now, because adding a listener is not safe while threads run the engine's listeners
-            _watch_engine(engine)
+        self.is_direct = is_direct
 
     def open(self, identity: ProcessedId) -> SessionTransaction:
         if self._engine is None:
@@ -121,9 +131,7 @@ class SessionTransaction(Transaction):
         return self._session
 
     def begin(self) -> bool:
-        session = self._session
-        _watch_engine(session.get_bind().engine)
-        connection = _connect(session)
+        connection = _connect(self._session)
 
         try:
             if not self._insert_id(connection):
@@ -141,11 +149,13 @@ class SessionTransaction(Transaction):
     def _insert_id(self, connection: Connection) -> bool:
         statement, row = self._driver.build_insert(self._identity, connection.dialect.name)
         fingerprint = fingerprint_row(self._identity)
+        row = row | fingerprint
         self._session.info[HAS_FINGERPRINT] = bool(fingerprint)
 
         with _lock_timeouts(connection, self._driver.waits):
             try:
-                connection.execute(statement, row | fingerprint).close()
+                if not (self._driver.is_direct and insert_directly(connection, statement, row)):
+                    connection.execute(statement, row).close()
             except IntegrityError:  # only this statement has run, so no constraint of the user's raised it
                 return False
         return True
@@ -157,12 +167,15 @@ class SessionTransaction(Transaction):
 
     def _set_fence(self, connection: Connection) -> None:
         session = self._session
-        driver = connection.connection.driver_connection
+        pooled = connection.connection
+        driver = pooled.driver_connection
         has_id = partial(_has_id, connection, self._driver.table, self._identity)
         self._fence = CommitFence(self._identity, connection.dialect.name, driver, connection.exec_driver_sql, has_id)
         self._transaction = session.get_transaction()
         self._connection = connection
 
+        _watch_commits(connection.dialect)
+        _owners[pooled] = ref(connection)
         _fenced[session] = ref(self._fence)
         _fenced[connection] = ref(self._fence)
         refuse_driver_commit(driver)
@@ -199,7 +212,7 @@ class SessionTransaction(Transaction):
         del _fenced[session], _fenced[connection]
         allow_driver_commit(driver)
         self._is_commit_sent = True
-        _commit_replicated(self._session)
+        _commit_replicated(session, connection)
 
     def is_commit_unknown(self, error: Exception) -> bool:
         # One id proves nothing about a batch, because another worker may have applied just that message
@@ -227,8 +240,9 @@ class SessionTransaction(Transaction):
 
         try:
             session.rollback()
-            is_stored = _connect(session).execute(*touch_id(self._driver.table, self._identity, dialect)).rowcount
-            _commit_replicated(session)
+            connection = _connect(session)
+            is_stored = connection.execute(*touch_id(self._driver.table, self._identity, dialect)).rowcount
+            _commit_replicated(session, connection)
         except DBAPIError as error:
             if not _is_outage(error):
                 raise
@@ -272,16 +286,15 @@ def _has_id(connection: Connection, table: Table, identity: ProcessedId) -> bool
     return connection.scalar(select(table.c.message_id).filter_by(**key_of(identity))) is not None
 
 
-def _watch_engine(engine: Engine) -> None:
-    """Enforce the fence on the connections of an engine. Calling this again has no effect."""
-    # Listeners for each connection would cost almost as much as an INSERT
-    if engine in _watched_engines:
+def _watch_commits(dialect: Dialect) -> None:
+    """Enforce the fence on the commits of a dialect's connections. Calling this again has no effect."""
+    # With a listener for `commit`, or any other event of connections, each checkout would build a dispatcher for all
+    if dialect in _watched_dialects:
         return
     with _WATCHING_LOCK:
-        if engine not in _watched_engines:
-            event.listen(engine, "commit", _check_connection)
-            event.listen(engine, "before_cursor_execute", _check_statement)
-            _watched_engines.add(engine)
+        if dialect not in _watched_dialects:
+            setattr(dialect, "do_commit", partial(_commit_unless_fenced, dialect.do_commit))  # noqa: B010
+            _watched_dialects.add(dialect)
 
 
 @event.listens_for(Session, "before_commit")
@@ -290,16 +303,32 @@ def _check_session(session: Session) -> None:
         raise TransactionRequired(MUST_NOT_END)
 
 
-def _check_connection(connection: Connection) -> None:
-    if connection in _fenced:
-        # SQLAlchemy already considers the transaction ended. Dropping the connection makes the database roll back.
+def _commit_unless_fenced(commit: Callable[[Any], None], pooled: Any) -> None:
+    owner = _owners.get(pooled) if isinstance(pooled, PoolProxiedConnection) else None
+    connection = None if owner is None else owner()
+    if connection is not None and connection in _fenced and connection.in_transaction():
+        # SQLAlchemy will consider the transaction ended. Dropping the connection makes the database roll back.
         connection.invalidate()
         raise TransactionRequired(MUST_NOT_END)
+    commit(pooled)
 
 
-def _check_statement(connection: Connection, _cursor: object, statement: str, *_: object) -> None:
-    if (reference := _fenced.get(connection)) is not None and (fence := reference()) is not None:
+# For all engines, because adding a listener to an engine is not safe while threads run that engine's listeners
+@event.listens_for(Engine, "do_execute")
+@event.listens_for(Engine, "do_executemany")
+def _check_statement(_cursor: object, statement: str, _parameters: object, context: Any) -> None:
+    if context is None or (reference := _fenced.get(connection := context.root_connection)) is None:
+        return
+
+    if (pooled := connection.connection) not in _owners:  # the connection was invalidated, and has reconnected
+        _owners[pooled] = ref(connection)
+    if (fence := reference()) is not None:
         fence.check_statement(statement)
+
+
+@event.listens_for(Engine, "do_execute_no_params")
+def _check_plain_statement(cursor: object, statement: str, context: Any) -> None:
+    _check_statement(cursor, statement, (), context)
 
 
 @event.listens_for(Pool, "checkin")  # not for each engine, because tenants share a pool that threads are already using
@@ -329,9 +358,8 @@ def _is_outage(error: Exception) -> bool:
     return not is_conflict(error) and not is_about_values(error)
 
 
-def _commit_replicated(session: Session) -> None:
+def _commit_replicated(session: Session, connection: Connection) -> None:
     """Commit. Raises EffectBusy if the wait for a standby was cancelled, so that the next attempt waits again."""
-    connection = session.connection()
     try:
         if checks_every_commit(connection.engine):
             session.commit()

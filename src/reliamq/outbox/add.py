@@ -22,14 +22,16 @@ from sqlalchemy import (
     TypeDecorator,
     event,
 )
+from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session, class_mapper, object_session
 
 from reliamq.database import has_table
+from reliamq.database.direct import insert_directly
 from reliamq.database.sqlalchemy_internals import cache_flush_tables, flush_last
 from reliamq.outbox.connections import refuse_autocommit, require_transaction
 from reliamq.outbox.due import Due, cancellation, checked_id, due_of, explain_missing_table, missing_table, replacement
-from reliamq.outbox.duplicates import SESSION_TABLE, IgnorableId, ignore_duplicates_on
+from reliamq.outbox.duplicates import SESSION_TABLE, IgnorableId, duplicate_error, ignore_duplicates_on, is_duplicate
 from reliamq.outbox.key_locks import check_locked, key_locks, lock_number, locked_position
 from reliamq.outbox.messages import create_message, may_be_pending
 from reliamq.outbox.table import OutboxMessage, columns_of
@@ -46,6 +48,8 @@ DESTINATIONS = "reliamq_has_added"
 """The `Session.info` key for the relays that the session's next commit wakes."""
 KNOWN_TABLES = "reliamq_has_found"
 """The `Connection.info` key for the tables of delayed messages that are known to exist."""
+NEW_ROW: dict[str, object] = {"attempts": 0, "available_at": 0.0}
+"""The defaults that SQLAlchemy, and not the database, gives to an outbox row."""
 
 
 class _Position(TypeDecorator[int]):
@@ -69,6 +73,7 @@ class _NewMessage:
 
     target: ClassVar[Target]
     insertion: ClassVar[Insert]
+    column_names: ClassVar[frozenset[str]]
     message_id: str | IgnorableId
     topic: str
     key: bytes | None
@@ -107,6 +112,7 @@ def _new_class(target: Target) -> type:
     mapper_args = {"concrete": True, "primary_key": [table.c.message_id, table.c.topic], "eager_defaults": False}
     insertion = table.insert().inline()
     namespace = {"__table__": table, "__mapper_args__": mapper_args, "target": target, "insertion": insertion}
+    namespace["column_names"] = frozenset(table.c.keys())
     mapped = type(f"_NewMessage{len(_CLASSES)}", (OutboxMessage, _NewMessage), namespace)
     event.listen(mapped, "before_insert", _before_insert)
     return mapped
@@ -226,12 +232,19 @@ def _add(
 
     if due is None:
         new_message = _CLASSES.get(target) or _map_class(_CLASSES, _new_class, target)
-        sync_session.add_all([new_message(**columns_of(message)) for message in messages])
+        for row in [_new_row(new_message, message) for message in messages]:
+            sync_session.add(row)
         return
 
     new_message = _DELAYED_CLASSES.get(target) or _map_class(_DELAYED_CLASSES, _new_delayed_class, target)
     due_at = Due.after(due.seconds) if due.is_delay else due.seconds
     sync_session.add_all([new_message(**columns_of(message), due_at=due_at) for message in messages])
+
+
+def _new_row(new_message: type, message: Message) -> object:
+    row = new_message()
+    vars(row).update(columns_of(message))  # an INSERT needs no change history, which the constructor would record
+    return row
 
 
 def _ignorable_row(target: Target, message: Message, due: Due | None) -> object:
@@ -363,8 +376,17 @@ def insert_last_message(session: Session) -> None:
 
     connection = session.connection()
     _prepare_insert(connection, [row])
-    columns = row.insertion.table.c
-    connection.execute(row.insertion, {name: value for name, value in vars(row).items() if name in columns})
+    values = NEW_ROW | {name: value for name, value in vars(row).items() if name in row.column_names}
+
+    try:
+        is_inserted = insert_directly(connection, row.insertion, values)
+    except IntegrityError as error:
+        if error.orig is None or not is_duplicate(error.orig):
+            raise
+        raise duplicate_error(error.orig, [values]) from error.orig
+
+    if not is_inserted:
+        connection.execute(row.insertion, values)
     session.expunge(row)
 
 

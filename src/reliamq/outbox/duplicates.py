@@ -20,6 +20,7 @@ __all__ = [
     "SESSION_TABLE",
     "IgnorableId",
     "describe_duplicate",
+    "duplicate_error",
     "ignore_duplicates_on",
     "insert_or_skip",
     "is_duplicate",
@@ -89,6 +90,14 @@ def describe_duplicate(rows: Sequence[Row]) -> str:
     )
 
 
+def duplicate_error(original: BaseException, rows: Sequence[Row]) -> IntegrityError:
+    """Return SQLAlchemy's error for a driver's error that `is_duplicate`."""
+    error = IntegrityError(None, None, original)
+    error.args = (describe_duplicate(rows),)
+    error.code = ""  # no link to SQLAlchemy's general advice
+    return error
+
+
 @event.listens_for(Engine, "handle_error")
 def _explain_duplicate(context: ExceptionContext) -> IntegrityError | None:
     """Replace SQLAlchemy's error for a duplicate id, which quotes the statement and the message body."""
@@ -98,10 +107,7 @@ def _explain_duplicate(context: ExceptionContext) -> IntegrityError | None:
     if not _inserts_messages(execution.compiled.statement) or not is_duplicate(context.original_exception):
         return None
 
-    error = IntegrityError(None, None, context.original_exception)
-    error.args = (describe_duplicate(execution.compiled_parameters),)
-    error.code = ""  # no link to SQLAlchemy's general advice
-    return error
+    return duplicate_error(context.original_exception, execution.compiled_parameters)
 
 
 @dataclass(frozen=True, slots=True, eq=False)

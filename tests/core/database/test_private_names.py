@@ -8,7 +8,7 @@ import itertools
 import socket
 import threading
 import tomllib
-from contextlib import suppress
+from contextlib import closing, suppress
 from importlib.metadata import version
 from pathlib import Path
 from typing import Any
@@ -16,6 +16,7 @@ from typing import Any
 import aiomysql
 import aiosqlite
 import anyio
+import psycopg
 import pymysql
 import pytest
 import sqlalchemy.util
@@ -33,7 +34,7 @@ pytestmark = pytest.mark.anyio
 PYPROJECT = Path(__file__).parents[3] / "pyproject.toml"
 
 
-@pytest.mark.parametrize("name", ["sqlalchemy", "aiosqlite", "asyncpg", "aiomysql", "pymysql"])
+@pytest.mark.parametrize("name", ["sqlalchemy", "aiosqlite", "asyncpg", "psycopg", "aiomysql", "pymysql"])
 def test_each_library_has_an_upper_bound_that_the_tested_version_satisfies(name: str) -> None:
     project = tomllib.loads(PYPROJECT.read_text("utf-8"))["project"]
     extras = project["optional-dependencies"]
@@ -125,6 +126,46 @@ async def test_an_idle_mysql_connection_that_was_reset_is_closed_with_its_engine
         raw._writer.transport.abort()
 
     assert raw.closed
+
+
+def test_sqlalchemy_knows_whether_a_connection_has_listeners() -> None:
+    engine = create_engine("sqlite://")
+    with engine.connect() as connection:
+        assert not connection._has_events
+        assert not engine._has_events
+
+        event.listen(connection, "before_execute", lambda *_: None)
+        event.listen(engine, "before_execute", lambda *_: None)
+        event.listen(engine, "do_execute", listener := lambda *_: None)
+
+        assert connection._has_events
+        assert engine._has_events
+        assert listener in list(engine.dialect.dispatch.do_execute)
+    engine.dispose()
+
+
+def test_sqlalchemy_handles_an_error_that_was_caught_on_the_driver_connection() -> None:
+    engine = create_engine("sqlite://")
+    with engine.connect() as connection, pytest.raises(OperationalError, match="no such table"):
+        try:
+            connection.connection.driver_connection.execute("SELECT * FROM missing")
+        except Exception as error:
+            connection._handle_dbapi_exception(error, None, None, None, None)
+    engine.dispose()
+
+
+def test_psycopg_runs_a_generator_on_its_socket_and_translates_results(postgresql_url: str) -> None:
+    def divide(pgconn: Any) -> Any:
+        pgconn.send_query(b"SELECT 1 / 0")
+        while pgconn.is_busy():
+            yield psycopg.waiting.Wait.R
+            pgconn.consume_input()
+        return pgconn.get_result()
+
+    with closing(psycopg.connect(postgresql_url)) as connection, connection.lock:
+        result = connection.wait(divide(connection.pgconn))
+
+    assert isinstance(psycopg.errors.error_from_result(result, encoding="utf-8"), psycopg.errors.DivisionByZero)
 
 
 def test_sqlalchemy_can_await_from_synchronous_code() -> None:

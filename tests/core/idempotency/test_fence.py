@@ -4,7 +4,7 @@ import sqlite3
 
 import pytest
 from pydantic import BaseModel
-from sqlalchemy import create_engine, insert, text
+from sqlalchemy import create_engine, event, insert, text
 from sqlalchemy.exc import OperationalError
 from sqlalchemy.ext.asyncio import AsyncSession
 
@@ -69,6 +69,38 @@ async def test_the_driver_connection_cannot_commit(engine, transfer):
     async with engine.begin() as connection:  # the next user of the connection may commit
         await connection.execute(insert(Effect).values(message_id="other"))
     assert (await effects(engine), await inbox_size(engine)) == (1, 0)
+
+
+@pytest.mark.parametrize("database", ["psycopg", "asyncpg"], indirect=True)
+async def test_the_connection_cannot_commit_after_it_has_reconnected(engine, transfer):
+    def commit_twice(session):
+        connection = session.connection()
+        with pytest.raises(TransactionRequired, match="must not end"):
+            connection.commit()
+
+        connection.rollback()
+        connection.execute(insert(Effect).values(message_id="without a processed id"))
+        connection.commit()
+
+    with pytest.raises(TransactionRequired, match="must not end"):
+        await transfer(commit_twice)
+
+    assert (await effects(engine), await inbox_size(engine)) == (0, 0)
+
+
+@pytest.mark.parametrize("database", ["sqlite"], indirect=True)
+async def test_a_listener_that_executes_statements_itself_does_not_bypass_the_fence(engine, sync_engine, transfer):
+    def execute(cursor, statement, parameters, _context):
+        cursor.execute(statement, parameters)
+        return True
+
+    for target in (engine.sync_engine, sync_engine):
+        event.listen(target, "do_execute", execute)
+
+    with pytest.raises(TransactionRequired, match="must not end"):
+        await transfer(executing("COMMIT"))
+
+    assert (await effects(engine), await inbox_size(engine)) == (0, 0)
 
 
 @every_driver

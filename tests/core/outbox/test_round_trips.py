@@ -1,4 +1,4 @@
-"""How many round trips a relay makes to PostgreSQL, counted on the wire."""
+"""How many round trips a relay and a handler make to PostgreSQL, counted on the wire."""
 
 from __future__ import annotations
 
@@ -9,13 +9,14 @@ from datetime import timedelta
 
 import pytest
 from sqlalchemy import make_url, text
-from sqlalchemy.ext.asyncio import AsyncEngine
+from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 
-from reliamq import outbox
+from reliamq import idempotency, outbox
 from reliamq.database import open_engine
 from reliamq.outbox import SqlOutboxStore
 from reliamq.outbox.wakeup import was_woken
 from reliamq.settings import DEFAULT_TABLES
+from reliamq.spi import ProcessedId
 from tests.support.outbox import add
 from tests.support.servers.cluster import free_ports
 from tests.support.servers.pgbouncer import run_pgbouncer
@@ -146,3 +147,21 @@ async def test_the_polls_for_delayed_messages_and_clock_steps_take_one_round_tri
 
     async with wired(server, driver, "plain") as wire:
         assert await wire.drain() == (0, 3)
+
+
+@pytest.mark.parametrize("pooler", ["none", "pgbouncer"])
+async def test_a_processed_id_is_sent_together_with_begin(server: PostgresqlServer, pooler: str) -> None:
+    async def effect(session: AsyncSession) -> None:
+        await session.execute(text("SELECT 1"))
+
+    async with wired(server, "psycopg", pooler) as wire:
+        await idempotency.create_tables_async(wire.application)
+        async with open_engine(server.url(wire.application.url.database or "", wire.proxy.listen)) as engine:
+            guard = idempotency.TransactionGuard(engine)
+            round_trips = []
+            for number in range(2 * WARM_UP):
+                before = wire.proxy.round_trips
+                assert await guard.apply(ProcessedId("topic", "group", "Order", str(number)), effect)
+                round_trips.append(wire.proxy.round_trips - before)
+
+    assert min(round_trips) == 3  # after a pause, the pool's ping adds one

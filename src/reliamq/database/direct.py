@@ -1,0 +1,96 @@
+"""Executes the INSERT of a processed id or a message directly on psycopg, within a SQLAlchemy connection's transaction.
+
+Values are bound parameters, and errors are SQLAlchemy's. If anything could observe or change the statement, it gets the
+ordinary execution: a user's engine, an event listener, logging, an execution option such as a tenant's schema, or an
+instrumented driver.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from typing import Any
+
+from sqlalchemy import Connection, Engine, Insert, event
+from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection
+
+from reliamq.database.connecting import driver_of
+from reliamq.database.faults import IDLE
+from reliamq.database.sqlalchemy_internals import has_listeners, raise_as_statement_error
+
+__all__ = ["allow_direct_inserts", "insert_directly"]
+
+INSERTS = "reliamq_direct_inserts"
+"""The key in `ConnectionPoolEntry.info` for the connection's `PsycopgInserts`."""
+
+
+def allow_direct_inserts(engine: Engine) -> None:
+    """Enable `insert_directly` on a new engine, if its driver is psycopg."""
+    dialect = engine.dialect
+    if dialect.driver != "psycopg":
+        return
+
+    import psycopg
+
+    from reliamq.database.psycopg_inserts import PsycopgInserts
+
+    if not psycopg.capabilities.has_pipeline():  # libpq 13 or older
+        return
+
+    default_rollback = dialect.do_rollback
+    default_rollback_to_savepoint = dialect.do_rollback_to_savepoint
+
+    @event.listens_for(engine, "connect")
+    def set_up(connection: Any, entry: ConnectionPoolEntry) -> None:
+        if type(driver := driver_of(connection)) in (psycopg.Connection, psycopg.AsyncConnection):  # not a proxy
+            entry.info[INSERTS] = PsycopgInserts(driver)
+
+    def rollback(connection: PoolProxiedConnection) -> None:
+        pgconn = getattr(driver_of(connection), "pgconn", None)  # a detached connection hides its driver
+        if pgconn is not None and pgconn.transaction_status == IDLE and not pgconn.pipeline_status:
+            return  # the pool also calls this after each commit
+
+        _forget_prepared(connection)
+        default_rollback(connection)
+
+    def rollback_to_savepoint(connection: Connection, name: str) -> None:
+        _forget_prepared(connection)
+        default_rollback_to_savepoint(connection, name)
+
+    # Without these, the server would log an error after each rollback. Listeners would slow down every statement
+    setattr(dialect, "do_rollback", rollback)  # noqa: B010
+    setattr(dialect, "do_rollback_to_savepoint", rollback_to_savepoint)  # noqa: B010
+
+
+def insert_directly(connection: Connection, statement: Insert, row: Mapping[str, object]) -> bool:
+    """Execute an INSERT whose result is not needed, or return False if the caller must use `Connection.execute`.
+
+    Args:
+        connection: The connection.
+        statement: A cached statement, whose types need no conversion in Python.
+        row: Its parameters, including those for the columns with a default in Python.
+    """
+    inserts = connection.info.get(INSERTS)
+    if inserts is None or _is_observed(connection) or not connection.in_transaction() or not inserts.is_usable():
+        return False
+
+    try:
+        inserts.execute(statement, row)
+    except BaseException as error:
+        raise_as_statement_error(connection, error)
+    return True
+
+
+def _is_observed(connection: Connection) -> bool:
+    if has_listeners(connection) or connection.get_execution_options():
+        return True
+    return connection.engine.logger.isEnabledFor(logging.INFO)
+
+
+def _forget_prepared(connection: Connection | PoolProxiedConnection) -> None:
+    try:
+        inserts = connection.info.get(INSERTS)
+    except NotImplementedError:  # the dialect is inspecting the engine's first connection
+        return
+    if inserts is not None:
+        inserts.forget_prepared()
