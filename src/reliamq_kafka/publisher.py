@@ -25,11 +25,11 @@ from reliamq_kafka.catalog.declarations import Declarations
 from reliamq_kafka.catalog.permissions import MissingAcl, not_permitted
 from reliamq_kafka.catalog.topics import TopicCache, TopicMetadata
 from reliamq_kafka.settings import KafkaSettings
-from reliamq_kafka.wire.admin import open_admin
 from reliamq_kafka.wire.errors import classify_error
 from reliamq_kafka.wire.partition_queue import BatchSender, PartitionQueues, PendingRecord, is_final, wait_for_outcomes
 from reliamq_kafka.wire.producers import open_producers
 from reliamq_kafka.wire.records import partition_of
+from reliamq_kafka.wire.shared_admin import shared_admin
 
 __all__ = ["KafkaPublisher", "open_publisher"]
 
@@ -235,7 +235,7 @@ async def open_publisher(
     """Open a publisher for the duration of the block. Raises `BrokerUnavailable` or `NotPermitted`."""
     declarations = declarations or Declarations()
     async with (
-        open_admin(settings) as admin,
+        shared_admin(settings) as admin,
         open_producers(settings) as producers,
         aclosing(TopicCache(admin, settings, foreign)) as topics,
     ):

@@ -124,8 +124,8 @@ class KafkaSettings(CredentialSettings, NetworkSettings):
 
     @property
     def connections_per_subscription(self) -> int:
-        """A consumer and an admin client on each broker, and one to the coordinator. The cluster may be larger."""
-        return 2 * max(len(self.servers), self.replication_factor) + 1
+        """A consumer's connections to each broker and to its coordinator. The cluster may be larger."""
+        return max(len(self.servers), self.replication_factor) + 1
 
     @property
     def url(self) -> str:

@@ -29,10 +29,11 @@ from reliamq_kafka.catalog.permissions import MissingAcl, not_permitted
 from reliamq_kafka.delays.consumer import resume_offset
 from reliamq_kafka.delays.state import DelayState, due_at
 from reliamq_kafka.settings import KafkaSettings
-from reliamq_kafka.wire.admin import METADATA_DELAY_SECONDS, Admin, Log, group_id, open_admin
+from reliamq_kafka.wire.admin import METADATA_DELAY_SECONDS, Admin, Log, group_id
 from reliamq_kafka.wire.concurrency import map_concurrently
 from reliamq_kafka.wire.inspection import Page, RecordSummary
 from reliamq_kafka.wire.progress import Progress, decode
+from reliamq_kafka.wire.shared_admin import shared_admin
 
 __all__ = ["FORBIDDEN", "PAGE_BYTES", "declared_offsets", "open_status", "progress_in", "wait_for_topics"]
 
@@ -259,5 +260,5 @@ async def _peek(admin: Admin, log: Log, offset: int, max_bytes: int) -> Page:
 @asynccontextmanager
 async def open_status(settings: KafkaSettings) -> AsyncIterator[KafkaStatus]:
     """Open a status reader for the duration of the block. Raises `BrokerUnavailable` or `NotPermitted`."""
-    async with open_admin(settings) as admin:
+    async with shared_admin(settings) as admin:
         yield KafkaStatus(admin, settings)

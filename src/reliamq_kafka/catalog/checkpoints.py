@@ -23,10 +23,11 @@ from reliamq_kafka.catalog.internal_topics import (
 from reliamq_kafka.catalog.permissions import missing_acls, not_permitted
 from reliamq_kafka.catalog.tables import Row, Table, TableWriter, open_writer
 from reliamq_kafka.settings import KafkaSettings
-from reliamq_kafka.wire.admin import Admin, Log, group_id, open_admin
+from reliamq_kafka.wire.admin import Admin, Log, group_id
 from reliamq_kafka.wire.anchors import Anchor, first_anchor, last_anchor
 from reliamq_kafka.wire.consumers import TIMEOUT_SECONDS, bounded
 from reliamq_kafka.wire.private.batches import batches_in
+from reliamq_kafka.wire.shared_admin import shared_admin
 
 __all__ = ["KafkaCheckpoints", "delete_checkpoint", "open_checkpoints"]
 
@@ -99,7 +100,7 @@ class KafkaCheckpoints:
 
     async def _connect(self) -> _Connection:
         settings = self._settings
-        admin = await self._stack.enter_async_context(open_admin(settings))
+        admin = await self._stack.enter_async_context(shared_admin(settings))
 
         access, _ = await admin.describe_access([CHECKPOINTS_TOPIC])
         if missing := missing_acls(CHECKPOINTS_TOPIC, access[CHECKPOINTS_TOPIC], "Read", "Write"):

@@ -17,12 +17,13 @@ from pydantic import TypeAdapter
 from reliamq.parts.dead_letters import encode_each, facts_of, record_of
 from reliamq.parts.identity import fingerprint_of
 from reliamq.parts.paging import pages_of, unheard
-from reliamq.spi import DeadLetterRecord, Outcome
+from reliamq.spi import BrokerUnavailable, DeadLetterRecord, NotPermitted, Outcome, Rejection, RejectionReason
 from reliamq_kafka.catalog.internal_topics import DEAD_LETTERS_TOPIC, MAX_RECORD_BYTES
 from reliamq_kafka.catalog.tables import WRITE_PAGE_ROWS, Row, Table, TableWriter, open_writer
 from reliamq_kafka.settings import KafkaSettings
-from reliamq_kafka.wire.admin import Admin, open_admin
+from reliamq_kafka.wire.admin import Admin
 from reliamq_kafka.wire.records import INTERNAL_PREFIX, Headers, headers_of, message_of
+from reliamq_kafka.wire.shared_admin import shared_admin
 
 __all__ = ["Identity", "KafkaDeadLetters", "dead_letters_table", "identity_of_row", "open_dead_letters"]
 
@@ -64,7 +65,10 @@ class KafkaDeadLetters:
         """Store dead letters; see `reliamq.spi.DeadLetters.add`."""
         rows, outcomes = encode_each(records, _row, "one of its text fields cannot be encoded")
         names = [records[index].message.id for index in rows]
-        stored = await self._writer.write(list(rows.values()), names=names, deadline=deadline)
+        try:
+            stored = await self._writer.write(list(rows.values()), names=names, deadline=deadline)
+        except (BrokerUnavailable, NotPermitted) as error:  # the writer could not connect, so nothing was sent
+            stored = [Rejection(name, RejectionReason.UNAVAILABLE, str(error), error) for name in names]
         outcomes |= dict(zip(rows, stored, strict=True))
         return [outcomes[index] for index in range(len(records))]
 
@@ -196,7 +200,7 @@ async def open_dead_letters(settings: KafkaSettings) -> AsyncIterator[KafkaDeadL
         BrokerUnavailable: The cluster is unreachable.
         NotPermitted: The user lacks a required ACL.
     """
-    async with open_admin(settings) as admin:
+    async with shared_admin(settings) as admin:
         table = dead_letters_table(admin, settings)
         await table.create()
         async with open_writer(table, settings) as writer:

@@ -17,10 +17,11 @@ from reliamq_kafka.catalog.internal_topics import METADATA_TOPIC, create_metadat
 from reliamq_kafka.catalog.metadata_versions import NewRecord, Versions, new_deletion, new_version
 from reliamq_kafka.catalog.permissions import MissingAcl, missing_acls, not_permitted
 from reliamq_kafka.settings import KafkaSettings
-from reliamq_kafka.wire.admin import METADATA_DELAY_SECONDS, Admin, Log, open_admin
+from reliamq_kafka.wire.admin import METADATA_DELAY_SECONDS, Admin, Log
 from reliamq_kafka.wire.anchors import Anchor, first_anchor, last_anchor
 from reliamq_kafka.wire.consumers import bounded
 from reliamq_kafka.wire.inspection import parse_page
+from reliamq_kafka.wire.shared_admin import shared_admin
 
 __all__ = ["KafkaMetadata", "open_metadata"]
 
@@ -191,5 +192,5 @@ class KafkaMetadata:
 @asynccontextmanager
 async def open_metadata(settings: KafkaSettings) -> AsyncIterator[KafkaMetadata]:
     """Open the metadata for the duration of the block. Raises `BrokerUnavailable` or `NotPermitted`."""
-    async with open_admin(settings) as admin:
+    async with shared_admin(settings) as admin:
         yield KafkaMetadata(admin, settings)

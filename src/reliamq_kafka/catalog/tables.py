@@ -20,8 +20,7 @@ from reliamq_kafka.catalog.internal_topics import COMPACT_POLICY, create_interna
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import METADATA_DELAY_SECONDS, Admin
 from reliamq_kafka.wire.consumers import TIMEOUT_SECONDS, bounded, log_bounds, open_consumer
-from reliamq_kafka.wire.partition_queue import PartitionQueue, PartitionQueues, PendingRecord, outcomes_of
-from reliamq_kafka.wire.producers import open_producers
+from reliamq_kafka.wire.partition_queue import AddressedRecord, PendingRecord, RecordWriter
 from reliamq_kafka.wire.records import Headers
 
 __all__ = ["Row", "Table", "TableWriter", "open_writer"]
@@ -173,8 +172,9 @@ async def _bounds(consumer: AIOKafkaConsumer, name: str) -> tuple[int, int]:
 class TableWriter:
     """Stores and removes rows of a `Table`, in call order."""
 
-    def __init__(self, queue: PartitionQueue, settings: KafkaSettings) -> None:
-        self._queue = queue
+    def __init__(self, table: Table, writer: RecordWriter, settings: KafkaSettings) -> None:
+        self._table = table
+        self._writer = writer
         self._settings = settings
 
     async def write(self, rows: Sequence[Row], *, names: Sequence[str] = (), deadline: float) -> Sequence[Outcome]:
@@ -186,11 +186,15 @@ class TableWriter:
             rows: The rows.
             names: The message ids for the outcomes. The default is the keys of the rows.
             deadline: When to stop waiting, in seconds on the monotonic clock.
+
+        Raises:
+            BrokerUnavailable: No row could be sent.
+            NotPermitted: The user may not produce.
         """
         names = names or [row.key.decode(errors="replace") for row in rows]
         records = [PendingRecord(name, row.key, row.value, row.headers) for name, row in zip(names, rows, strict=True)]
-        self._queue.add(records)
-        return await outcomes_of(records, deadline)
+        addressed = [AddressedRecord(self._table.name, 0, record, self._table.max_row_bytes) for record in records]
+        return await self._writer.send(addressed, deadline=deadline)
 
     async def put(self, rows: Sequence[Row]) -> None:
         """Store rows. Raises `BrokerUnavailable` unless all of them are confirmed."""
@@ -198,7 +202,7 @@ class TableWriter:
             page = rows[start : start + WRITE_PAGE_ROWS]
             for outcome in await self.write(page, deadline=time.monotonic() + TIMEOUT_SECONDS):
                 if not isinstance(outcome, Confirmation):
-                    raise BrokerUnavailable(self._settings.url, f"writing {self._queue.topic}: {outcome.detail}")
+                    raise BrokerUnavailable(self._settings.url, f"writing {self._table.name}: {outcome.detail}")
 
     async def remove(self, keys: Sequence[bytes]) -> None:
         """Write tombstones for these keys. Raises `BrokerUnavailable` unless all of them are confirmed."""
@@ -207,10 +211,7 @@ class TableWriter:
 
 @asynccontextmanager
 async def open_writer(table: Table, settings: KafkaSettings) -> AsyncIterator[TableWriter]:
-    """Open a table writer for the duration of the block. Raises `BrokerUnavailable` or `NotPermitted`."""
+    """Open a table writer for the duration of the block. It connects at its first write."""
     # Rows without an outcome may still be stored after the block ends.
-    async with (
-        open_producers(settings) as producers,
-        aclosing(PartitionQueues(producers, omit_timestamps=True)) as queues,
-    ):
-        yield TableWriter(queues.to(table.name, 0, table.max_row_bytes), settings)
+    async with aclosing(RecordWriter(settings, omit_timestamps=True)) as writer:
+        yield TableWriter(table, writer, settings)

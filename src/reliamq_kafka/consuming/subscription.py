@@ -42,8 +42,9 @@ from reliamq_kafka.delays.queue import DelayedRetry, DelayQueue, SharedDelayQueu
 from reliamq_kafka.delays.state import group_of
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.storage.retention import trim_topic
-from reliamq_kafka.wire.admin import Admin, group_id, open_admin
+from reliamq_kafka.wire.admin import Admin, group_id
 from reliamq_kafka.wire.records import message_of, readable, record_of, time_of
+from reliamq_kafka.wire.shared_admin import shared_admin
 
 __all__ = ["KafkaSubscription", "open_subscription"]
 
@@ -250,7 +251,7 @@ async def open_subscription(
         BrokerUnavailable: The cluster is unreachable.
         NotPermitted: The user lacks a required ACL.
     """
-    async with open_admin(settings) as admin, shared.in_use() as delays:
+    async with shared_admin(settings) as admin, shared.in_use() as delays:
         await _check_acls(admin, settings, topic, group_id(topic, group), is_external=topic in foreign)
         if topic in foreign:  # never trimmed, even if reliamq once created or adopted it
             membership: Membership = ExternalMembership(admin, settings, topic, group, foreign[topic])

@@ -25,10 +25,11 @@ from reliamq_kafka.catalog.topics import TopicCache
 from reliamq_kafka.delays.scheduler import DelayScheduler
 from reliamq_kafka.delays.state import initial_state, original_headers
 from reliamq_kafka.settings import KafkaSettings
-from reliamq_kafka.wire.admin import Admin, open_admin
+from reliamq_kafka.wire.admin import Admin
 from reliamq_kafka.wire.consumers import bounded
 from reliamq_kafka.wire.partition_queue import AddressedRecord, PendingRecord, RecordWriter
 from reliamq_kafka.wire.records import Record
+from reliamq_kafka.wire.shared_admin import shared_admin
 
 __all__ = ["DelayQueue", "DelayedRetry", "SharedDelayQueue", "open_delay_queue"]
 
@@ -102,7 +103,7 @@ class DelayQueue:
         """Create the delay topic if it is missing, and return its number of partitions."""
         async with bounded(self._settings, f"preparing {self._name}", deadline - time.monotonic()), self._preparing:
             if self._admin is None:
-                self._admin = await self._stack.enter_async_context(open_admin(self._settings))
+                self._admin = await self._stack.enter_async_context(shared_admin(self._settings))
                 self._topics = await self._stack.enter_async_context(aclosing(TopicCache(self._admin, self._settings)))
             self._partitions = self._partitions or await create_delay_topic(self._admin, self._settings, self._name)
             return self._partitions

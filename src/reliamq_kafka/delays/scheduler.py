@@ -17,7 +17,6 @@ import time
 from contextlib import aclosing
 from dataclasses import dataclass
 
-from aiokafka import AIOKafkaConsumer
 from aiokafka.errors import KafkaError
 
 from reliamq.parts.pause import wait_for_event
@@ -26,10 +25,11 @@ from reliamq_kafka.catalog.topics import TopicCache
 from reliamq_kafka.delays.consumer import open_delay_consumer, resume_offset
 from reliamq_kafka.delays.forwarder import Forwarder, RecordPosition
 from reliamq_kafka.settings import KafkaSettings
-from reliamq_kafka.wire.admin import Admin, Log, open_admin
-from reliamq_kafka.wire.consumers import bounded, log_bounds, open_consumer
+from reliamq_kafka.wire.admin import Admin
+from reliamq_kafka.wire.consumers import bounded
 from reliamq_kafka.wire.divergence import safe_offset
 from reliamq_kafka.wire.partition_queue import RecordWriter
+from reliamq_kafka.wire.shared_admin import shared_admin
 
 __all__ = ["DelayOffsets", "DelayScheduler"]
 
@@ -71,31 +71,32 @@ class DelayOffsets:
         return {number: forwarded for number, forwarded in self.forwarded.items() if forwarded > self.first[number]}
 
 
-async def read_delay_offsets(
-    admin: Admin, settings: KafkaSettings, inspector: AIOKafkaConsumer, name: str
-) -> DelayOffsets | None:
+async def read_delay_offsets(admin: Admin, settings: KafkaSettings, name: str) -> DelayOffsets | None:
     """Return the offsets of the delay topic `name`, or None if it is missing or no partition has a leader.
 
-    `inspector` is a standalone consumer. Raises `BrokerUnavailable`.
+    Raises:
+        BrokerUnavailable: The offsets could not be read.
     """
     async with bounded(settings, f"reading the offsets of {name}"):
-        leaders = {part.number: part.leader for part in await admin.partitions(name) or () if part.leader >= 0}
-        numbers = list(leaders)
+        numbers = sorted(await admin.online_partitions(name))
         if not numbers:
             return None
 
         # Read the commits first, so that records forwarded or deleted meanwhile count as pending until the next check.
         commits = await admin.commits(name, name, numbers)
-        bounds = await log_bounds(inspector, name, numbers)
+        logs = {log.partition: log for log in await admin.logs(name, numbers)}
         committed = {
-            number: await safe_offset(admin, Log(name, number, leaders[number], *bounds[number]), commit)
+            number: await safe_offset(admin, logs[number], commit)
             for number, commit in commits.items()
-            if commit[0] > bounds[number][0]
+            if number in logs and commit[0] > logs[number].first
         }
+
+    if not logs:
+        return None
     return DelayOffsets(
-        first={number: first for number, (first, _) in bounds.items()},
-        forwarded={number: resume_offset(committed.get(number, 0), *bounds[number]) for number in numbers},
-        end={number: end for number, (_, end) in bounds.items()},
+        first={number: log.first for number, log in logs.items()},
+        forwarded={number: resume_offset(committed.get(number, 0), log.first, log.end) for number, log in logs.items()},
+        end={number: log.end for number, log in logs.items()},
     )
 
 
@@ -131,23 +132,19 @@ class DelayScheduler:
             await asyncio.sleep(RETRY_SECONDS)
 
     async def _connect_and_forward(self) -> None:
-        async with (
-            open_admin(self._settings) as admin,
-            open_consumer(self._settings) as inspector,
-            aclosing(TopicCache(admin, self._settings)) as topics,
-        ):
+        async with shared_admin(self._settings) as admin, aclosing(TopicCache(admin, self._settings)) as topics:
             forwarder = Forwarder(admin, self._settings, self._writer, topics, self._name, self._forwarded)
             while True:
-                offsets = await self._check(admin, inspector)
+                offsets = await self._check(admin)
                 must_refresh_offsets = not self._may_trim and time.monotonic() - self._joined_at > JOIN_SECONDS
                 if offsets is None or (offsets.empty and not must_refresh_offsets):
                     await wait_for_event(self._woken, CHECK_SECONDS)
                     self._woken.clear()
                 else:
-                    await self._forward_until_empty(admin, inspector, forwarder)
+                    await self._forward_until_empty(admin, forwarder)
 
-    async def _check(self, admin: Admin, inspector: AIOKafkaConsumer) -> DelayOffsets | None:
-        offsets = await read_delay_offsets(admin, self._settings, inspector, self._name)
+    async def _check(self, admin: Admin) -> DelayOffsets | None:
+        offsets = await read_delay_offsets(admin, self._settings, self._name)
         if offsets is not None and offsets.removable:
             since_trim = time.monotonic() - self._trimmed_at
             if (offsets.empty and self._may_trim) or since_trim > TRIM_SECONDS:
@@ -166,7 +163,7 @@ class DelayScheduler:
         else:
             self._may_trim = True
 
-    async def _forward_until_empty(self, admin: Admin, inspector: AIOKafkaConsumer, forwarder: Forwarder) -> None:
+    async def _forward_until_empty(self, admin: Admin, forwarder: Forwarder) -> None:
         """Join the group and forward due records, until none has been pending for `IDLE_SECONDS`."""
         self._joined_at = time.monotonic()
         nonempty_at = self._joined_at
@@ -178,7 +175,7 @@ class DelayScheduler:
                 if time.monotonic() - checked_at < CHECK_SECONDS:
                     continue
 
-                offsets = await self._check(admin, inspector)
+                offsets = await self._check(admin)
                 checked_at = time.monotonic()
                 if offsets is None or not offsets.empty:
                     nonempty_at = checked_at

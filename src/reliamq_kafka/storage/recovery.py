@@ -20,8 +20,9 @@ from reliamq_kafka.catalog.internal_topics import GROUPS_TOPIC
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.storage.storage import KafkaStorage
 from reliamq_kafka.wire.acls import TopicAccess
-from reliamq_kafka.wire.admin import METADATA_DELAY_SECONDS, Admin, open_admin
+from reliamq_kafka.wire.admin import METADATA_DELAY_SECONDS, Admin
 from reliamq_kafka.wire.divergence import has_lost
+from reliamq_kafka.wire.shared_admin import shared_admin
 
 __all__ = ["SharedRecovery"]
 
@@ -189,7 +190,7 @@ class SharedRecovery:
         while True:
             await asyncio.sleep(CHECK_SECONDS)
             try:
-                async with open_admin(self._settings) as admin:
+                async with shared_admin(self._settings) as admin:
                     recovery = Recovery(admin, self._settings, self._declarations)
                     while True:
                         await recovery.check()

@@ -59,6 +59,7 @@ from reliamq_kafka.wire.inspection import (
 )
 from reliamq_kafka.wire.offsets import StableOffsetsRequest, parse_commits
 from reliamq_kafka.wire.private.client import client_of, close_with_connections
+from reliamq_kafka.wire.slow_requests import SlowRequests
 
 __all__ = ["METADATA_DELAY_SECONDS", "Admin", "Broker", "Log", "Partition", "group_id", "open_admin"]
 
@@ -143,6 +144,10 @@ class Admin:
 
     def unavailable(self, detail: str) -> BrokerUnavailable:
         return self._settings.unavailable(detail)
+
+    async def is_connected(self) -> bool:
+        """Return whether a known broker has just answered, or answers within a short time."""
+        return await self._failover.refresh()
 
     async def _send(self, request: Any, broker: int | None = None) -> Any:
         """Send a request for which aiokafka's admin client has no method, to the given broker or to any."""
@@ -422,8 +427,12 @@ def _check(code: int) -> None:
 
 
 @asynccontextmanager
-async def open_admin(settings: KafkaSettings) -> AsyncIterator[Admin]:
-    """Open an admin client for the duration of the block.
+async def open_admin(settings: KafkaSettings, *, is_shared: bool = False) -> AsyncIterator[Admin]:
+    """Open an admin client for the duration of the block. A long-lived user should call `shared_admin` instead.
+
+    Args:
+        settings: The cluster's settings.
+        is_shared: Whether to send slow requests on separate connections, so that they do not hold up other users.
 
     Raises:
         BrokerUnavailable: The cluster is unreachable.
@@ -431,6 +440,9 @@ async def open_admin(settings: KafkaSettings) -> AsyncIterator[Admin]:
     """
     client = AIOKafkaAdminClient(**settings.connection())
     admin = Admin(client, settings)
+    if is_shared:
+        SlowRequests(client_of(client))
+
     try:
         try:
             await start_whole(client.start(), partial(_close, client), "an admin client")

@@ -76,10 +76,12 @@ class Failover:
         client.bootstrap = self._bootstrap
         client.ready = self._ensure_connected
 
-    async def refresh(self) -> None:
-        """Update the list of brokers unless it is fresh. Gives up after a short time, without an error."""
-        if time.monotonic() - self._refreshed_at > FRESH_SECONDS:
+    async def refresh(self) -> bool:
+        """Update the list of brokers unless it is fresh. Return False if that fails or takes more than a short time."""
+        fresh_since = time.monotonic() - FRESH_SECONDS
+        if self._refreshed_at < fresh_since:
             await asyncio.wait({self._client.force_metadata_update()}, timeout=SLOW_SECONDS)
+        return self._refreshed_at >= fresh_since
 
     def _listed(self) -> set[int]:
         return {broker.nodeId for broker in self._client.cluster.brokers()}

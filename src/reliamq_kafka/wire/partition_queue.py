@@ -2,7 +2,6 @@
 
 If the broker rejects a batch because of a record in it, the queue bisects the batch to find the offending records, and
 stores the others. Each record gets its outcome as soon as it is known, even if the caller has stopped waiting.
-waiting long ago.
 """
 
 from __future__ import annotations
@@ -369,12 +368,15 @@ class AddressedRecord:
 
 
 class RecordWriter:
-    """Writes raw records to given partitions of any topic. It connects on first use."""
+    """Writes raw records to given partitions of any topic. It connects on first use.
 
-    def __init__(self, settings: KafkaSettings) -> None:
+    With `omit_timestamps` it sends no timestamps, so that a wrong clock cannot get records rejected.
+    """
+
+    def __init__(self, settings: KafkaSettings, *, omit_timestamps: bool = False) -> None:
         self._settings = settings
         self._producers = ProducerManager(settings)
-        self._queues = PartitionQueues(self._producers)
+        self._queues = PartitionQueues(self._producers, omit_timestamps=omit_timestamps)
         self._connecting = asyncio.Lock()
 
     async def send(self, batch: Sequence[AddressedRecord], *, deadline: float) -> Sequence[Outcome]:

@@ -106,17 +106,17 @@ async def wait_for_members(settings: KafkaSettings, name: str, count: int) -> No
 
 
 async def wait_for_offsets(settings: KafkaSettings, name: str, condition: Callable[[DelayOffsets], object]) -> None:
-    async with open_admin(settings) as admin, open_consumer(settings) as consumer:
+    async with open_admin(settings) as admin:
 
         async def is_met() -> object:
-            return condition(await read_delay_offsets(admin, settings, consumer, name))
+            return condition(await read_delay_offsets(admin, settings, name))
 
         await eventually(is_met)
 
 
 async def delay_offsets(settings: KafkaSettings, name: str) -> DelayOffsets:
-    async with open_admin(settings) as admin, open_consumer(settings) as consumer:
-        found = await read_delay_offsets(admin, settings, consumer, name)
+    async with open_admin(settings) as admin:
+        found = await read_delay_offsets(admin, settings, name)
     assert found is not None
     return found
 

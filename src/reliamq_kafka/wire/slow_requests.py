@@ -1,0 +1,61 @@
+"""Keeps requests that wait for replicas or for the controller off the connections of a shared admin client.
+
+A broker handles the requests of a connection one at a time, and a timeout closes the connection. A request that waits
+for a failed replica would therefore hold up and fail the requests of all other users.
+"""
+
+from __future__ import annotations
+
+from itertools import count
+from typing import Any
+
+from aiokafka.client import AIOKafkaClient, ConnectionGroup
+from aiokafka.protocol.admin import (
+    CreatePartitionsRequest,
+    CreateTopicsRequest,
+    DeleteGroupsRequest,
+    DeleteRecordsRequest,
+)
+from aiokafka.protocol.produce import ProduceRequest
+
+from reliamq_kafka.wire.offsets import StableOffsetsRequest
+from reliamq_kafka.wire.private.client import connections_of
+
+__all__ = ["SlowRequests"]
+
+RARE_REQUESTS = (
+    CreatePartitionsRequest,
+    CreateTopicsRequest,
+    DeleteGroupsRequest,
+    DeleteRecordsRequest,
+    StableOffsetsRequest,
+)
+"""Each of these gets a new connection, which is closed afterwards."""
+APPEND_GROUP = ConnectionGroup.COORDINATION + 1
+"""Appends keep their connection. They are frequent, and all go to the only partition of the metadata topic."""
+
+
+class SlowRequests:
+    """Installs itself on a client, after `Failover`, and sends its slow requests on separate connections."""
+
+    def __init__(self, client: AIOKafkaClient) -> None:
+        self._connections = connections_of(client)
+        self._busy_groups: set[int] = set()
+        self._send = client.send
+        client.send = self._route
+
+    async def _route(self, broker: int, request: Any, *, group: int = ConnectionGroup.DEFAULT) -> Any:
+        if isinstance(request, RARE_REQUESTS):
+            return await self._send_on_new_connection(broker, request)
+        return await self._send(broker, request, group=APPEND_GROUP if isinstance(request, ProduceRequest) else group)
+
+    async def _send_on_new_connection(self, broker: int, request: Any) -> Any:
+        # The numbers are reused, because the client keeps an entry for each.
+        group = next(number for number in count(APPEND_GROUP + 1) if number not in self._busy_groups)
+        self._busy_groups.add(group)
+        try:
+            return await self._send(broker, request, group=group)
+        finally:
+            self._busy_groups.remove(group)
+            if (connection := self._connections.get((broker, group))) is not None:
+                connection.close()
