@@ -13,6 +13,8 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager
 from dataclasses import dataclass
 
+from aiokafka.errors import KafkaError
+
 from reliamq.spi import BrokerUnavailable, Confirmation
 from reliamq_kafka.catalog.internal_topics import (
     CHECKPOINTS_TOPIC,
@@ -50,6 +52,7 @@ class KafkaCheckpoints:
         self._lock = asyncio.Lock()
         self._stack = AsyncExitStack()
         self._connection: _Connection | None = None
+        self._log: Log | None = None  # where the last read found the leader
         self._anchor: Anchor | None = None  # the last batch that was read
         self._highest: dict[bytes, int] = {}
         self._latest: dict[bytes, int] = {}
@@ -80,6 +83,7 @@ class KafkaCheckpoints:
     async def aclose(self) -> None:
         """Close the connections."""
         self._connection = None
+        self._log = None
         await self._stack.aclose()
 
     @asynccontextmanager
@@ -117,7 +121,8 @@ class KafkaCheckpoints:
         """Append rows and read the log up to them. Repeat that until each key's last value is its highest."""
         while rows:
             offset = await self._append(connection.writer, rows)
-            await self._read_through(connection.admin, offset)
+            if not await self._read_on(connection.admin, offset):
+                await self._read_through(connection.admin, offset)
             rows = [_row(key, self._highest[key]) for key in keys if self._latest.get(key) != self._highest.get(key)]
 
     async def _append(self, writer: TableWriter, rows: Sequence[Row]) -> int:
@@ -133,11 +138,31 @@ class KafkaCheckpoints:
             return await self._append(writer, [BARRIER])
         return int(position.partition("/")[2])
 
+    async def _read_on(self, admin: Admin, offset: int) -> bool:
+        """Read up to `offset` in one request. Return False, with nothing changed, if the log must be looked up."""
+        anchor = self._anchor
+        if self._log is None or anchor is None or anchor.offset >= offset:
+            return False
+
+        try:
+            data = await admin.read_batches(self._log, anchor.offset, PAGE_BYTES)
+        except (KafkaError, OSError):  # for example, the leader has changed; a lasting error is raised by the lookup
+            return False
+
+        last = last_anchor(data)
+        if first_anchor(data) != anchor or last is None or last.offset < offset:
+            return False
+
+        self._apply(data)  # applying the anchor's batch again changes nothing
+        self._anchor = last
+        return True
+
     async def _read_through(self, admin: Admin, offset: int) -> None:
         logs = await admin.logs(CHECKPOINTS_TOPIC)
         if not logs or logs[0].end <= offset:
             raise admin.unavailable(f"the leader of topic '{CHECKPOINTS_TOPIC}' is changing")
 
+        self._log = logs[0]
         position = await self._resume(admin, logs[0], offset)
         while position <= offset:
             data = await admin.read_batches(logs[0], position, PAGE_BYTES)

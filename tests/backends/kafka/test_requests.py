@@ -5,6 +5,7 @@ from aiokafka.conn import AIOKafkaConnection
 from aiokafka.protocol.commit import OffsetCommitRequest
 from aiokafka.protocol.metadata import MetadataRequest, MetadataResponse_v1
 
+from reliamq_kafka.catalog.checkpoints import open_checkpoints
 from reliamq_kafka.wire.admin import open_admin
 from tests.backends.kafka.conftest import create_topic
 
@@ -39,3 +40,23 @@ async def test_a_bootstrap_server_that_lists_no_broker_yet_is_asked_again(settin
     monkeypatch.setattr(AIOKafkaConnection, "send", respond)
     async with open_admin(settings) as admin:
         assert await admin.brokers()
+
+
+async def test_a_checkpoint_of_another_process_is_read_with_one_fetch(settings, monkeypatch):
+    send = AIOKafkaConnection.send
+    groups = [("orders", "g")]
+    requests = []
+
+    def record(connection, request, expect_response=True):
+        if not isinstance(request, MetadataRequest):
+            requests.append(type(request).__name__)
+        return send(connection, request, expect_response)
+
+    async with open_checkpoints(settings) as reader, open_checkpoints(settings) as writer:
+        await reader.write(groups, 2)
+        await writer.write(groups, 4)
+
+        monkeypatch.setattr(AIOKafkaConnection, "send", record)
+        assert await reader.read(groups) == [4]
+
+    assert [name for name in requests if name != "ApiVersionRequest"] == ["ProduceRequest", "FetchRequest"]
