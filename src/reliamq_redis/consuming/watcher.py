@@ -25,6 +25,8 @@ MAX_READS = 8
 """The limit of concurrent reads, and so of their connections, for one server or hash slot."""
 REPLACE_AFTER_SECONDS = 0.01
 """At that limit, a stream waits this long for a read to return. Then a read is cancelled to make room."""
+FETCH_ROUNDS = 2
+"""The rounds of the event loop in which a woken consumer queues its fetch, and the fetch is sent."""
 
 Wakeup = asyncio.Future[bool]
 """Ends a wait. The watcher sets it to True when there is an entry."""
@@ -152,6 +154,8 @@ class _StreamGroup:
             while positions and task in self._reads:  # the client may have swallowed a cancellation
                 if first_ids := await self._read(positions):
                     self._wake(first_ids, positions)
+                    for _ in range(FETCH_ROUNDS):  # the next read is then sent while the server runs the fetch
+                        await asyncio.sleep(0)
                 else:
                     self._merge(positions)
 
