@@ -138,7 +138,7 @@ class BatchDispatcher(Dispatcher):
         await run_in_context(self._context.copy(), attempt)
 
         if limit.calls:
-            self._sizer.record(item, scope, limit.calls, limit.call_seconds)
+            self._sizer.record(item, scope, limit)
 
     async def _collect(self, batch: _PendingBatch, waker: asyncio.Event, task: asyncio.Task[None]) -> None:
         """Add queued messages to a batch until it closes, the prefetch limit is reached, or the dispatcher halts."""

@@ -235,6 +235,7 @@ def _iterate_batch(batch: Sequence[BatchItem], limit: TimeLimit) -> Iterator[Bat
         finally:
             cause.message = None
         limit.call_seconds = monotonic() - began  # includes the flush, which may be the slow part
+    limit.enter()  # only the commit remains
     handling.set(None)
 
 

@@ -29,6 +29,7 @@ class TimeLimit:
         task: The task that runs the attempt. It is cancelled to stop the attempt.
         expired: Whether the attempt was stopped. `phase` and `seconds` then still say what took too long.
         phase: `HANDLER`, `CALL`, `MIDDLEWARE`, or empty while none of them runs.
+        phase_began: When the phase began, in monotonic seconds.
         seconds: The time limit of the phase.
         handler_ran: Stays False for a duplicate, and for a message that is addressed to another group.
         calls: How many calls of the handler have ended before the attempt expired.
@@ -46,6 +47,7 @@ class TimeLimit:
         "handler_ran",
         "has_no_handler",
         "phase",
+        "phase_began",
         "seconds",
         "task",
         "thread_effects",
@@ -56,6 +58,7 @@ class TimeLimit:
         self.task = task
         self.expired = False
         self.phase = ""
+        self.phase_began = 0.0
         self.seconds = inf
         self._deadline = inf
         self.handler_ran = False
@@ -73,10 +76,11 @@ class TimeLimit:
         now = monotonic()
         if self.phase == HANDLER:
             self.calls += 1
-            self.call_seconds += now - (self._deadline - self.seconds)
+            self.call_seconds += now - self.phase_began
 
         self.phase = phase
         self.seconds = OVERHEAD_SECONDS if seconds is None else seconds
+        self.phase_began = now
         self._deadline = now + self.seconds
 
     def check(self, now: float) -> None:

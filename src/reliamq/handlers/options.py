@@ -35,7 +35,7 @@ class Batch:
     Attributes:
         size: The maximum number of messages in a batch. A worker never holds more than `worker.prefetch` messages
             across all batches, and logs a warning at startup if that is less than `size`. A handler that takes one
-            message gets smaller batches if their calls would take more than 0.25 s together.
+            message gets smaller batches if its calls are slow.
         within: How long the first message waits for others. At most one minute. By default, a handler is called
             immediately, with the messages that are ready. Only a handler with `rate=` waits by default, for 100 ms.
 

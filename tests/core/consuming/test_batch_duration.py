@@ -52,7 +52,12 @@ class Commits:
             session.add(Booked(number=order.number))
             event.listen(session.sync_session, "after_flush", lambda *_: await_only(anyio.sleep(seconds)), once=True)
 
-        handlers = {"async": handle_async, "sync": handle_sync, "flush": flush_slowly}
+        async def commit_slowly(order: Order, session: AsyncSession) -> None:
+            if session not in self.by_session:
+                event.listen(session.sync_session, "before_commit", lambda _: await_only(anyio.sleep(seconds * 0.61)))
+            await handle_async(order, session)
+
+        handlers = {"async": handle_async, "sync": handle_sync, "flush": flush_slowly, "commit": commit_slowly}
         app.handler(self.orders, group="g", effects="transaction", **{"batch": Batch(), **options})(handlers[kind])
 
     @property
@@ -89,6 +94,16 @@ async def test_a_fast_handler_gets_full_batches_after_the_first(sql_app: Reliamq
         await wait_until_drained(sql_app)
 
     assert commits.sizes == [10, 100, 10]
+
+
+async def test_batches_stay_large_if_commits_are_slow_too_as_on_an_overloaded_machine(sql_app: Reliamq) -> None:
+    commits = Commits(sql_app, SLOW, "commit")
+
+    await publish_backlog(sql_app, commits.orders, of_one_key(42))
+    async with working(sql_app):
+        await wait_until_drained(sql_app)
+
+    assert commits.sizes == [10, 30, 2]
 
 
 async def test_a_slow_handler_takes_one_tasks_part_of_the_messages_until_it_is_fast_again(sql_app: Reliamq) -> None:
