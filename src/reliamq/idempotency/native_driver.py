@@ -13,6 +13,8 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
+from functools import lru_cache, partial
+from hashlib import sha256
 from typing import Any, cast
 
 from sqlalchemy import Table
@@ -24,6 +26,7 @@ from reliamq.database.faults import DATA_STATES, RETRIABLE_STATES
 from reliamq.database.native import Loan, NativeSource, NativeTransaction, loan_of
 from reliamq.database.native.loan import ENDED_EARLY
 from reliamq.database.native.sql import literal, quoted
+from reliamq.database.native.transaction import Preparable
 from reliamq.database.replication import SHOW_WARNINGS, UnreplicatedCommit
 from reliamq.database.stale_plans import is_stale_plan
 from reliamq.handlers import DeadLetter
@@ -31,8 +34,8 @@ from reliamq.handlers.fingerprints import fingerprint_in
 from reliamq.idempotency.drivers import ID_DISAPPEARED, AsyncTransaction, AsyncTransactionDriver
 from reliamq.idempotency.late_threads import OUTAGE_PAUSE
 from reliamq.idempotency.lock_timeouts import postgresql_lock_timeouts
-from reliamq.idempotency.lock_waits import LockWaits
-from reliamq.idempotency.tables import key_of
+from reliamq.idempotency.lock_waits import LockTimeouts, LockWaits
+from reliamq.idempotency.tables import key_of, processed
 from reliamq.spi import EffectBusy, ProcessedId, TransactionRequired
 from reliamq.telemetry.errors import mark_safe
 
@@ -43,6 +46,7 @@ SET_FENCE = (
     "DECLARE reliamq_fence NO SCROLL CURSOR WITH HOLD FOR "
     "SELECT pg_catalog.current_setting('a handler must not commit its transaction; reliamq does that')"
 )
+KEY_COLUMNS = processed.primary_key.columns.keys()  # in the order of `key_of`
 LIFT_FENCE = "CLOSE reliamq_fence"
 NOW = str(now_seconds().compile(dialect=postgresql.dialect()))  # type: ignore[no-untyped-call]  # not annotated there
 
@@ -103,18 +107,17 @@ class NativeDriver(AsyncTransactionDriver):
 
     def insert(self, identities: Sequence[ProcessedId], *, has_fingerprints: bool) -> str:
         """Return the statement that inserts processed ids."""
-        keys = [key_of(identity) for identity in identities]
-        rows = [f"{', '.join(map(literal, key.values()))}, {self._expires_at}" for key in keys]
-        limit_wait, after_wait = postgresql_lock_timeouts(self._waits.timeouts())
-        rows[0] += f" + {SHOW_WARNINGS.name} + {limit_wait}"
-        columns = ", ".join([*keys[0], "expires_at"])
+        rows = [_literals(identity, has_fingerprints) for identity in identities]
+        return _insert(self._table, rows, has_fingerprints, self._expires_at, self._waits.timeouts())
 
-        if has_fingerprints:
-            rows = [f"{row}, {fingerprint_in(identity):d}" for row, identity in zip(rows, identities, strict=True)]
-            columns += ", fingerprint"
+    def insert_first(self, identity: ProcessedId, *, has_fingerprint: bool) -> str | Preparable:
+        """Return the statement that inserts the processed id with which a transaction begins."""
+        unprepared = partial(self.insert, [identity], has_fingerprints=has_fingerprint)
+        if self._source.schema is not None:  # each connection would collect a statement for each tenant
+            return unprepared()
 
-        values = "), (".join(rows)
-        return f"INSERT INTO {self._table} ({columns}) VALUES ({values}) RETURNING {after_wait}"  # noqa: S608  # quoted
+        name, definition = _definition(self._table, has_fingerprint, self._expires_at, self._waits.timeouts())
+        return Preparable(name, definition, _literals(identity, has_fingerprint), unprepared)
 
     def touch(self, identity: ProcessedId) -> str:
         """Return a statement that rewrites a processed id, so that its commit waits for a standby."""
@@ -187,7 +190,7 @@ class _InboxTransaction(AsyncTransaction):
     async def _insert_id(self, *then: str) -> bool:
         """Begin a transaction with the processed id and more statements. Return False if the id exists."""
         driver = self._driver
-        insert = driver.insert([self._identity], has_fingerprints=self._has_fingerprints)
+        insert = driver.insert_first(self._identity, has_fingerprint=self._has_fingerprints)
 
         try:
             await self._transaction.begin(*driver.settings, insert, *then)
@@ -213,6 +216,30 @@ def is_native_batch(resource: object) -> bool:
     """Return whether a handler has received a native connection whose transaction covers several messages."""
     loan = loan_of(resource)
     return loan is not None and bool(loan.owner.other_ids)
+
+
+def _literals(identity: ProcessedId, has_fingerprint: bool) -> str:
+    key = ", ".join(map(literal, key_of(identity).values()))
+    return f"{key}, {fingerprint_in(identity):d}" if has_fingerprint else key
+
+
+def _insert(table: str, rows: Sequence[str], has_fingerprints: bool, expires_at: str, timeouts: LockTimeouts) -> str:
+    """Return an INSERT of rows from `_literals`, which also applies the lock timeouts."""
+    limit_wait, after_wait = postgresql_lock_timeouts(timeouts)
+    values = [f"{row}, {expires_at}" for row in rows]
+    values[0] += f" + {SHOW_WARNINGS.name} + {limit_wait}"
+
+    columns = ", ".join([*KEY_COLUMNS, *["fingerprint"] * has_fingerprints, "expires_at"])
+    return f"INSERT INTO {table} ({columns}) VALUES ({'), ('.join(values)}) RETURNING {after_wait}"  # noqa: S608  # quoted
+
+
+@lru_cache(maxsize=64)
+def _definition(table: str, has_fingerprint: bool, expires_at: str, timeouts: LockTimeouts) -> tuple[str, str]:
+    """Return the name and the definition of a prepared statement that takes one row from `_literals`."""
+    types = ["text"] * len(KEY_COLUMNS) + ["integer"] * has_fingerprint
+    row = ", ".join(f"${number + 1}" for number in range(len(types)))
+    definition = f"({', '.join(types)}) AS {_insert(table, [row], has_fingerprint, expires_at, timeouts)}"
+    return f"reliamq_{sha256(definition.encode()).hexdigest()[:24]}", definition
 
 
 def _has_key(identity: ProcessedId) -> str:

@@ -73,8 +73,9 @@ async def test_handlers_continue_after_psycopg_has_deallocated_the_prepared_inse
             case "rollback":
                 raise LookupError
             case "savepoint":
-                await (await session.begin_nested()).session.connection()
-                await session.get_nested_transaction().rollback()
+                savepoint = await session.begin_nested()
+                await session.connection()
+                await savepoint.rollback()
             case "savepoint on the driver":
                 async with driver.transaction(force_rollback=True):
                     pass

@@ -68,6 +68,25 @@ async def test_concurrent_duplicates_are_applied_once(kind: str, url: str) -> No
     assert (sum(results), effects(url)) == (1, ["m"])
 
 
+async def test_the_prepared_insert_of_asyncpg_survives_rollbacks_and_is_replaced_if_deallocated(url: str) -> None:
+    column(url, "CREATE FUNCTION forget() RETURNS void LANGUAGE plpgsql AS $$ BEGIN EXECUTE 'DEALLOCATE ALL'; END $$")
+    uses = []
+
+    async def count_uses(connection: Any) -> None:
+        query = "SELECT generic_plans + custom_plans FROM pg_prepared_statements WHERE name LIKE 'reliamq%'"
+        uses.append(await connection.fetchval(query))
+
+    async with open_inbox("asyncpg.Connection", url) as inbox:
+        assert await inbox.apply("a'\\", count_uses)
+        assert not await inbox.apply("a'\\")
+        assert await inbox.apply("b", count_uses)
+        assert await inbox.apply("c", lambda connection: connection.execute("SELECT forget()"))
+        assert await inbox.apply("d", count_uses)
+
+    assert uses == [1, 3, 1]
+    assert processed(url) == ["a'\\", "b", "c", "d"]
+
+
 @other_classes_in_full
 async def test_a_conflict_is_retried(kind: str, url: str) -> None:
     """I4"""

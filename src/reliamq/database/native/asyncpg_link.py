@@ -32,6 +32,8 @@ REFUSED = {"close", "reset", "terminate"}
 class AsyncpgLink(Link):
     """A connection of asyncpg."""
 
+    keeps_prepared = True
+
     async def set_up(self) -> None:
         connection = self.connection
         connection.add_log_listener(self.cancelled_wait.note_asyncpg)

@@ -21,16 +21,19 @@ class Link(ABC):
 
     Attributes:
         begin_sql: Begins a transaction whose end `has_ended` can detect.
+        keeps_prepared: Whether the driver leaves statements from `PREPARE` alone. psycopg deallocates them.
         connection: The driver's connection, which only the `on_connect` hooks receive.
         connected_at: When it was opened, on the monotonic clock.
         released_at: When it last returned to the pool.
         is_reused: Whether it has been idle in the pool, where the server may have closed it.
         search_path: The quoted schemas of its own `search_path`, once a tenant has needed them.
+        prepared: The names of the statements from `PREPARE`, or None if the connection cannot keep any.
         cancelled_wait: Receives the connection's notices, from `set_up` on.
         state: Tracks what the user's code changes. The pool assigns it after the hooks have run.
     """
 
     begin_sql = "BEGIN"
+    keeps_prepared = False
     state: SessionState
 
     def __init__(self, connection: Any) -> None:
@@ -39,6 +42,7 @@ class Link(ABC):
         self.released_at = self.connected_at
         self.is_reused = False
         self.search_path: list[str] | None = None
+        self.prepared: set[str] | None = None
         self.cancelled_wait = CancelledWait()
 
     @abstractmethod

@@ -204,6 +204,8 @@ class NativePool:
                 await link.execute("BEGIN")
                 await run_hooks(self._hooks, link.connection, link.execute, is_behind_pooler=is_behind_pooler)
                 await link.execute("COMMIT")
+            if link.keeps_prepared and not is_behind_pooler:
+                link.prepared = set()
             link.state = SessionState(link.connection, "postgresql", is_behind_pooler=is_behind_pooler)
         except BaseException:
             link.close()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
+from collections.abc import Callable
 from typing import Any, NamedTuple, Self
 from zlib import crc32
 
@@ -17,11 +18,12 @@ from reliamq.database.replication import UnreplicatedCommit
 from reliamq.database.session_state.tracking import COMMIT_AND_HOLD
 from reliamq.spi import TransactionRequired
 
-__all__ = ["NativeSource", "NativeTransaction"]
+__all__ = ["NativeSource", "NativeTransaction", "Preparable"]
 
 logger = logging.getLogger("reliamq.database")
 
 NO_SUCH_CURSOR = "34000"  # PostgreSQL, appendix A
+NOT_PREPARED = "26000"
 CONNECTION_LOST = "nothing was committed, because the connection to the database was lost before the commit"
 STILL_RUNNING = (
     "nothing was committed, because an operation on the connection was still running when the handler or block ended; "
@@ -34,6 +36,22 @@ class NativeSource(NamedTuple):
 
     pool: NativePool
     schema: str | None = None
+
+
+class Preparable(NamedTuple):
+    """A frequent statement that the server should plan only once for each connection.
+
+    Attributes:
+        name: Identifies `definition`.
+        definition: What follows the name in `PREPARE`.
+        arguments: The literals for its parameters, separated by commas.
+        unprepared: Returns the whole statement, for a connection that cannot keep prepared statements.
+    """
+
+    name: str
+    definition: str
+    arguments: str
+    unprepared: Callable[[], str]
 
 
 class NativeTransaction:
@@ -57,16 +75,18 @@ class NativeTransaction:
     async def __aexit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
         await self.release(error)
 
-    async def begin(self, *statements: str) -> None:
+    async def begin(self, *statements: str | Preparable) -> None:
         """Begin a transaction and execute statements in it, all in one round trip."""
         # Pooled connections are not pinged. Instead, the first statement is repeated on a new connection
         while True:
             link = await self._connected()
             try:
-                await link.execute("; ".join([link.begin_sql, *await self._enter_schema(link), *statements]))
+                texts = [one if isinstance(one, str) else await _text_for(link, one) for one in statements]
+                await link.execute("; ".join([link.begin_sql, *await self._enter_schema(link), *texts]))
                 return
             except Exception as error:
-                if not link.is_reused or not _is_obsolete(link, error):
+                is_deallocated = NOT_PREPARED in codes_of(error)  # by a stored function
+                if not link.is_reused or not (is_deallocated or _is_obsolete(link, error)):
                     raise
                 link.close()
                 self._pool.close_idle()
@@ -182,6 +202,17 @@ class NativeTransaction:
         if link.search_path is None:
             link.search_path = schemas_in(await link.show("search_path"))
         return [f"SET LOCAL search_path TO {', '.join([quoted(self._schema), *link.search_path])}"]
+
+
+async def _text_for(link: Link, statement: Preparable) -> str:
+    """Return the SQL that executes a statement. The first call for a connection prepares it."""
+    if link.prepared is None:
+        return statement.unprepared()
+
+    if statement.name not in link.prepared:
+        await link.execute(f"PREPARE {statement.name} {statement.definition}")
+        link.prepared.add(statement.name)
+    return f"EXECUTE {statement.name}({statement.arguments})"
 
 
 def _is_obsolete(link: Link, error: BaseException | None) -> bool:
