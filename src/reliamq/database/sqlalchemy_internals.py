@@ -62,8 +62,11 @@ def engine_isolation_level(dialect: Dialect) -> str | None:
 def has_listeners(connection: Connection) -> bool:
     """Return whether code other than reliamq's may have a listener that sees the statements of a connection."""
     # The public `event.contains` only finds a given function
-    if connection._has_events or connection.engine._has_events:
-        return True
+    if connection._has_events or connection.engine._has_events:  # they stay true after a listener is removed
+        events = connection.dispatch
+        if events.before_execute or events.before_cursor_execute or events.after_cursor_execute or events.after_execute:
+            return True
+
     for listener in connection.dialect.dispatch.do_execute:
         if not str(getattr(listener, "__module__", "")).startswith("reliamq."):
             return True

@@ -184,7 +184,9 @@ async def test_an_id_is_stored_correctly_after_a_change_of_the_client_encoding(a
     assert query(postgresql_url, "SELECT message_id FROM reliamq_outbox ORDER BY position") == ["ä", "ü"]
 
 
-@pytest.mark.parametrize("observer", ["before_cursor_execute", "do_execute", "logging", "cursor_factory"])
+@pytest.mark.parametrize(
+    "observer", ["before_cursor_execute", "after_cursor_execute", "do_execute", "logging", "cursor_factory"]
+)
 async def test_the_insert_is_visible_to_an_observer(engine, caplog, observer):
     seen = []
 
@@ -205,6 +207,18 @@ async def test_the_insert_is_visible_to_an_observer(engine, caplog, observer):
     assert await TransactionGuard(engine).apply(new_id(), nothing)
 
     assert any(str(value).startswith("INSERT INTO reliamq_processed") for value in [*seen, *caplog.messages])
+
+
+async def test_a_listener_that_was_removed_does_not_slow_down_the_insert(engine):
+    guard = TransactionGuard(engine)
+    event.listen(engine.sync_engine, "before_cursor_execute", listener := lambda *_: None)
+    event.remove(engine.sync_engine, "before_cursor_execute", listener)
+
+    for _ in range(WARM_UP):
+        await guard.apply(new_id(), nothing)
+
+    async with engine.connect() as connection:
+        assert await connection.scalar(PREPARED) == 1
 
 
 @pytest.mark.parametrize("place", ["engine", "driver"])

@@ -131,8 +131,7 @@ async def test_an_idle_mysql_connection_that_was_reset_is_closed_with_its_engine
 def test_sqlalchemy_knows_whether_a_connection_has_listeners() -> None:
     engine = create_engine("sqlite://")
     with engine.connect() as connection:
-        assert not connection._has_events
-        assert not engine._has_events
+        assert not connection.dispatch.before_execute
 
         event.listen(connection, "before_execute", lambda *_: None)
         event.listen(engine, "before_execute", lambda *_: None)
@@ -140,6 +139,7 @@ def test_sqlalchemy_knows_whether_a_connection_has_listeners() -> None:
 
         assert connection._has_events
         assert engine._has_events
+        assert connection.dispatch.before_execute
         assert listener in list(engine.dialect.dispatch.do_execute)
     engine.dispose()
 

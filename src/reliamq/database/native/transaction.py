@@ -81,7 +81,7 @@ class NativeTransaction:
         while True:
             link = await self._connected()
             try:
-                texts = [one if isinstance(one, str) else await _text_for(link, one) for one in statements]
+                texts = [sql if isinstance(sql, str) else await _text_for(link, sql) for sql in statements]
                 await link.execute("; ".join([link.begin_sql, *await self._enter_schema(link), *texts]))
                 return
             except Exception as error:
