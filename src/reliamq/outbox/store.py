@@ -84,7 +84,7 @@ class SqlOutboxStore:
 
         self._max_attempts = max_attempts
         self._sent = SentRows(engine, self._tables, keep) if keep else None
-        self._linger = Linger(sleeps=self._is_sqlite)
+        self._linger = Linger(engine.dialect.name)
         self._later = LaterRows(engine, tables, has_own_locks=has_tenants)
         self._clock_steps = ClockSteps(engine, self._tables)
 

@@ -23,7 +23,7 @@ __all__ = ["Linger"]
 FEW_ROWS = 100
 LINGER_FRACTION = 0.1
 """The delay as a fraction of how long the light load has lasted, or of the lease if that is shorter."""
-MAX_LINGER_SECONDS = 0.05
+MAX_LINGER_SECONDS = {"sqlite": 0.05, "postgresql": 0.025}
 HANDLER_SECONDS = 0.01
 
 
@@ -31,11 +31,12 @@ class Linger:
     """Tracks how long every claim has returned only a few rows.
 
     Args:
-        sleeps: Whether to delay claims, or only to detect the load.
+        dialect: The name of the database. On MySQL, the load is only detected.
     """
 
-    def __init__(self, *, sleeps: bool) -> None:
-        self._sleeps = sleeps
+    def __init__(self, dialect: str) -> None:
+        self._max_seconds = MAX_LINGER_SECONDS.get(dialect, 0.0)
+        self._has_one_writer = dialect == "sqlite"
         self._just_started = False
         self._since: float | None = None
 
@@ -59,11 +60,11 @@ class Linger:
 
     async def wait_for_rows(self, lease: timedelta) -> None:
         """Sleep if the last claim returned a few rows. The sleep counts against `lease`, the next claim's lease."""
-        if self._sleeps and self._since is not None:
+        if self._max_seconds and self._since is not None:
             seconds = min(time.monotonic() - self._since, lease.total_seconds())
-            await asyncio.sleep(min(LINGER_FRACTION * seconds, MAX_LINGER_SECONDS))
+            await asyncio.sleep(min(LINGER_FRACTION * seconds, self._max_seconds))
 
     async def yield_to_handlers(self) -> None:
         """Sleep after the first small batch was sent, so that its handlers get the write lock first."""
-        if self._sleeps and self._just_started:
+        if self._has_one_writer and self._just_started:
             await asyncio.sleep(HANDLER_SECONDS)
