@@ -8,6 +8,7 @@ lock and no transaction while it waits for the broker.
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -84,7 +85,7 @@ class SqlOutboxStore:
 
         self._max_attempts = max_attempts
         self._sent = SentRows(engine, self._tables, keep) if keep else None
-        self._linger = Linger(engine.dialect.name)
+        self._linger = Linger(engine.dialect.name, tables)
         self._later = LaterRows(engine, tables, has_own_locks=has_tenants)
         self._clock_steps = ClockSteps(engine, self._tables)
 
@@ -109,14 +110,17 @@ class SqlOutboxStore:
         await self._claims.prepare(idle=self._idle)
 
         rows: Sequence[OutboxRow] = []
+        seconds = 0.0
         # Right after a commit, checking for rows before claiming would only add latency
         just_committed = was_woken(self._tables.settings) and self._idle and not resting
         if just_committed or not self._expects_few or await self._has_sendable_rows(resting):
             await self._linger.wait_for_rows(lease)
+            started = time.monotonic()
             rows = await self._claim(relay, limit, lease, max(1, max_bytes), resting)
+            seconds = time.monotonic() - started
 
         self._idle = not rows
-        self._linger.record_claim(rows, limit=limit, max_bytes=max_bytes)
+        self._linger.record_claim(rows, limit=limit, max_bytes=max_bytes, seconds=seconds)
         return rows
 
     @property

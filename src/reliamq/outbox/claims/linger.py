@@ -1,12 +1,15 @@
-"""Detects light, steady load, and on SQLite waits briefly so that each claim gets more rows.
+"""Detects light, steady load, and then waits briefly so that each claim gets more rows.
 
 Under such load, a relay leases all free buckets. If it left half of them to other relays, a bucket that it has just
 served would lose to every other bucket that receives a row, and could starve for seconds.
 
-On SQLite, a relay takes the application's only write lock twice per batch, however small the batch is. Without
-lingering, it would take the lock about as often as the application does. The delay grows with the time since the outbox
-was last empty, so neither a single message nor a backlog is delayed. The handler of a single message needs the lock
-too, and gets it before the relay deletes the row.
+A batch takes the same statements however small it is, in the database, the broker and the workers. On SQLite, it also
+takes the application's only write lock twice. Neither a single message nor a backlog is delayed. On SQLite, the delay
+grows with the time since the outbox was last empty. On PostgreSQL, it follows the duration of a claim, so that it is
+long only if the database or the relay is short of CPU.
+
+The handler of a single message goes first: the relay deletes the row a little later, because the two would compete for
+SQLite's write lock, or for the CPU of a process or a host that they share.
 """
 
 from __future__ import annotations
@@ -16,14 +19,21 @@ import time
 from collections.abc import Sequence
 from datetime import timedelta
 
+import anyio
+
+from reliamq.outbox.wakeup import is_woken, register_wakeup
+from reliamq.settings import TableSettings
 from reliamq.spi import OutboxRow
 
 __all__ = ["Linger"]
 
 FEW_ROWS = 100
 LINGER_FRACTION = 0.1
-"""The delay as a fraction of how long the light load has lasted, or of the lease if that is shorter."""
-MAX_LINGER_SECONDS = {"sqlite": 0.05, "postgresql": 0.025}
+"""The delay is at most this fraction of the lease. On SQLite, it is this fraction of how long the load has lasted."""
+MAX_LINGER_SECONDS = 0.05
+BUSY_ROWS = 3
+CLAIM_DURATIONS = 4
+"""On PostgreSQL, only a claim of at least `BUSY_ROWS` causes a delay, of this many times its duration."""
 HANDLER_SECONDS = 0.01
 
 
@@ -32,21 +42,24 @@ class Linger:
 
     Args:
         dialect: The name of the database. On MySQL, the load is only detected.
+        tables: The prefix and schema of the outbox.
     """
 
-    def __init__(self, dialect: str) -> None:
-        self._max_seconds = MAX_LINGER_SECONDS.get(dialect, 0.0)
-        self._has_one_writer = dialect == "sqlite"
+    def __init__(self, dialect: str, tables: TableSettings) -> None:
+        self._dialect = dialect
+        self._tables = tables
         self._just_started = False
         self._since: float | None = None
+        self._busy_claim_seconds = 0.0
 
     @property
     def is_active(self) -> bool:
         """Whether the last claim returned a few rows: at least one, but no backlog."""
         return self._since is not None
 
-    def record_claim(self, rows: Sequence[OutboxRow], *, limit: int, max_bytes: int) -> None:
-        """Record the result of a claim that had these limits."""
+    def record_claim(self, rows: Sequence[OutboxRow], *, limit: int, max_bytes: int, seconds: float) -> None:
+        """Record the result of a claim that had these limits, and took this long."""
+        self._busy_claim_seconds = seconds if len(rows) >= BUSY_ROWS else 0.0
         self._just_started = False
         if not 0 < len(rows) < min(limit, FEW_ROWS) or sum(len(row.message.body) for row in rows) >= max_bytes:
             self.reset()
@@ -60,11 +73,22 @@ class Linger:
 
     async def wait_for_rows(self, lease: timedelta) -> None:
         """Sleep if the last claim returned a few rows. The sleep counts against `lease`, the next claim's lease."""
-        if self._max_seconds and self._since is not None:
-            seconds = min(time.monotonic() - self._since, lease.total_seconds())
-            await asyncio.sleep(min(LINGER_FRACTION * seconds, self._max_seconds))
+        if self._since is None:
+            return
+
+        limit = min(MAX_LINGER_SECONDS, LINGER_FRACTION * lease.total_seconds())
+        if self._dialect == "sqlite":
+            await asyncio.sleep(min(LINGER_FRACTION * (time.monotonic() - self._since), limit))
+        elif self._dialect == "postgresql" and self._busy_claim_seconds:
+            await asyncio.sleep(min(CLAIM_DURATIONS * self._busy_claim_seconds, limit))
 
     async def yield_to_handlers(self) -> None:
-        """Sleep after the first small batch was sent, so that its handlers get the write lock first."""
-        if self._has_one_writer and self._just_started:
+        """Sleep after the first small batch was sent, so that its handlers go first."""
+        if not self._just_started:
+            return
+
+        if self._dialect == "sqlite":
             await asyncio.sleep(HANDLER_SECONDS)
+        elif self._dialect == "postgresql" and not is_woken(self._tables):  # further messages must not wait
+            with register_wakeup(self._tables) as wakeup, anyio.move_on_after(HANDLER_SECONDS):
+                await wakeup.wait()

@@ -13,5 +13,10 @@ from reliamq.outbox.wakeup.commits import (
     wake_relays as wake_relays,
 )
 from reliamq.outbox.wakeup.listener import listening as listening
-from reliamq.outbox.wakeup.local import Wakeup as Wakeup, register_wakeup as register_wakeup, was_woken as was_woken
+from reliamq.outbox.wakeup.local import (
+    Wakeup as Wakeup,
+    is_woken as is_woken,
+    register_wakeup as register_wakeup,
+    was_woken as was_woken,
+)
 from reliamq.outbox.wakeup.sender import close_senders as close_senders

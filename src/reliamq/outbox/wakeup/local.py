@@ -9,7 +9,7 @@ from contextlib import contextmanager
 
 from reliamq.settings import TableSettings
 
-__all__ = ["Wakeup", "register_wakeup", "wake_local_relays", "was_woken"]
+__all__ = ["Wakeup", "is_woken", "register_wakeup", "wake_local_relays", "was_woken"]
 
 
 class Wakeup:
@@ -68,6 +68,11 @@ def wake_local_relays(tables: TableSettings | None, location: str = "") -> bool:
             wakeup.notify()
             is_found = True
     return is_found
+
+
+def is_woken(tables: TableSettings) -> bool:
+    """Return what `was_woken` would return, without resetting it."""
+    return tables in _woken
 
 
 def was_woken(tables: TableSettings) -> bool:
