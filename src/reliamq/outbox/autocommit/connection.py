@@ -7,6 +7,7 @@ from contextlib import AbstractAsyncContextManager
 from typing import Any, Self, TypeAlias
 from weakref import WeakSet
 
+import anyio
 from sqlalchemy import Dialect, Executable, PoolProxiedConnection, event
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
@@ -118,7 +119,8 @@ class AutocommitConnection:
         except BaseException as error:
             # The connection may be in a transaction, have unknown settings, or lead to a server that is read-only now
             is_lost = driver.is_closed() if self._is_asyncpg else driver.closed
-            await run_in_greenlet(self._discard, pooled)
+            with anyio.CancelScope(shield=True):
+                await run_in_greenlet(self._discard, pooled)
             if isinstance(error, Exception) and not isinstance(error, UnreplicatedCommit):
                 raise DBAPIError(query.text, None, error, connection_invalidated=is_lost) from error
             raise
@@ -157,7 +159,7 @@ class AutocommitConnection:
             pooled.close()
 
     def _discard(self, pooled: PoolProxiedConnection) -> None:
-        """Close the connection without waiting for the server, which a cancelled task could not do."""
+        """Close the connection without waiting for the server, which may be frozen."""
         driver: Any = pooled.driver_connection
         self._pooled = None
         if self._is_asyncpg:

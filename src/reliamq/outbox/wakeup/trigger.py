@@ -21,7 +21,7 @@ __all__ = ["create_notify_trigger", "create_notify_trigger_async", "drop_notify_
 def create_notify_trigger(engine: Engine, *, tables: TableSettings = DEFAULT_TABLES) -> None:
     """Create a PostgreSQL trigger that wakes the relays of all processes when messages are committed.
 
-    Only programs that write to the outbox without reliamq need it, because reliamq notifies relays by itself.
+    Only an external system that writes to the outbox needs it, because reliamq notifies relays by itself.
 
     Args:
         engine: The database.
