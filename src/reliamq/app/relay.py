@@ -49,11 +49,11 @@ async def run_relays(
 
     @asynccontextmanager
     async def publishing() -> AsyncIterator[Publisher]:
-        from reliamq.outbox.wakeup import listening  # it loads SQLAlchemy
+        from reliamq.outbox.wakeup import is_turned_off, listening  # it loads SQLAlchemy
 
         async with AsyncExitStack() as stack:
-            is_required = bool(settings.relay.listen)
-            if is_required or (settings.relay.listen is None and settings.database):
+            is_required = settings.relay.listen
+            if is_required or (settings.database and not is_turned_off(settings.relay)):
                 url = require_database(settings, "the outbox")
                 await stack.enter_async_context(listening(url, settings.tables, is_required=is_required))
 

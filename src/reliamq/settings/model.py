@@ -120,8 +120,8 @@ class RelaySettings(Section):
         batch: The maximum number of rows in a claim.
         batch_bytes: The total body size at which no further row is added to a claim.
         poll: The polling interval while the outbox is empty.
-        listen: Whether commits wake the relays of other processes, through PostgreSQL's notifications. If unset, they
-            do wherever that is possible. Producers read this setting too.
+        listen: Whether commits wake the relays of other processes, through PostgreSQL's notifications. Unless it is
+            set, they do wherever that is possible, so set it to `false` to prevent that. Producers read it too.
         lease: How long after a relay crashes other relays take over its rows.
         attempts: The number of rejections after which a row is parked (O5).
         deadline: How long the relay waits for the confirmations of a claim. It is capped at half of `lease`.
@@ -130,7 +130,7 @@ class RelaySettings(Section):
     batch: int = Field(default=2000, ge=1, le=MAX_COUNT)
     batch_bytes: int = Field(default=CLAIM_BYTES, ge=1, le=MAX_BYTES)
     poll: Duration = Field(default=timedelta(milliseconds=50), gt=timedelta(0), le=DAY)
-    listen: bool | None = None
+    listen: bool = False
     lease: Duration = Field(default=timedelta(seconds=15), ge=MIN_RELAY_LEASE, le=DAY)
     attempts: int = Field(default=10, ge=1, le=MAX_COUNT)
     deadline: Duration = Field(default=timedelta(seconds=30), gt=timedelta(0), le=DAY)

@@ -6,7 +6,7 @@
 This only reduces latency. Relays also poll, and so find the messages of a commit whose notification was lost.
 """
 
-from reliamq.outbox.wakeup.channel import locate as locate
+from reliamq.outbox.wakeup.channel import is_turned_off as is_turned_off, locate as locate
 from reliamq.outbox.wakeup.commits import (
     Destination as Destination,
     destination_of as destination_of,

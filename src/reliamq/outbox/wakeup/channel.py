@@ -10,9 +10,17 @@ import zlib
 from sqlalchemy import URL
 
 from reliamq.outbox.table import outbox_tables
-from reliamq.settings import TableSettings
+from reliamq.settings import RelaySettings, TableSettings
 
-__all__ = ["HAS_LISTENER", "HAS_SPARE_CONNECTIONS", "LISTENER_NAME", "NO_SPARE_CONNECTIONS", "channel_of", "locate"]
+__all__ = [
+    "HAS_LISTENER",
+    "HAS_SPARE_CONNECTIONS",
+    "LISTENER_NAME",
+    "NO_SPARE_CONNECTIONS",
+    "channel_of",
+    "is_turned_off",
+    "locate",
+]
 
 LISTENER_NAME = "reliamq relay listener"
 """The `application_name` of a listening connection. Unlike its statement, this is visible to every role."""
@@ -41,6 +49,11 @@ HAS_SPARE_CONNECTIONS = """(
 """The condition that a fifth of the server's, the database's and the role's connections is free, and at least five."""
 
 NO_SPARE_CONNECTIONS = "the database has few free connections"
+
+
+def is_turned_off(settings: RelaySettings) -> bool:
+    """Return whether `relay.listen` is false explicitly, and not just by default."""
+    return not settings.listen and "listen" in settings.model_fields_set
 
 
 def channel_of(tables: TableSettings) -> str:

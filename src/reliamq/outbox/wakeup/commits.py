@@ -9,7 +9,7 @@ from typing import Any
 from sqlalchemy import URL
 
 from reliamq.outbox.target import Target, settings_of
-from reliamq.outbox.wakeup.channel import locate
+from reliamq.outbox.wakeup.channel import is_turned_off, locate
 from reliamq.outbox.wakeup.local import wake_local_relays
 from reliamq.outbox.wakeup.sender import sender_for, senders_of
 from reliamq.settings import TableSettings
@@ -65,13 +65,14 @@ def destination_of(
     """
     settings = settings_of(topic)
     location = "" if url is None or topic.namespaces is SINGLE_NAMESPACE else locate(url, schema)
-    return _destination(target, location, settings.database if dialect == "postgresql" else None, settings.relay.listen)
+    notifies = dialect == "postgresql" and not is_turned_off(settings.relay)
+    return _destination(target, location, settings.database if notifies else None, settings.relay.listen)
 
 
 @lru_cache(maxsize=10_000)
-def _destination(target: Target, location: str, url: str | None, listen: bool | None) -> Destination:
-    notifies = listen is not False and (url or "").startswith("postgres")
-    return Destination(target.tables.settings, location, url if notifies else None, is_required=bool(listen))
+def _destination(target: Target, location: str, url: str | None, is_required: bool) -> Destination:
+    is_postgresql = (url or "").startswith("postgres")
+    return Destination(target.tables.settings, location, url if is_postgresql else None, is_required)
 
 
 def wake_relays(tables: TableSettings | None = None) -> None:
