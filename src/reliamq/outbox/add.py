@@ -34,7 +34,7 @@ from reliamq.outbox.due import Due, cancellation, checked_id, due_of, explain_mi
 from reliamq.outbox.duplicates import SESSION_TABLE, IgnorableId, duplicate_error, ignore_duplicates_on, is_duplicate
 from reliamq.outbox.key_locks import check_locked, key_locks, lock_number, locked_position
 from reliamq.outbox.messages import create_message, may_be_pending
-from reliamq.outbox.table import OutboxMessage, columns_of
+from reliamq.outbox.table import NEW_ROW, OutboxMessage, columns_of
 from reliamq.outbox.target import Target, target_of
 from reliamq.outbox.wakeup import destination_of
 from reliamq.spi import Message
@@ -48,8 +48,6 @@ DESTINATIONS = "reliamq_has_added"
 """The `Session.info` key for the relays that the session's next commit wakes."""
 KNOWN_TABLES = "reliamq_has_found"
 """The `Connection.info` key for the tables of delayed messages that are known to exist."""
-NEW_ROW: dict[str, object] = {"attempts": 0, "available_at": 0.0}
-"""The defaults that SQLAlchemy, and not the database, gives to an outbox row."""
 
 
 class _Position(TypeDecorator[int]):

@@ -30,7 +30,7 @@ from reliamq.outbox.duplicates import (
 )
 from reliamq.outbox.key_locks import check_locked, key_locks, lock_number, locked_position
 from reliamq.outbox.messages import create_message, may_be_pending
-from reliamq.outbox.table import columns_of
+from reliamq.outbox.table import NEW_ROW, columns_of
 from reliamq.outbox.target import Target, target_of
 from reliamq.outbox.wakeup import destination_of
 from reliamq.spi import ConfigurationError, Message, TransactionRequired
@@ -288,7 +288,7 @@ def _unwrap_django(connection: Any) -> Any:
 
 
 def _statements(target: Target, message: Message, dialect: Dialect, ignore_duplicate: bool) -> Iterator[Statement]:
-    values = {**columns_of(message), "attempts": 0, "available_at": 0.0}
+    values = {**columns_of(message), **NEW_ROW}
     if message.key is not None:
         number = lock_number(message.topic, message.key)
         if dialect.name == "postgresql":

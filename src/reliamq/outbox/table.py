@@ -67,6 +67,7 @@ __all__ = [
     "KEPT_TABLES",
     "KEY_LOCKS",
     "MAX_INDEXED_KEY_BYTES",
+    "NEW_ROW",
     "OutboxKeyLock",
     "OutboxLease",
     "OutboxMessage",
@@ -88,6 +89,8 @@ KEY_LOCKS = 1024
 """The number of rows in `reliamq_outbox_key_lock`. Transactions whose keys hash to the same row block each other."""
 BUCKETS = 64
 """The number of buckets that keys are hashed into. It cannot change, because each row stores its bucket number."""
+NEW_ROW: dict[str, object] = {"attempts": 0, "available_at": 0.0}
+"""The defaults that SQLAlchemy, and not the database, gives to an outbox row."""
 MAX_INDEXED_KEY_BYTES = 2000
 """PostgreSQL does not index longer keys, because it rejects a row whose B-tree entry exceeds 2,704 bytes."""
 INDEXED_KEY = f"octet_length(key) <= {MAX_INDEXED_KEY_BYTES}"

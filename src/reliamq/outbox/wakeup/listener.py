@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any
 
@@ -16,6 +16,7 @@ from reliamq.database.connecting import IS_BEHIND_POOLER
 from reliamq.database.urls import parse_url
 from reliamq.outbox.wakeup.channel import HAS_SPARE_CONNECTIONS, LISTENER_NAME, NO_SPARE_CONNECTIONS, channel_of
 from reliamq.outbox.wakeup.local import wake_local_relays
+from reliamq.parts.pause import wait_for_event
 from reliamq.runtime.backoff import RetryDelay
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.log_throttle import LogThrottle
@@ -131,12 +132,7 @@ async def _subscribe_asyncpg(driver: Any, channel: str, wake: Callable[[str], ob
     is_lost = asyncio.Event()
     driver.add_termination_listener(lambda _: is_lost.set())
     await driver.add_listener(channel, lambda _connection, _process, _channel, payload: wake(payload))
-
-    async def receive() -> None:
-        with suppress(TimeoutError):
-            await asyncio.wait_for(is_lost.wait(), PROBE_SECONDS)
-
-    return receive
+    return partial(wait_for_event, is_lost, PROBE_SECONDS)
 
 
 async def _subscribe_psycopg(driver: Any, channel: str, wake: Callable[[str], object]) -> Receive:
