@@ -60,7 +60,8 @@ def _throughput(figures: Figures, contestant: Contestant) -> str:
 
 
 def _ratio(figures: Figures, contestant: Contestant, peer: Contestant | None) -> str:
-    return median(figures.ratios(contestant.label(THROUGHPUT), peer.label(THROUGHPUT)) if peer else None)
+    ratios = figures.ratios(contestant.label(THROUGHPUT), peer.label(THROUGHPUT)) if peer else []
+    return median(ratios) if contestant == peer else spread(ratios)
 
 
 def _idle_latency(figures: Figures, contestant: Contestant) -> str:

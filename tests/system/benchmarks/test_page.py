@@ -63,7 +63,8 @@ def job_figures(contestants: tuple = ON_POSTGRESQL) -> Figures:
 def test_ratios_are_taken_within_rounds_and_percentiles_over_all_rounds(tmp_path: Path) -> None:
     store(tmp_path, "job", job_figures())
 
-    assert cells_after(write_page(tmp_path), "asyncpg", "reliamq") == ["200 (100–300)", "0.50", "7.00", "80.0", "5.00"]
+    cells = cells_after(write_page(tmp_path), "asyncpg", "reliamq")
+    assert cells == ["200 (100–300)", "0.50 (0.50–2.00)", "7.00", "80.0", "5.00"]
     assert "0.50 (0.50–2.00)" in summary.render(Results.read(tmp_path))
 
 
