@@ -55,7 +55,9 @@ def own_connection(order, _tenant):
 def forked(order, tenant):
     if os.fork() == 0:
         own_engine(order, tenant)
-        time.sleep(1)
+        with psycopg.connect(URL, autocommit=True) as connection:  # `_exit` would not wait for the notification
+            while connection.execute("SELECT 1 FROM reliamq_outbox").fetchone():
+                time.sleep(0.05)
         os._exit(0)
     os.wait()
 
