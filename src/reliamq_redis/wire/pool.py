@@ -35,6 +35,8 @@ REPLY_MARGIN_SECONDS = 0.1
 """The server stops waiting for replicas this long before the deadline, so that its reply arrives in time."""
 WAIT_GRACE_SECONDS = 2.0
 """How much longer than the timeout of a `WAIT` the client waits for its reply."""
+EARLY_REPLY_FRACTION = 0.1
+"""The fraction of the timeout that goes to the `WAIT` before a `WAITAOF`."""
 NOT_FSYNCED = -1
 PROBE_KEY = "reliamq:nothing"
 """A key that never exists, because every real key has a hash tag."""
@@ -130,7 +132,7 @@ class WriteConnection:
         """
         milliseconds = max(1, int(seconds * 1000))
         if self._has_waitaof:
-            (reply,) = await self.execute_many([("WAITAOF", 1, replicas, milliseconds)], seconds + WAIT_GRACE_SECONDS)
+            *_, reply = await self.execute_many(_fsync_waits(replicas, milliseconds), seconds + WAIT_GRACE_SECONDS)
             if not isinstance(reply, list):
                 return reply
             return int(reply[1]) if reply[0] else NOT_FSYNCED
@@ -178,6 +180,18 @@ class WriteConnection:
     async def close(self) -> None:
         self.lost = True
         await self._connection.disconnect(nowait=True)
+
+
+def _fsync_waits(replicas: int, milliseconds: int) -> list[tuple[str | int, ...]]:
+    """Return the commands that wait for the replicas' fsync. Only the last reply counts.
+
+    The primary asks its replicas once for each blocked command. A busy replica reads the write and that request
+    together, replies before its fsync, and reports again only up to a second later. So `WAIT` takes the early reply,
+    and `WAITAOF` asks again if it has to.
+    """
+    early = int(milliseconds * EARLY_REPLY_FRACTION) if replicas else 0
+    waitaof = ("WAITAOF", 1, replicas, milliseconds - early)
+    return [("WAIT", replicas, early), waitaof] if early else [waitaof]  # a timeout of 0 would never expire
 
 
 def _contains_replica_error(reply: Any) -> bool:

@@ -79,7 +79,7 @@ PERMISSIONS_OF_0_2 = {
 
 
 def unused_wait(servers: RedisServers) -> str:
-    """Return the permission that this server does not need: reliamq uses WAITAOF if it exists, and WAIT otherwise."""
+    """Return the permission that this server does not need. Where WAITAOF exists, WAIT only shortens the latency."""
     return "+wait" if servers.has_waitaof else "+waitaof"
 
 

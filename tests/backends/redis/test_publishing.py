@@ -28,7 +28,7 @@ from tests.backends.redis.helpers import (
     outcomes_of,
     publishing,
 )
-from tests.backends.redis.versions import on_every_version
+from tests.backends.redis.versions import on_every_version, on_redis_and_valkey
 from tests.support.servers.closed_port import CLOSED_ADDRESS
 from tests.support.servers.process import ServerProcess
 from tests.support.servers.proxy import Proxy
@@ -108,6 +108,29 @@ async def test_a_replica_that_recovers_before_the_deadline_confirms_without_a_re
         servers.replica.resume()
 
     assert len(await drain(settings, topic, 20)) == 20
+
+
+@on_redis_and_valkey
+async def test_a_busy_replica_is_asked_again_after_its_fsync(
+    servers: RedisServers, settings: RedisSettings, topic: str
+) -> None:
+    """Otherwise the confirmation waits for the replica's periodic report, which takes up to a second."""
+    sends = 3
+    async with open_publisher(settings) as publisher:
+        await publisher.send([make_message(topic, "before")], deadline=deadline_in(TIMEOUT_SECONDS))
+        with servers.client(servers.primary) as primary, servers.client(servers.replica) as replica:
+            replica.config_resetstat()
+            for _ in range(sends):
+                servers.replica.pause()  # it then reads the write together with the request for an acknowledgement
+                try:
+                    message = make_message(topic, "during")
+                    sending = asyncio.create_task(publisher.send([message], deadline=deadline_in(TIMEOUT_SECONDS)))
+                    await eventually(lambda: any(client["flags"] == "b" for client in primary.client_list()))
+                finally:
+                    servers.replica.resume()
+                assert [type(outcome) for outcome in await sending] == [Confirmation]
+
+            assert replica.info("commandstats")["cmdstat_replconf"]["calls"] > sends
 
 
 @pytest.mark.full
