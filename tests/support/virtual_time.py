@@ -25,6 +25,8 @@ Limits:
 - The clock does not wait for sockets, subprocesses or other threads, such as those of `reliamq.sync` and of credential
   providers.
 - A synchronous handler that blocks stops the clock, unless it waits for a `ThreadEvent`.
+- So does a writer in SQLite's busy handler, which it enters after a real timeout in the queue. A synchronous handler
+  that only needs to be slow should therefore call `anyio.from_thread.run_sync(time.sleep, seconds)`.
 - A loop that never waits for a timer, such as endless immediate redeliveries, nearly stops the clock.
 - `datetime.now()`, and so `Message.time`, stays real.
 - Polling still costs processor time. Skip hours or days with `Stage.advance`.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
+import time
 from collections import defaultdict
 from datetime import timedelta
 from pathlib import Path
@@ -20,7 +20,6 @@ from tests.core.consuming.conftest import default_settings, wait_until_drained
 from tests.core.consuming.test_batches import Booked, publish_backlog
 from tests.support.local_app import Order, working
 from tests.support.tiers import full
-from tests.support.virtual_time import ThreadEvent
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("virtual_time")]
@@ -35,7 +34,6 @@ class Commits:
         self.seconds = seconds
         self.orders: Topic[Order] = app.topic("orders", Order, key=lambda order: order.account)
         self.by_session = defaultdict[object, list[int]](list)
-        loop = asyncio.get_running_loop()
 
         async def handle_async(order: Order, session: AsyncSession) -> None:
             self.by_session[session].append(order.number)
@@ -43,9 +41,7 @@ class Commits:
 
         def handle_sync(order: Order, session: Session) -> None:
             self.by_session[session].append(order.number)
-            has_elapsed = ThreadEvent()
-            loop.call_soon_threadsafe(loop.call_later, self.seconds, has_elapsed.set)
-            has_elapsed.wait()
+            anyio.from_thread.run_sync(time.sleep, self.seconds)  # advances the virtual clock
 
         async def flush_slowly(order: Order, session: AsyncSession) -> None:
             self.by_session[session].append(order.number)
