@@ -37,6 +37,8 @@ WAIT_GRACE_SECONDS = 2.0
 """How much longer than the timeout of a `WAIT` the client waits for its reply."""
 EARLY_REPLY_FRACTION = 0.1
 """The fraction of the timeout that goes to the `WAIT` before a `WAITAOF`."""
+SERVER_TICK_MILLISECONDS = 100
+"""An idle server notices a timeout up to this late. `REPLY_MARGIN_SECONDS` covers that for only one command."""
 NOT_FSYNCED = -1
 PROBE_KEY = "reliamq:nothing"
 """A key that never exists, because every real key has a hash tag."""
@@ -189,9 +191,10 @@ def _fsync_waits(replicas: int, milliseconds: int) -> list[tuple[str | int, ...]
     together, replies before its fsync, and reports again only up to a second later. So `WAIT` takes the early reply,
     and `WAITAOF` asks again if it has to.
     """
-    early = int(milliseconds * EARLY_REPLY_FRACTION) if replicas else 0
-    waitaof = ("WAITAOF", 1, replicas, milliseconds - early)
-    return [("WAIT", replicas, early), waitaof] if early else [waitaof]  # a timeout of 0 would never expire
+    early = int(milliseconds * EARLY_REPLY_FRACTION)
+    if not replicas or early < SERVER_TICK_MILLISECONDS:
+        return [("WAITAOF", 1, replicas, milliseconds)]
+    return [("WAIT", replicas, early), ("WAITAOF", 1, replicas, milliseconds - early - SERVER_TICK_MILLISECONDS)]
 
 
 def _contains_replica_error(reply: Any) -> bool:

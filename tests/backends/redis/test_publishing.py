@@ -17,6 +17,7 @@ from reliamq_redis.catalog.names import TopicKeys, stream_of
 from reliamq_redis.publisher import open_publisher
 from reliamq_redis.settings import Deployment, RedisSettings, read_settings
 from reliamq_redis.storage.storage import open_storage
+from reliamq_redis.wire.pool import _fsync_waits
 from tests.backends.redis.helpers import (
     REPLY_MARGIN_SECONDS,
     bodies,
@@ -131,6 +132,15 @@ async def test_a_busy_replica_is_asked_again_after_its_fsync(
                 assert [type(outcome) for outcome in await sending] == [Confirmation]
 
             assert replica.info("commandstats")["cmdstat_replconf"]["calls"] > sends
+
+
+@pytest.mark.parametrize("milliseconds", [1, 150, 999, 1000, 5000])
+def test_consecutive_waits_end_no_later_than_a_single_one(milliseconds: int) -> None:
+    """P2: the server notices each timeout up to 100 ms late. After a late reply, a retry would store a duplicate."""
+    timeouts = [command[-1] for command in _fsync_waits(1, milliseconds)]
+
+    assert min(timeouts) > 0  # 0 would never expire
+    assert sum(timeout + 100 for timeout in timeouts) <= milliseconds + 100
 
 
 @pytest.mark.full
