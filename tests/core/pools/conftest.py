@@ -16,6 +16,7 @@ from sqlalchemy.orm import Session
 
 from reliamq import Backoff, Reliamq, Settings, Tenant
 from reliamq.database.native import run_blocking
+from reliamq.tenancy.guards import PROBE_RUNNING
 from tests.core.native.conftest import CLASSES, Order, maybe_await
 from tests.support.databases import database_url
 from tests.support.outbox import running
@@ -86,13 +87,16 @@ class Worker:
 
         @app.middleware
         async def note_outcome(delivery: Any, call_next: Any) -> None:
+            name = delivery.message.id.rpartition("/")[2]
             try:
                 await call_next()
             except Exception as error:
-                self._results[delivery.message.id.rpartition("/")[2]] = error
+                # While a tenant's first connection is slow to open, the message is postponed and keeps its attempt
+                if PROBE_RUNNING not in str(error):
+                    self._results[name] = error
+                    self._finished.add(name)
                 raise
-            finally:
-                self._finished.add(delivery.message.id.rpartition("/")[2])
+            self._finished.add(name)
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[Worker]:
