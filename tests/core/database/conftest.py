@@ -15,8 +15,9 @@ PORTS = range(16_000, 17_000)
 WAITING = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
 IS_CHECKPOINT = """(
     SELECT bool_and(relname LIKE 'reliamq_lock%') FROM pg_locks JOIN pg_class ON pg_class.oid = relation
-    WHERE pg_locks.pid = pg_stat_activity.pid
+    WHERE pg_locks.pid = pg_stat_activity.pid AND relnamespace <> 'pg_catalog'::regnamespace
 )"""
+"""Whether a transaction uses only the lock table. A worker's first checkpoint also reads the system catalog."""
 both_drivers = pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
 
 
