@@ -23,7 +23,7 @@ from typing import Any, TypeVar
 import anyio
 import anyio.to_thread
 from sqlalchemy import Engine, Insert
-from sqlalchemy.ext.asyncio import AsyncEngine
+from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
 from reliamq.database.native import NativeSource, run_blocking
@@ -82,7 +82,7 @@ class TransactionGuard:
         self._keep = keep.total_seconds()
         self._idle = None if idle is None else f"{int(idle.total_seconds())}s"
         self._table = placed(processed, tables)
-        self._waits = LockWaits(partial(report_blockers, engine, self._table))
+        self._waits = LockWaits(partial(report_blockers, engine, self._table), _is_batch)
 
         has_own_insert = type(self).marking is TransactionGuard.marking
         self._sqlalchemy = SqlAlchemyDriver(
@@ -334,7 +334,7 @@ async def _no_effect_async(_: object) -> None:
 
 
 def _is_batch(resource: object) -> bool:
-    return IS_BATCH in resource.info if isinstance(resource, Session) else is_native_batch(resource)
+    return IS_BATCH in resource.info if isinstance(resource, Session | AsyncSession) else is_native_batch(resource)
 
 
 async def _step(result: Awaitable[T] | T) -> T:

@@ -53,12 +53,13 @@ WHILE_BLOCKED = LockTimeouts(SHORT_WAIT_SECONDS, WAIT_SECONDS)
 class LockWait:
     """The progress of one attempt, which shows whose lock timeout has expired."""
 
-    __slots__ = ("_waits", "_was_limited", "is_in_handler")
+    __slots__ = ("_waits", "_was_limited", "is_in_handler", "resource")
 
     def __init__(self, waits: LockWaits) -> None:
         self._waits = waits
         self._was_limited = False
         self.is_in_handler = False
+        self.resource: object = None
 
     def transact(
         self,
@@ -71,6 +72,7 @@ class LockWait:
         def enter_handler(resource: Any) -> E:
             self._was_limited |= self._waits.limits_handlers
             self.is_in_handler = True
+            self.resource = resource
             return effect(resource)
 
         self._was_limited = self._waits.limits_handlers
@@ -88,10 +90,16 @@ class LockWait:
 
 
 class LockWaits:
-    """Tracks the messages of one inbox that wait for locks. `report` logs the sessions that block a message."""
+    """Tracks the messages of one inbox that wait for locks.
 
-    def __init__(self, report: Callable[[ProcessedId], Awaitable[None]]) -> None:
+    Args:
+        report: Logs the sessions that block a message.
+        is_batch: Returns whether a handler's session or connection covers several messages.
+    """
+
+    def __init__(self, report: Callable[[ProcessedId], Awaitable[None]], is_batch: Callable[[object], bool]) -> None:
         self._report = report
+        self._is_batch = is_batch
         self._report_throttle = LogThrottle(REPORT_SECONDS)
         self._locked_ids: dict[ProcessedId, float] = {}  # with the time of the last timeout
         self._locked_rows: dict[ProcessedId, float] = {}  # the messages whose handlers were blocked
@@ -124,7 +132,7 @@ class LockWaits:
             is_applied = await apply(wait)
         except Exception as error:
             if wait.has_expired(error):
-                await self._note_timeout(identity, self._locked_rows if wait.is_in_handler else self._locked_ids)
+                await self._note_timeout(identity, wait)
                 raise _busy() from error
             if is_retry and wait.is_in_handler:
                 self._note_release(identity)
@@ -147,7 +155,11 @@ class LockWaits:
             self._reset()
         return identity in self._locked_ids or identity in self._locked_rows
 
-    async def _note_timeout(self, identity: ProcessedId, blocked: dict[ProcessedId, float]) -> None:
+    async def _note_timeout(self, identity: ProcessedId, wait: LockWait) -> None:
+        if wait.is_in_handler and self._is_batch(wait.resource):
+            return  # any of its messages may be the blocked one, and they run one at a time next
+
+        blocked = self._locked_rows if wait.is_in_handler else self._locked_ids
         now = time.monotonic()
         blocked.pop(identity, None)
         blocked[identity] = now  # at the end, so that the oldest entry comes first

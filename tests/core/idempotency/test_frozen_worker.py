@@ -105,6 +105,28 @@ async def test_a_locked_id_postpones_its_message_and_the_log_names_the_session(e
 
 
 @on_servers
+async def test_the_first_message_of_a_blocked_batch_does_not_wait_behind_the_locked_messages(engine):
+    guard = TransactionGuard(engine)
+    locked, free = new_id(), new_id()
+
+    async def attempt_locked():
+        with pytest.raises(EffectBusy, match="holds a lock"):
+            await guard.apply(locked, record(locked))
+
+    async with engine.connect() as frozen:
+        await frozen.execute(*guard.marking(locked, engine.dialect.name))
+        await attempt_locked()
+        with pytest.raises(EffectBusy, match="holds a lock"):
+            await guard.apply(free, lambda session: session.run_sync(guard.mark_too, [locked]))
+
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(attempt_locked)
+            tasks.start_soon(guard.apply, free, record(free))
+
+    assert await effects(engine) == 1
+
+
+@on_servers
 async def test_a_handler_keeps_the_lock_timeout_of_its_session(engine):
     is_mysql = engine.dialect.name == "mysql"
     query = text("SELECT @@innodb_lock_wait_timeout" if is_mysql else "SHOW lock_timeout")
