@@ -49,6 +49,7 @@ VALIDATION_SECONDS = 2.0
 
 HELD = "topic '{}' is held while its earlier messages are finished, for a broker migration or to add partitions"
 TOO_LATE = "topic '{}' may have moved to another broker or to other partitions while the message was being sent"
+UNVERIFIED = "the broker stored it, but was too slow or unavailable to confirm that it still serves topic '{}'"
 
 
 class _Permit(NamedTuple):
@@ -224,14 +225,17 @@ async def _validate(
         with anyio.move_on_after(max(VALIDATION_SECONDS, deadline - sent_at)):
             await gather_results([watcher.refresh()])  # after an error, the lease stays expired
 
-    def was_accepted(topic: str) -> bool:
+    doubts: dict[str, str] = {}
+    for topic, permit in expired.items():
         route = watcher.route_of(topic) or NO_ROUTE
-        return route.accepts and route.epoch == expired[topic].epoch and sent_at < watcher.lease_end(topic)
+        if not route.accepts or route.epoch != permit.epoch:
+            doubts[topic] = TOO_LATE.format(topic)
+        elif watcher.lease_end(topic) <= sent_at:
+            doubts[topic] = UNVERIFIED.format(topic)
 
-    late = {topic for topic in expired if not was_accepted(topic)}
     return [
-        InDoubt(message.id, TOO_LATE.format(message.topic))
-        if message.topic in late and isinstance(outcome, Confirmation)
+        InDoubt(message.id, doubts[message.topic])
+        if message.topic in doubts and isinstance(outcome, Confirmation)
         else outcome
         for message, outcome in zip(batch, outcomes, strict=True)
     ]

@@ -6,7 +6,7 @@ import anyio
 import pytest
 
 from reliamq import Reliamq, Settings
-from reliamq.spi import BrokerUnavailable, NotPermitted
+from reliamq.spi import BrokerUnavailable, NotPermitted, Unconfirmed
 from tests.core.deployment.migration.system import CAPABILITIES, OLD, Order
 from tests.support.memory_log import MemoryBroker
 
@@ -39,6 +39,27 @@ async def test_unreadable_metadata_causes_one_warning_and_no_outage(error, caplo
 
     (warning,) = [record.getMessage() for record in caplog.records if record.name == "reliamq.deployment"]
     assert "would not notice a broker migration" in warning
+
+
+async def test_an_overloaded_broker_is_not_mistaken_for_a_migration():
+    backend = MemoryBroker().backend(lambda *_: None)
+    latency = 0
+
+    def connect():
+        log = backend.make_log()
+        log.transmit = lambda: anyio.sleep(latency)
+        return log
+
+    app = Reliamq(Settings(), backend=replace(backend, capabilities=CAPABILITIES, make_log=connect))
+    orders = app.topic("orders", Order, groups=["billing"])
+
+    async with app:
+        await orders.publish(Order(number=1, account=0))
+
+        latency = 13
+        with pytest.raises(Unconfirmed, match="too slow or unavailable"):
+            await orders.publish(Order(number=2, account=0))
+        latency = 0
 
 
 async def test_publishing_does_not_read_the_metadata_for_each_message():
