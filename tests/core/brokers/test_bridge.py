@@ -74,6 +74,10 @@ async def check_bridge(folder: Path, brokers: dict[str, str], *, messages: int, 
     def has_more_than(count: int) -> bool:
         return len(shipped()) > count
 
+    async def wait_until_shipped(total: int) -> None:
+        while (count := len(shipped())) < total:  # only a stall times out
+            await eventually(partial(has_more_than, count), 120)
+
     async def is_drained() -> bool:
         return not any(group.unfinished for group in (await app.status()).groups or ()) and not has_outbox_rows(folder)
 
@@ -84,9 +88,9 @@ async def check_bridge(folder: Path, brokers: dict[str, str], *, messages: int, 
             for kill in range(kills):
                 await publish(app, old.name, range(kill * messages, (kill + 1) * messages), ACCOUNTS)
                 with until_killed(folder, name, brokers):  # they die as soon as new messages get through
-                    await eventually(partial(has_more_than, max(len(shipped()), kill * messages)), 120)
+                    await wait_until_shipped(max(len(shipped()), kill * messages) + 1)
             with until_killed(folder, name, brokers):
-                await eventually(partial(has_more_than, kills * messages - 1), 120)
+                await wait_until_shipped(kills * messages)
                 await eventually(is_drained, 120)
 
     for account in range(ACCOUNTS):

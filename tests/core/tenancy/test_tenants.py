@@ -393,7 +393,7 @@ async def test_idle_schemas_share_one_pool_and_are_read_as_rarely_as_one_outbox(
         )
 
     assert 0 < sum("generate_series" in statement and "LATERAL" in statement for statement in statements) / seconds < 40
-    assert connections <= 16
+    assert connections <= 17  # a pool of 15, the listener for notifications, and this query
 
 
 @pytest.mark.parametrize(

@@ -16,7 +16,7 @@ __all__ = ["newest_python"]
 
 FOLDER = ROOT / "build" / "django"
 """It is not in the per-user cache, because it has an editable installation of this checkout."""
-PACKAGES = ["--editable", f"{ROOT}[django,postgres,mysql,testing]", "django>=6"]
+PACKAGES = ["--editable", f"{ROOT}[django,postgres,mysql,testing]", "django>=6", "msgspec"]
 
 
 def newest_python() -> Path:

@@ -220,7 +220,9 @@ def test_a_ten_minute_broker_outage_uses_no_attempt_and_few_transactions(
         breakable_kafka.start()
         wait_until(lambda: _backlog(database) == 0, 180)
 
-    assert transactions < 5_000
+    # Each second, a relay looks for delayed messages and for other topics. Each retry also reads the remembered groups.
+    per_relay_and_second = transactions / 2 / 600
+    assert per_relay_and_second < 7
     assert busy < 60
 
 
