@@ -48,6 +48,7 @@ def test_a_run_moves_between_two_embedded_brokers(tmp_path: Path) -> None:
 
 
 @pytest.mark.full("migration")
+@pytest.mark.xdist_group("migration")
 def test_a_run_moves_between_two_servers() -> None:
     with run_broker("postgresql", member_timeout_seconds=3) as old, run_broker("nats", member_timeout_seconds=3) as new:
         arguments = ("--broker", old.url, "--migrate-to", new.url, "--kill-every", "2")

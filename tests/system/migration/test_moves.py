@@ -11,7 +11,8 @@ from tests.system.migration.brokers import Broker
 from tests.system.migration.deployment import SERVICES, Deployment
 from tests.system.migration.routes import Routes, follow_routes
 
-pytestmark = [pytest.mark.full("migration"), pytest.mark.timeout(3600)]
+# One deployment keeps two cores busy, so all tests of this part run one after another
+pytestmark = [pytest.mark.full("migration"), pytest.mark.timeout(3600), pytest.mark.xdist_group("migration")]
 
 CHAIN = ("redis", "rabbitmq", "kafka", "postgresql", "nats")
 KILL_EVERY_SECONDS = 25.0
@@ -55,7 +56,6 @@ def note_delay(deployment: Deployment, routes: Routes, old: Broker, new: Broker)
     deployment.note(f"the cutover from {old.name} to {new.name} delayed a message by {delay:.1f} s")
 
 
-@pytest.mark.xdist_group("migration-chain")
 def test_a_move_through_all_brokers_with_backlogs_and_kills(deployment: Deployment, start_broker) -> None:
     old = start_broker(CHAIN[0])
     deployment.start(old)
@@ -82,7 +82,6 @@ def test_a_move_through_all_brokers_with_backlogs_and_kills(deployment: Deployme
 
 
 @pytest.mark.soak
-@pytest.mark.xdist_group("migration-chain")
 def test_an_undisturbed_move_through_all_brokers_raises_no_false_alarm(deployment: Deployment, start_broker) -> None:
     old = start_broker(CHAIN[0])
     deployment.start(old)
@@ -101,7 +100,6 @@ def test_an_undisturbed_move_through_all_brokers_raises_no_false_alarm(deploymen
     assert deployment.complaints() == []
 
 
-@pytest.mark.xdist_group("migration-faults")
 def test_exchanging_the_urls_halfway_rolls_back(deployment: Deployment, start_broker) -> None:
     old = start_broker("postgresql")
     new = start_broker("redis")
@@ -126,7 +124,6 @@ def test_exchanging_the_urls_halfway_rolls_back(deployment: Deployment, start_br
     assert deployment.complaints() == []
 
 
-@pytest.mark.xdist_group("migration-faults")
 @pytest.mark.parametrize(
     ("old_name", "new_name", "victim"),
     [("rabbitmq", "nats", "rabbitmq"), ("nats", "kafka", "kafka")],
@@ -157,7 +154,6 @@ def test_a_broker_is_down_for_a_minute_from_the_hold_on(
     deployment.finish()
 
 
-@pytest.mark.xdist_group("migration-chain")
 def test_a_service_that_is_never_redeployed_loses_nothing_and_is_named(deployment: Deployment, start_broker) -> None:
     old = start_broker("kafka")
     new = start_broker("redis")

@@ -6,7 +6,7 @@ import pytest
 
 from tests.system.migration.deployment import Deployment
 
-pytestmark = [pytest.mark.full("migration"), pytest.mark.timeout(1800), pytest.mark.xdist_group("migration-partitions")]
+pytestmark = [pytest.mark.full("migration"), pytest.mark.timeout(1800), pytest.mark.xdist_group("migration")]
 
 GROUPS = ("feed", "audit", "invoices")
 
