@@ -101,15 +101,17 @@ async def test_concurrent_metadata_writes_lose_no_update(stage: Stage) -> None:
 @promise("S8")
 async def test_an_outage_is_not_reported_as_empty_or_stale_metadata(stage: Stage, kit_proxy: Proxy) -> None:
     name = stage.topic
-    async with _open(stage) as direct, kit_proxy.backend() as backend:
+    async with _open(stage) as direct:
         assert await direct.write(name, b"old", revision=0)
 
-        async with require(backend, KeepsMetadata).metadata() as proxied:
-            old = (await proxied.read())[name]
-            kit_proxy.cut()
+    async with kit_proxy.backend() as backend, require(backend, KeepsMetadata).metadata() as proxied:
+        old = (await proxied.read())[name]
+        kit_proxy.cut()
+
+        async with _open(stage) as direct:  # on a cluster, the cut may have closed every connection
             assert await direct.write(name, b"new", revision=old.revision)
 
             with suppress(BrokerUnavailable):
                 assert (await proxied.read()).get(name) == (await direct.read())[name]
 
-        await direct.delete(name)
+            await direct.delete(name)
