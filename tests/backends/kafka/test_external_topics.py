@@ -28,7 +28,7 @@ from reliamq.spi import (
     TopicSpec,
     return_topic,
 )
-from reliamq_kafka.catalog.internal_topics import DEAD_LETTERS_TOPIC
+from reliamq_kafka.catalog.internal_topics import DEAD_LETTERS_TOPIC, GROUPS_TOPIC
 from reliamq_kafka.consuming.window import MAX_BUFFERED_RECORDS
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import group_id, open_admin
@@ -172,7 +172,7 @@ async def test_a_worker_needs_only_permission_to_read_the_topic_and_its_configs(
     own = [permission for role in ("declarer", "worker", "retry scheduler") for permission in ROLES[role]]
     external = [("Read", f"topic {topic}"), ("DescribeConfigs", f"topic {topic}"), ("Read", f"group g@{topic}")]
     permissions = {(permission, resource.replace("mail@", "g@")) for permission, resource in own} | {
-        ("Create", f"topic {DEAD_LETTERS_TOPIC}")
+        ("Create", f"topic {internal}") for internal in (DEAD_LETTERS_TOPIC, GROUPS_TOPIC)
     }
     await grant_only(settings, [*permissions, *external], retry_topic)
 
