@@ -22,8 +22,11 @@ pytestmark = [pytest.mark.anyio, pytest.mark.full]
 
 BODY_BYTES = 20_000_000
 BACKLOG = 50
-MAX_GROWTH_BYTES = 16 * BODY_BYTES
-"""Twice the usual growth. The handler's concurrency alone would allow 16 bodies, each with its decoded copy."""
+MAX_GROWTH_BYTES = 24 * BODY_BYTES
+"""A worker needs about 8 bodies, and glibc may retain as much again after it has been freed.
+
+The handler's concurrency alone would allow 32: 16 bodies, each with its decoded copy.
+"""
 NETWORKED = [pytest.param(name, marks=[pytest.mark.xdist_group(name), pytest.mark.soak]) for name in ON]
 
 
