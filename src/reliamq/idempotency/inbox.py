@@ -186,11 +186,9 @@ class TransactionGuard:
         ended: Future[bool] = Future()
         applied = False
         in_handler = False
-        resource: object = None
 
         def handle(session: Any) -> None:
-            nonlocal in_handler, resource
-            resource = session
+            nonlocal in_handler
             in_handler = True
             try:
                 effect(session)
@@ -212,7 +210,7 @@ class TransactionGuard:
             # waits for it, and then finds the message processed.
             if not ended.cancel():
                 # A batch that hangs is not the fault of its first message
-                forget = self._late.add(identity, is_in_handler=lambda: in_handler and not _is_batch(resource))
+                forget = self._late.add(identity, is_in_handler=lambda: in_handler and not _is_batch(wait.resource))
                 _call_when_done(ended, forget)
             raise
 
