@@ -70,14 +70,18 @@ class RabbitmqStorage:
     async def audit(self, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
         """Report the broker's unsafe settings; see `reliamq.spi.Storage.audit`."""
         with translate_errors(self._settings, "auditing", at_startup=True):
-            return await audit(self._connection, self._settings, topics)
+            findings = await audit(self._connection, self._settings, topics)
+
+        if self._declarations is not None:
+            self._declarations.note_audit(findings)
+        return findings
 
     async def _declare(self, spec: TopicSpec) -> Sequence[Finding]:
+        await self._check_cluster_after_loss(spec)
         if spec.foreign is not None:
             await self._declare_external(spec, spec.foreign)
             return ()
 
-        await self._check_cluster_after_loss(spec)
         facts = await self._declare_topic(spec)
         if self._declarations is not None:
             self._declarations.note_partitions(spec.name, facts.partitions)
@@ -94,7 +98,11 @@ class RabbitmqStorage:
         """Guard the second declaration of a topic that is gone. Unlike at startup, no audit follows it."""
         if self._declarations is None or not self._declarations.has_topic(spec.name):
             return
-        if not await exchange_exists(self._connection, self._settings, spec.name):
+
+        is_lost = self._declarations.is_lost(spec.name)
+        if not is_lost and spec.foreign is None:
+            is_lost = not await exchange_exists(self._connection, self._settings, spec.name)
+        if is_lost:
             await self._declarations.require_enough_nodes(self, spec)
 
     async def _declare_external(self, spec: TopicSpec, external: Foreign) -> None:

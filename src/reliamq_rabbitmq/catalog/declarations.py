@@ -11,7 +11,7 @@ from functools import partial
 
 from reliamq.parts.data_loss import report_data_loss
 from reliamq.runtime.outage_log import OutageLog
-from reliamq.spi import BrokerUnavailable, DurabilityError, Finding, Severity, Storage, TopicSpec
+from reliamq.spi import BrokerUnavailable, Durability, DurabilityError, Finding, Severity, Storage, TopicSpec
 from reliamq_rabbitmq.catalog.topology import is_deleted
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.connection import open_connection, translate_errors
@@ -36,6 +36,7 @@ class Declarations:
         self._open_storage = open_storage
         self._specs: dict[str, TopicSpec] = {}
         self._partition_counts: dict[str, int] = {}
+        self._has_seen_nodes = False
         self._lost: set[str] = set()
         self._restoring: dict[str, asyncio.Task[None]] = {}
         self._failures = OutageLog(logger)
@@ -47,6 +48,11 @@ class Declarations:
     def note_partitions(self, topic: str, count: int) -> None:
         """Record a number of partitions that was seen, so that a lost topic does not return with fewer."""
         self._partition_counts[topic] = max(count, self._partition_counts.get(topic, 0))
+
+    def note_audit(self, findings: Sequence[Finding]) -> None:
+        """Record whether this process can normally read the number of nodes."""
+        if not any(finding.severity is Severity.UNSEEN for finding in _about_nodes(findings)):
+            self._has_seen_nodes = True
 
     def has_topic(self, topic: str) -> bool:
         """Return whether this topic was declared."""
@@ -103,12 +109,30 @@ class Declarations:
             spec = replace(spec, partitions=seen)
 
         async with self._open_storage() as storage:
-            await self.require_enough_nodes(storage, spec)
             self._raise_if_unsafe(spec, await storage.declare([spec]))
 
     async def require_enough_nodes(self, storage: Storage, spec: TopicSpec) -> None:
         """Raise BrokerUnavailable while a cluster is forming, because new queues would keep too few members."""
-        self._raise_if_unsafe(spec, [finding for finding in await storage.audit([spec]) if finding.setting == "nodes"])
+        if spec.durability < Durability.REPLICATED:
+            return
+
+        findings = _about_nodes(await storage.audit([spec]))
+        self._raise_if_unsafe(spec, findings)
+
+        unseen = next((finding for finding in findings if finding.severity is Severity.UNSEEN), None)
+        if unseen is None:
+            return
+        if self._has_seen_nodes:  # the node of the management API may be the last to join
+            raise BrokerUnavailable(
+                self._settings.url,
+                f"cannot declare topic '{spec.name}' again while the number of nodes is unknown: {unseen.found}. "
+                "Start all nodes with their management API, or restart this process to continue without the API",
+            )
+        logger.warning(
+            "topic '%s' may get too few replicas, because the number of nodes is unknown without the management API; "
+            "when all nodes run, check with 'rabbitmq-queues check_if_node_is_quorum_critical' on each",
+            spec.name,
+        )
 
     def _raise_if_unsafe(self, spec: TopicSpec, findings: Sequence[Finding]) -> None:
         if losing := [finding for finding in findings if finding.severity is Severity.LOSES]:
@@ -124,3 +148,8 @@ class Declarations:
                     group for group in spec.groups if not await is_deleted(connection, settings, spec.name, group.name)
                 ]
         return replace(spec, groups=tuple(groups))
+
+
+def _about_nodes(findings: Sequence[Finding]) -> list[Finding]:
+    """Return the findings about the number of nodes. One finding lists all settings that a failure made unreadable."""
+    return [finding for finding in findings if "nodes" in finding.setting.split(", ")]

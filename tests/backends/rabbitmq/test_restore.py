@@ -8,6 +8,7 @@ import uuid
 from collections.abc import Iterator
 from contextlib import suppress
 from datetime import timedelta
+from urllib.parse import urlsplit
 
 import anyio
 import pytest
@@ -18,10 +19,13 @@ from reliamq_rabbitmq.catalog.topology import count_partitions
 from reliamq_rabbitmq.storage import RabbitmqStorage
 from reliamq_rabbitmq.wire.connection import open_connection
 from tests.backends.rabbitmq.conftest import LEASE, deadline, drain, message
+from tests.support.servers.cluster import free_ports
+from tests.support.servers.proxy import Proxy
 from tests.support.servers.restorable_rabbitmq import RestorableRabbitmq, run_restorable_rabbitmq
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.full, pytest.mark.xdist_group("rabbitmq-restore")]
+PORTS = range(11_000, 12_000)
 
 
 @pytest.fixture(scope="module")
@@ -148,3 +152,46 @@ async def test_remembered_groups_are_not_declared_again_on_a_single_node(
 
     async with open_connection(backend.settings, "test") as connection:
         assert await count_partitions(connection, backend.settings, topic, "other") == 0
+
+
+@pytest.fixture
+def management(broker: RestorableRabbitmq) -> Iterator[Proxy]:
+    with Proxy(free_ports(1, PORTS)[0], urlsplit(broker.cluster.management_url).port) as proxy:
+        yield proxy
+
+
+@pytest.mark.parametrize(
+    ("durability", "was_readable", "waits", "warns"),
+    [
+        (Durability.REPLICATED, True, True, False),
+        (Durability.REPLICATED, False, False, True),
+        (Durability.FSYNCED, True, False, False),
+    ],
+)
+async def test_an_unknown_number_of_nodes_does_not_count_as_enough(
+    broker, management, caplog, durability, was_readable, waits, warns
+):
+    """The management API may be on a node that joins the rebuilt cluster last."""
+    options = {"partitions": 1, "replicas": 1, "management_url": f"http://127.0.0.1:{management.listen}"}
+    backend = RabbitmqBackend(broker.cluster.url, {**options, "request_timeout_seconds": 60})
+    topic = await declare(backend, "g", durability=durability)
+    if not was_readable:
+        management.refuse()
+    async with backend.storage() as storage:  # as at startup
+        await storage.audit([TopicSpec(topic, (GroupSpec("g"),), durability)])
+
+    management.refuse()
+    await anyio.to_thread.run_sync(broker.wipe)
+
+    async with backend.publisher() as publisher:
+        if waits:
+            (outcome,) = await publisher.send([message(topic, "refused")], deadline=deadline())
+            assert isinstance(outcome, Rejection)
+            assert not outcome.reason.judges_message, "a relay keeps the row"
+            assert "the number of nodes is unknown" in outcome.detail
+        else:
+            await publish_until_confirmed(publisher, topic, "after")
+
+    async with open_connection(backend.settings, "test") as connection:
+        assert await count_partitions(connection, backend.settings, topic, "g") == (0 if waits else 1)
+    assert ("may get too few replicas" in caplog.text) == warns
