@@ -87,13 +87,35 @@ async def test_a_batch_shares_one_transaction(kind: str, postgresql_url: str) ->
     app.handler(orders, group="billing", effects="transaction")(handler_for(kind, record_all, list[Order]))
 
     async with run(app, metadata=metadata, database=postgresql_url) as stage:
-        for names in ("abc", "dbe"):  # the second batch contains a duplicate
-            for name in names:
-                await stage.publish(orders, Order(name=name), id=name)
-            await stage.settled()
+        for name in "abc":
+            await stage.publish(orders, Order(name=name), id=name)
+        await stage.settled()
 
-        assert effects(app.settings.database) == processed(app.settings.database) == list("abcde")
-        assert sizes[0] == 3
+        assert effects(app.settings.database) == processed(app.settings.database) == list("abc")
+        assert sizes == [3]
+
+
+async def test_a_duplicate_in_a_batch_does_not_fail_the_other_messages(kind, postgresql_url, caplog):
+    app, orders = new_app()
+
+    async def record_all(batch, connection):
+        for order in batch:
+            await record(order, connection)
+
+    app.handler(orders, group="billing", effects="transaction")(handler_for(kind, record_all, list[Order]))
+
+    async with run(app, metadata=metadata, database=postgresql_url) as stage:
+        await stage.publish(orders, Order(name="b"), id="first")
+        await stage.settled()
+        # Publishing one id twice would not do, because the embedded broker drops the second copy
+        column(app.settings.database, "UPDATE reliamq_processed SET message_id = 'b', fingerprint = NULL")
+
+        for name in "abc":
+            await stage.publish(orders, Order(name=name), id=name)
+        await stage.settled()
+
+        assert "a batch of 3 messages failed" in caplog.text
+        assert effects(app.settings.database) == processed(app.settings.database) == list("abc")
 
 
 @other_classes_in_full

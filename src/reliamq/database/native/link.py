@@ -73,6 +73,10 @@ class Link(ABC):
         """Return whether the transaction in which the connection was lent is known to have ended. This does no I/O."""
         return self.is_idle()
 
+    def note_checked_operation(self) -> None:
+        """Tell `has_ended` that the last statement cannot have ended the transaction, even if it has failed."""
+        return
+
     def is_busy(self) -> bool:
         """Return whether an unfinished operation, such as a COPY, prevents further statements."""
         return False

@@ -103,8 +103,12 @@ class NativeTransaction:
         return link.lend(self._loan)
 
     async def execute(self, text: str) -> str:
-        """Execute a statement in the transaction, and return its status."""
-        return await self._current().execute(text)
+        """Execute a statement before the user's code gets to run in the transaction, and return its status."""
+        link = self._current()
+        try:
+            return await link.execute(text)
+        finally:
+            link.note_checked_operation()
 
     async def commit(self, *statements: str) -> None:
         """Execute statements and commit, in one round trip.
