@@ -20,7 +20,7 @@ from reliamq_rabbitmq.catalog.facts import TopicFacts, lock_topic, merge_records
 from reliamq_rabbitmq.catalog.group_declaration import declare_group
 from reliamq_rabbitmq.catalog.names import check_specs, others_exchange, partition_queue
 from reliamq_rabbitmq.catalog.propagation import wait_for_other_nodes
-from reliamq_rabbitmq.catalog.topology import count_partitions, exchange_exists, open_topology
+from reliamq_rabbitmq.catalog.topology import PREDECLARED_EXCHANGE, count_partitions, exchange_exists, open_topology
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.client import Connection
 from reliamq_rabbitmq.wire.connection import (
@@ -31,9 +31,6 @@ from reliamq_rabbitmq.wire.connection import (
 )
 
 __all__ = ["RabbitmqStorage", "open_storage"]
-
-PREDECLARED_EXCHANGE = "amq.fanout"
-"""An exchange that exists in every virtual host."""
 
 
 class RabbitmqStorage:

@@ -12,7 +12,7 @@ from reliamq.spi import BrokerUnavailable, ConfigurationError, Foreign, NotPermi
 from reliamq_rabbitmq.catalog.declarations import Declarations
 from reliamq_rabbitmq.catalog.facts import read_facts
 from reliamq_rabbitmq.catalog.names import check_names
-from reliamq_rabbitmq.catalog.topology import exchange_exists
+from reliamq_rabbitmq.catalog.topology import exchange_exists, require_metadata_store
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.client import Connection
 from reliamq_rabbitmq.wire.connection import CLIENT_ERRORS, permission_error
@@ -88,9 +88,13 @@ class SizeLimitCache:
     async def _look_up_or_restore(self, connection: Connection, topic: str) -> int | None:
         """Return a topic's size limit. If this process declared the topic and it is gone, declare it again first."""
         limit = None if self._is_lost(topic) else await self._look_up(connection, topic)
-        declarations = self._declarations
-        if limit is not None or declarations is None or not declarations.has_topic(topic) or topic in self._external:
+        if limit is not None:
             return limit
+
+        await require_metadata_store(connection, self._settings)
+        declarations = self._declarations
+        if declarations is None or not declarations.has_topic(topic) or topic in self._external:
+            return None
 
         await declarations.restore(topic, "the topic")
         return await self._look_up(connection, topic)

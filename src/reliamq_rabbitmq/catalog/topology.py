@@ -6,18 +6,19 @@ from collections.abc import AsyncIterator, Awaitable, Iterable, Mapping
 from contextlib import asynccontextmanager
 from typing import Any
 
-from aiormq.exceptions import ChannelNotFoundEntity, ChannelPreconditionFailed
+from aiormq.exceptions import ChannelAccessRefused, ChannelNotFoundEntity, ChannelPreconditionFailed
 from pamqp.common import Arguments
 
 from reliamq.spi import Foreign
 from reliamq_rabbitmq.catalog import names
 from reliamq_rabbitmq.settings import RabbitmqSettings
-from reliamq_rabbitmq.wire.channel import Channel
+from reliamq_rabbitmq.wire.channel import Channel, ConnectionLost
 from reliamq_rabbitmq.wire.client import Connection, TopologyChannel
-from reliamq_rabbitmq.wire.connection import await_reply, close_channel, new_channel, temporary_channel
+from reliamq_rabbitmq.wire.connection import await_reply, close, close_channel, new_channel, temporary_channel
 
 __all__ = [
     "NO_QUEUE",
+    "PREDECLARED_EXCHANGE",
     "Topology",
     "count_deletions",
     "count_partitions",
@@ -26,6 +27,7 @@ __all__ = [
     "is_deleted",
     "open_topology",
     "queue_exists",
+    "require_metadata_store",
 ]
 
 QUEUE_TIMEOUT_FACTOR = 3
@@ -33,6 +35,8 @@ QUEUE_TIMEOUT_FACTOR = 3
 NO_QUEUE = "no queue"
 """The broker's reply text for a missing queue. An unresponsive queue has the same reply code, but another text."""
 NO_EXCHANGE = "no exchange"
+PREDECLARED_EXCHANGE = "amq.fanout"
+"""An exchange that exists in every virtual host."""
 
 
 class Topology:
@@ -244,6 +248,20 @@ async def queue_exists(connection: Connection, settings: RabbitmqSettings, name:
             raise
         return False
     return True
+
+
+async def require_metadata_store(connection: Connection, settings: RabbitmqSettings) -> None:
+    """Raise ConnectionLost if the node reports everything as missing, as it does after a full disk has stopped Khepri.
+
+    Call this before concluding that a missing queue or exchange is lost.
+    """
+    try:
+        is_running = await exchange_exists(connection, settings, PREDECLARED_EXCHANGE)
+    except ChannelAccessRefused:  # the node has allowed the caller's lookup, so it can still read its permissions
+        return
+    if not is_running:
+        await close(connection)  # such a node accepts no login, so the next connection goes to another
+        raise ConnectionLost("the node's metadata store is not running; check its disk space, and restart it")
 
 
 async def count_partitions(connection: Connection, settings: RabbitmqSettings, topic: str, group: str) -> int:

@@ -24,6 +24,7 @@ from reliamq_rabbitmq.catalog.topology import (
     exchange_exists,
     is_deleted,
     open_topology,
+    require_metadata_store,
 )
 from reliamq_rabbitmq.consuming.context import ConsumerContext
 from reliamq_rabbitmq.consuming.ledger import LedgerWriteError
@@ -162,6 +163,7 @@ class Membership(Presence):
         if is_complete:
             return count
 
+        await require_metadata_store(connection, settings)
         await self._declarations.restore(topic, f"group '{group}'")
         return await count_partitions(connection, settings, topic, group)
 
@@ -253,6 +255,7 @@ class Membership(Presence):
             ):
                 raise  # only its owner may declare an external queue
 
+            await require_metadata_store(context.connection, self._settings)
             report_data_loss(logger, self.label, f"{partition} or its ledger is gone; declaring it again ({error})")
             if self.external is None:
                 await declare_group(context.connection, self._settings, self._topic, self._group, count)

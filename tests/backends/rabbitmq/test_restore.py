@@ -13,7 +13,17 @@ from urllib.parse import urlsplit
 import anyio
 import pytest
 
-from reliamq.spi import Ack, BrokerUnavailable, Confirmation, Durability, GroupSpec, Publisher, Rejection, TopicSpec
+from reliamq.spi import (
+    Ack,
+    BrokerUnavailable,
+    Confirmation,
+    Durability,
+    GroupSpec,
+    Publisher,
+    Rejection,
+    RejectionReason,
+    TopicSpec,
+)
 from reliamq_rabbitmq.backend import RabbitmqBackend
 from reliamq_rabbitmq.catalog.topology import count_partitions
 from reliamq_rabbitmq.storage import RabbitmqStorage
@@ -47,14 +57,17 @@ async def declare(backend: RabbitmqBackend, *groups: str, durability: Durability
 
 
 async def publish_until_confirmed(publisher: Publisher, topic: str, text: str, seconds: float = 30) -> None:
+    outcome = None
+
     async def is_confirmed() -> bool:
+        nonlocal outcome
         try:
             (outcome,) = await publisher.send([message(topic, text)], deadline=time.monotonic() + seconds)
-        except BrokerUnavailable:
-            return False
+        except BrokerUnavailable as error:
+            outcome = error
         return isinstance(outcome, Confirmation)
 
-    await eventually(is_confirmed)
+    await eventually(is_confirmed, describe=lambda: outcome)
 
 
 def loss_reports(caplog: pytest.LogCaptureFixture, topic: str) -> list[str]:
@@ -195,3 +208,18 @@ async def test_an_unknown_number_of_nodes_does_not_count_as_enough(
     async with open_connection(backend.settings, "test") as connection:
         assert await count_partitions(connection, backend.settings, topic, "g") == (0 if waits else 1)
     assert ("may get too few replicas" in caplog.text) == warns
+
+
+async def test_a_node_without_its_metadata_store_is_unavailable_and_has_lost_nothing(broker, backend, caplog):
+    """After a full disk has stopped Khepri, a node reports every exchange and queue as missing."""
+    first, second = [await declare(backend, "g") for _ in range(2)]
+
+    async with backend.publisher() as publisher:
+        await publish_until_confirmed(publisher, first, "before")
+        with broker.without_metadata_store():
+            (outcome,) = await publisher.send([message(second, "during")], deadline=deadline())
+        await publish_until_confirmed(publisher, second, "after")
+
+    assert loss_reports(caplog, second) == []
+    assert outcome.reason is RejectionReason.UNAVAILABLE
+    assert "metadata store" in outcome.detail

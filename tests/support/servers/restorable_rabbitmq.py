@@ -41,6 +41,15 @@ class RestorableRabbitmq:
             shutil.rmtree(self._data)
 
     @contextmanager
+    def without_metadata_store(self) -> Iterator[None]:
+        """Stop only Khepri for the `with` block, as a full disk can."""
+        self.cluster.evaluate("ok = ra:stop_server(coordination, {rabbitmq_metadata, node()})")
+        try:
+            yield
+        finally:
+            self.cluster.evaluate("ok = ra:restart_server(coordination, {rabbitmq_metadata, node()})")
+
+    @contextmanager
     def _stopped(self) -> Iterator[None]:
         # Like `rabbitmqctl stop_app`. The Erlang VM keeps running, which saves most of the startup time.
         self.cluster.evaluate("ok = rabbit:stop()")
