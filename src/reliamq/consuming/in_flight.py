@@ -90,18 +90,21 @@ class InFlightSet:
                 continue
 
             receipts = {delivery.receipt for delivery in renewed}
-            for entry in entries:
-                if entry.delivery.receipt not in receipts:
-                    self._mark_lost(entry)
+            self._mark_lost(entry for entry in entries if entry.delivery.receipt not in receipts)
 
-    def _mark_lost(self, entry: InFlight) -> None:
-        """Record that a lease is lost, and cancel the running attempt."""
-        entry.lost = True
+    def _mark_lost(self, entries: Iterable[InFlight]) -> None:
+        """Record that leases are lost, and cancel the running attempts."""
+        cancelled = []
+        for entry in entries:
+            entry.lost = True
+            # Without a running attempt, nothing is logged, because the message may just have been settled
+            if entry.limit is not None:
+                entry.limit.stop_now()
+                cancelled.append(entry.delivery.message.id)
 
-        # Without a running attempt, nothing is logged, because the message may just have been settled
-        if entry.limit is not None:
-            logger.warning("%s: lease of message %s lost, attempt ended", self.label, entry.delivery.message.id)
-            entry.limit.stop_now()
+        if cancelled:
+            noun = "message" if len(cancelled) == 1 else "messages"
+            logger.warning("%s: lease of %s %s lost, attempt ended", self.label, noun, ", ".join(cancelled))
 
     def cancel_harmless_attempts(self, is_transactional: Callable[[Delivery], bool]) -> None:
         """Cancel the attempts that cannot have had an effect outside a transaction, and release them uncounted."""

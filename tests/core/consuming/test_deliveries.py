@@ -109,6 +109,30 @@ async def test_a_lease_is_not_reported_as_lost_while_its_message_is_being_settle
     assert "lease of message" not in caplog.text
 
 
+async def test_leases_that_are_lost_together_are_logged_in_one_line(app, monkeypatch, caplog):
+    orders = app.topic("orders", Order)
+    started = []
+
+    @app.handler(orders, group="g", effects="repeatable", timeout=timedelta(hours=1))
+    async def handle(order: Order) -> None:
+        started.append(order.number)
+        if started.count(order.number) == 1:
+            await anyio.sleep_forever()
+
+    async def renew_none(_subscription, _deliveries):
+        return ()
+
+    async with working(app):
+        for number in range(3):
+            await orders.publish(Order(number=number), id=f"order-{number}")
+        await eventually(lambda: len(started) == 3)
+        monkeypatch.setattr(EmbeddedSubscription, "extend", renew_none)
+        lines = await eventually(lambda: [line for line in caplog.messages if "attempt ended" in line])
+
+    assert len(lines) == 1
+    assert all(f"order-{number}" in lines[0] for number in range(3))
+
+
 async def test_a_slow_message_blocks_no_other_key(app: Reliamq) -> None:
     """C3"""
     orders = app.topic("orders", Order, key=lambda order: order.account)

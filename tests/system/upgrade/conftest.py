@@ -153,7 +153,8 @@ class Deployment:
         between the effect and its completion record, the handler runs again (I3).
         """
         message = re.escape(f"message {effect.message}")
-        cancelled = rf"group '{effect.group}': .*lease of {message} .*lost, attempt ended"
+        listed = rf"messages? (\S+, )*{re.escape(str(effect.message))},?"
+        cancelled = rf"group '{effect.group}': .*lease of {listed} .*lost, attempt ended"
         failed = rf"{message}\b.*, group {effect.group}, attempt {effect.attempt}: (?!RetryAfter|EffectBusy)"
         return bool(re.search(f"{cancelled}|{failed}", self._logs[effect.process].read_text(errors="replace")))
 
