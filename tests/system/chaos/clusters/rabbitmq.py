@@ -37,9 +37,8 @@ log.console = true
 
 class Rabbitmq(Cluster):
     title = "RabbitMQ"
-    # This names the version of the published results, not the installed one. Update it when they are replaced.
     description = (
-        "RabbitMQ 4.0, three nodes with `cluster_partition_handling = pause_minority` and `net_ticktime = 15`, "
+        "RabbitMQ 4.2, three nodes with `cluster_partition_handling = pause_minority` and `net_ticktime = 15`, "
         "and `heartbeat_seconds=5` in reliamq's URL. The operator restarts a node that reports a partition after it "
         "was frozen, because `pause_minority` does not cover that case, and all nodes after their disks were full. "
         "A full disk sometimes corrupts quorum queues for good; the operator then wipes the cluster."
