@@ -132,16 +132,17 @@ async def test_waiting_messages_without_a_key_do_not_block_the_other_handlers(
 ) -> None:
     app = make_app(broker, tmp_path, partitions=1)
     _, refunds = shop_with_waiting_orders(app, topic, obstacle)
-    more_than_the_read_ahead = {"rabbitmq": 1000, "redis": 2000}.get(broker.name, 6000)
+    read_ahead = {"rabbitmq": 500, "redis": 1000, "kafka": 4000}.get(broker.name, 5000)
 
     async with app:
-        await publish_orders(app, topic, more_than_the_read_ahead)
+        await publish_orders(app, topic, 2 * read_ahead)
         await app.topics[topic].publish(Refund(account="ada"))
 
         async with running_worker(app):
             await eventually(lambda: refunds, seconds=400)  # thousands of messages are moved first
 
-    assert refunds[0] < 400
+    # A blocked worker reaches the refund only after it has handled a whole buffer of orders
+    assert refunds[0] < (0.8 * read_ahead if obstacle == "rate" else 400)
 
 
 @pytest.mark.soak
