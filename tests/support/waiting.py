@@ -1,4 +1,4 @@
-"""The two ways in which a test waits for a condition: `eventually` in async code, and `wait_until` elsewhere."""
+"""How a test waits for a condition: `eventually` in async code, and `wait_until` elsewhere."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import anyio
 
 from tests.support.timeouts import TIMEOUT_SECONDS
 
-__all__ = ["eventually", "wait_until"]
+__all__ = ["eventually", "wait_until", "wait_while_progressing"]
 
 SHORTEST_INTERVAL_SECONDS = 0.005
 LONGEST_INTERVAL_SECONDS = 0.25
@@ -33,14 +33,27 @@ async def eventually(
     started = anyio.current_time()
     with anyio.move_on_after(seconds):
         while True:
-            result = condition()
-            if inspect.isawaitable(result):
-                result = await result
-            if result:
+            if result := await _evaluate(condition):
                 return result
             await anyio.sleep(_interval(anyio.current_time() - started))
 
     raise _timeout_error(seconds, describe)
+
+
+async def wait_while_progressing(
+    condition: Callable[[], Any], progress: Callable[[], int], seconds: float = TIMEOUT_SECONDS
+) -> None:
+    """Poll a condition like `eventually`, but restart the timeout whenever the count of `progress` grows."""
+
+    async def has_progressed() -> bool:
+        nonlocal is_met
+        is_met = await _evaluate(condition)
+        return is_met or progress() > count
+
+    is_met = False
+    while not is_met:
+        count = progress()
+        await eventually(has_progressed, seconds)
 
 
 def wait_until(
@@ -65,6 +78,11 @@ def wait_until(
         result.close()
         raise TypeError("the condition is async; use `await eventually(...)`")
     return result
+
+
+async def _evaluate(condition: Callable[[], Any]) -> Any:
+    result = condition()
+    return await result if inspect.isawaitable(result) else result
 
 
 def _interval(elapsed: float) -> float:

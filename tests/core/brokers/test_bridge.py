@@ -34,7 +34,7 @@ from tests.support.docs import reliamq, running, titled
 from tests.support.servers.kafka import KafkaCluster
 from tests.support.servers.rabbitmq import RabbitmqCluster
 from tests.support.servers.redis import RedisServers
-from tests.support.waiting import eventually, wait_until
+from tests.support.waiting import eventually, wait_until, wait_while_progressing
 
 ACCOUNTS = 7
 STEP = re.compile(r"^\$ reliamq (.*)\n((?:[^$`].*\n)*)", re.M)
@@ -71,12 +71,8 @@ async def check_bridge(folder: Path, brokers: dict[str, str], *, messages: int, 
         with closing(sqlite3.connect(file, timeout=30)) as database:
             return [number for (number,) in database.execute("SELECT number FROM shipped ORDER BY rowid")]
 
-    def has_more_than(count: int) -> bool:
-        return len(shipped()) > count
-
     async def wait_until_shipped(total: int) -> None:
-        while (count := len(shipped())) < total:  # only a stall times out
-            await eventually(partial(has_more_than, count), 120)
+        await wait_while_progressing(lambda: len(shipped()) >= total, lambda: len(shipped()), 120)
 
     async def is_drained() -> bool:
         return not any(group.unfinished for group in (await app.status()).groups or ()) and not has_outbox_rows(folder)

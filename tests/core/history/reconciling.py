@@ -16,7 +16,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from reliamq import DeadLetter, Delivery, GroupSpec, Reliamq, RetryAfter, Settings, outbox
 from reliamq.history.results import GroupTotals, Reconciliation, ReconciliationStatus
 from tests.support.tenants import sql
-from tests.support.waiting import eventually
+from tests.support.waiting import eventually, wait_while_progressing
 
 STATES = ("handled", "skipped", "dead", "dropped", "pending", "missing", "unknown")
 
@@ -119,16 +119,7 @@ class Service:
 
     async def wait_while_handling(self, condition: Callable[[], Awaitable[bool]]) -> None:
         """Wait for a condition. It times out only if the handlers stop making progress."""
-
-        async def has_progressed() -> bool:
-            nonlocal is_met
-            is_met = await condition()
-            return is_met or len(self.effects) > handled
-
-        is_met = False
-        while not is_met:
-            handled = len(self.effects)
-            await eventually(has_progressed)
+        await wait_while_progressing(condition, lambda: len(self.effects))
 
     def lose(self, *ids: str) -> None:
         """Delete messages from the broker."""
