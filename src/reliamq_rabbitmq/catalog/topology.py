@@ -11,6 +11,7 @@ from pamqp.common import Arguments
 
 from reliamq.spi import Foreign
 from reliamq_rabbitmq.catalog import names
+from reliamq_rabbitmq.catalog.propagation import wait_for_queue_registration
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel import Channel, ConnectionLost
 from reliamq_rabbitmq.wire.client import Connection, TopologyChannel
@@ -78,6 +79,7 @@ class Topology:
         """Declare a group with one partition on an external exchange or queue, which must already exist."""
         if external.queue is None:
             await self.declare_partitions(topic, group, 1)
+            await self.wait_if_new(names.partition_count_exchange(topic, group, 1))
             await self._bind_partitions(topic, group, 1)
             for route in names.routes_of(external):
                 await self._bind_exchange(names.group_exchange(topic, group), topic, route)
@@ -157,14 +159,26 @@ class Topology:
         """Declare the chain of delay queues; see `reliamq_rabbitmq.delays`."""
         await self._declare_dead_letter_fallback(names.DEAD_LETTER_FALLBACK_HEADER, [names.YES])
 
+        for step in range(names.DELAY_QUEUE_COUNT):
+            arguments = names.delay_queue_arguments(step, self._settings.replicas)
+            await self.declare_queue(names.delay_queue(step), arguments)
+        await self.wait_if_new(names.delay_queue(names.DELAY_QUEUE_COUNT - 1))
+
         below = names.DELAYS_OVER
         for step in range(names.DELAY_QUEUE_COUNT):
             name = names.delay_queue(step)
             await self._declare_exchange(name, "topic")
-            await self.declare_queue(name, names.delay_queue_arguments(step, self._settings.replicas))
             await self._bind_queue(name, name, _delay_binding_key(step, "1"))
             await self._bind_exchange(below, name, _delay_binding_key(step, "0"))
             below = name
+
+    async def wait_if_new(self, last_exchange: str) -> None:
+        """Wait until new queues are durable, unless the exchange that completes their declaration exists.
+
+        That the queues already existed would prove nothing, because another process may have just created them.
+        """
+        if not await exchange_exists(self._connection, self._settings, last_exchange):
+            await wait_for_queue_registration()
 
     # --- single requests -------------------------------------------------------------------------------------------
 

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from datetime import timedelta
-from unittest.mock import AsyncMock, patch
+from unittest.mock import AsyncMock
 
 import anyio
 import pytest
@@ -25,7 +25,6 @@ from reliamq.spi import (
     TopicSpec,
 )
 from reliamq_rabbitmq.catalog import size_limits
-from reliamq_rabbitmq.catalog.propagation import BINDING_PROPAGATION_SECONDS
 from reliamq_rabbitmq.publisher import open_publisher
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.storage import open_storage
@@ -281,9 +280,7 @@ async def test_confirmed_messages_survive_killing_all_nodes(
 
 
 async def confirm_and_kill_all(cluster: RabbitmqCluster, settings: RabbitmqSettings, count: int) -> None:
-    # The fixtures skip this wait of every declaration, but a killed node can forget a queue that it has just created
-    with patch("reliamq_rabbitmq.catalog.propagation.BINDING_PROPAGATION_SECONDS", BINDING_PROPAGATION_SECONDS):
-        topic = await declare(settings, "g")
+    topic = await declare(settings, "g")
 
     confirmed = 0
     async with open_publisher(settings) as publisher:
