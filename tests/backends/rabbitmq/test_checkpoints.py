@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from reliamq.spi import NotPermitted
+from reliamq.spi import BrokerUnavailable, NotPermitted
 from reliamq_rabbitmq.catalog.checkpoints import open_checkpoints
 from reliamq_rabbitmq.catalog.names import checkpoint_queue
 from reliamq_rabbitmq.settings import RabbitmqSettings
@@ -16,6 +16,7 @@ from reliamq_rabbitmq.wire.journal import open_journal
 from tests.backends.rabbitmq.conftest import settings_for
 from tests.backends.rabbitmq.test_permissions import WORKS
 from tests.support.servers.rabbitmq import RabbitmqCluster
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq")]
 
@@ -27,9 +28,17 @@ async def test_concurrent_workers_never_read_less_than_was_confirmed_and_old_rec
     groups = [(topic, "g")]
     confirmed = 0
 
+    async def is_readable(checkpoints) -> bool:
+        try:
+            await checkpoints.read(groups)
+        except BrokerUnavailable:  # another worker is still creating the queue
+            return False
+        return True
+
     async def work(first: int) -> None:
         nonlocal confirmed
         async with open_checkpoints(settings) as checkpoints:
+            await eventually(lambda: is_readable(checkpoints))
             for value in range(first, 60, 4):
                 expected = confirmed
                 assert (await checkpoints.read(groups))[0] >= expected

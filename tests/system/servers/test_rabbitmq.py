@@ -16,6 +16,7 @@ from aio_pika import Message, connect
 from aio_pika.abc import AbstractChannel, AbstractConnection, AbstractQueue
 from aio_pika.exceptions import AMQPError, ChannelInvalidStateError, ChannelNotFoundEntity
 
+from reliamq_rabbitmq.catalog.propagation import wait_for_queue_registration
 from reliamq_rabbitmq.settings import read_settings
 from tests.support.servers.cluster import is_listening
 from tests.support.servers.proxy import Proxy
@@ -175,6 +176,7 @@ async def test_a_paused_node_does_not_reply_until_it_is_resumed(breakable_rabbit
 @pytest.mark.soak
 async def test_confirmed_messages_survive_killing_all_nodes(breakable_rabbitmq: RabbitmqCluster) -> None:
     name = await declare_with_messages(breakable_rabbitmq, 20)
+    await wait_for_queue_registration()
     for node in breakable_rabbitmq.nodes:
         node.kill()
     await asyncio.to_thread(breakable_rabbitmq.start)
