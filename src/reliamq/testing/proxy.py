@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager, closing, suppress
 from functools import partial
 
 from reliamq.backends import open_backend
+from reliamq.runtime.transports import abort_transport
 from reliamq.spi import Backend
 
 __all__ = ["Proxy"]
@@ -58,7 +59,7 @@ class Proxy:
 
     def _abort(self) -> None:
         while self._writers:
-            self._writers.pop().transport.abort()
+            abort_transport(self._writers.pop().transport)
 
     async def _serve(self, target: str, requests: asyncio.StreamReader, client: asyncio.StreamWriter) -> None:
         host, _, port = target.rpartition(":")

@@ -16,6 +16,7 @@ from aiokafka.conn import AIOKafkaConnection, CloseReason
 from aiokafka.errors import KafkaError
 
 from reliamq.runtime.tasks import keep_until_it_ends
+from reliamq.runtime.transports import abort_transport
 from reliamq_kafka.authentication.login import PAUSE_SECONDS, AuthenticationError, Login, Secret
 from reliamq_kafka.wire.private.client import transport_of
 from reliamq_kafka.wire.sasl import LoginRejected, authenticate
@@ -64,7 +65,7 @@ class Connection(AIOKafkaConnection):  # type: ignore[misc]  # the client has no
         # asyncio would wait up to 30 s for the broker to confirm the TLS shutdown, and leak the socket if the event
         # loop ends first. Outstanding requests have failed by now, so unsent data is of no use.
         if transport is not None:
-            transport.abort()
+            abort_transport(transport)
         return closed
 
 

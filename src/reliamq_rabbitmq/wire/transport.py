@@ -18,6 +18,7 @@ from aiormq.connection import TransportFactory
 from pamqp.header import ContentHeader
 from yarl import URL
 
+from reliamq.runtime.transports import abort_transport
 from reliamq_rabbitmq.wire.frames import DEFAULT_FLAGS, END, HEADER, HEADERS, METHOD, header_table
 
 __all__ = ["UNREADABLE", "LenientTransport"]
@@ -70,8 +71,8 @@ class LenientTransport(TransportFactory):
 
     def abort(self) -> None:
         """Close the socket without a closing handshake, if it is open."""
-        if self._writer is not None and not self._writer.is_closing():
-            self._writer.transport.abort()
+        if self._writer is not None:
+            abort_transport(self._writer.transport)
 
     def _set_reason(self, reason: str) -> None:
         self.reason = reason

@@ -20,6 +20,7 @@ from redis.maint_notifications import MaintNotificationsConfig
 
 from reliamq.parts.closing import close_in_time
 from reliamq.parts.credentials import CredentialSource
+from reliamq.runtime.transports import abort_transport
 from reliamq_redis.settings import RedisSettings
 
 __all__ = ["Address", "close_clients", "make_client"]
@@ -82,7 +83,7 @@ class _TlsConnection(SSLConnection):
     async def disconnect(self, nowait: bool = False, *details: Any, **named: Any) -> None:
         """Close the connection. With `nowait`, do not wait for the server to close its side."""
         if nowait and self._writer is not None:  # redis-py would still wait for the TLS shutdown
-            self._writer.transport.abort()
+            abort_transport(self._writer.transport)
         await super().disconnect(nowait, *details, **named)
 
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import ssl
 import struct
+from asyncio.sslproto import _SSLProtocolTransport
+from socket import SO_LINGER, SOL_SOCKET
 
 import pytest
 import trustme
@@ -69,6 +71,49 @@ async def test_a_tls_socket_is_closed_even_if_the_broker_never_confirms_the_shut
         await writers[0].wait_closed()
 
     assert descriptors == [-1]
+
+
+async def test_closing_does_not_raise_after_the_broker_has_closed_first(monkeypatch: pytest.MonkeyPatch) -> None:
+    closed = asyncio.get_running_loop().create_future()
+
+    class ClosingProtocol(AIOKafkaProtocol):
+        def connection_lost(self, exc):
+            super().connection_lost(exc)
+            try:
+                closed.set_result(connection.close())
+            except Exception as error:
+                closed.set_exception(error)
+
+    async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writers.append(writer)
+        request = await reader.readexactly(int.from_bytes(await reader.readexactly(4)))
+        writer.write(struct.pack(">i", 4 + len(API_VERSIONS)) + request[4:8] + API_VERSIONS)
+
+    writers = []
+    abort_like_python_3_11_2(monkeypatch)
+    monkeypatch.setattr("aiokafka.conn.AIOKafkaProtocol", ClosingProtocol)
+    server_context, client_context = tls_contexts()
+
+    async with await asyncio.start_server(respond, "127.0.0.1", 0, ssl=server_context) as server:
+        address = server.sockets[0].getsockname()
+        connection = await open_connection(None, *address, security_protocol="SSL", ssl_context=client_context)
+        reset_on_close = struct.pack("ii", 1, 0)
+        writers[0].get_extra_info("socket").setsockopt(SOL_SOCKET, SO_LINGER, reset_on_close)
+        writers[0].transport.abort()
+        await closed
+
+    assert not connection.connected()
+
+
+def abort_like_python_3_11_2(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Remove the check with which later versions tolerate aborting a closed TLS transport."""
+    abort = _SSLProtocolTransport.abort
+
+    def abort_unchecked(transport: _SSLProtocolTransport) -> None:
+        transport.get_protocol()  # raises the same AttributeError
+        abort(transport)
+
+    monkeypatch.setattr(_SSLProtocolTransport, "abort", abort_unchecked)
 
 
 def tls_contexts() -> tuple[ssl.SSLContext, ssl.SSLContext]:
