@@ -20,6 +20,7 @@ from reliamq.spi import (
     DeadLetters,
     Durability,
     GroupListing,
+    PendingListing,
     Publisher,
     StatusReader,
     Storage,
@@ -125,12 +126,14 @@ class EmbeddedBackend:
         """Open a reader of consumer lag; see `reliamq.spi.TellsStatus.status`."""
         yield EmbeddedStatus(self._database)
 
-    async def list_pending(self, groups: Sequence[TopicGroup]) -> Mapping[TopicGroup, Listing]:
+    async def list_pending(self, groups: Sequence[TopicGroup]) -> Mapping[TopicGroup, PendingListing]:
         """List the messages that groups have not finished; see `reliamq.spi.ListsPending`."""
         return await self.scan_pending(groups, Listing)
 
-    async def scan_pending(self, groups: Sequence[TopicGroup], new_listing: NewListing) -> Mapping[TopicGroup, Listing]:
-        """See `reliamq.parts.pending.ScansPending`."""
+    async def scan_pending(
+        self, groups: Sequence[TopicGroup], new_listing: NewListing
+    ) -> Mapping[TopicGroup, PendingListing]:
+        """See `reliamq.spi.ScansPending`."""
         return await list_pending(self._database, groups, new_listing)
 
     @asynccontextmanager

@@ -11,7 +11,8 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from reliamq.parts.pending import Listing, NewListing, TopicGroup
+from reliamq.parts.pending import NewListing, TopicGroup
+from reliamq.spi import PendingListing
 from reliamq_embedded.database import Database
 from reliamq_embedded.rows import LEASED
 
@@ -51,7 +52,7 @@ UNREAD = """
 
 async def list_pending(
     database: Database, groups: Sequence[TopicGroup], new_listing: NewListing
-) -> Mapping[TopicGroup, Listing]:
+) -> Mapping[TopicGroup, PendingListing]:
     """See `reliamq.spi.ListsPending.list_pending`."""
     if database.is_missing:
         return {}
@@ -61,7 +62,7 @@ async def list_pending(
     return {key: listing for key, listing in found.items() if listing is not None}
 
 
-async def _list_group(database: Database, topic: str, group: str, listing: Listing) -> Listing | None:
+async def _list_group(database: Database, topic: str, group: str, listing: PendingListing) -> PendingListing | None:
     rows = await _read(database, GROUP, topic=topic, group=group)
     if not rows:
         return None
@@ -74,7 +75,7 @@ async def _list_group(database: Database, topic: str, group: str, listing: Listi
     return listing
 
 
-async def _add_pages(database: Database, listing: Listing, query: str, *, after: int, **values: object) -> None:
+async def _add_pages(database: Database, listing: PendingListing, query: str, *, after: int, **values: object) -> None:
     while rows := await _read(database, query, after=after, limit=PAGE_SIZE, now=time.time(), **values):
         if not listing.may_read(len(rows)):
             return

@@ -10,7 +10,15 @@ from typing import TypeVar
 
 from reliamq.parts.backend import NetworkBackend
 from reliamq.parts.pending import Listing, NewListing, TopicGroup
-from reliamq.spi import Capabilities, Durability, GroupListing, Metadata, Publisher, Subscription
+from reliamq.spi import (
+    Capabilities,
+    Durability,
+    GroupListing,
+    Metadata,
+    PendingListing,
+    Publisher,
+    Subscription,
+)
 from reliamq_kafka.catalog.checkpoints import KafkaCheckpoints, open_checkpoints
 from reliamq_kafka.catalog.dead_letters import open_dead_letters
 from reliamq_kafka.catalog.declarations import Declarations
@@ -64,12 +72,14 @@ class KafkaBackend(NetworkBackend[KafkaSettings]):
         """Join a declared group as a new consumer; see `reliamq.spi.Backend.subscription`."""
         return self._with_recovery(super().subscription(topic, group, lease=lease))
 
-    async def list_pending(self, groups: Sequence[TopicGroup]) -> Mapping[TopicGroup, Listing]:
+    async def list_pending(self, groups: Sequence[TopicGroup]) -> Mapping[TopicGroup, PendingListing]:
         """List the messages that groups have not finished; see `reliamq.spi.ListsPending`."""
         return await self.scan_pending(groups, Listing)
 
-    async def scan_pending(self, groups: Sequence[TopicGroup], new_listing: NewListing) -> Mapping[TopicGroup, Listing]:
-        """See `reliamq.parts.pending.ScansPending`."""
+    async def scan_pending(
+        self, groups: Sequence[TopicGroup], new_listing: NewListing
+    ) -> Mapping[TopicGroup, PendingListing]:
+        """See `reliamq.spi.ScansPending`."""
         return await list_pending(self.settings, groups, new_listing)
 
     async def read_identity(self) -> str:

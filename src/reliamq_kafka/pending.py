@@ -14,7 +14,8 @@ from dataclasses import dataclass
 
 from aiokafka.errors import KafkaError, OffsetOutOfRangeError
 
-from reliamq.parts.pending import Listing, NewListing, TopicGroup
+from reliamq.parts.pending import NewListing, TopicGroup
+from reliamq.spi import PendingListing
 from reliamq_kafka.catalog.deletions import DeletionReader, Deletions
 from reliamq_kafka.catalog.internal_topics import DELAYS_TOPIC
 from reliamq_kafka.catalog.permissions import MissingAcl, not_permitted
@@ -56,7 +57,7 @@ class _Remainder:
 
 async def list_pending(
     settings: KafkaSettings, groups: Sequence[TopicGroup], new_listing: NewListing
-) -> Mapping[TopicGroup, Listing]:
+) -> Mapping[TopicGroup, PendingListing]:
     """See `reliamq.spi.ListsPending.list_pending`."""
     async with open_admin(settings) as admin:
         lister = _Lister(admin, settings, new_listing)
@@ -87,7 +88,7 @@ class _Lister:
         self._admin = admin
         self._settings = settings
 
-    async def read(self, groups: Sequence[TopicGroup]) -> Mapping[TopicGroup, Listing]:
+    async def read(self, groups: Sequence[TopicGroup]) -> Mapping[TopicGroup, PendingListing]:
         delay_positions = await self._delay_positions()
         positions = await map_concurrently(lambda key: self._group_positions(*key), groups)
 
@@ -138,7 +139,7 @@ class _Lister:
 
     # --- records ---------------------------------------------------------------------------------------------------
 
-    async def _list_group(self, topic: str, group: str, positions: Positions, deletions: Deletions) -> Listing:
+    async def _list_group(self, topic: str, group: str, positions: Positions, deletions: Deletions) -> PendingListing:
         listing = self._new_listing()
         deleted = deletions.get((topic, group))
         async for record, remainder in self._unfinished_records(topic, positions, listing):
@@ -154,7 +155,7 @@ class _Lister:
         return listing
 
     async def _add_delayed_retries(
-        self, listings: Mapping[TopicGroup, Listing], positions: Positions, deletions: Deletions
+        self, listings: Mapping[TopicGroup, PendingListing], positions: Positions, deletions: Deletions
     ) -> None:
         """Add the ids in the delay topic to their groups' listings, and count the records that were not read."""
         limits = self._new_listing()
@@ -171,7 +172,7 @@ class _Lister:
             listing.unlisted_retries = limits.unlisted
 
     async def _unfinished_records(
-        self, topic: str, positions: Positions, listing: Listing
+        self, topic: str, positions: Positions, listing: PendingListing
     ) -> AsyncIterator[tuple[RecordSummary, _Remainder]]:
         """Yield a topic's unfinished records with their partitions, as far as the listing's limits allow."""
         remainders = [
@@ -195,7 +196,7 @@ class _Lister:
                 offset = remainder.next_unfinished(following)
 
 
-def _add(listing: Listing, record: RecordSummary, *, is_retrying: bool, is_deferred: bool) -> None:
+def _add(listing: PendingListing, record: RecordSummary, *, is_retrying: bool, is_deferred: bool) -> None:
     """Add a record's message. It counts as deferred only if all its copies are."""
     message_id = (dict(record.headers).get("ce_id") or b"").decode(errors="replace")
     has_active_copy = message_id in listing.ids and message_id not in listing.deferred_ids

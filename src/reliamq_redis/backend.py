@@ -9,7 +9,16 @@ from typing import Any
 
 from reliamq.parts.backend import NetworkBackend
 from reliamq.parts.pending import Listing, NewListing, TopicGroup
-from reliamq.spi import Capabilities, Durability, Foreign, GroupListing, Message, Metadata, Rejection
+from reliamq.spi import (
+    Capabilities,
+    Durability,
+    Foreign,
+    GroupListing,
+    Message,
+    Metadata,
+    PendingListing,
+    Rejection,
+)
 from reliamq_redis.catalog.checkpoints import RedisCheckpoints, open_checkpoints
 from reliamq_redis.catalog.dead_letters import open_dead_letters
 from reliamq_redis.catalog.groups import delete_group, list_groups
@@ -51,12 +60,14 @@ class RedisBackend(NetworkBackend[RedisSettings]):
         """Check that a stream entry can hold a message; see `reliamq.spi.KnowsLimits`."""
         return rejection_of(message, foreign)
 
-    async def list_pending(self, groups: Sequence[TopicGroup]) -> Mapping[TopicGroup, Listing]:
+    async def list_pending(self, groups: Sequence[TopicGroup]) -> Mapping[TopicGroup, PendingListing]:
         """List the messages that groups have not finished; see `reliamq.spi.ListsPending`."""
         return await self.scan_pending(groups, Listing)
 
-    async def scan_pending(self, groups: Sequence[TopicGroup], new_listing: NewListing) -> Mapping[TopicGroup, Listing]:
-        """See `reliamq.parts.pending.ScansPending`."""
+    async def scan_pending(
+        self, groups: Sequence[TopicGroup], new_listing: NewListing
+    ) -> Mapping[TopicGroup, PendingListing]:
+        """See `reliamq.spi.ScansPending`."""
         return await list_pending(self.settings, groups, new_listing)
 
     def checkpoints(self) -> AbstractAsyncContextManager[RedisCheckpoints]:

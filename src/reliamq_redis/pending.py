@@ -14,6 +14,7 @@ from typing import Any
 from reliamq.parts.attempts import NONE, Attempts
 from reliamq.parts.paging import pages_of
 from reliamq.parts.pending import MAX_LISTED_MESSAGES, Listing, NewListing, TopicGroup
+from reliamq.spi import PendingListing
 from reliamq_redis.catalog.names import PartitionKeys
 from reliamq_redis.catalog.topics import read_config, read_stream_groups
 from reliamq_redis.settings import RedisSettings
@@ -34,7 +35,7 @@ FIXED_STRING = 0xA0
 
 async def list_pending(
     settings: RedisSettings, groups: Sequence[TopicGroup], new_listing: NewListing = Listing
-) -> Mapping[TopicGroup, Listing]:
+) -> Mapping[TopicGroup, PendingListing]:
     """See `reliamq.spi.ListsPending.list_pending`."""
     async with open_servers(settings) as servers:
         try:
@@ -49,13 +50,13 @@ async def list_pending(
 
 
 class _GroupLister:
-    def __init__(self, servers: Servers, topic: str, group: str, listing: Listing) -> None:
+    def __init__(self, servers: Servers, topic: str, group: str, listing: PendingListing) -> None:
         self._servers = servers
         self._topic = topic
         self._group = group
         self._listing = listing
 
-    async def read(self) -> Listing | None:
+    async def read(self) -> PendingListing | None:
         """Return the group's listing, or None if the group is not declared."""
         config = await read_config(self._servers, self._topic)
         numbers = range(0 if config is None else config.partition_count)

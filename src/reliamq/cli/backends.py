@@ -24,6 +24,7 @@ from reliamq.spi import (
     KnowsLimits,
     ListsGroups,
     ListsPending,
+    ScansPending,
     TellsStatus,
 )
 
@@ -34,6 +35,7 @@ logger = logging.getLogger("reliamq")
 OPTIONAL_CAPABILITIES: dict[str, type] = {
     "status": TellsStatus,
     "pending_messages": ListsPending,
+    "pending_scans": ScansPending,
     "checkpoints": KeepsCheckpoints,
     "size_limits": KnowsLimits,
     "identity": KnowsIdentity,

@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from reliamq.brokers import Brokers, open_group_reader
-from reliamq.parts.pending import Listing, ScansPending, TopicGroup
+from reliamq.parts.pending import TopicGroup
 from reliamq.spi import (
     Backend,
     BrokerUnavailable,
@@ -24,6 +24,7 @@ from reliamq.spi import (
     GroupStatus,
     ListsPending,
     PendingListing,
+    ScansPending,
     TopicSpec,
 )
 
@@ -72,7 +73,7 @@ class Unsupported(str):
     __slots__ = ()
 
 
-class _Scan(Listing):
+class _Scan(PendingListing):
     """A listing that passes its ids on instead of holding them, and is limited only by time."""
 
     def __init__(self, collect: Collect, deadline: float) -> None:
@@ -193,7 +194,7 @@ def _backlog_of(listing: PendingListing) -> Backlog:
         retrying_ids=frozenset(listing.retrying_ids),
         unlisted=listing.unlisted,
         unlisted_retries=listing.unlisted_retries,
-        max_unlisted=listing.max_unlisted if isinstance(listing, Listing) else None,
+        max_unlisted=listing.max_unlisted,
     )
 
 

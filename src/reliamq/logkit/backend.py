@@ -142,8 +142,10 @@ class LogBackend:
         """List the messages that groups have not finished; see `reliamq.spi.ListsPending`."""
         return await self.scan_pending(groups, Listing)
 
-    async def scan_pending(self, groups: Sequence[TopicGroup], new_listing: NewListing) -> Mapping[TopicGroup, Listing]:
-        """See `reliamq.parts.pending.ScansPending`."""
+    async def scan_pending(
+        self, groups: Sequence[TopicGroup], new_listing: NewListing
+    ) -> Mapping[TopicGroup, PendingListing]:
+        """See `reliamq.spi.ScansPending`."""
         # Not the shared log, which keeps state for each position from which a consumer may continue to read
         log = self.make_log()
         try:

@@ -12,10 +12,13 @@ from reliamq.logkit.catalog import read_declaration, read_progress, scan_notes, 
 from reliamq.logkit.codec import encode_name, message_of, place_of, retry_state_of, unpack_record
 from reliamq.logkit.contract import END_OF_LOG, Log, Record
 from reliamq.logkit.partition import Progress
-from reliamq.parts.pending import Listing, NewListing, TopicGroup
+from reliamq.parts.pending import NewListing, TopicGroup
+from reliamq.spi import PendingListing
 
 
-async def list_pending(log: Log, groups: Sequence[TopicGroup], new_listing: NewListing) -> Mapping[TopicGroup, Listing]:
+async def list_pending(
+    log: Log, groups: Sequence[TopicGroup], new_listing: NewListing
+) -> Mapping[TopicGroup, PendingListing]:
     """See `reliamq.spi.ListsPending.list_pending`."""
     declarations = {topic: await read_declaration(log, topic) for topic in {topic for topic, _ in groups}}
     return {
@@ -26,7 +29,7 @@ async def list_pending(log: Log, groups: Sequence[TopicGroup], new_listing: NewL
 
 
 class _GroupLister:
-    def __init__(self, log: Log, topic: str, group: str, listing: Listing) -> None:
+    def __init__(self, log: Log, topic: str, group: str, listing: PendingListing) -> None:
         self._log = log
         self._topic = topic
         self._log_name = encode_name(topic)
@@ -34,7 +37,7 @@ class _GroupLister:
         self._listing = listing
         self._now = 0.0  # by the broker's clock
 
-    async def read(self, partitions: int) -> Listing:
+    async def read(self, partitions: int) -> PendingListing:
         notes = await read_progress(self._log, self._topic, encode_name(self._group), range(partitions))
         stored = [(await surviving_progress(self._log, self._topic, note))[0] for note in notes]
 

@@ -89,7 +89,11 @@ from reliamq.spi.outcomes import (
 )
 from reliamq.spi.paging import PagedDeadLetters as PagedDeadLetters
 from reliamq.spi.partitions import AddsPartitions as AddsPartitions
-from reliamq.spi.pending import ListsPending as ListsPending, PendingListing as PendingListing
+from reliamq.spi.pending import (
+    ListsPending as ListsPending,
+    PendingListing as PendingListing,
+    ScansPending as ScansPending,
+)
 from reliamq.spi.status import (
     GroupStatus as GroupStatus,
     MemberStatus as MemberStatus,

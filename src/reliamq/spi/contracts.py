@@ -89,6 +89,9 @@ class Publisher(Protocol):
         Messages with the same key are stored in the given order, also across calls (P5). The failure of a single
         message is an outcome, not an exception. If the call is cancelled, every message without an outcome is in doubt.
 
+        A message reaches every group that was declared before the call, even after this publisher was opened (C9). A
+        replay, which has `only_group`, is delivered however often that group has already finished the same id (C5).
+
         Args:
             batch: The messages.
             deadline: When to stop waiting, in seconds of `time.monotonic()`. Do not cancel calls of the client library
@@ -131,6 +134,8 @@ class Subscription(Protocol):
         to the same consumer or wait (C3). Receiving acknowledges nothing (C1). An unsettled message is delivered again
         when its lease expires, marked `redelivered` and with its attempt counts (C2, C4). A malformed message is
         delivered as it is (C11).
+
+        A backend may limit how many unsettled messages of one key a consumer holds, but must allow at least five.
 
         If the call is cancelled, messages that were already fetched are redelivered when their lease expires, and no
         attempt is counted.

@@ -43,7 +43,8 @@ class GroupStatus:
         retrying: How many of these messages are waiting for a retry that is not due yet.
         dead_letters: The number of the group's dead letters, or None if it is unknown.
         members: The current consumers of the group.
-        estimates: The names of the fields whose values are approximate.
+        estimates: The names of the fields whose values are approximate. An estimate of `unfinished` must become exact
+            for a small backlog that no longer changes.
     """
 
     topic: str

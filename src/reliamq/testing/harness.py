@@ -29,6 +29,7 @@ from reliamq.spi import (
     GroupSpec,
     Message,
     Outcome,
+    Publisher,
     Settlement,
     Subscription,
     TopicSpec,
@@ -137,6 +138,11 @@ class Stage:
         # A broker may store the messages of one key sequentially, with a disk flush for each.
         outcomes = await self.send(*messages, within=PATIENCE + len(messages) * TIMEOUT_PER_MESSAGE)
         assert [type(outcome) for outcome in outcomes] == [Confirmation] * len(messages), outcomes
+
+    async def _publish_with(self, publisher: Publisher, message: Message) -> None:
+        """Send a message with a publisher that stays open, as an application's does, and require its confirmation."""
+        (outcome,) = await publisher.send([message], deadline=time.monotonic() + PATIENCE.total_seconds())
+        assert isinstance(outcome, Confirmation), outcome
 
     async def publish_by_a_process_that_is_killed(self, count: int) -> None:
         """Send `count` messages with one key from another process, which is killed as soon as they are confirmed."""

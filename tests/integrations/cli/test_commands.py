@@ -273,6 +273,7 @@ def test_backends_lists_the_embedded_broker(run: Run) -> None:
     assert embedded["optional"]["embedded"] == [
         "status",
         "pending_messages",
+        "pending_scans",
         "checkpoints",
         "identity",
         "group_listing",

@@ -77,6 +77,26 @@ class ListsUndeclaredGroups(Correct):
         return {key: PendingListing() for key in groups} | await super().list_pending(groups)
 
 
+class UnderstatesItsBound(Correct):
+    async def list_pending(self, groups):
+        return {key: PendingListing(unlisted=1, max_unlisted=1) for key in await super().list_pending(groups)}
+
+
+class ScansIntoItsOwnListing(Correct):
+    async def scan_pending(self, groups, new_listing):
+        return await super().scan_pending(groups, PendingListing)
+
+
+class ScansWithoutALimit(Correct):
+    async def scan_pending(self, groups, new_listing):
+        listings = {}
+        for key, complete in (await super().scan_pending(groups, PendingListing)).items():
+            listings[key] = new_listing()
+            for message_id in complete.ids:
+                listings[key].add(message_id)
+        return listings
+
+
 class InventsALimit(Correct):
     def check_limits(self, message, *, max_message_bytes, foreign):
         return Rejection(message.id, RejectionReason.TOO_LARGE, "too large") if message.size > 10_000 else None
@@ -241,7 +261,12 @@ class InMemoryProxy:
 
 DETECTED_BY = {
     "test_each_group_keeps_the_highest_checkpoint_of_all_writers": [LastCheckpointWins, LosesCheckpointsOnClose],
-    "test_the_pending_listing_covers_every_unfinished_message": [OmitsRetries, ListsUndeclaredGroups],
+    "test_the_pending_listing_covers_every_unfinished_message": [
+        OmitsRetries,
+        ListsUndeclaredGroups,
+        UnderstatesItsBound,
+    ],
+    "test_a_scan_fills_the_listing_of_its_caller_and_obeys_its_limit": [ScansIntoItsOwnListing, ScansWithoutALimit],
     "test_the_limits_reject_only_messages_that_the_broker_rejects": [InventsALimit],
     "test_all_backends_of_a_broker_read_the_same_identity": [OverwritesIdentity],
     "test_the_identity_does_not_depend_on_the_address": [IdentifiedByUrl],

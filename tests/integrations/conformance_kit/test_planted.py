@@ -42,7 +42,7 @@ MORE_CAUGHT = [
     ("confirms-when-cut", PUBLISHING, "assert confirmed <= stored"),
     ("rejects-stored-messages", PUBLISHING, "assert stored <= confirmed | in_doubt"),
     ("never-removes", FULL, "TimeoutError"),
-    ("stops-at-a-thousand", THOUSAND, "0 of 100 deliveries arrived"),
+    ("stops-at-a-thousand", THOUSAND, "no message arrives behind 1000 retries"),
 ]
 
 SUITE = """

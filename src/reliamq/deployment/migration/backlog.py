@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import cast
 
 from reliamq.brokers import open_group_reader
-from reliamq.parts.pending import Listing, ScansPending, TopicGroup
+from reliamq.parts.pending import TopicGroup
 from reliamq.runtime.text import describe_duration
 from reliamq.spi import (
     Backend,
@@ -16,19 +16,13 @@ from reliamq.spi import (
     GroupStatus,
     ListsPending,
     PendingListing,
+    ScansPending,
     TopicSpec,
 )
 
 __all__ = ["describe_lag", "list_ordered", "list_pending", "read_lag"]
 
 TIMEOUT_SECONDS = 60.0
-
-
-class _CompleteListing(Listing):
-    """A listing without limits, because a topic may have any number of delayed messages."""
-
-    def may_read(self, remaining: int = 1) -> bool:
-        return True
 
 
 async def list_pending(
@@ -41,7 +35,7 @@ async def list_pending(
     try:
         async with asyncio.timeout(TIMEOUT_SECONDS):
             if is_complete and isinstance(backend, ScansPending):
-                return await backend.scan_pending(groups, _CompleteListing)
+                return await backend.scan_pending(groups, PendingListing)
             return await cast("ListsPending", backend).list_pending(groups)
     except TimeoutError as error:
         raise BrokerUnavailable(backend.url, "it did not list the pending messages in time") from error

@@ -29,7 +29,6 @@ from reliamq.operations.groups.records import GroupRecords, LeaseCopier
 from reliamq.operations.groups.spool import IdSet, open_spool
 from reliamq.operations.groups.transfer import Skipper, drain, publish_in_order
 from reliamq.parts.identity import identity_of
-from reliamq.parts.pending import ScansPending
 from reliamq.parts.replays import with_replay_header, without_replay_header
 from reliamq.spi import (
     Backend,
@@ -42,6 +41,7 @@ from reliamq.spi import (
     ListsPending,
     Message,
     NotSupported,
+    ScansPending,
 )
 from reliamq.topics import DEFAULT_DEADLINE
 from reliamq.topics.delay import DUE_HEADER, delay_left

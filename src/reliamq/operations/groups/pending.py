@@ -10,8 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from reliamq.operations.groups.spool import IdSet
-from reliamq.parts.pending import Listing, ScansPending
-from reliamq.spi import Backend, BrokerUnavailable, ListsPending, NotSupported, PendingListing
+from reliamq.spi import Backend, BrokerUnavailable, ListsPending, NotSupported, PendingListing, ScansPending
 
 __all__ = ["CatchUp", "Pending", "scan_pending"]
 
@@ -26,7 +25,7 @@ class Pending:
     deferred: IdSet
 
 
-class _SpooledListing(Listing):
+class _SpooledListing(PendingListing):
     def __init__(self, pending: Pending, on_progress: Callable[[int], None]) -> None:
         super().__init__()
         self._pending = pending
@@ -61,7 +60,7 @@ async def scan_pending(
     listings = await backend.scan_pending([(topic, group)], lambda: _SpooledListing(pending, report))
 
     listing = listings.get((topic, group))
-    if not isinstance(listing, Listing) or listing.unlisted or listing.unlisted_retries:
+    if not isinstance(listing, PendingListing) or listing.unlisted or listing.unlisted_retries:
         raise BrokerUnavailable(
             backend.url, f"it has not listed all pending messages of group '{group}' of topic '{topic}'; try again"
         )

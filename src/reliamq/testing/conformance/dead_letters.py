@@ -189,6 +189,19 @@ async def test_a_replay_reaches_the_group_that_gave_up_and_no_other(stage: Stage
 
 
 @promise("C5")
+async def test_each_replay_of_the_same_message_is_delivered(stage: Stage) -> None:
+    message = stage.message(b"fails again", key=b"k")
+    async with stage.member_for(message) as member, stage.backend.publisher() as publisher:
+        await member.handle(1)
+
+        for _ in range(3):
+            await stage._publish_with(publisher, for_group(message, "g"))
+
+            (replayed,) = await member.handle(1)
+            assert (replayed.message.id, replayed.attempt) == (message.id, 1)
+
+
+@promise("C5")
 async def test_a_replay_of_what_is_still_to_be_done_changes_nothing(stage: Stage) -> None:
     stage.require("deduplicates")
     await stage.declare()

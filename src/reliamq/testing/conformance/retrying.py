@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from datetime import timedelta
 
+import anyio
 import pytest
 
-from reliamq.spi import Ack, Retry
-from reliamq.testing.harness import HOUR, LEASE, Stage, bodies, promise
+from reliamq.spi import Ack, Delivery, Retry
+from reliamq.testing.harness import HOUR, LEASE, PATIENCE, Stage, bodies, promise
 
 SHORT = timedelta(seconds=0.3)
 SECONDS = timedelta(seconds=2.2)
@@ -141,8 +143,17 @@ async def test_a_delay_is_kept_whole_when_everything_is_closed(stage: Stage, del
 @promise("C6")
 async def test_a_thousand_retries_that_give_way_for_an_hour_hold_up_nobody(stage: Stage) -> None:
     async with stage.member_for(*stage.numbered(1100, key=b"k")) as member:
-        for _ in range(11):
-            await member.settle(*[Retry(delivery, HOUR, keep_order=False) for delivery in await member.take(100)])
+        retried = 0
+        while retried < 1100:  # a backend may deliver only a few messages of a key at a time
+            received: Sequence[Delivery] = ()
+            with anyio.move_on_after(PATIENCE.total_seconds()):
+                while not received:
+                    received = await member.receive()
+            assert received, f"no message arrives behind {retried} retries"
+
+            await member.settle(*[Retry(delivery, HOUR, keep_order=False) for delivery in received])
+            retried += len(received)
+
         assert await stage.drain(member) == []
 
     async with stage.member() as new:

@@ -28,15 +28,27 @@ class _StatusPoller:
         (status,) = await self.reader.read([self.stage.spec("g")])
         return status
 
-    async def until(self, **numbers: int) -> GroupStatus:
+    async def until(self, **numbers: int | None) -> GroupStatus:
         """Poll until the status has these values, because a broker's figures may be delayed. Fail on a timeout."""
         deadline = monotonic() + PATIENCE.total_seconds()
         while True:
             status = await self.now()
-            if all(getattr(status, name) == number for name, number in numbers.items()):
+            if all(_is_unchecked(status, name) or getattr(status, name) == number for name, number in numbers.items()):
                 return status
             assert monotonic() < deadline, f"{status} does not match {numbers}"
             await anyio.sleep(0.1)
+
+
+def _is_unchecked(status: GroupStatus, name: str) -> bool:
+    """Return whether the backend makes no exact claim about a field."""
+    if name == "dead_letters" and status.dead_letters is None:
+        return True
+    return name != "unfinished" and name in status.estimates
+
+
+def _check_age(status: GroupStatus, published_at: float) -> None:
+    if not _is_unchecked(status, "oldest_seconds"):
+        assert 0.2 < (status.oldest_seconds or 0) < monotonic() - published_at + 0.1
 
 
 @asynccontextmanager
@@ -61,16 +73,16 @@ async def test_the_status_counts_what_a_group_has_not_finished_and_takes_nothing
         await stage.publish(*stage.numbered(5, key=b"key"))
         assert (await poller.until(unfinished=5)).members == ()
         await anyio.sleep(0.3)
-        assert 0.2 < ((await poller.now()).oldest_seconds or 0) < monotonic() - began + 0.1
+        _check_age(await poller.now(), began)
 
         async with stage.member() as member:
             taken = await member.take(5)
             assert (bodies(taken)[0], taken[0].attempt, taken[0].redelivered) == (b"0", 1, False)
             await member.settle(*map(Ack, taken[:2]))
             held = await poller.until(unfinished=3, retrying=0)
-            assert 0.2 < (held.oldest_seconds or 0) < monotonic() - began + 0.1
+            _check_age(held, began)
             await member.settle(*map(Ack, taken[2:]))
-            assert (await poller.until(unfinished=0)).oldest_seconds is None
+            await poller.until(unfinished=0, oldest_seconds=None)
 
 
 @promise("S4")
@@ -86,8 +98,9 @@ async def test_the_status_counts_retries_and_dead_letters_and_names_members(stag
             await dead_letters.remove([dead])
             await poller.until(dead_letters=0)
 
-        (only,) = status.members
-        assert only.shares == tuple(range(len(only.shares)))
+        if status.members or not _is_unchecked(status, "members"):
+            (only,) = status.members
+            assert only.shares == tuple(range(len(only.shares)))
         assert not isinstance(member.subscription, TellsJoined) or member.subscription.joined
 
         await member.settle(Retry(taken[b"delayed"], LONG, keep_order=False))

@@ -92,6 +92,20 @@ async def test_a_group_that_starts_at_the_latest_gets_only_what_comes_after_it(s
 
 
 @promise("C9")
+async def test_an_open_publisher_reaches_a_group_that_another_application_has_just_declared(stage: Stage) -> None:
+    await stage.declare("old")
+    async with stage.backend.publisher() as publisher:
+        await stage._publish_with(publisher, stage.message(b"before", key=b"k"))
+
+        async with stage.make_backend().storage() as storage:
+            await storage.declare([stage.spec(GroupSpec("new", "latest"))])
+        await stage._publish_with(publisher, stage.message(b"after", key=b"k"))
+
+    assert bodies(await stage.handle(1, "new")) == [b"after"]
+    assert bodies(await stage.handle(2, "old")) == [b"before", b"after"]
+
+
+@promise("C9")
 async def test_retention_removes_nothing_that_a_group_has_not_finished(stage: Stage) -> None:
     await stage.declare("slow", "quick", retention=timedelta(seconds=0.1))
     await stage.publish(*stage.numbered(6))

@@ -5,11 +5,22 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from typing import ClassVar
 
 import anyio
 
-from reliamq.spi import Confirmation, Durability, Message, Outcome, Rejection, RejectionReason
-from reliamq.testing.faults.fault import Fault, PassingPublisher, breaks
+from reliamq.spi import (
+    Confirmation,
+    Durability,
+    Finding,
+    Message,
+    Outcome,
+    Publisher,
+    Rejection,
+    RejectionReason,
+    TopicSpec,
+)
+from reliamq.testing.faults.fault import Fault, PassingPublisher, PassingStorage, breaks
 
 __all__ = ["FAULTS"]
 
@@ -55,6 +66,44 @@ class _DeadlineIgnored(PassingPublisher):
         return await self.inner.send(batch, deadline=time.monotonic() + 1, chained=chained)
 
 
+class _RepeatedReplaysDropped(PassingPublisher):
+    """Deduplicates replays by group and id, as a broker with a deduplication window would."""
+
+    replayed: ClassVar[set[tuple[str, str]]] = set()
+
+    async def send(self, batch: Sequence[Message], *, deadline: float, chained: bool = False) -> Sequence[Outcome]:
+        if all((message.only_group, message.id) in self.replayed for message in batch):
+            return [Confirmation(message.id) for message in batch]
+
+        self.replayed.update((message.only_group, message.id) for message in batch if message.only_group)
+        return await self.inner.send(batch, deadline=deadline, chained=chained)
+
+
+class _GroupsRecorded(PassingStorage):
+    groups: ClassVar[set[tuple[str, str]]] = set()
+
+    async def declare(self, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
+        self.groups.update((topic.name, group.name) for topic in topics for group in topic.groups)
+        return await self.inner.declare(topics)
+
+
+class _NewGroupsUnnoticed(PassingPublisher):
+    """Sends a copy to each group that existed when the publisher was opened."""
+
+    def __init__(self, publisher: Publisher) -> None:
+        super().__init__(publisher)
+        self._groups = set(_GroupsRecorded.groups)
+
+    async def send(self, batch: Sequence[Message], *, deadline: float, chained: bool = False) -> Sequence[Outcome]:
+        if self._groups == _GroupsRecorded.groups:
+            return await self.inner.send(batch, deadline=deadline, chained=chained)
+
+        for topic, group in self._groups:
+            copies = [replace(message, only_group=group) for message in batch if message.topic == topic]
+            await self.inner.send(copies, deadline=deadline, chained=chained)
+        return [Confirmation(message.id) for message in batch]
+
+
 FAULTS: dict[str, Fault] = {
     # An in-memory broker has none of these three capabilities.
     "claims to survive a restart": Fault(
@@ -84,4 +133,6 @@ FAULTS: dict[str, Fault] = {
         breaks("P2", "P5", "P6"), publisher=_answering(lambda outcomes: _confirm(outcomes, RejectionReason.TOO_LARGE))
     ),
     "deadline ignored": Fault(breaks("P6"), publisher=_DeadlineIgnored),
+    "repeated replays dropped": Fault(breaks("C5"), publisher=_RepeatedReplaysDropped),
+    "new groups unnoticed": Fault(breaks("C9"), publisher=_NewGroupsUnnoticed, storage=_GroupsRecorded),
 }

@@ -7,7 +7,6 @@ from dataclasses import dataclass, replace
 from typing import TypeVar
 
 from reliamq.brokers import open_group_reader
-from reliamq.parts.pending import Listing
 from reliamq.runtime.tasks import gather_results
 from reliamq.spi import Backend, BrokerUnavailable, GroupListing, GroupStatus, PendingListing, TopicSpec
 
@@ -39,7 +38,7 @@ def combine_pending(first: PendingListing | str, second: PendingListing | str) -
         return second
 
     bounds = [bound for listing in (first, second) if (bound := _max_unlisted(listing)) is not None]
-    return Listing(
+    return PendingListing(
         ids=first.ids | second.ids,
         retrying_ids=first.retrying_ids | second.retrying_ids,
         unlisted=first.unlisted + second.unlisted,
@@ -52,7 +51,7 @@ def combine_pending(first: PendingListing | str, second: PendingListing | str) -
 def _max_unlisted(listing: PendingListing) -> int | None:
     if not listing.unlisted and not listing.unlisted_retries:
         return 0
-    return listing.max_unlisted if isinstance(listing, Listing) else None
+    return listing.max_unlisted
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,7 +19,7 @@ from reliamq.deployment.migration.backend.storage import MigratingStorage
 from reliamq.deployment.migration.gate import open_migrating_gate
 from reliamq.deployment.registry.sessions import has_metadata, open_session
 from reliamq.durability.verification import required_durability, verify_durability
-from reliamq.parts.pending import NewListing, ScansPending, TopicGroup
+from reliamq.parts.pending import NewListing, TopicGroup
 from reliamq.runtime.masking import Masked, masked
 from reliamq.settings import Settings
 from reliamq.settings.brokers import DEFAULT_BROKER
@@ -38,6 +38,7 @@ from reliamq.spi import (
     PendingListing,
     Publisher,
     Rejection,
+    ScansPending,
     StatusReader,
     Storage,
     Subscription,

@@ -1,4 +1,4 @@
-"""Tests a backend that implements `ListsPending`: promise S4."""
+"""Tests a backend that implements `ListsPending` or `ScansPending`: promise S4."""
 
 from __future__ import annotations
 
@@ -6,11 +6,12 @@ from time import monotonic
 
 import anyio
 
-from reliamq.spi import Ack, KeepsMetadata, ListsPending, Message, PendingListing, Retry
+from reliamq.spi import Ack, KeepsMetadata, ListsPending, Message, PendingListing, Retry, ScansPending
 from reliamq.testing.conformance._optional.selection import require
 from reliamq.testing.harness import HOUR, PATIENCE, Stage, promise
 
 __all__ = [
+    "test_a_scan_fills_the_listing_of_its_caller_and_obeys_its_limit",
     "test_only_non_blocking_retries_are_listed_as_deferred",
     "test_the_pending_listing_covers_every_unfinished_message",
 ]
@@ -30,6 +31,7 @@ async def _await_listing(stage: Stage, *unfinished: Message) -> PendingListing:
         if not isinstance(listing, str):
             missed = expected - listing.ids
             assert listing.unlisted or len(missed) <= listing.unlisted_retries, f"{listing} misses {missed}"
+            assert listing.max_unlisted is None or len(missed) <= listing.max_unlisted, f"{listing} misses {missed}"
             assert listing.retrying_ids <= listing.ids
             if listing.ids <= expected:
                 return listing
@@ -92,3 +94,41 @@ async def test_only_non_blocking_retries_are_listed_as_deferred(stage: Stage) ->
 
             assert monotonic() < deadline, f"a non-blocking retry is listed, but not as deferred: {listing}"
             await anyio.sleep(0.1)
+
+
+class _SpooledListing(PendingListing):
+    """Keeps the ids elsewhere, as the listings of a long backlog do."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.spooled: set[str] = set()
+
+    def add(self, message_id: str, *, is_retrying: bool = False) -> None:
+        self.spooled.add(message_id)
+
+
+class _FullListing(PendingListing):
+    def may_read(self, remaining: int = 1) -> bool:
+        self.unlisted += remaining
+        return False
+
+
+@promise("S4")
+async def test_a_scan_fills_the_listing_of_its_caller_and_obeys_its_limit(stage: Stage) -> None:
+    backend = require(stage.make_backend(), ScansPending)
+    group = (stage.topic, "g")
+    messages = stage.numbered(20)
+    await stage.declare()
+    await stage.publish(*messages)
+    await _await_listing(stage, *messages)
+
+    listings = await backend.scan_pending([group, (stage.topic, "undeclared")], _SpooledListing)
+    assert listings.keys() == {group}
+    complete = listings[group]
+    assert isinstance(complete, _SpooledListing), complete
+    assert (complete.spooled, complete.unlisted) == ({message.id for message in messages}, 0)
+
+    limited = (await backend.scan_pending([group], _FullListing))[group]
+    assert isinstance(limited, _FullListing), limited
+    assert limited.unlisted, "the scan has not called may_read"
+    assert len(limited.ids) < len(messages), "the scan has continued after may_read returned False"
