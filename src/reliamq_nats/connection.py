@@ -18,7 +18,7 @@ from nats.errors import Error
 from reliamq.parts.closing import close_in_time, start_whole
 from reliamq.parts.credentials import Credentials, CredentialsUnavailable, reporting_login
 from reliamq.spi import BrokerUnavailable, ConfigurationError, NotPermitted
-from reliamq_nats.private import PatchedClient
+from reliamq_nats.private import PatchedClient, create_client
 from reliamq_nats.settings import NatsSettings
 
 REQUEST_TIMEOUT_SECONDS = 5.0
@@ -128,7 +128,7 @@ class Connection:
         For a few seconds such a server may still respond as the leader, although it lacks writes that another server
         has confirmed to this process.
         """
-        client = PatchedClient()
+        client = await create_client()
         with self.translate_errors(), reporting_login(self._settings.credential_source, self.url, _is_rejected_login):
             await start_whole(self._connect(client, server, credentials), client.close, self.url)
 

@@ -1,16 +1,20 @@
 """Contains every use of the private API of nats-py, so that an upgrade of the client is checked in one place."""
 
+import inspect
+import logging
 import re
 from typing import Any
 
 from nats.aio.client import Client
+
+logger = logging.getLogger("reliamq.nats")
 
 _are_clean = re.compile(r"(?:[A-Za-z0-9%_.~-]+: [!-~]*\r\n)+").fullmatch
 """Matches header lines that the client would not modify, such as reliamq's own."""
 
 
 class PatchedClient(Client):
-    """The nats-py client, with fixes for payload limits, closing and subjects, and a fast path for headers."""
+    """The nats-py client, with fixes for payload limits, closing and subjects. They need a tested version."""
 
     async def _process_info(self, info: dict[str, Any], initial_connection: bool = False) -> None:
         # The limit of an account or a user arrives in a second INFO, after authentication, which the client ignores
@@ -32,6 +36,10 @@ class PatchedClient(Client):
     def _build_message(self, sid: int, subject: bytes, *rest: Any) -> Any:
         # External publishers may use subjects that are not valid UTF-8, which would stop the client's read loop
         return super()._build_message(sid, subject.decode(errors="backslashreplace").encode(), *rest)
+
+
+class FastClient(PatchedClient):
+    """Adds fast paths for headers, which no guarantee needs."""
 
     @staticmethod
     def _parse_header_lines(raw: bytes) -> dict[str, str]:
@@ -57,3 +65,26 @@ class PatchedClient(Client):
         await self._send_command(b"".join((head.encode(), payload, b"\r\n")))
         if self._flush_queue is not None and self._flush_queue.empty():
             await self._flush_pending()
+
+
+async def create_client() -> PatchedClient:
+    """Return a client with the fast paths if they still match the methods that they replace, and otherwise without."""
+    try:
+        if await _sample(FastClient()) == await _sample(PatchedClient()):
+            return FastClient()
+        reason = "it handles headers differently"
+    except Exception as error:  # a changed private method may raise anything
+        reason = repr(error)
+
+    logger.debug("the fast paths for headers do not fit this version of nats-py, and are off: %s", reason)
+    return PatchedClient()
+
+
+async def _sample(client: Client) -> tuple[object, ...]:
+    """Return the parameters of the replaced methods, and their results for one message. Nothing is sent."""
+    await client._send_publish("subject", "inbox", b"body", 4, {"ce-id": "1", "Name": "a:b"})
+    return (
+        [list(inspect.signature(method).parameters) for method in (client._send_publish, client._parse_header_lines)],
+        b"".join(client._pending),
+        client._parse_header_lines(b"ce-id: 1\r\nName: a:b\r\n\r\n"),
+    )

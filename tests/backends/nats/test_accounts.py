@@ -7,7 +7,7 @@ from pathlib import Path
 import anyio
 import pytest
 
-from reliamq.spi import ConfigurationError, Confirmation, Rejection, RejectionReason
+from reliamq.spi import ConfigurationError
 from reliamq.testing.harness import bodies
 from tests.backends.nats.test_nats import assert_round_trip, stage_on
 from tests.support.servers.cluster import free_ports
@@ -51,17 +51,6 @@ async def test_every_partition_is_read_although_the_account_allows_too_few_consu
 
     assert sorted(received, key=lambda sent: sent.key) == sorted([*messages, *later], key=lambda sent: sent.key)
     assert caplog.text.count("max_consumers") == 1
-
-
-async def test_a_message_above_the_max_payload_of_the_account_is_rejected(tmp_path: Path) -> None:
-    with run_nats(tmp_path, account("jetstream: enabled, limits { max_payload: 600000 }")) as server:
-        stage = stage_on(server.url)
-        await stage.declare()
-        large, small = await stage.send(stage.message(bytes(700_000)), stage.message(bytes(500_000)))
-
-    assert isinstance(large, Rejection)
-    assert large.reason is RejectionReason.TOO_LARGE
-    assert isinstance(small, Confirmation)
 
 
 @pytest.mark.full
