@@ -62,6 +62,7 @@ class Connection:
         self._connecting = asyncio.Lock()
         self._connect_failure: BrokerUnavailable | None = None
         self._served_at = 0.0
+        self._notes_current_until = 0.0
         self._inbox = self.client.new_inbox()
         self._request_ids = itertools.count()
         # The subject, future and client of each request, by its reply subject
@@ -265,13 +266,26 @@ class Connection:
             await self._close_if_isolated(client)
             raise
 
+    async def confirm_notes_leader(self) -> None:
+        """Make sure that the next read of notes reflects every confirmed write, or raise BrokerUnavailable (S8).
+
+        A leader that is partitioned from its cluster answers reads for several seconds after it was replaced. This
+        sends a request only if an election could have taken place since the last check.
+        """
+        await self.connected()
+        if time.monotonic() >= self._notes_current_until:
+            await self.stream_info(NOTES_STREAM, NO_STREAM)
+
     async def _leader_info(self, client: Client, stream: str, expected: Sequence[int]) -> dict[str, Any]:
         subject = f"{self.api}.STREAM.INFO.{stream}"
         for attempt in range(LEADER_CHECKS):
             await asyncio.sleep(0.05 * attempt)  # a new leader hears from its followers a moment after the election
+            asked_at = time.monotonic()
             (response,) = await self._request(client, [(subject, b"{}", None)])
             info = self.parse_reply(response, *expected)
-            if _is_from_leader(info):
+            if (seconds := _leader_lease_seconds(info)) > 0:
+                if stream == NOTES_STREAM:
+                    self._notes_current_until = asked_at + seconds
                 return info
 
         raise BrokerUnavailable(self.url, f"stream {stream} has no leader that reaches a majority of its replicas")
@@ -290,19 +304,20 @@ def _is_served(response: Msg | Exception) -> bool:
     return NO_CLUSTER not in response.data[:200]
 
 
-def _is_from_leader(info: Mapping[str, Any]) -> bool:
-    """Return whether a stream's state comes from a leader that cannot have been replaced yet.
+def _leader_lease_seconds(info: Mapping[str, Any]) -> float:
+    """Return for how much longer the server that has reported a stream's state cannot be replaced as its leader.
 
     While a stream has no leader, every replica answers `STREAM.INFO` with its own state.
     """
     cluster = info.get("cluster")
     if cluster is None:
-        return True
+        return ELECTION_SECONDS
 
-    followers = [
-        replica
-        for replica in cluster.get("replicas", ())
-        # "active" is the time since the last contact in nanoseconds, or 0 if there was none
-        if (replica["active"] or replica["current"]) and replica["active"] < ELECTION_SECONDS * 10**9
-    ]
-    return bool(cluster.get("leader")) and 2 * (1 + len(followers)) > int(info["config"]["num_replicas"])
+    # "active" is the time since the last contact in nanoseconds, or 0 if there was none
+    followers = [replica for replica in cluster.get("replicas", ()) if replica["active"] or replica["current"]]
+    silences: list[float] = sorted([0.0, *(replica["active"] / 10**9 for replica in followers)])
+
+    majority = int(info["config"]["num_replicas"]) // 2 + 1
+    if not cluster.get("leader") or len(silences) < majority:
+        return 0.0
+    return ELECTION_SECONDS - silences[majority - 1]

@@ -147,7 +147,7 @@ class NatsLog:
         await self._nats.call(f"STREAM.PURGE.{stream}", filter=subject, seq=first_kept)
 
     async def notes(self, pattern: str, limit: int) -> Sequence[Note]:
-        # Only the stream's leader answers these requests, so they see every confirmed write
+        await self._nats.confirm_notes_leader()  # only a leader answers these requests
         get = partial(
             self._nats.call, f"STREAM.MSG.GET.{NOTES_STREAM}", NO_STREAM, NO_MESSAGE, next_by_subj=NOTE_PREFIX + pattern
         )
@@ -168,6 +168,7 @@ class NatsLog:
         return [note for note in notes if note]
 
     async def count(self, pattern: str) -> int:
+        await self._nats.confirm_notes_leader()
         count, _ = await self._measure_subject(NOTES_STREAM, NOTE_PREFIX + pattern, 0)
         return count
 

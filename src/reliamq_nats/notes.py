@@ -24,6 +24,8 @@ def parse_note(reply: Mapping[str, Any]) -> Note:
 
 async def get_all(nats: Connection, requests: Sequence[Mapping[str, object]]) -> Sequence[Note | None]:
     """Return the note for each `STREAM.MSG.GET` request, or None if there is none."""
+    await nats.confirm_notes_leader()
+
     subject = f"{nats.api}.STREAM.MSG.GET.{NOTES_STREAM}"
     replies = []
     for start in range(0, len(requests), MAX_CONCURRENT_GETS):

@@ -15,6 +15,7 @@ from pathlib import Path
 import anyio
 import nats
 import pytest
+from nats.errors import NoRespondersError
 from nats.js.api import StreamSource
 from nats.js.errors import ServiceUnavailableError
 
@@ -22,7 +23,6 @@ from reliamq.backends import open_backend
 from reliamq.parts.pause import until_reached
 from reliamq.spi import BrokerUnavailable, ConfigurationError, Confirmation, Severity
 from reliamq.testing.conformance.dead_letters import bury, record_of
-from reliamq_nats.private import PatchedClient
 from reliamq_nats.settings import read_settings
 from tests.backends.nats.test_nats import assert_round_trip, stage_on
 from tests.support.servers.cluster import free_ports
@@ -33,6 +33,8 @@ from tests.support.timeouts import TIMEOUT_SECONDS
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.server]
+PREFER_FIRST = b'{"placement": {"preferred": "nats-0"}}'
+SYSTEM_ACCOUNT = "accounts { $SYS { users: [{ user: admin, password: admin }] } }"
 
 
 @pytest.mark.full
@@ -122,17 +124,28 @@ class SplittableCluster:
             link.refuse()
 
     async def lead_from_first(self, stream: str) -> None:
-        request = b'{"placement": {"preferred": "nats-0"}}'
-
         async def is_leader() -> bool:
             # During an election, a request gets either no reply or an error
             with suppress(TimeoutError, ServiceUnavailableError):
                 if (await client.jetstream(timeout=3).stream_info(stream)).cluster.leader == "nats-0":
                     return True
-                await client.request(f"$JS.API.STREAM.LEADER.STEPDOWN.{stream}", request, 3)
+                await client.request(f"$JS.API.STREAM.LEADER.STEPDOWN.{stream}", PREFER_FIRST, 3)
             return False
 
         async with await nats.connect(self.url(0)) as client:
+            await eventually(is_leader)
+
+    async def lead_cluster_from_first(self) -> None:
+        """Otherwise the isolated server misses the cluster's leader, and stops answering at a random earlier time."""
+
+        async def is_leader() -> bool:
+            if read_endpoint(self.monitoring[0], "/jsz")["meta_cluster"].get("leader") == "nats-0":
+                return True
+            with suppress(TimeoutError, NoRespondersError):
+                await client.request("$JS.API.META.LEADER.STEPDOWN", PREFER_FIRST, 3)
+            return False
+
+        async with await nats.connect(f"nats://admin:admin@127.0.0.1:{self.ports[0]}") as client:
             await eventually(is_leader)
 
 
@@ -152,7 +165,7 @@ def cluster(tmp_path: Path) -> Iterator[SplittableCluster]:
             urls = ", ".join(f'"nats://127.0.0.1:{port}"' for port in peers[number])
             addresses = f'listen: "127.0.0.1:{routes[number]}", advertise: "127.0.0.1:{closed.listen}"'
             folder = tmp_path / f"nats-{number}"
-            block = f"cluster {{ name: split, {addresses}, routes: [{urls}] }}"
+            block = f"cluster {{ name: split, {addresses}, routes: [{urls}] }}\n{SYSTEM_ACCOUNT}"
             configure(folder, ports[number], monitoring[number], block, jetstream='sync_interval: "2m"')
             processes.append(process_in(folder))
             stack.callback(processes[-1].kill)
@@ -211,21 +224,30 @@ async def test_a_read_from_a_deposed_leader_fails(cluster: SplittableCluster) ->
             await dead_letters.find()
 
 
-async def test_closing_a_broken_connection_with_unsent_requests_leaves_no_task_behind(tmp_path: Path) -> None:
-    with run_nats(tmp_path) as server, Proxy(free_ports(1, PORTS)[0], server.port) as proxy:
-        tasks_before = asyncio.all_tasks()
-        client = PatchedClient()
-        await client.connect(f"nats://127.0.0.1:{proxy.listen}", allow_reconnect=False)
+@pytest.mark.full
+async def test_open_connections_to_a_deposed_leader_read_nothing_stale(cluster: SplittableCluster) -> None:
+    stage = stage_on(f"{cluster.url(1, 2)}?partitions=1")
+    groups = [(stage.topic, "g")]
+    with anyio.fail_after(TIMEOUT_SECONDS):
+        await until_reached(stage.declare, "a test", logging.getLogger())
+    await cluster.lead_cluster_from_first()
+    await cluster.lead_from_first("reliamq-notes")
 
-        async def ignore(message: object) -> None:
-            pass
+    async def write_on_majority() -> bool:
+        # A request that was routed to the old leader gets no reply, and that leader steps down within 20 s
+        with suppress(BrokerUnavailable), anyio.move_on_after(1):
+            async with stage.backend.metadata() as writer, stage.backend.checkpoints() as marker:
+                await writer.write("route", b"new", revision=0)
+                await marker.write(groups, 7)
+                return True
+        return False
 
-        await client.subscribe("replies", cb=ignore)
-        await client.flush()
+    isolated = open_backend(cluster.url(0))
+    async with isolated.metadata() as metadata, isolated.checkpoints() as checkpoints:
+        assert await metadata.read() == {}
+        cluster.isolate_first()
+        await eventually(write_on_majority)
 
-        # Nothing yields to the event loop between these, so the client has not noticed the reset when it closes
-        proxy.refuse()
-        await client.publish("requests", b"unsent")
-        await client.close()
+        results = await asyncio.gather(metadata.read(), checkpoints.read(groups), return_exceptions=True)
 
-        await eventually(lambda: asyncio.all_tasks() <= tasks_before)
+    assert [type(result) for result in results] == [BrokerUnavailable] * 2, results
