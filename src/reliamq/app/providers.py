@@ -58,5 +58,12 @@ async def _open(kind: type, provider: object, stack: AsyncExitStack) -> object:
     elif isinstance(value, AbstractContextManager):
         value = stack.enter_context(value)
 
+    if not isinstance(value, kind) and (inspect.isgenerator(value) or inspect.isasyncgen(value)):
+        decorator = "contextmanager" if inspect.isgenerator(value) else "asynccontextmanager"
+        raise ConfigurationError(
+            f"the provider of {kind.__name__} contains yield; decorate it with @contextlib.{decorator}. Unless it has "
+            "a required parameter, such as a Delivery, it is entered once for each worker, and not for each message"
+        )
+
     need(isinstance(value, kind), f"the value provided for {kind.__name__}", f"a {kind.__name__}", value)
     return value

@@ -13,6 +13,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from datetime import timedelta
 from typing import Any
 
+from reliamq.app.provider_lifetimes import check_lifetimes
 from reliamq.app.providers import check_provided, open_provided
 from reliamq.consuming import Middleware
 from reliamq.consuming.dead_letter_hooks import DeadLetterHook
@@ -139,6 +140,8 @@ class Registry:
     @asynccontextmanager
     async def open_providers(self) -> AsyncIterator[Mapping[type, object]]:
         """Create the provided values, and yield them by type."""
+        check_lifetimes(self.providers, [handler for handlers in self.handlers.values() for handler in handlers])
+
         async with AsyncExitStack() as stack:
             yield {kind: await open_provided(kind, provider, stack) for kind, provider in self.providers.items()}
 

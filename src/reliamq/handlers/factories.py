@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from dataclasses import dataclass
 from functools import partial
-from types import MappingProxyType
+from types import MappingProxyType, SimpleNamespace
 from typing import Any, TypeGuard
 
 from reliamq.handlers.functions import is_generator
@@ -35,6 +35,11 @@ class Factory:
         return is_generator(_target_of(self.function))
 
     @property
+    def has_exit_code(self) -> bool:
+        """Whether it is a generator function, under any decorators."""
+        return is_generator(inspect.unwrap(_target_of(self.function)))
+
+    @property
     def is_own_context_manager(self) -> bool:
         """Whether it is a class whose instances are both the dependency and a context manager."""
         cls = typing.get_origin(self.function) or self.function
@@ -51,6 +56,12 @@ class Factory:
     def type_hints(self) -> dict[str, Any]:
         """Return the annotations of the parameters. Evaluating them may raise anything."""
         return typing.get_type_hints(_target_of(self.function))
+
+    def type_of(self, parameter: inspect.Parameter) -> Any:
+        """Evaluate the annotation of one parameter, even if those of others fail. This may raise anything."""
+        names = getattr(inspect.unwrap(_target_of(self.function)), "__globals__", {})
+        holder = SimpleNamespace(__annotations__={parameter.name: parameter.annotation})
+        return typing.get_type_hints(holder, names)[parameter.name]
 
 
 Factories = Mapping[type, Factory]
@@ -76,10 +87,7 @@ def factory_of(kind: type, value: object) -> Factory | None:
 
 def required_parameters(function: Callable[..., Any]) -> Sequence[str]:
     """Return the names of the parameters without a default."""
-    try:
-        declared = _parameters_of(function)
-    except (ValueError, TypeError):  # it is not written in Python, like `dict`
-        return []
+    declared = _parameters_of(function)
     return [item.name for item in declared if item.default is item.empty and item.kind not in _VARIADIC]
 
 
@@ -110,5 +118,8 @@ def _target_of(function: Any) -> Any:
 
 
 def _parameters_of(function: Callable[..., Any]) -> Iterable[inspect.Parameter]:
-    # `Repository[Order]` hides the signature of its class
-    return inspect.signature(typing.get_origin(function) or function).parameters.values()
+    try:
+        # `Repository[Order]` hides the signature of its class
+        return inspect.signature(typing.get_origin(function) or function).parameters.values()
+    except (ValueError, TypeError):  # it is not written in Python, like `dict`
+        return ()

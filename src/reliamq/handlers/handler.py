@@ -37,6 +37,7 @@ __all__ = [
     "connection_class_of",
     "guard_name",
     "models_of",
+    "provided_types_of",
     "with_factories",
 ]
 
@@ -209,10 +210,15 @@ def models_of(handler: Handler) -> tuple[type[Any], ...]:
     return handler._union or (handler.model,)
 
 
+def provided_types_of(handler: Handler) -> set[type]:
+    """Return the provided types that a handler, its call and their factories take."""
+    provided = handler.provided + (() if handler._call is None else handler._call.handler.provided)
+    return {kind for _, kind in provided}
+
+
 def with_factories(handler: Handler, changed: type, types: Sequence[type], factories: Factories) -> Handler:
     """Return a handler as it is after the factory of one provided type has changed. Raises HandlerSignatureError."""
-    provided = handler.provided + (() if handler._call is None else handler._call.handler.provided)
-    if handler._recreate is None or all(kind is not changed for _, kind in provided):
+    if handler._recreate is None or changed not in provided_types_of(handler):
         return handler
     return replace(handler._recreate(provided=types, factories=factories), model=handler.model)
 
