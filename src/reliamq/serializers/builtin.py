@@ -130,8 +130,11 @@ class Protobuf:
       a field number has another name.
 
     An id from `InBody` gets the message's full name as a prefix. `InBody` cannot read a message of an unknown type,
-    which therefore has the position and the key of its record. A schema id in a header is not checked, and causes a
-    warning. On RabbitMQ, Redis and NATS, an external topic with classes from several files needs `Plain(type=…)`.
+    which therefore has the position and the key of its record. On RabbitMQ, Redis and NATS, an external topic with
+    classes from several files needs `Plain(type=…)`.
+
+    The writer's schema is not fetched with `registry=False`, or if its id is in the header `__value_schema_id`. The
+    worker then logs a warning, and looks up the message index in your own file, which must have the producer's order.
 
     Args:
         subject: The subject naming strategy; see `Avro`. Imported files are references, with their path as subject.

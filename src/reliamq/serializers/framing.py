@@ -2,12 +2,25 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 
-__all__ = ["HEADER_BYTES", "encode_header", "encode_indexes", "is_framed", "read_indexes", "read_long", "schema_id_of"]
+__all__ = [
+    "HEADER_BYTES",
+    "encode_header",
+    "encode_indexes",
+    "indexes_in_header",
+    "is_framed",
+    "read_indexes",
+    "read_long",
+    "schema_id_of",
+]
 
 MAGIC = b"\0"
 HEADER_BYTES = 5
+ID_BYTES = {MAGIC: HEADER_BYTES, b"\1": 17}
+"""The length of a schema's id or GUID with the byte before it, by that byte."""
+ESCAPED_BYTE = re.compile(rb"\\x([89a-f][0-9a-f])")
 MAX_LONG_BYTES = 10
 MAX_INDEXES = 100
 TRUNCATED = "it ends in the middle of a value"
@@ -69,13 +82,13 @@ def encode_indexes(indexes: Sequence[int]) -> bytes:
     return bytes(encoded)
 
 
-def read_indexes(body: bytes) -> tuple[tuple[int, ...], int]:
+def read_indexes(body: bytes, start: int = HEADER_BYTES) -> tuple[tuple[int, ...], int]:
     """Return the message indexes that follow the header of a Protobuf body, and the position of the data.
 
     Raises:
         ValueError: The indexes are invalid.
     """
-    count, position = read_long(body, HEADER_BYTES)
+    count, position = read_long(body, start)
     if not 0 <= count <= MAX_INDEXES:
         raise ValueError(f"it claims to have {count} message indexes; the limit is {MAX_INDEXES}")
 
@@ -86,3 +99,19 @@ def read_indexes(body: bytes) -> tuple[tuple[int, ...], int]:
             raise ValueError("it has a negative message index")
         indexes.append(index)
     return tuple(indexes) or (0,), position
+
+
+def indexes_in_header(value: str) -> tuple[int, ...]:
+    """Return the message indexes that follow a schema's id or GUID in a record's header.
+
+    The header is binary, and backends escape the bytes that are not UTF-8.
+
+    Raises:
+        ValueError: The header has another format, or the broker's client has replaced some of its bytes.
+    """
+    data = ESCAPED_BYTE.sub(lambda match: bytes([int(match[1], 16)]), value.encode())
+    if data[:1] in ID_BYTES and "\N{REPLACEMENT CHARACTER}" not in value:
+        indexes, end = read_indexes(data, ID_BYTES[data[:1]])
+        if end == len(data):
+            return indexes
+    raise ValueError("it is not a schema id followed by message indexes")

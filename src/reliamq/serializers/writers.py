@@ -26,7 +26,7 @@ from reliamq.spi import ConfigurationError, EffectBusy, Message, Undecodable
 from reliamq.topics import Plain, Topic
 from reliamq.topics.serializer import SerializerFactory
 
-__all__ = ["NO_REGISTRY", "UNCHECKED", "FetchingFormat", "shortened"]
+__all__ = ["ID_HEADER", "ID_IN_HEADER", "NO_REGISTRY", "UNCHECKED", "FetchingFormat", "shortened"]
 
 logger = logging.getLogger("reliamq.consuming")
 W = TypeVar("W")

@@ -172,11 +172,11 @@ class Plain(_Place):
             name = _to_type_name(find(self.type, "type"))
             qualifier = f"{name} "
         elif body_format.finds_types:
-            found = body_format.find_type(message.body)
+            found = body_format.find_type(message)
             name = _to_type_name(found.name)
             qualifier = f"{found.record} "
         else:
-            name = only_type
+            name = body_format.assume_type(message, only_type)
             qualifier = ""
 
         if isinstance(self.id, InHeader):

@@ -69,9 +69,16 @@ class Format:
         """Return a body from which the serializer reads the result of an upcast. It is never stored."""
         raise NotImplementedError
 
-    def find_type(self, body: bytes) -> FoundType:
-        """Return the type of a body, or raise ValueError."""
+    def find_type(self, message: Message) -> FoundType:
+        """Return the type of a plain message, or raise ValueError."""
         raise NotImplementedError
+
+    def assume_type(self, message: Message, only_type: str) -> str:
+        """Without `finds_types`, return the only type, unless a plain message shows another. Raises ValueError."""
+        return only_type
+
+    def check_headers(self, message: Message, model: type) -> None:
+        """Raise ValueError if the headers of an external message show that a model would misread it."""
 
     def guess_type(self, body: bytes) -> str:
         """Return the type from which to take the key of a body that is not prepared, or raise ValueError."""

@@ -249,6 +249,8 @@ class Reader:
             message = self._with_data(message)
 
         try:
+            if self._external is not None and message.headers:
+                self.format.check_headers(message, declared.model)
             result = serializer.deserialize(message.body)
         except ValueError as error:
             if serializer is declared.json and (body := as_utf8(message.body)) != message.body:

@@ -19,7 +19,7 @@ from reliamq.serializers.framing import HEADER_BYTES, read_long, schema_id_of
 from reliamq.serializers.schema_registry import Schema
 from reliamq.serializers.subjects import Strategy
 from reliamq.serializers.writers import FetchingFormat, shortened
-from reliamq.spi import ConfigurationError
+from reliamq.spi import ConfigurationError, Message
 from reliamq.topics import Topic, type_name
 from reliamq.topics.formats import FoundType
 from reliamq.topics.round_trip import first_loss
@@ -118,7 +118,8 @@ class AvroFormat(FetchingFormat[AvroType | list[AvroType]]):
 
     # --- reading without a model -----------------------------------------------------------------------------------
 
-    def find_type(self, body: bytes) -> FoundType:
+    def find_type(self, message: Message) -> FoundType:
+        body = message.body
         writer = self.writer_of(body)[0]
         models = self._models_of(writer, body)
         if not models:

@@ -8,12 +8,13 @@ from typing import Any
 from google.protobuf import json_format
 from google.protobuf.message import DecodeError, EncodeError, Message
 
-from reliamq.serializers.framing import encode_indexes, is_framed, read_indexes, schema_id_of
+from reliamq.serializers.framing import encode_indexes, indexes_in_header, is_framed, read_indexes, schema_id_of
 from reliamq.serializers.protobuf.resolution import Writer, describe_indexes
 from reliamq.serializers.protobuf.schemas import Definitions, Indexes, definitions_of, schema_of
 from reliamq.serializers.schema_registry import Schema
 from reliamq.serializers.subjects import Strategy
-from reliamq.serializers.writers import NO_REGISTRY, UNCHECKED, FetchingFormat
+from reliamq.serializers.writers import ID_HEADER, ID_IN_HEADER, NO_REGISTRY, UNCHECKED, FetchingFormat
+from reliamq.spi import Message as Received
 from reliamq.topics import Plain, Topic, type_name
 from reliamq.topics.formats import FoundType
 
@@ -22,6 +23,14 @@ __all__ = ["ProtobufFormat"]
 CONTENT_TYPE = "application/protobuf"
 IGNORED_ID = UNCHECKED + "it has a schema id, but the serializer has registry=False"
 EMPTY_BODY = "an empty body, which may be a tombstone, is read as a message with default values"
+UNKNOWN_INDEX = (
+    "it has {}, which this application's .proto file lacks; generate the classes from the producer's file, "
+    "or select the class with Plain(type=…)"
+)
+UNREADABLE_HEADER = (
+    f"its header '{ID_HEADER}' has no readable message index; configure the producer to put the schema id in the "
+    "body, or select the class with Plain(type=…)"
+)
 WRONG_GUESS = (
     "schema {} has {} at another index than this application's file, and the broker cannot wait for a schema, so "
     "the first messages may be handled out of order; take the key from a header, or update the generated classes"
@@ -69,14 +78,41 @@ class ProtobufFormat(FetchingFormat[Writer]):
     def _create_writer(self, name: str, definitions: Definitions) -> Writer:
         return Writer(name, definitions, self.topic.models, self.warn_once)
 
-    def find_type(self, body: bytes) -> FoundType:
+    def find_type(self, message: Received) -> FoundType:
+        body = message.body
         if is_framed(body):
             record = self._find_record(schema_id_of(body), read_indexes(body)[0])
+        elif ID_HEADER in message.headers and self.needs_registry:
+            raise ValueError(ID_IN_HEADER)
+        elif (named := self._find_in_own_file(message)) is not None:
+            record = named
         elif len(self._types) == 1:
             (record,) = self._types
         else:
             raise ValueError("it has no type: its body does not start with a schema id and message indexes")
         return FoundType(self._types.get(record, record), record)
+
+    def assume_type(self, message: Received, only_type: str) -> str:
+        record = self._find_in_own_file(message)
+        return only_type if record is None else self._types.get(record, record)
+
+    def _find_in_own_file(self, message: Received) -> str | None:
+        """Return the full name that the message indexes have in the generated file, or None if there are none."""
+        if is_framed(message.body):
+            indexes = read_indexes(message.body)[0]
+        elif ID_HEADER not in message.headers:
+            return None
+        else:
+            try:
+                indexes = indexes_in_header(message.headers[ID_HEADER])
+            except ValueError as error:
+                if len(self._records) == 1:
+                    return None
+                raise ValueError(UNREADABLE_HEADER) from error
+
+        if indexes not in self._records:  # it may be a class that has moved, so it must not be skipped as unknown
+            raise ValueError(UNKNOWN_INDEX.format(describe_indexes(indexes)))
+        return self._records[indexes]
 
     def _find_record(self, schema_id: int, indexes: Indexes) -> str:
         if not self.needs_registry and self.known_writer(schema_id) is None:
@@ -102,8 +138,28 @@ class ProtobufFormat(FetchingFormat[Writer]):
         """Raise ValueError if the schema of an external message shows that a class would misread it."""
         if not self.has_header:
             self.warn_once(IGNORED_ID)
-        elif (writer := self.known_writer(schema_id)) is not None:
+
+        if (writer := self.known_writer(schema_id)) is not None:
             writer.check(indexes, model)
+        elif self.registry is None or self._is_looked_up(schema_id):  # otherwise the schema is yet to be fetched
+            self._check_in_own_file(indexes, model)
+
+    def check_headers(self, message: Received, model: type) -> None:
+        if ID_HEADER not in message.headers or is_framed(message.body):
+            return
+        if not self.has_header:
+            self.warn_once(IGNORED_ID)
+
+        try:
+            indexes = indexes_in_header(message.headers[ID_HEADER])
+        except ValueError:  # nothing contradicts the type of the message
+            return
+        self._check_in_own_file(indexes, model)
+
+    def _check_in_own_file(self, indexes: Indexes, model: Any) -> None:
+        """Check the type of a plain message. The producer's type in a CloudEvent outweighs this file."""
+        if isinstance(self.topic.foreign, Plain) and indexes in definitions_of(model.DESCRIPTOR.file).records:
+            self.own_writer(model).check(indexes, model)
 
     def can_read(self, message_type: str) -> bool:
         return self.topic.knows(message_type)
