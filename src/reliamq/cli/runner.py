@@ -11,11 +11,13 @@ import gc
 import logging
 import os
 import signal
+import threading
 import time
 import traceback
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from importlib.util import find_spec
+from types import FrameType
 from typing import TypeVar
 
 import anyio
@@ -48,10 +50,14 @@ def run_async(function: Callable[[], Awaitable[T]], *, unavailable: int = EXIT_E
     if use_uvloop:
         logger.info("the event loop is uvloop; the setting uvloop = false turns it off")
 
+    interrupted = threading.Event()
     try:
-        return anyio.run(function, backend_options={"use_uvloop": use_uvloop})
-    except asyncio.CancelledError:  # asyncio raises this for Ctrl-C if anyio cancelled the task at the same time
-        raise KeyboardInterrupt from None
+        return anyio.run(_record_interrupt, function, interrupted, backend_options={"use_uvloop": use_uvloop})
+    except asyncio.CancelledError:
+        if interrupted.is_set():  # asyncio raises this for Ctrl-C if anyio cancelled the task at the same time
+            raise KeyboardInterrupt from None
+        traceback.print_exc()
+        fail("the command did not finish, because the application or a library cancelled it; see the traceback above")
     except Exception as error:
         from reliamq.cli.errors import describe_error, describe_transient_error  # loads SQLAlchemy
 
@@ -61,6 +67,24 @@ def run_async(function: Callable[[], Awaitable[T]], *, unavailable: int = EXIT_E
         if os.environ.get(TRACEBACK_VARIABLE):
             traceback.print_exception(error)
         fail(reason, EXIT_ERROR if describe_transient_error(error) is None else unavailable)
+
+
+async def _record_interrupt(function: Callable[[], Awaitable[T]], interrupted: threading.Event) -> T:
+    """Await a function, and set the event if asyncio's handler receives SIGINT meanwhile."""
+    handler = signal.getsignal(signal.SIGINT)
+    if not callable(handler) or threading.current_thread() is not threading.main_thread():
+        return await function()
+
+    def record(number: int, frame: FrameType | None) -> None:
+        interrupted.set()
+        handler(number, frame)
+
+    signal.signal(signal.SIGINT, record)
+    try:
+        return await function()
+    finally:
+        if signal.getsignal(signal.SIGINT) is record:
+            signal.signal(signal.SIGINT, handler)
 
 
 async def report_periodically(report: Callable[[], None]) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import gzip
 import json
 import signal
@@ -14,7 +13,6 @@ import anyio
 import pytest
 
 from reliamq import Reliamq, Settings
-from reliamq.cli.runner import run_async
 from tests.integrations.cli import RELIAMQ
 from tests.integrations.cli.conftest import Run
 from tests.support.timeouts import TIMEOUT_SECONDS
@@ -166,14 +164,3 @@ def test_an_interrupted_run_reports_its_progress_and_resumes_without_duplicates(
     again = run(*PUBLISH, "-", "--run-id", stderr.split("--run-id ")[1].split()[0], input=more)
     assert again.stdout == "4 confirmed, 0 not\n"
     assert sorted(stored(folder)) == [0, 1, 2, 3]
-
-
-def test_a_command_whose_task_was_cancelled_counts_as_interrupted() -> None:
-    """Python sometimes ends a program in this way after Ctrl-C."""
-
-    async def cancelled() -> None:
-        asyncio.current_task().cancel()
-        await asyncio.sleep(60)
-
-    with pytest.raises(KeyboardInterrupt):
-        run_async(cancelled)
