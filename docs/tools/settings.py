@@ -10,12 +10,22 @@ from pydantic import BaseModel, SecretStr
 
 from reliamq.settings import Settings
 
+DERIVED = {
+    "worker": ["processed_window"],
+    "outbox": ["keep"],
+    "relay": ["listen"],
+    "history": ["keep"],
+    "reconcile": ["every"],
+}
+"""The settings for which no written value means the same as leaving them out. Their descriptions explain that."""
+
 
 def render(section: str) -> str:
     """Return the table of a section, or of the top-level settings if `section` is empty."""
     model = type(Settings.model_fields[section].default) if section else Settings
     texts = descriptions(model)
     defaults = {name: field.get_default(call_default_factory=True) for name, field in model.model_fields.items()}
+    defaults |= dict.fromkeys(DERIVED.get(section, ()))
 
     rows = [
         (f"`{section}.{name}`" if section else f"`{name}`", _as_toml(default), texts[name])

@@ -15,6 +15,7 @@ from typing import Any, get_args, get_origin
 from pydantic import BaseModel, ValidationError
 
 from reliamq.settings.durations import FORMS
+from reliamq.settings.entry_names import as_in_variable
 from reliamq.settings.sources import decoding_error, is_model, suggest_name, variable_name
 from reliamq.spi import ConfigurationError
 
@@ -101,10 +102,13 @@ def _fields(model: type[BaseModel], path: tuple[str, ...]) -> Sequence[str]:
 def _locate(path: tuple[str, ...], origins: Origins) -> str:
     """Return the name of a setting as its source spells it, followed by the name of that source."""
     dotted = f"'{'.'.join(path)}'"
+    respelled = (*map(as_in_variable, path[:-1]), path[-1])
     for source, values in origins():
         if _has(values, path):
             name = variable_name(*path) if source in (ENVIRONMENT, ENV_FILE) else dotted
             return f"{name} in {source}"
+        if source in (ENVIRONMENT, ENV_FILE) and _has(values, respelled):
+            return f"{variable_name(*respelled)} in {source}"
     return dotted
 
 

@@ -82,7 +82,7 @@ class WorkerSettings(Section):
         prefetch_bytes: The same limit in bytes. It applies again to the bodies that a claim check downloads.
         stop_deadline: The grace period for running handlers when the worker stops (C8).
         processed_window: How long the inbox retains processed ids (I5). It must cover the sum of `replay_horizon`,
-            `outbox.keep` and all retry delays. Unless it is set, it grows to that sum, in whole days.
+            `outbox.keep` and all retry delays. Unless it is set, it is that sum in whole days, and at least 14 days.
         replay_horizon: The maximum age at which you expect to replay a dead letter. One that is older than
             `processed_window` needs `--allow-repeats`.
         unknown_patience: How long a message of an unknown type waits for a worker with a newer version (C14).
@@ -121,7 +121,8 @@ class RelaySettings(Section):
         batch_bytes: The total body size at which no further row is added to a claim.
         poll: The polling interval while the outbox is empty.
         listen: Whether commits wake the relays of other processes, through PostgreSQL's notifications. Unless it is
-            set, they do wherever that is possible, so set it to `false` to prevent that. Producers read it too.
+            set, they do wherever that is possible, except behind a connection pooler. `true` requires them, and `false`
+            turns them off. Producers read it too.
         lease: How long after a relay crashes other relays take over its rows.
         attempts: The number of rejections after which a row is parked (O5).
         deadline: How long the relay waits for the confirmations of a claim. It is capped at half of `lease`.
@@ -141,7 +142,8 @@ class OutboxSettings(Section):
 
     Attributes:
         keep: How long sent rows are retained, so that they can be replayed if a broker loses data (O7). With 0, they
-            are deleted immediately.
+            are deleted immediately. Unless it is set, it is 3 days in the production profile, and otherwise 0 with a
+            warning at startup.
     """
 
     keep: Duration = Field(default=timedelta(0), ge=timedelta(0), le=TEN_YEARS)
@@ -152,7 +154,8 @@ class HistorySettings(Section):
 
     Attributes:
         keep: How long workers retain records of failed attempts, and of handled messages that have no inbox row. With
-            0, they write no such records.
+            0, they write no such records. Unless it is set, it follows `outbox.keep` in the production profile, and is
+            otherwise 0.
     """
 
     keep: Duration = Field(default=timedelta(0), ge=timedelta(0), le=TEN_YEARS)
@@ -163,6 +166,7 @@ class ReconcileSettings(Section):
 
     Attributes:
         every: How often one process checks that the messages sent by the outbox were handled. With 0, none does.
+            Unless it is set, it is 15 seconds in the production profile (more with many tenants), and otherwise 0.
         repair: Whether that process also republishes the missing messages.
     """
 
@@ -475,12 +479,13 @@ class Settings(BaseSettings):
         file_secret_settings: PydanticBaseSettingsSource,
     ) -> tuple[PydanticBaseSettingsSource, ...]:
         """Return the sources of settings, in order of precedence."""
+        files = (SettingsFile(settings_cls), PyprojectFile(settings_cls))
+        defined = [source() for source in (init_settings, *files)]
         return (
             init_settings,
-            VariableSource(settings_cls, env_settings, ENVIRONMENT),
-            VariableSource(settings_cls, dotenv_settings, ENV_FILE),
-            SettingsFile(settings_cls),
-            PyprojectFile(settings_cls),
+            VariableSource(settings_cls, env_settings, ENVIRONMENT, defined),
+            VariableSource(settings_cls, dotenv_settings, ENV_FILE, defined),
+            *files,
         )
 
     @classmethod

@@ -9,8 +9,9 @@ import json
 import os
 import re
 import tomllib
+import unicodedata
 from codecs import BOM_UTF16_BE, BOM_UTF16_LE
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from difflib import get_close_matches
 from pathlib import Path
 from typing import Any, TypeGuard, get_args, get_origin
@@ -26,6 +27,7 @@ from pydantic_settings import (
 )
 
 from reliamq.parts._partitions import without_overridden_spelling
+from reliamq.settings.entry_names import with_defined_names
 from reliamq.settings.env_file import check_env_file
 from reliamq.spi import WORKER_NUMBER, ConfigurationError
 
@@ -49,6 +51,13 @@ OTHER_VARIABLES = {"RELIAMQ_TRACEBACK", WORKER_NUMBER, "RELIAMQ_TEST_BROKER", "R
 # Kubernetes and Docker set these variables for a service named reliamq
 _SERVICE_VARIABLE = re.compile(r"RELIAMQ_(?:\w+_)?(?:SERVICE_HOST|SERVICE_PORT(?:_\w+)?|PORT(?:_\d+_(?:TCP|UDP)\w*)?)")
 _SIMILAR_TABLE = re.compile(r"(?:tools?\.)?relia[-_]?mq", re.IGNORECASE)
+_FIX_BY_CATEGORY = {
+    "Zs": "replace it with an ordinary space",
+    "Pd": "replace it with a hyphen",
+    **dict.fromkeys(("Pi", "Pf"), "replace it with a straight quote"),
+    **dict.fromkeys(("Zl", "Zp"), "replace it with a line break"),
+    **dict.fromkeys(("Cc", "Cf"), "delete it"),
+}
 
 
 class VariableSource(PydanticBaseSettingsSource):
@@ -58,12 +67,20 @@ class VariableSource(PydanticBaseSettingsSource):
         settings: The settings class.
         source: The source to wrap.
         label: The name of the source in error messages.
+        defined: The values from code and from TOML files, whose spelling of a name takes precedence.
     """
 
-    def __init__(self, settings: type[BaseSettings], source: PydanticBaseSettingsSource, label: str) -> None:
+    def __init__(
+        self,
+        settings: type[BaseSettings],
+        source: PydanticBaseSettingsSource,
+        label: str,
+        defined: Sequence[Mapping[str, Any]],
+    ) -> None:
         super().__init__(settings)
         self._source = source
         self._label = label
+        self._defined = defined
 
     def get_field_value(self, field: Any, field_name: str) -> tuple[Any, str, bool]:
         return self._source.get_field_value(field, field_name)
@@ -77,7 +94,7 @@ class VariableSource(PydanticBaseSettingsSource):
             self._check(self._source.env_vars)
 
         values = {name: value for name, value in self._source().items() if name in self.settings_cls.model_fields}
-        return _without_overridden(values, self.current_state)
+        return _without_overridden(with_defined_names(values, self._defined), self.current_state)
 
     def _check(self, variables: Mapping[str, str | None]) -> None:
         sections = _sections(self.settings_cls, variables)
@@ -109,9 +126,15 @@ class _TomlFile(TomlConfigSettingsSource):
 
     def _read_file(self, file_path: Any) -> dict[str, Any]:
         try:
-            return tomllib.loads(file_path.read_bytes().decode("utf-8-sig"))  # Windows writes a byte order mark
-        except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
+            text = file_path.read_bytes().decode("utf-8-sig")  # Windows writes a byte order mark
+        except UnicodeDecodeError as error:
             raise decoding_error(file_path.name, error) from error
+
+        try:
+            return tomllib.loads(text)
+        except tomllib.TOMLDecodeError as error:
+            cause = _find_hidden_cause(text, error)
+            raise ConfigurationError(f"{file_path.name}: not valid TOML: {error}{cause}") from error
 
 
 class SettingsFile(_TomlFile):
@@ -173,10 +196,27 @@ def _may_be_setting(name: str) -> bool:
     return name not in OTHER_VARIABLES and not _SERVICE_VARIABLE.fullmatch(name)
 
 
-def decoding_error(file: str, error: ValueError) -> ConfigurationError:
-    """Return the error to raise for a settings file that is not valid UTF-8 or TOML."""
-    if not isinstance(error, UnicodeDecodeError):
-        return ConfigurationError(f"{file}: not valid TOML: {error}")
+def _find_hidden_cause(text: str, error: tomllib.TOMLDecodeError) -> str:
+    """Return the suffix of a syntax error at a character that is hard to see in an editor, or an empty string."""
+    if re.search(r"\r(?!\n)", text):
+        return "; a line ends with a carriage return (CR) alone, so save the file with LF or CRLF line endings"
+
+    position = re.search(r"line (\d+), column (\d+)\)$", str(error))  # it has attributes only from Python 3.14
+    if position is None:
+        return ""
+
+    line = text.split("\n")[int(position[1]) - 1]
+    character = f"{line} "[int(position[2]) - 1]
+    fix = _FIX_BY_CATEGORY.get(unicodedata.category(character))
+    if fix is None or character in " \t\r-":
+        return ""
+
+    name = unicodedata.name(character, "control character").lower()
+    return f"; the character there is U+{ord(character):04X} ({name}), so {fix}"
+
+
+def decoding_error(file: str, error: UnicodeDecodeError) -> ConfigurationError:
+    """Return the error to raise for a settings file that is not valid UTF-8."""
     if error.object.startswith((BOM_UTF16_LE, BOM_UTF16_BE)):
         return ConfigurationError(f"{file}: not UTF-8 but UTF-16, as Windows PowerShell writes it; save it as UTF-8")
 
