@@ -201,10 +201,10 @@ class Membership(Presence):
             """Assigns partitions so that each consumer keeps as many of its previous ones as possible."""
 
         name = self._settings.member_name
-        return create_group_consumer(self._settings, self._group, Sticky, group_instance_id=name, read=self._read)
+        return create_group_consumer(self._settings, self._group, Sticky, group_instance_id=name)
 
     def _read(self, part: TopicPartition, record: Record) -> Entry[Fetched]:
-        """Convert a record to a window entry. aiokafka calls this while it unpacks a fetch response."""
+        """Convert a record to a window entry."""
         return entry_of(self._topic, record)
 
     async def _fetch_until_idle(self, consumer: Consumer) -> None:
@@ -225,8 +225,8 @@ class Membership(Presence):
 
             # Only this task fetches, and it is not cancelled while the consumer is in use: see `fetch`.
             fetched = await fetch(consumer, self._settings, self._group, min(wait, POLL_SECONDS), MAX_POLL_RECORDS)
-            for part, entries in fetched.items():
-                self._add_fetched(part.partition, entries)
+            for part, records in fetched.items():
+                self._add_fetched(part.partition, [self._read(part, record) for record in records])
             self._sync_positions(consumer)
 
     def _poll_held(self) -> Collection[int]:

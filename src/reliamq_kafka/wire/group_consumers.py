@@ -96,9 +96,8 @@ async def fetch(
 ) -> Mapping[TopicPartition, Sequence[Any]]:
     """Wait up to `seconds` for records, or longer during a rebalance, and return up to `limit` of them.
 
-    The records are `ConsumerRecord` objects, unless the consumer has a `read` function. After `BrokerUnavailable`
-    or a cancellation, the consumer must not be used again: aiokafka counts an interrupted call as polling forever,
-    which would hide a hung consumer.
+    After `BrokerUnavailable` or a cancellation, the consumer must not be used again: aiokafka counts an interrupted
+    call as polling forever, which would hide a hung consumer.
 
     Raises:
         KafkaError: Fetching failed.

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import anyio
 import pytest
+from aiokafka import AIOKafkaConsumer, ConsumerRecord
 from aiokafka.partitioner import murmur2
 
 from reliamq import Delivery, Reliamq, RetryAfter
@@ -26,6 +27,32 @@ pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("kafka")]
 @pytest.fixture
 def topic() -> str:
     return f"consuming-{uuid.uuid4()}"
+
+
+async def test_a_tracing_library_that_wraps_getmany_gets_the_documented_records(
+    broker: Broker, tmp_path: Path, topic: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    getmany = AIOKafkaConsumer.getmany
+    traced = []
+
+    async def traced_getmany(consumer, *partitions, **options):
+        fetched = await getmany(consumer, *partitions, **options)
+        traced.extend(fetched.get((topic, 0), ()))
+        return fetched
+
+    monkeypatch.setattr(AIOKafkaConsumer, "getmany", traced_getmany)
+    app = make_app(broker, tmp_path, partitions=1)
+    handled = []
+
+    @app.handler(app.topic(topic, Order), group="g", effects="repeatable")
+    async def handle(order: Order) -> None:
+        handled.append(order)
+
+    async with app, running_worker(app):
+        await publish(app, topic, range(1), accounts=1)
+        await eventually(lambda: handled)
+
+    assert {type(record) for record in traced} == {ConsumerRecord}
 
 
 @pytest.mark.full

@@ -67,7 +67,7 @@ class Consumer:
             start = self.positions[number]
             for offset, value in enumerate(LOGS[number][start : start + 3], start):
                 record = SimpleNamespace(offset=offset, timestamp=0, key=b"of the record", value=value, headers=[])
-                fetched.setdefault(part, []).append(self.member._read(part, record))
+                fetched.setdefault(part, []).append(record)
                 self.positions[number] = offset + 1
         return fetched
 

@@ -52,7 +52,7 @@ USED: dict[type, tuple[str, ...]] = {
         "request_rejoin",
     ),
     Fetcher: ("_fetch_max_wait_ms", "_records", "_update_fetch_positions", "error_future"),
-    PartitionRecords: ("_consumer_record", "_records"),
+    PartitionRecords: ("_records",),
     FetchResult: ("_partition_records",),
     SubscriptionState: ("subscription", "wait_for_assignment"),
     Assignment: ("all_consumed_offsets", "state_value"),

@@ -17,7 +17,7 @@ from aiokafka.protocol.commit import OffsetCommitRequest
 from aiokafka.protocol.fetch import FetchRequest
 
 from reliamq_kafka.wire.private.coordinator import coordinator_connection
-from reliamq_kafka.wire.private.fetching import FetchBuffer, FetchedPartition, ReadRecord
+from reliamq_kafka.wire.private.fetching import FetchBuffer, FetchedPartition
 
 __all__ = ["Consumer", "CoordinatorReconnected"]
 
@@ -38,10 +38,7 @@ class CoordinatorReconnected(Exception):
 class Consumer(AIOKafkaConsumer):  # type: ignore[misc]  # the client has no types
     """A consumer without automatic commits.
 
-    Args:
-        read: Converts each record, which a poll then returns instead of a `ConsumerRecord`. Building that costs as much
-            as reading the record, and keeps the headers alive until the whole fetch is unpacked.
-        **options: The arguments of `AIOKafkaConsumer`.
+    Tracing libraries wrap the public methods, so these must keep their documented arguments and results.
 
     Attributes:
         commit_connection: If set, a commit raises `CoordinatorReconnected` unless it goes out on the connection that
@@ -50,11 +47,11 @@ class Consumer(AIOKafkaConsumer):  # type: ignore[misc]  # the client has no typ
             returns the partitions to remove from the response. The consumer fetches them again.
     """
 
-    def __init__(self, *, read: ReadRecord | None = None, **options: object) -> None:
+    def __init__(self, **options: object) -> None:
         super().__init__(**options)
         self.commit_connection: Callable[[], object] | None = None
         self.screen: Callable[[int, object, Sequence[FetchedPartition]], Awaitable[Collection[int]]] | None = None
-        self.__buffer = FetchBuffer(read)
+        self.__buffer = FetchBuffer()
         self.__has_joined = False
         self.__commit_calls: dict[asyncio.Task[Any] | None, asyncio.Event] = {}  # each event is set when its call ends
 
@@ -79,7 +76,7 @@ class Consumer(AIOKafkaConsumer):  # type: ignore[misc]  # the client has no typ
         await self._subscription.wait_for_assignment()
         self.__has_joined = True
 
-    async def commit(self, offsets: Mapping[TopicPartition, object]) -> None:
+    async def commit(self, offsets: Mapping[TopicPartition, object] | None = None) -> None:
         """Commit offsets. If the call is cancelled, the commit is in doubt, and its later failure is only logged."""
         caller = asyncio.current_task()
         self.__commit_calls[caller] = asyncio.Event()

@@ -9,20 +9,15 @@ from aiokafka import AIOKafkaConsumer, TopicPartition
 from aiokafka.consumer import fetcher
 
 from reliamq_kafka.wire.private.batches import BoundedBatches
-from reliamq_kafka.wire.records import Record
 
 __all__ = [
     "FetchBuffer",
     "FetchedPartition",
-    "ReadRecord",
     "check_fetching",
     "known_positions",
     "observe_offset_resets",
     "set_fetch_max_wait",
 ]
-
-
-ReadRecord = Callable[[TopicPartition, Record], object]
 
 
 class FetchedPartition(NamedTuple):
@@ -34,24 +29,21 @@ class FetchedPartition(NamedTuple):
 
 
 class FetchBuffer(dict[TopicPartition, object]):
-    """Replaces the fetcher's buffer of unread results, to decode each result with `BoundedBatches` and `read`.
+    """Replaces the fetcher's buffer of unread results, to decode each result with `BoundedBatches`.
 
     Attributes:
         responses: The undecoded batches of the response that the fetcher is about to process. Its own decoder does not
             expose them.
     """
 
-    def __init__(self, read: ReadRecord | None) -> None:
+    def __init__(self) -> None:
         super().__init__()
-        self.read = read
         self.responses: dict[tuple[str, int], bytes] = {}
 
     def __setitem__(self, part: TopicPartition, result: object) -> None:
         if isinstance(result, fetcher.FetchResult):  # otherwise it is an error
             records = result._partition_records  # lazy, so nothing is decoded yet
             records._records = BoundedBatches(self.responses.pop(part))
-            if self.read is not None:
-                records._consumer_record = self.read
         super().__setitem__(part, result)
 
 
