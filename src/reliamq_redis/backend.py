@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import Any
@@ -49,6 +49,7 @@ class RedisBackend(NetworkBackend[RedisSettings]):
         open_subscription = partial(open_any_subscription, shared=SharedResources(checked))
         super().__init__(checked, open_storage, open_publisher, open_subscription, open_dead_letters, open_status)
         self.external_topics: frozenset[str] = frozenset()
+        self.metadata_durability: Callable[[], Durability] = lambda: Durability.REPLICATED  # an application sets it
 
     def with_foreign(self, topics: Mapping[str, Foreign]) -> Any:
         """Return a backend that knows these external topics; see `reliamq.spi.JoinsForeign.with_foreign`."""
@@ -76,11 +77,11 @@ class RedisBackend(NetworkBackend[RedisSettings]):
 
     def metadata(self) -> AbstractAsyncContextManager[Metadata]:
         """Open the metadata that services share; see `reliamq.spi.KeepsMetadata`."""
-        return open_metadata(self.settings)
+        return open_metadata(self.settings, self.metadata_durability())
 
     async def read_identity(self) -> str:
         """Return the identity of the database; see `reliamq.spi.KnowsIdentity`."""
-        return await read_identity(self.settings)
+        return await read_identity(self.settings, self.metadata_durability())
 
     async def count_partitions(self, topics: Sequence[str]) -> Mapping[str, int]:
         """Return the number of partitions of each topic that exists; see `reliamq.spi.AddsPartitions`."""

@@ -10,7 +10,7 @@ import uuid
 
 from redis.exceptions import ResponseError
 
-from reliamq.spi import BrokerUnavailable
+from reliamq.spi import BrokerUnavailable, Durability
 from reliamq_redis.catalog.names import IDENTITY
 from reliamq_redis.scripts import script
 from reliamq_redis.settings import Deployment, RedisSettings
@@ -24,22 +24,22 @@ __all__ = ["read_identity", "required_replicas"]
 STORE = script("identity")
 
 
-async def read_identity(settings: RedisSettings) -> str:
+async def read_identity(settings: RedisSettings, durability: Durability = Durability.REPLICATED) -> str:
     """See `reliamq.spi.KnowsIdentity.read_identity`."""
     async with open_write_pool(settings) as pool:
         try:
             fields = pairs_of(await pool.servers.call(IDENTITY, "HGETALL", IDENTITY))
             identity: bytes = fields.get("id", b"")
             if identity != fields.get("confirmed"):
-                identity = await _store(pool, settings)
+                identity = await _store(pool, settings, durability)
         except (*CLIENT_ERRORS, BrokerUnavailable, RequestInDoubt) as error:
             raise translate_error(settings, "reading the broker's identity", error) from error
 
     return identity.decode()
 
 
-async def _store(pool: WritePool, settings: RedisSettings) -> bytes:
-    replicas = await required_replicas(pool, settings, IDENTITY)
+async def _store(pool: WritePool, settings: RedisSettings, durability: Durability) -> bytes:
+    replicas = await required_replicas(pool, settings, IDENTITY, durability)
     calls = [([IDENTITY], [str(uuid.uuid4())])]
     (identity,) = await pool.run_durably(STORE, calls, replicas, "the broker's identity")
 
@@ -47,12 +47,16 @@ async def _store(pool: WritePool, settings: RedisSettings) -> bytes:
     return bytes(identity)
 
 
-async def required_replicas(pool: WritePool, settings: RedisSettings, key: str) -> int | None:
-    """Return `RedisSettings.waits_for` for the highest durability that a topic can have on the primary of a key."""
+async def required_replicas(pool: WritePool, settings: RedisSettings, key: str, durability: Durability) -> int | None:
+    """Return `RedisSettings.waits_for` for a durability, or for a lower one if the key's primary offers no more."""
+    replicas = settings.waits_for(durability)
+    if replicas is None:
+        return None
+
     async with pool.lend(await pool.servers.locate(key), None) as connection:
         (reply,) = await connection.execute_many([("INFO",)])
     if isinstance(reply, ResponseError):  # the command is denied or disabled, so nothing justifies a lower durability
-        return settings.replicas
+        return replicas
 
     info = reply.splitlines()
     if b"aof_enabled:0" in info:
@@ -60,4 +64,4 @@ async def required_replicas(pool: WritePool, settings: RedisSettings, key: str) 
 
     # The replication backlog outlasts a replica that is down
     is_single = settings.deployment is Deployment.STANDALONE and b"repl_backlog_active:0" in info
-    return 0 if is_single else settings.replicas
+    return 0 if is_single else replicas

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 
-from reliamq.spi import BrokerUnavailable, MetadataEntry
+from reliamq.spi import BrokerUnavailable, Durability, MetadataEntry
 from reliamq_redis.catalog.identity import required_replicas
 from reliamq_redis.catalog.names import METADATA
 from reliamq_redis.scripts import script
@@ -28,9 +28,10 @@ REVISION = "revision:"
 class RedisMetadata:
     """See `reliamq.spi.Metadata`."""
 
-    def __init__(self, settings: RedisSettings, pool: WritePool) -> None:
+    def __init__(self, settings: RedisSettings, pool: WritePool, durability: Durability) -> None:
         self._settings = settings
         self._pool = pool
+        self._durability = durability
 
     async def read(self) -> Mapping[str, MetadataEntry]:
         async with self._operation("reading the metadata"):
@@ -58,7 +59,7 @@ class RedisMetadata:
 
     async def _change(self, *arguments: object) -> bool:
         async with self._operation("writing the metadata"):
-            replicas = await required_replicas(self._pool, self._settings, METADATA)
+            replicas = await required_replicas(self._pool, self._settings, METADATA, self._durability)
             (stored,) = await self._pool.run_durably(WRITE, [([METADATA], arguments)], replicas, "the metadata")
             return bool(stored)
 
@@ -75,7 +76,9 @@ class RedisMetadata:
 
 
 @asynccontextmanager
-async def open_metadata(settings: RedisSettings) -> AsyncIterator[RedisMetadata]:
+async def open_metadata(
+    settings: RedisSettings, durability: Durability = Durability.REPLICATED
+) -> AsyncIterator[RedisMetadata]:
     """Open the metadata. The first call connects, and in a Cluster only to the shard that has it."""
     async with open_lazy_pool(settings) as pool:
-        yield RedisMetadata(settings, pool)
+        yield RedisMetadata(settings, pool, durability)

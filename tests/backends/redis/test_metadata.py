@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import pytest
 
+from reliamq import Reliamq, Settings
 from reliamq.spi import BrokerUnavailable, GroupSpec, NotPermitted, TopicSpec
 from reliamq_redis.catalog.metadata import open_metadata
 from reliamq_redis.catalog.names import METADATA
 from reliamq_redis.settings import RedisSettings, read_settings
 from reliamq_redis.storage.storage import open_storage
-from tests.backends.redis.test_permissions import PERMISSIONS, permissions_of_0_2, user
+from tests.backends.redis.test_permissions import PERMISSIONS, permissions_of_0_2, url_of, user
 from tests.backends.redis.versions import on_every_version
+from tests.support.broker_app import Order
 from tests.support.servers.redis import RedisServers
 
 pytestmark = pytest.mark.anyio
@@ -61,6 +63,28 @@ async def test_a_write_is_not_confirmed_without_the_replica(servers: RedisServer
                 await metadata.write("name", b"value", revision=0)
         finally:
             servers.replica.resume()
+
+
+@pytest.mark.parametrize("durability", ["development", "fsynced"])
+@pytest.mark.parametrize("permissions", [["+@all"], ["+@all", "-@dangerous"]], ids=["with INFO", "without INFO"])
+async def test_writes_wait_for_no_more_than_the_durability_requires(
+    servers: RedisServers, durability: str, permissions: list[str]
+) -> None:
+    with user(servers, permissions) as settings:
+        backend = Reliamq(Settings(broker=f"{url_of(settings)}?replicas=2", durability=durability)).backend
+
+        assert await backend.read_identity()
+        async with backend.metadata() as metadata:
+            assert await metadata.write("name", b"value", revision=0)
+
+
+async def test_a_replicated_topic_makes_writes_wait_for_the_replicas(servers: RedisServers) -> None:
+    app = Reliamq(Settings(broker=f"{servers.url}?replicas=2&request_timeout_seconds=0.2", durability="development"))
+    app.topic("orders", Order, durability="replicated")
+
+    async with app.backend.metadata() as metadata:
+        with pytest.raises(BrokerUnavailable):
+            await metadata.write("name", b"value", revision=0)
 
 
 async def test_a_server_whose_memory_is_full_accepts_writes(servers: RedisServers, settings: RedisSettings) -> None:

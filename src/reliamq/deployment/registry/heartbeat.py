@@ -91,7 +91,7 @@ class Heartbeat:
         return Presence(service.name, service.database_id, self._watcher.role, partner, topics, groups)
 
     def _report(self, error: Exception) -> float | None:
-        if isinstance(error, BrokerUnavailable) or self._watcher.error is not None:  # others report these
+        if isinstance(error, BrokerUnavailable) or self._watcher.error is not None:  # the watcher reports these
             logger.debug("cannot write a heartbeat: %r", error)
         elif not self._has_warned:
             self._has_warned = True

@@ -102,7 +102,7 @@ async def _read_identity(watcher: Watcher) -> None:
 
 
 def _retry_identity(error: Exception) -> float:
-    logger.debug("cannot read the identity of a broker: %r", error)  # its watcher reports the outage
+    logger.debug("cannot read the identity of a broker: %r", error)  # its watcher reports a lasting failure
     return IDENTITY_RETRY_SECONDS
 
 

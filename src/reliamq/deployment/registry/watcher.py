@@ -34,6 +34,9 @@ REQUEST_TIMEOUT_SECONDS = 60.0
 UNREADABLE = (
     "cannot read the metadata on %s, so this process would not notice a broker migration or added partitions: %s"
 )
+KEEPS_FAILING = "cannot %s on %s although the broker responds, so a broker migration would stall: %s"
+WRITING = "write the metadata"
+IDENTIFYING = "read or store the identity"
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,6 +68,7 @@ class Watcher:
         self._requests = asyncio.Queue[_Request]()
         self._excused_until = -math.inf
         self._has_warned = False
+        self._failed_at: dict[str, float] = {}
         self._failure_log = OutageLog(logger)
 
     # --- leases ----------------------------------------------------------------------------------------------------
@@ -109,7 +113,17 @@ class Watcher:
 
     async def write(self, name: str, entry: Presence | Route | Leader, revision: int) -> bool:
         """Store an entry if it still has this revision, and return whether it had. Raises its errors."""
-        return await self._request(lambda metadata: metadata.write(name, entry.encode(time.time()), revision=revision))
+        try:
+            is_written = await self._request(
+                lambda metadata: metadata.write(name, entry.encode(time.time()), revision=revision)
+            )
+        except BrokerUnavailable as error:
+            self._note_failure(WRITING, error)
+            raise
+
+        if is_written:
+            self._failed_at.pop(WRITING, None)
+        return is_written
 
     async def write_route(self, topic: str, route: Route, revision: int) -> bool:
         """Like `write`, and refresh the snapshot afterwards."""
@@ -122,8 +136,20 @@ class Watcher:
 
     async def read_identity(self) -> str:
         """Return the broker's identity, which changes if the broker is wiped."""
-        self.identity = await cast("KnowsIdentity", self.backend).read_identity()
+        try:
+            self.identity = await cast("KnowsIdentity", self.backend).read_identity()
+        except Exception as error:
+            self._note_failure(IDENTIFYING, error)
+            raise
+
+        self._failed_at.pop(IDENTIFYING, None)
         return self.identity
+
+    def _note_failure(self, operation: str, error: Exception) -> None:
+        """Warn if an operation fails again although a read has succeeded in between, so that no outage explains it."""
+        if self.snapshot is not None and self.snapshot.read_at > self._failed_at.get(operation, math.inf):
+            self._failure_log.warning(KEEPS_FAILING, operation, self.backend.url, summarize_error(error), key=operation)
+        self._failed_at[operation] = time.monotonic()
 
     async def _request(self, operation: Callable[[Metadata], Awaitable[T]]) -> T:
         request = _Request(operation, asyncio.get_running_loop().create_future())

@@ -41,6 +41,22 @@ async def test_unreadable_metadata_causes_one_warning_and_no_outage(error, caplo
     assert "would not notice a broker migration" in warning
 
 
+async def test_writes_that_keep_failing_on_a_responsive_broker_cause_a_warning(caplog):
+    def policy(operation, arguments):
+        if is_about_metadata(arguments) and operation == "write":
+            raise BrokerUnavailable(OLD, "no replica has acknowledged the write")
+
+    app, orders = create_app(policy)
+
+    async with app:
+        await orders.publish(Order(number=1, account=0))
+        await anyio.sleep(20)
+
+    (warning,) = [record.getMessage() for record in caplog.records if record.name == "reliamq.deployment"]
+    assert "cannot write the metadata" in warning
+    assert "no replica" in warning
+
+
 async def test_an_overloaded_broker_is_not_mistaken_for_a_migration():
     backend = MemoryBroker().backend(lambda *_: None)
     latency = 0
