@@ -24,6 +24,7 @@ from reliamq_rabbitmq.catalog.topology import PREDECLARED_EXCHANGE, count_partit
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.client import Connection
 from reliamq_rabbitmq.wire.connection import (
+    LIMIT_REACHED,
     await_reply,
     open_connection,
     temporary_channel,
@@ -47,7 +48,7 @@ class RabbitmqStorage:
         Raises:
             ConfigurationError: A name is invalid on RabbitMQ, or an external topic is missing or unusable.
             NotPermitted: The user lacks a permission.
-            BrokerUnavailable: The broker has lost a topic, and does not have enough nodes for it yet.
+            BrokerUnavailable: The broker is at its queue limit, or has lost a topic and lacks the nodes for it.
         """
         check_external_options(topics)
 
@@ -58,6 +59,8 @@ class RabbitmqStorage:
                 try:
                     findings += await self._declare(spec)
                 except ChannelPreconditionFailed as error:
+                    if LIMIT_REACHED.search(str(error)):
+                        raise
                     findings.append(_mismatch_finding(spec, error))
                 else:
                     if self._declarations is not None:

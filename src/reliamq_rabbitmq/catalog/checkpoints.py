@@ -103,7 +103,7 @@ class RabbitmqCheckpoints:
 
     async def _declare(self, writer: Channel, queue: str) -> None:
         async with open_topology(writer.owner, self._settings) as topology:
-            await topology.declare_queue(queue)
+            await topology.declare_journal(queue)
 
     def _deadline(self) -> float:
         return time.monotonic() + self._settings.request_timeout_seconds

@@ -19,7 +19,6 @@ from reliamq.parts.identity import fingerprint_of
 from reliamq.parts.paging import pages_of, unheard
 from reliamq.spi import Confirmation, DeadLetterRecord, InDoubt, Outcome, Rejection, RejectionReason, rfc3339
 from reliamq_rabbitmq.catalog.names import DEAD_LETTERS
-from reliamq_rabbitmq.catalog.propagation import wait_for_queue_registration
 from reliamq_rabbitmq.catalog.topology import open_topology, queue_exists
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel import PublishResult, Received
@@ -292,11 +291,8 @@ def _outcome(message_id: str, result: PublishResult) -> Outcome:
 
 
 async def _declare(connection: Connection, settings: RabbitmqSettings) -> None:
-    is_new = not await queue_exists(connection, settings, DEAD_LETTERS)
     async with open_topology(connection, settings) as topology:
-        await topology.declare_queue(DEAD_LETTERS)
-    if is_new:
-        await wait_for_queue_registration()
+        await topology.declare_dead_letter_queue()
 
 
 @asynccontextmanager

@@ -7,7 +7,7 @@ from contextlib import AsyncExitStack
 from aiormq.exceptions import ChannelNotFoundEntity
 
 from reliamq_rabbitmq.catalog.facts import lock_topic
-from reliamq_rabbitmq.catalog.names import others_exchange, partition_count_exchange
+from reliamq_rabbitmq.catalog.names import partition_count_exchange
 from reliamq_rabbitmq.catalog.topology import NO_QUEUE, count_partitions, exchange_exists, open_topology
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.client import Connection
@@ -25,8 +25,7 @@ async def declare_group(
     """
     async with open_topology(connection, settings) as topology:
         while True:
-            await topology.declare_partitions(topic, group, partitions)
-            await topology.wait_if_new(others_exchange(topic, group))
+            await topology.declare_partitions(topic, [group], partitions)
 
             async with AsyncExitStack() as stack:
                 try:

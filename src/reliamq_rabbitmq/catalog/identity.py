@@ -24,7 +24,7 @@ async def read_identity(settings: RabbitmqSettings) -> str:
         async with open_connection(settings, "identity") as connection:
             if not await queue_exists(connection, settings, IDENTITY):  # only the first call needs `configure`
                 async with open_topology(connection, settings) as topology:
-                    await topology.declare_queue(IDENTITY)
+                    await topology.declare_journal(IDENTITY)
 
             return (await _read_or_store(connection, settings)).decode()
 

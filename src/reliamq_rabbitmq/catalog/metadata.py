@@ -248,7 +248,7 @@ class RabbitmqMetadata:
             if is_stored is None and not revision:
                 if self._was_missing:
                     async with open_topology(connection, self._settings) as topology:
-                        await topology.declare_queue(METADATA)
+                        await topology.declare_journal(METADATA)
                 await wait_for_other_nodes(connection)  # a node that does not know the queue would report no entries
 
                 may_be_first = True

@@ -27,5 +27,5 @@ async def wait_for_other_nodes(connection: Connection) -> None:
 
 
 async def wait_for_queue_registration() -> None:
-    """Give the nodes time to make new queues durable. Call this before any message is routed to them."""
+    """Give the nodes time to make new queues durable, before any message is routed to them."""
     await asyncio.sleep(QUEUE_REGISTRATION_SECONDS)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Iterable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import Any
 
@@ -52,7 +52,7 @@ class Topology:
     async def declare_topic(self, topic: str) -> None:
         """Declare a topic's exchange, and the queue that stores its message size limit."""
         await self._declare_exchange(topic, "fanout")
-        await self.declare_queue(names.facts_queue(topic))
+        await self.declare_journal(names.facts_queue(topic))
 
     async def declare_partition_count(self, topic: str, group: str, partitions: int) -> None:
         """Record on the broker how many partitions a new group has; `count_partitions` reads it."""
@@ -78,14 +78,13 @@ class Topology:
     async def declare_external_group(self, topic: str, group: str, external: Foreign) -> None:
         """Declare a group with one partition on an external exchange or queue, which must already exist."""
         if external.queue is None:
-            await self.declare_partitions(topic, group, 1)
-            await self.wait_if_new(names.partition_count_exchange(topic, group, 1))
+            await self.declare_partitions(topic, [group], 1, is_external=True)
             await self._bind_partitions(topic, group, 1)
             for route in names.routes_of(external):
                 await self._bind_exchange(names.group_exchange(topic, group), topic, route)
         else:
             await self.declare_members_exchange(topic, group)
-            await self.declare_queue(names.ledger_queue(topic, group, 0))
+            await self.declare_journal(names.ledger_queue(topic, group, 0))
 
         await self.declare_partition_count(topic, group, 1)  # last, so that a group with a partition count is complete
 
@@ -101,20 +100,36 @@ class Topology:
         # Retries of the first release lack the fallback header, and would block the delay queues of all topics
         if await exchange_exists(self._connection, self._settings, names.delay_queue(0)):
             queues = [names.partition_queue(topic, group, partition) for partition in range(partitions)]
+            await self.declare_dead_letter_queue()
             await self._declare_dead_letter_fallback(names.DESTINATION_HEADER, queues)
 
-    async def declare_partitions(self, topic: str, group: str, partitions: int) -> None:
-        """Declare a group's exchange and members exchange, and the queue and ledger of each partition."""
+    async def declare_partitions(
+        self, topic: str, groups: Sequence[str], partitions: int, *, is_external: bool = False
+    ) -> None:
+        """Declare each group's exchange and members exchange, and the queue and ledger of each partition."""
         await self._declare_return_exchanges()
-        await self._declare_exchange(names.group_exchange(topic, group), "topic")
-        await self.declare_members_exchange(topic, group)
 
+        queues: list[str] = []
+        later_exchanges: list[str] = []
+        for group in groups:
+            await self._declare_exchange(names.group_exchange(topic, group), "topic")
+            await self.declare_members_exchange(topic, group)
+            for partition in range(partitions):
+                queues += names.ledger_queue(topic, group, partition), names.partition_queue(topic, group, partition)
+
+            later_exchanges.append(names.partition_count_exchange(topic, group, partitions))
+            if not is_external:
+                later_exchanges.append(names.others_exchange(topic, group))
+
+        arguments = names.quorum_arguments(self._settings.replicas)
+        await self.declare_queues(dict.fromkeys(queues, arguments), later_exchanges)
+        for group in groups:
+            await self._bind_return_routes(topic, group, partitions)
+
+    async def _bind_return_routes(self, topic: str, group: str, partitions: int) -> None:
         deletions = await count_deletions(self._connection, self._settings, topic, group)
         for partition in range(partitions):
             queue = names.partition_queue(topic, group, partition)
-            await self.declare_queue(names.ledger_queue(topic, group, partition))
-            await self.declare_queue(queue)
-
             address = names.return_address(queue, deletions)
             for source in (names.DELAYS_OVER, names.DELAYS_RETURN):
                 await self._bind_queue(queue, source, **{"x-match": "all", names.DESTINATION_HEADER: address})
@@ -150,19 +165,18 @@ class Topology:
         """Route due retries with one of these header values to the dead-letter queue if their own queue is gone."""
         await self._declare_return_exchanges()
         await self._declare_exchange(names.DEAD_LETTERS, "fanout")
-        await self.declare_queue(names.DEAD_LETTERS)
         await self._bind_queue(names.DEAD_LETTERS, names.DEAD_LETTERS)
         for value in values:
             await self._bind_exchange(names.DELAYS_RETURN, names.DELAYS_OVER, **{"x-match": "all", header: value})
 
+    async def declare_dead_letter_queue(self) -> None:
+        await self.declare_queues({names.DEAD_LETTERS: names.quorum_arguments(self._settings.replicas)})
+
     async def declare_delay_queues(self) -> None:
         """Declare the chain of delay queues; see `reliamq_rabbitmq.delays`."""
+        last_exchange = names.delay_queue(names.DELAY_QUEUE_COUNT - 1)
+        await self.declare_queues(names.shared_queues(self._settings.replicas), [last_exchange])
         await self._declare_dead_letter_fallback(names.DEAD_LETTER_FALLBACK_HEADER, [names.YES])
-
-        for step in range(names.DELAY_QUEUE_COUNT):
-            arguments = names.delay_queue_arguments(step, self._settings.replicas)
-            await self.declare_queue(names.delay_queue(step), arguments)
-        await self.wait_if_new(names.delay_queue(names.DELAY_QUEUE_COUNT - 1))
 
         below = names.DELAYS_OVER
         for step in range(names.DELAY_QUEUE_COUNT):
@@ -172,27 +186,36 @@ class Topology:
             await self._bind_exchange(below, name, _delay_binding_key(step, "0"))
             below = name
 
-    async def wait_if_new(self, last_exchange: str) -> None:
-        """Wait until new queues are durable, unless the exchange that completes their declaration exists.
+    async def declare_queues(
+        self, queues: Mapping[str, Mapping[str, Any]], later_exchanges: Iterable[str] = ()
+    ) -> None:
+        """Declare queues for messages. If any is new, wait until the nodes have saved it.
 
-        That the queues already existed would prove nothing, because another process may have just created them.
+        Args:
+            queues: The arguments of each queue, by name.
+            later_exchanges: Exchanges that exist once the caller's declaration is complete. If one is missing, another
+                process may have just created the queues, so they count as new.
+
+        Raises:
+            ChannelPreconditionFailed: A queue exists with other arguments, or the broker accepts no more queues.
         """
-        if not await exchange_exists(self._connection, self._settings, last_exchange):
+        is_complete = all([await exchange_exists(self._connection, self._settings, name) for name in later_exchanges])
+        is_new = not is_complete or not await queue_exists(self._connection, self._settings, *queues)
+
+        for name, arguments in queues.items():
+            await self._declare_queue(name, arguments)
+        if is_new:
             await wait_for_queue_registration()
+
+    async def declare_journal(self, name: str) -> None:
+        """Declare a queue for reliamq's own records. It holds no messages, so this does not wait for the nodes."""
+        await self._declare_queue(name, names.quorum_arguments(self._settings.replicas))
 
     # --- single requests -------------------------------------------------------------------------------------------
 
-    async def declare_queue(self, name: str, arguments: Mapping[str, Any] | None = None) -> None:
-        """Declare a quorum queue. An existing queue that differs only in its initial member count is accepted.
-
-        Args:
-            name: The queue's name.
-            arguments: Its arguments, by default those of a partition's queue.
-
-        Raises:
-            ChannelPreconditionFailed: The queue exists with other arguments.
-        """
-        wanted = dict(arguments or names.quorum_arguments(self._settings.replicas))
+    async def _declare_queue(self, name: str, arguments: Mapping[str, Any]) -> None:
+        """Declare a quorum queue. An existing queue that differs only in its initial member count is accepted."""
+        wanted = dict(arguments)
         try:
             await self._request(self._client.declare_queue(name, durable=True, arguments=wanted), QUEUE_TIMEOUT_FACTOR)
         except ChannelPreconditionFailed as error:
@@ -253,10 +276,12 @@ async def exchange_exists(connection: Connection, settings: RabbitmqSettings, na
     return True
 
 
-async def queue_exists(connection: Connection, settings: RabbitmqSettings, name: str) -> bool:
+async def queue_exists(connection: Connection, settings: RabbitmqSettings, *queues: str) -> bool:
+    """Return whether each of these queues exists."""
     try:
         async with temporary_channel(connection, settings) as channel:
-            await await_reply(channel.queue_declare(name, passive=True), settings.request_timeout_seconds)
+            for name in queues:
+                await await_reply(channel.queue_declare(name, passive=True), settings.request_timeout_seconds)
     except ChannelNotFoundEntity as error:
         if NO_QUEUE not in str(error):
             raise

@@ -28,6 +28,7 @@ from reliamq_rabbitmq.wire.servers import address_of, order_servers
 
 __all__ = [
     "CLIENT_ERRORS",
+    "LIMIT_REACHED",
     "await_reply",
     "close",
     "close_channel",
@@ -56,6 +57,11 @@ PERMISSION_DENIED = re.compile(
 """Matches authorization and authentication failures, in the broker's errors and in those of `wire.errors`."""
 PERMISSION_FIX = "grant it with rabbitmqctl set_permissions; reliamq's RabbitMQ page lists what each user needs"
 CREDENTIALS_FIX = "correct the user name, the password or the virtual host in the URL, or in the settings"
+LIMIT_REACHED = re.compile(r"(?:queue|exchange) limit .* is reached")
+LIMIT_FIX = (
+    "raise that limit (for a virtual host, max-queues of rabbitmqctl set_vhost_limits), or remove unused groups; "
+    "each partition of a group needs two queues"
+)
 T = TypeVar("T")
 
 
@@ -241,6 +247,8 @@ async def close_channel(channel: Channel) -> None:
 
 def describe_error(error: BaseException) -> str:
     """Return the text of a broker or network error, including timeouts, which have no text of their own."""
+    if LIMIT_REACHED.search(str(error)):
+        return f"{error}; {LIMIT_FIX}"
     return str(error) or ("the broker did not respond in time" if isinstance(error, TimeoutError) else repr(error))
 
 

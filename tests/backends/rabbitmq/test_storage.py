@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import time
 import uuid
+from contextlib import suppress
+from datetime import timedelta
 from functools import partial
 from typing import Any
 
@@ -12,15 +14,16 @@ import anyio
 import pytest
 
 from reliamq.spi import BrokerUnavailable, Confirmation, GroupSpec, Rejection, Severity, TopicSpec
-from reliamq_rabbitmq.catalog.names import ledger_queue, partition_queue
+from reliamq_rabbitmq.catalog.names import ledger_queue, partition_queue, quorum_arguments
 from reliamq_rabbitmq.catalog.propagation import BINDING_PROPAGATION_SECONDS
 from reliamq_rabbitmq.catalog.topology import count_partitions, open_topology
+from reliamq_rabbitmq.consuming.subscription import open_subscription
 from reliamq_rabbitmq.publisher import open_publisher
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.storage import open_storage
 from reliamq_rabbitmq.wire.client import Connection
 from reliamq_rabbitmq.wire.connection import open_connection
-from tests.backends.rabbitmq.conftest import PARTITIONS, deadline, declare, delete_queue, describe_queue, drain, message
+from tests.backends.rabbitmq.conftest import LEASE, PARTITIONS, deadline, declare, delete_queue, describe_queue, drain, message
 from tests.support.servers.rabbitmq import RabbitmqCluster
 from tests.support.waiting import eventually
 
@@ -121,7 +124,7 @@ async def test_an_interrupted_declaration_is_completed_by_the_next(
     async with open_connection(settings, "half") as connection, open_topology(connection, settings) as topology:
         await topology.declare_topic(topic)
         await topology.declare_partition_count(topic, "g", PARTITIONS)
-        await topology.declare_queue(partition_queue(topic, "g", 1))
+        await topology.declare_queues({partition_queue(topic, "g", 1): quorum_arguments(settings.replicas)})
     rabbitmq.synchronize()
 
     async with open_publisher(settings) as publisher:
@@ -222,3 +225,47 @@ async def test_the_first_declaration_of_a_group_waits_until_all_nodes_know_its_b
     started = time.monotonic()
     await declare(settings, "g")
     assert time.monotonic() - started >= 2.0
+
+
+async def test_a_queue_limit_is_reported_with_its_fix(rabbitmq: RabbitmqCluster, settings: RabbitmqSettings) -> None:
+    limit = f"vhost-limits/{rabbitmq.virtual_host}/max-queues"
+    rabbitmq.call(limit, "PUT", {"value": 2})
+    rabbitmq.synchronize()
+
+    async with open_storage(settings) as storage:
+        with pytest.raises(BrokerUnavailable, match=r"queue limit .* set_vhost_limits"):
+            await storage.declare([spec("orders", "g")])
+
+        rabbitmq.call(limit, "DELETE")
+        rabbitmq.synchronize()
+        assert not await storage.declare([spec("orders", "g")])
+
+
+async def test_declaring_waits_once_for_new_queues_and_again_when_a_worker_replaces_one(
+    rabbitmq: RabbitmqCluster, settings: RabbitmqSettings, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    routes_at_each_wait = []
+
+    async def record_routes() -> None:
+        bindings = rabbitmq.call(f"bindings/{rabbitmq.virtual_host}")
+        routes_at_each_wait.append([each for each in bindings if each["source"] and each["destination"] == queue])
+
+    queue = partition_queue("orders", "g", 0)
+    monkeypatch.setattr("reliamq_rabbitmq.catalog.topology.wait_for_queue_registration", record_routes)
+    async with open_storage(settings) as storage:
+        await storage.declare([spec("orders", "g")])
+        await storage.declare([spec("orders", "g")])
+    assert len(routes_at_each_wait) == 1
+
+    await delete_queue(rabbitmq, queue)
+    async with open_subscription(settings, "orders", "g", LEASE) as consumer:
+
+        async def is_bound_again() -> bool:
+            with suppress(BrokerUnavailable):
+                await consumer.receive(1, max_bytes=1000, wait=timedelta(seconds=0.05))
+            bindings = rabbitmq.call(f"bindings/{rabbitmq.virtual_host}")
+            return any((each["source"], each["destination"]) == ("g@orders", queue) for each in bindings)
+
+        await eventually(is_bound_again)
+
+    assert routes_at_each_wait == [[], []]
