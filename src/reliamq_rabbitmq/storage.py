@@ -10,7 +10,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 
 from aiormq.exceptions import AMQPError, ChannelAccessRefused, ChannelLockedResource, ChannelPreconditionFailed
 
-from reliamq.spi import Finding, Foreign, Severity, TopicSpec
+from reliamq.spi import Finding, Foreign, Severity, TopicSpec, return_topic
 from reliamq_rabbitmq.audit.audit import audit
 from reliamq_rabbitmq.audit.external import check_type
 from reliamq_rabbitmq.audit.partitions import partition_findings
@@ -20,7 +20,13 @@ from reliamq_rabbitmq.catalog.facts import TopicFacts, lock_topic, merge_records
 from reliamq_rabbitmq.catalog.group_declaration import declare_group
 from reliamq_rabbitmq.catalog.names import check_specs, others_exchange, partition_queue
 from reliamq_rabbitmq.catalog.propagation import wait_for_other_nodes
-from reliamq_rabbitmq.catalog.topology import PREDECLARED_EXCHANGE, count_partitions, exchange_exists, open_topology
+from reliamq_rabbitmq.catalog.topology import (
+    PREDECLARED_EXCHANGE,
+    count_partitions,
+    exchange_exists,
+    open_topology,
+    unless_refused,
+)
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.client import Connection
 from reliamq_rabbitmq.wire.connection import (
@@ -91,6 +97,11 @@ class RabbitmqStorage:
             partitions = await self._declare_group(spec.name, group.name)
             findings += partition_findings(self._settings, spec, group.name, partitions)
 
+        if complete := facts.incomplete.intersection(group.name for group in spec.groups):
+            await write_facts(
+                self._connection, self._settings, spec.name, facts.max_message_bytes, (), complete=complete
+            )
+
         await self._check_permissions(spec)
         return findings
 
@@ -101,7 +112,7 @@ class RabbitmqStorage:
 
         is_lost = self._declarations.is_lost(spec.name)
         if not is_lost and spec.foreign is None:
-            is_lost = not await exchange_exists(self._connection, self._settings, spec.name)
+            is_lost = await unless_refused(exchange_exists(self._connection, self._settings, spec.name)) is False
         if is_lost:
             await self._declarations.require_enough_nodes(self, spec)
 
@@ -114,7 +125,13 @@ class RabbitmqStorage:
             await self._declare_external_group(spec.name, group.name, external)
 
     async def _declare_external_group(self, topic: str, group: str, external: Foreign) -> None:
-        is_new = not await count_partitions(self._connection, self._settings, topic, group)
+        try:
+            is_new = not await count_partitions(self._connection, self._settings, topic, group)
+        except ChannelAccessRefused:
+            if await self._is_recorded(return_topic(topic), group):  # that topic has the same groups
+                return
+            raise
+
         try:
             async with open_topology(self._connection, self._settings) as topology:
                 await topology.declare_external_group(topic, group, external)
@@ -144,8 +161,14 @@ class RabbitmqStorage:
         )
 
     async def _declare_group(self, topic: str, group: str) -> int:
-        """Create a group if it is missing, and return how many partitions it has."""
-        partitions = await count_partitions(self._connection, self._settings, topic, group)
+        """Create a group if it is missing, and return how many partitions it has, or 0 if this user may not see it."""
+        try:
+            partitions = await count_partitions(self._connection, self._settings, topic, group)
+        except ChannelAccessRefused:
+            if await self._is_recorded(topic, group):
+                return 0
+            raise
+
         is_new = not partitions
         try:
             if is_new:
@@ -161,6 +184,11 @@ class RabbitmqStorage:
             if not await exchange_exists(self._connection, self._settings, others_exchange(topic, group)):
                 raise
         return partitions
+
+    async def _is_recorded(self, topic: str, group: str) -> bool:
+        """Return whether the topic's record shows a group as declared, for a user who may not look the group up."""
+        facts = await read_facts(self._connection, self._settings, topic)
+        return facts is not None and group in facts.groups - facts.incomplete
 
     async def _check_permissions(self, spec: TopicSpec) -> None:
         """Raise ChannelAccessRefused if this user may neither publish to the topic nor consume for any of its groups.

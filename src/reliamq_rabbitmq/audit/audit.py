@@ -25,7 +25,7 @@ from reliamq_rabbitmq.audit.probe import MISSING, probe
 from reliamq_rabbitmq.audit.values import TopologySnapshot
 from reliamq_rabbitmq.catalog import names
 from reliamq_rabbitmq.catalog.external import source_exists
-from reliamq_rabbitmq.catalog.topology import count_partitions, exchange_exists
+from reliamq_rabbitmq.catalog.topology import count_partitions, exchange_exists, unless_refused
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.client import Connection
 from reliamq_rabbitmq.wire.connection import version_of
@@ -33,6 +33,7 @@ from reliamq_rabbitmq.wire.connection import version_of
 __all__ = ["audit"]
 
 T = TypeVar("T")
+REFUSED_LOOKUP_FIX = "Give this user access to the management API, or run the audit as the user that declares."
 RECHECK_DELAY_SECONDS = 0.5
 STREAM_QUEUE_REQUIRED_SINCE = (3, 12)
 """From this version on, the feature flag `stream_queue` is always enabled."""
@@ -146,9 +147,10 @@ class _AuditRun:
             return await self._check_external_topic(checker, audit, spec, spec.foreign, snapshot)
 
         # Check existence over AMQP, because the management API may belong to another cluster
-        if not await self._exists(spec.name):
+        is_listed = snapshot is not None and spec.name in snapshot.exchanges
+        if await self._look_up(audit, f"topic {spec.name}", self._exists(spec.name), is_listed=is_listed) is False:
             audit.check(rules.TOPIC, {spec.name: {"declaration": MISSING}}, kind="topic")
-        elif snapshot is not None and spec.name in snapshot.exchanges:
+        elif snapshot is not None and is_listed:
             checker.check_topic(audit, spec, snapshot)
         else:
             if snapshot is not None:
@@ -161,8 +163,10 @@ class _AuditRun:
     async def _check_external_topic(
         self, checker: Checker, audit: Audit, spec: TopicSpec, external: Foreign, snapshot: TopologySnapshot | None
     ) -> Sequence[Finding]:
-        exists = await source_exists(self._connection, self._settings, spec.name, external)
-        if exists and snapshot is not None and (external.queue in snapshot.queues or spec.name in snapshot.exchanges):
+        is_listed = snapshot is not None and (external.queue in snapshot.queues or spec.name in snapshot.exchanges)
+        lookup = source_exists(self._connection, self._settings, spec.name, external)
+        exists = await self._look_up(audit, f"topic {spec.name}", lookup, is_listed=is_listed) is not False
+        if exists and snapshot is not None and is_listed:
             checker.check_external_groups(audit, spec, external, snapshot)
         elif exists:
             await self._probe_topic(checker, audit, spec)
@@ -174,7 +178,11 @@ class _AuditRun:
         topic = spec.name
         queues = [] if spec.foreign else [names.facts_queue(spec.name)]
         for group in [group.name for group in spec.groups]:
-            partitions = await count_partitions(self._connection, self._settings, topic, group)
+            lookup = count_partitions(self._connection, self._settings, topic, group)
+            partitions = await self._look_up(audit, f"group {group} of topic {topic}", lookup)
+            if partitions is None:
+                continue
+
             audit.findings.extend(partition_findings(self._settings, spec, group, partitions))
             if partitions and spec.foreign and spec.foreign.queue:
                 queues.append(names.ledger_queue(topic, group, 0))
@@ -187,6 +195,13 @@ class _AuditRun:
         arguments = names.quorum_arguments(self._settings.replicas)
         observed = {quote(name): await probe(self._connection, self._settings, name, arguments) for name in queues}
         checker.check_probed_queues(audit, observed)
+
+    async def _look_up(self, audit: Audit, subject: str, lookup: Awaitable[T], *, is_listed: bool = False) -> T | None:
+        """Run a lookup. If it is refused, return None, and report that unless the management API lists the subject."""
+        result = await unless_refused(lookup)
+        if result is None and not is_listed:
+            audit.unseen(subject, "declaration", "not visible to this user", REFUSED_LOOKUP_FIX)
+        return result
 
     async def _exists(self, exchange: str) -> bool:
         return await exchange_exists(self._connection, self._settings, exchange)

@@ -19,7 +19,7 @@ from reliamq.parts.identity import fingerprint_of
 from reliamq.parts.paging import pages_of, unheard
 from reliamq.spi import Confirmation, DeadLetterRecord, InDoubt, Outcome, Rejection, RejectionReason, rfc3339
 from reliamq_rabbitmq.catalog.names import DEAD_LETTERS
-from reliamq_rabbitmq.catalog.topology import open_topology, queue_exists
+from reliamq_rabbitmq.catalog.topology import open_topology
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel import PublishResult, Received
 from reliamq_rabbitmq.wire.channel_pool import ChannelPool, open_channel_pool

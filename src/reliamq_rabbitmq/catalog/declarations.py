@@ -12,7 +12,7 @@ from functools import partial
 from reliamq.parts.data_loss import report_data_loss
 from reliamq.runtime.outage_log import OutageLog
 from reliamq.spi import BrokerUnavailable, Durability, DurabilityError, Finding, Severity, Storage, TopicSpec
-from reliamq_rabbitmq.catalog.topology import is_deleted
+from reliamq_rabbitmq.catalog.topology import is_deleted, unless_refused
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.connection import open_connection, translate_errors
 
@@ -145,7 +145,9 @@ class Declarations:
         with translate_errors(settings, f"declaring topic {spec.name}", at_startup=True):
             async with open_connection(settings, "storage") as connection:
                 groups = [
-                    group for group in spec.groups if not await is_deleted(connection, settings, spec.name, group.name)
+                    group
+                    for group in spec.groups
+                    if not await unless_refused(is_deleted(connection, settings, spec.name, group.name))
                 ]
         return replace(spec, groups=tuple(groups))
 

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from aiormq.exceptions import ChannelLockedResource
 
 from reliamq.spi import ConfigurationError, Foreign, TopicSpec
-from reliamq_rabbitmq.catalog.topology import count_partitions, exchange_exists, queue_exists
+from reliamq_rabbitmq.catalog.topology import count_partitions, exchange_exists, queue_exists, unless_refused
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.client import Connection
 
@@ -64,7 +64,7 @@ async def check_external_topic(
     connection: Connection, settings: RabbitmqSettings, spec: TopicSpec, external: Foreign
 ) -> None:
     """Raise ConfigurationError if an external topic does not exist, or if one of its groups has several partitions."""
-    if not await source_exists(connection, settings, spec.name, external):
+    if await unless_refused(source_exists(connection, settings, spec.name, external)) is False:
         raise ConfigurationError(
             f"topic '{spec.name}' is external, so reliamq does not declare it, and virtual host "
             f"'{settings.virtual_host}' has no {describe_source(spec.name, external)} that reliamq can use; start the "
@@ -72,7 +72,8 @@ async def check_external_topic(
         )
 
     for group in spec.groups:
-        if await count_partitions(connection, settings, spec.name, group.name) > 1:
+        partitions = await unless_refused(count_partitions(connection, settings, spec.name, group.name))
+        if partitions is not None and partitions > 1:
             raise ConfigurationError(
                 f"group '{group.name}' has several queues from when reliamq owned topic '{spec.name}', and they cannot "
                 "keep external messages in order; remove external=, or rename the group"

@@ -31,11 +31,13 @@ class TopicFacts:
 
     Attributes:
         partitions: The number of partitions of a new group, or 0 if each application's setting decides that.
+        incomplete: The groups whose declaration has not finished. Versions up to 0.3 drop this field.
     """
 
     max_message_bytes: int
     groups: frozenset[str] = frozenset()
     partitions: int = 0
+    incomplete: frozenset[str] = frozenset()
 
 
 async def read_facts(connection: Connection, settings: RabbitmqSettings, topic: str) -> TopicFacts | None:
@@ -56,15 +58,21 @@ async def write_facts(
     limit: int,
     groups: Collection[str],
     partitions: int = 0,
+    *,
+    complete: Collection[str] = (),
 ) -> TopicFacts:
-    """Add group names, raise the partition count, store `limit` unless there is a size limit, and return the result."""
+    """Add group names, raise the partition count, store `limit` unless there is a size limit, and return the result.
+
+    An added group counts as incomplete until a call names it in `complete`.
+    """
     async with lock_topic(connection, settings, topic) as (journal, records):
         old = merge_records(records) or TopicFacts(limit)
-        facts = TopicFacts(old.max_message_bytes, old.groups.union(groups), max(old.partitions, partitions))
+        incomplete = old.incomplete.union(set(groups) - old.groups).difference(complete)
+        facts = TopicFacts(old.max_message_bytes, old.groups.union(groups), max(old.partitions, partitions), incomplete)
         old_tags = [record.tag for record in records]
 
         # Always rewrite the record: up to RabbitMQ 4.2, a queue cannot truncate its log past its oldest message
-        body = json.dumps({**asdict(facts), "groups": sorted(facts.groups)})
+        body = json.dumps({**asdict(facts), "groups": sorted(facts.groups), "incomplete": sorted(incomplete)})
         await journal.append(body.encode(), settings.request_timeout_seconds)
         await journal.remove(old_tags)
 
@@ -90,4 +98,5 @@ def merge_records(records: Sequence[Received]) -> TopicFacts | None:
     stored = [json.loads(record.body) for record in records]
     groups = frozenset(group for fields in stored for group in fields.get("groups", ()))
     partitions = max(fields.get("partitions", 0) for fields in stored)
-    return TopicFacts(int(stored[0]["max_message_bytes"]), groups, partitions)
+    incomplete = frozenset(group for fields in stored for group in fields.get("incomplete", ()))
+    return TopicFacts(int(stored[0]["max_message_bytes"]), groups, partitions, incomplete)

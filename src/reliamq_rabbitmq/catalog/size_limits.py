@@ -12,7 +12,7 @@ from reliamq.spi import BrokerUnavailable, ConfigurationError, Foreign, NotPermi
 from reliamq_rabbitmq.catalog.declarations import Declarations
 from reliamq_rabbitmq.catalog.facts import read_facts
 from reliamq_rabbitmq.catalog.names import check_names
-from reliamq_rabbitmq.catalog.topology import exchange_exists, require_metadata_store
+from reliamq_rabbitmq.catalog.topology import exchange_exists, require_metadata_store, unless_refused
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.client import Connection
 from reliamq_rabbitmq.wire.connection import CLIENT_ERRORS, permission_error
@@ -102,7 +102,7 @@ class SizeLimitCache:
     async def _look_up(self, connection: Connection, topic: str) -> int | None:
         external = self._external.get(topic)
         has_exchange = external is None or external.queue is None  # the broker returns a message for a missing queue
-        if has_exchange and not await exchange_exists(connection, self._settings, topic):
+        if has_exchange and await unless_refused(exchange_exists(connection, self._settings, topic)) is False:
             return None
 
         if external is not None:  # it has no stored limit

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
-from typing import Any
+from typing import Any, TypeVar
 
 from aiormq.exceptions import ChannelAccessRefused, ChannelNotFoundEntity, ChannelPreconditionFailed
 from pamqp.common import Arguments
@@ -15,7 +15,14 @@ from reliamq_rabbitmq.catalog.propagation import wait_for_queue_registration
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel import Channel, ConnectionLost
 from reliamq_rabbitmq.wire.client import Connection, TopologyChannel
-from reliamq_rabbitmq.wire.connection import await_reply, close, close_channel, new_channel, temporary_channel
+from reliamq_rabbitmq.wire.connection import (
+    await_reply,
+    close,
+    close_channel,
+    new_channel,
+    temporary_channel,
+    version_of,
+)
 
 __all__ = [
     "NO_QUEUE",
@@ -29,6 +36,7 @@ __all__ = [
     "open_topology",
     "queue_exists",
     "require_metadata_store",
+    "unless_refused",
 ]
 
 QUEUE_TIMEOUT_FACTOR = 3
@@ -38,6 +46,11 @@ NO_QUEUE = "no queue"
 NO_EXCHANGE = "no exchange"
 PREDECLARED_EXCHANGE = "amq.fanout"
 """An exchange that exists in every virtual host."""
+ABSENT_EXCHANGE = "reliamq.absent/"
+"""An exchange that never exists, and on which a worker has write permission."""
+CONFIGURE_ONLY_LOOKUPS = {(4, 2, 6), (4, 3, 0)}
+"""The versions in which a passive declare needs the configure permission."""
+T = TypeVar("T")
 
 
 class Topology:
@@ -265,7 +278,19 @@ async def open_topology(connection: Connection, settings: RabbitmqSettings) -> A
         await close_channel(topology.channel)
 
 
+async def unless_refused(lookup: Awaitable[T]) -> T | None:
+    """Return the result of a lookup, or None if this user may not see the queue or exchange.
+
+    From RabbitMQ 4.2.6 on, a passive declare needs a permission on the name. A publisher has none on a topic's groups.
+    """
+    try:
+        return await lookup
+    except ChannelAccessRefused:
+        return None
+
+
 async def exchange_exists(connection: Connection, settings: RabbitmqSettings, name: str) -> bool:
+    """Return whether an exchange exists. Raises ChannelAccessRefused; see `unless_refused`."""
     try:
         async with temporary_channel(connection, settings) as channel:
             await await_reply(channel.exchange_declare(name, passive=True), settings.request_timeout_seconds)
@@ -273,6 +298,24 @@ async def exchange_exists(connection: Connection, settings: RabbitmqSettings, na
         if NO_EXCHANGE not in str(error):
             raise
         return False
+    except ChannelAccessRefused:
+        if version_of(connection) in CONFIGURE_ONLY_LOOKUPS:
+            exists = await unless_refused(_readable_exchange_exists(connection, settings, name))
+            if exists is not None:
+                return exists
+        raise
+    return True
+
+
+async def _readable_exchange_exists(connection: Connection, settings: RabbitmqSettings, name: str) -> bool:
+    """Look up an exchange with the read permission, through a binding that fails and names its missing source first."""
+    try:
+        async with temporary_channel(connection, settings) as channel:
+            await await_reply(channel.exchange_bind(ABSENT_EXCHANGE, name), settings.request_timeout_seconds)
+    except ChannelNotFoundEntity as error:
+        if NO_EXCHANGE not in str(error):
+            raise
+        return f"'{ABSENT_EXCHANGE}'" in str(error)
     return True
 
 

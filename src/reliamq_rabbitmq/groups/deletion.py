@@ -34,14 +34,26 @@ async def delete_group(settings: RabbitmqSettings, topic: str, group: str) -> No
 
     with translate_errors(settings, f"deleting group '{group}' of topic '{topic}'", at_startup=True):
         async with open_connection(settings, "groups") as connection:
-            candidates = names.with_return_topic(topic, group)
-            topics = [name for name in candidates if await group_exists(connection, settings, name, group)]
+            topics = await _topics_with_group(connection, settings, topic, group)
 
             await _lock_out_consumers(connection, settings, topics, group)
             for name in reversed(topics):  # so that a partly deleted group is still listed
                 await _delete(connection, settings, name, group)
             if topics:
                 await wait_for_other_nodes(connection)
+
+
+async def _topics_with_group(connection: Connection, settings: RabbitmqSettings, topic: str, group: str) -> list[str]:
+    """Return those of a topic and its return topic that have the group."""
+    topics = []
+    for name in names.with_return_topic(topic, group):
+        try:
+            if await group_exists(connection, settings, name, group):
+                topics.append(name)
+        except ChannelAccessRefused:  # a user needs no permission on a return topic that does not exist
+            if name == topic or await exchange_exists(connection, settings, name):
+                raise
+    return topics
 
 
 async def _lock_out_consumers(

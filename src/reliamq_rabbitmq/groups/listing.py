@@ -12,7 +12,7 @@ from reliamq.spi import GroupListing
 from reliamq_rabbitmq.audit.management import SET_URL, ManagementError, open_management
 from reliamq_rabbitmq.catalog import names
 from reliamq_rabbitmq.catalog.facts import read_facts
-from reliamq_rabbitmq.catalog.topology import exchange_exists, group_exists
+from reliamq_rabbitmq.catalog.topology import exchange_exists, group_exists, unless_refused
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.client import Connection
 from reliamq_rabbitmq.wire.connection import open_connection, translate_errors
@@ -47,7 +47,7 @@ async def _list_exchanges(connection: Connection, settings: RabbitmqSettings, to
         raise ManagementError("its node is cut off from the majority of the cluster", "Start or reconnect the nodes.")
 
     for topic in topics:
-        if topic not in exchanges and await exchange_exists(connection, settings, topic):
+        if topic not in exchanges and await unless_refused(exchange_exists(connection, settings, topic)) is not False:
             raise ManagementError(f"it does not show topic '{topic}', so it may belong to another cluster", SET_URL)
     return exchanges
 
@@ -56,16 +56,28 @@ async def _list_recorded(
     connection: Connection, settings: RabbitmqSettings, topic: str, error: ManagementError
 ) -> GroupListing:
     # An external topic has no record, but its return topic has the same groups
-    sources = [name for name in names.with_return_topic(topic) if await exchange_exists(connection, settings, name)]
-    if not sources:
+    exists = {
+        name: await unless_refused(exchange_exists(connection, settings, name))
+        for name in names.with_return_topic(topic)
+    }
+    if exists[topic] is False and not any(exists.values()):
         return GroupListing()
 
     recorded: set[str] = set()
-    for source in sources:
-        if facts := await read_facts(connection, settings, source):
+    incomplete: set[str] = set()
+    for source in [name for name, found in exists.items() if found is not False]:
+        reading = read_facts(connection, settings, source)
+        if facts := await (reading if exists[source] else unless_refused(reading)):
             recorded |= facts.groups
+            incomplete |= facts.incomplete
 
-    groups = [group for group in recorded if await group_exists(connection, settings, topic, group)]
+    groups = []
+    for group in recorded:
+        # A hidden group may have been deleted. Omitting it would be worse: a migration would not wait for it.
+        found = await unless_refused(group_exists(connection, settings, topic, group))
+        if found or (found is None and group not in incomplete):
+            groups.append(group)
+
     reason = (
         "groups may be missing if reliamq 0.2 or older has declared the topic, and the management API cannot rule "
         f"that out: {error.detail}. {error.fix}"

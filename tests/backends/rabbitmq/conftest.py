@@ -33,6 +33,7 @@ from reliamq_rabbitmq.consuming.subscription import open_subscription
 from reliamq_rabbitmq.publisher import open_publisher
 from reliamq_rabbitmq.settings import RabbitmqSettings, read_settings
 from reliamq_rabbitmq.storage import RabbitmqStorage, open_storage
+from tests.backends.rabbitmq.passive_declares import SUFFICIENT_PERMISSIONS, imitate_version
 from tests.support.servers.rabbitmq import RabbitmqCluster
 from tests.support.timeouts import TIMEOUT_SECONDS
 
@@ -58,6 +59,14 @@ def rabbitmq(rabbitmq: RabbitmqCluster, monkeypatch: pytest.MonkeyPatch) -> Rabb
     )
     monkeypatch.setattr(RabbitmqStorage, "declare", declare_and_synchronize)
     return rabbitmq
+
+
+@pytest.fixture(params=["installed", *SUFFICIENT_PERMISSIONS])
+def version(request: pytest.FixtureRequest, rabbitmq: RabbitmqCluster, monkeypatch: pytest.MonkeyPatch) -> str:
+    """Each way in which RabbitMQ checks the permissions for a passive declare."""
+    if request.param != "installed":
+        imitate_version(request.param, rabbitmq, monkeypatch)
+    return request.param
 
 
 def settings_for(cluster: RabbitmqCluster, url: str | None = None, **options: object) -> RabbitmqSettings:

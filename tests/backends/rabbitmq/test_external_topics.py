@@ -499,6 +499,7 @@ async def test_a_message_for_one_group_never_reaches_the_external_application(
 
 
 @pytest.mark.full
+@pytest.mark.usefixtures("version")
 async def test_the_manuals_client_exchanges_messages_with_an_application_that_has_the_documented_permissions(
     rabbitmq: RabbitmqCluster, owner: RabbitmqOwner, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -21,7 +21,7 @@ from reliamq import Reliamq, outbox
 from reliamq.backends import open_backend
 from reliamq.database import open_engine
 from reliamq.settings import Settings
-from reliamq.spi import NotPermitted
+from reliamq.spi import GroupSpec, NotPermitted, Severity, TopicSpec
 from tests.support.broker_app import running_worker
 from tests.support.brokers import on_rabbitmq
 from tests.support.forked_cli import run_forked
@@ -109,7 +109,9 @@ async def deployment(rabbitmq: RabbitmqCluster, tmp_path: Path) -> Deployment:
     return deployment
 
 
-async def test_the_documented_permissions_suffice_to_publish_relay_consume_and_audit(deployment: Deployment) -> None:
+async def test_the_documented_permissions_suffice_to_publish_relay_consume_and_audit(
+    deployment: Deployment, version: str
+) -> None:
     """A declared topic needs no configure permission."""
     with deployment.user(PUBLISHES) as url:
         app = deployment.app(url)
@@ -123,12 +125,21 @@ async def test_the_documented_permissions_suffice_to_publish_relay_consume_and_a
         app = deployment.app(url)
         async with app, running_worker(app):
             await eventually(lambda: sorted(deployment.handled) == [1, 2])
-            assert [status.dead_letters for status in (await app.status()).groups] == [0]
+            if version == "4.2.6":  # only a passive declare returns the length of a queue
+                with pytest.raises(NotPermitted, match="configure access to queue"):
+                    await app.status()
+            else:
+                assert [status.dead_letters for status in (await app.status()).groups] == [0]
     with deployment.user(NOTHING) as url:
-        assert await deployment.app(url).audit()
+        findings = await deployment.app(url).audit()
+        hidden = {finding.severity for finding in findings if finding.setting == "declaration"}
+        assert findings
+        assert hidden == (set() if version == "installed" else {Severity.UNSEEN})
 
 
-async def test_the_documented_permissions_suffice_for_the_identity_and_the_groups(deployment: Deployment) -> None:
+async def test_the_documented_permissions_suffice_for_the_identity_and_the_groups(
+    deployment: Deployment, version: str
+) -> None:
     topic = deployment.topic
     with deployment.user(WORKS) as url:
         identity = await open_backend(url).read_identity()
@@ -139,7 +150,8 @@ async def test_the_documented_permissions_suffice_for_the_identity_and_the_group
         assert (await open_backend(url).list_groups([topic]))[topic].names == {"accounting"}
         with pytest.raises(NotPermitted, match=r"reliamq\.identity"):
             await open_backend(url).read_identity()
-    with deployment.user(PUBLISHES | {"read": r"^reliamq\.identity$"}) as url:
+    kinds = ["configure", "read"] if version == "4.2.6" else ["read"]
+    with deployment.user(PUBLISHES | dict.fromkeys(kinds, r"^reliamq\.identity$")) as url:
         assert await open_backend(url).read_identity() == identity
 
     with deployment.user(DECLARES) as url:
@@ -152,7 +164,9 @@ async def read_metadata(url: str) -> Mapping[str, object]:
         return await metadata.read()
 
 
-async def test_the_documented_permissions_suffice_for_the_metadata_and_for_partitions(deployment: Deployment) -> None:
+async def test_the_documented_permissions_suffice_for_the_metadata_and_for_partitions(
+    deployment: Deployment, version: str
+) -> None:
     topic = deployment.topic
     for name, permissions in {"publisher": COORDINATES, "worker": WORKS}.items():
         with deployment.user(permissions) as url:
@@ -161,7 +175,8 @@ async def test_the_documented_permissions_suffice_for_the_metadata_and_for_parti
             for entries in await asyncio.gather(*(read_metadata(url) for _ in range(8))):  # some get a direct reply
                 assert "publisher" in entries
 
-            assert await open_backend(url).count_partitions([topic]) == {topic: 1}
+            if name == "worker" or version == "installed":  # otherwise the user cannot see the group
+                assert await open_backend(url).count_partitions([topic]) == {topic: 1}
             with pytest.raises(NotPermitted, match="configure access"):
                 await open_backend(url).add_partitions(topic, 2, dry_run=True)
 
@@ -173,7 +188,9 @@ async def test_the_documented_permissions_suffice_for_the_metadata_and_for_parti
         assert await open_backend(url).count_partitions([topic]) == {topic: 2}
 
 
-async def test_a_worker_without_permission_to_declare_records_its_existing_group(deployment: Deployment) -> None:
+async def test_a_worker_without_permission_to_declare_records_its_existing_group(
+    deployment: Deployment, version: str
+) -> None:
     topic = deployment.topic
     async with await aio_pika.connect(deployment.rabbitmq.amqp_url()) as connection:
         channel = await connection.channel()
@@ -185,6 +202,25 @@ async def test_a_worker_without_permission_to_declare_records_its_existing_group
         assert not (await open_backend(url).list_groups([topic]))[topic].names
         async with deployment.app(url):
             assert (await open_backend(url).list_groups([topic]))[topic].names == {"accounting"}
+
+
+async def test_a_worker_runs_beside_a_group_on_which_it_has_no_permission(
+    deployment: Deployment, version: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    with deployment.user(dict.fromkeys(NOTHING, ".*")) as url:
+        async with open_backend(url).storage() as storage:
+            await storage.declare([TopicSpec(deployment.topic, (GroupSpec("shipping"),))])
+        async with (app := deployment.app(url)):
+            await app.topics[deployment.topic].publish(OrderPlaced(order=1, account="a"))
+
+    with deployment.user(WORKS) as url:
+        app = deployment.app(url)
+        async with app, running_worker(app):
+            await eventually(lambda: deployment.handled == [1])
+            if version != "4.2.6":
+                assert len((await app.status()).groups) == 1
+
+    assert [record.getMessage() for record in caplog.records if record.levelname == "ERROR"] == []
 
 
 async def relay_all(app: Reliamq, engine: AsyncEngine) -> None:

@@ -13,7 +13,7 @@ import aio_pika
 import anyio
 import pytest
 
-from reliamq.spi import BrokerUnavailable, Confirmation, GroupSpec, Rejection, Severity, TopicSpec
+from reliamq.spi import BrokerUnavailable, Confirmation, GroupSpec, NotPermitted, Rejection, Severity, TopicSpec
 from reliamq_rabbitmq.catalog.names import ledger_queue, partition_queue, quorum_arguments
 from reliamq_rabbitmq.catalog.propagation import BINDING_PROPAGATION_SECONDS
 from reliamq_rabbitmq.catalog.topology import count_partitions, open_topology
@@ -23,7 +23,18 @@ from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.storage import open_storage
 from reliamq_rabbitmq.wire.client import Connection
 from reliamq_rabbitmq.wire.connection import open_connection
-from tests.backends.rabbitmq.conftest import LEASE, PARTITIONS, deadline, declare, delete_queue, describe_queue, drain, message
+from tests.backends.rabbitmq.conftest import (
+    LEASE,
+    PARTITIONS,
+    deadline,
+    declare,
+    delete_queue,
+    describe_queue,
+    drain,
+    message,
+    settings_for,
+)
+from tests.backends.rabbitmq.passive_declares import imitate_version
 from tests.support.servers.rabbitmq import RabbitmqCluster
 from tests.support.waiting import eventually
 
@@ -269,3 +280,20 @@ async def test_declaring_waits_once_for_new_queues_and_again_when_a_worker_repla
         await eventually(is_bound_again)
 
     assert routes_at_each_wait == [[], []]
+
+
+async def test_a_publisher_that_may_not_see_its_groups_starts_only_once_they_are_declared(
+    rabbitmq: RabbitmqCluster, settings: RabbitmqSettings, topic: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    imitate_version("4.2.7", rabbitmq, monkeypatch)
+    with rabbitmq.user(configure="^$", write=rf"^({topic}|amq\.default)$", read=f"^{topic}/facts$") as user:
+        async with open_storage(settings_for(rabbitmq, rabbitmq.url_as(user))) as storage:
+            assert not await storage.declare([spec(topic, "g")])
+
+            for _ in range(2):  # the first attempt adds the name to the topic's record
+                with pytest.raises(NotPermitted, match="new@"):
+                    await storage.declare([spec(topic, "g", "new")])
+
+            async with open_storage(settings) as privileged:
+                await privileged.declare([spec(topic, "new")])
+            assert not await storage.declare([spec(topic, "g", "new")])

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from reliamq.deployment.memory.layout import Layout
-from reliamq.spi import AddsPartitions, Finding
+from reliamq.spi import AddsPartitions, Finding, NotPermitted, TopicSpec
 
 __all__ = ["find_ignored_partitions"]
 
@@ -22,11 +22,18 @@ async def find_ignored_partitions(layout: Layout) -> Sequence[Finding]:
         if not specs or not isinstance(broker, AddsPartitions):
             continue
 
-        counts = await broker.count_partitions([spec.name for spec in specs])
-        if too_few := [spec for spec in specs if 0 < counts.get(spec.name, 0) < (spec.partitions or configured)]:
+        if too_few := await _may_have_too_few(broker, specs, configured):
             async with site.members[0].storage() as storage:
                 findings += [finding for finding in await storage.audit(too_few) if "repartition" in finding.fix]
     return findings
+
+
+async def _may_have_too_few(broker: AddsPartitions, specs: Sequence[TopicSpec], configured: int) -> Sequence[TopicSpec]:
+    try:
+        counts = await broker.count_partitions([spec.name for spec in specs])
+    except NotPermitted:  # the user may not see another service's group, but the audit checks its own
+        return specs
+    return [spec for spec in specs if 0 < counts.get(spec.name, 0) < (spec.partitions or configured)]
 
 
 def _configured_partitions(backend: object) -> int:
