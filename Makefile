@@ -52,7 +52,7 @@ install-servers: $(VENV)/.installed-dev
 system-packages:
 	apt-get update
 	apt-get install --yes --no-install-recommends build-essential chromium curl e2fsprogs galera-4 git iproute2 \
-		mariadb-server nftables pgbouncer prometheus rsync spin
+		mariadb-server nftables pgbouncer prometheus rsync spin strace
 
 # The line coverage of src by the tests of `make test`, including their subprocesses.
 # It uses sys.monitoring, because tracing makes the tests several times slower.

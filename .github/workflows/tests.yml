@@ -74,6 +74,7 @@ jobs:
           - tutorial
           - registry
           - object-store
+          - tracing
           - core
           - integrations
           - system
