@@ -84,8 +84,10 @@ def log_to_stderr(target: str, level: LogLevel | None, log_format: LogFormat | N
     """
     enable_loggers()
     root = logging.getLogger()
-    if not root.handlers:
-        logging.basicConfig(level=logging.WARNING)  # broker clients log every heartbeat at lower levels
+    # opentelemetry-instrument adds a handler that only exports, which is not the application's configuration
+    if all(type(handler).__module__.startswith("opentelemetry.") for handler in root.handlers):
+        root.addHandler(logging.StreamHandler())
+        root.setLevel(logging.WARNING)  # broker clients log every heartbeat at lower levels
         level = level or LogLevel.INFO
         log_format = log_format or LogFormat.TEXT
 

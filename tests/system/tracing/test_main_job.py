@@ -15,6 +15,7 @@ from sqlalchemy import make_url
 
 from tests.support.brokers import ON
 from tests.support.installing.programs import system_program
+from tests.support.run import VARIABLE as RUN_VARIABLE
 from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 from tests.support.waiting import wait_until
 from tests.system.tracing.launchers import collecting, install_launchers, variables_for
@@ -53,8 +54,9 @@ class Launcher:
         command += ["-e", "trace=connect,sendto,sendmsg,sendmmsg", "-o", self.folder / f"{name}.calls"]
         command += [self.program, self.program.with_name(name), *arguments]
 
-        # No variable is inherited, so that a developer's own exporters and proxies do not apply
-        variables = {**self.variables, "PATH": os.defpath, "PYTHONPATH": os.environ.get("PYTHONPATH", "")}
+        # A developer's own exporters and proxies must not apply. The watchdog finds processes by the run's variable.
+        inherited = {name: os.environ[name] for name in ("PATH", "PYTHONPATH", RUN_VARIABLE) if name in os.environ}
+        variables = self.variables | inherited
         with (
             (self.folder / "log").open("a") as log,
             subprocess.Popen(
@@ -110,16 +112,17 @@ def test_each_order_has_one_effect_and_spans_reach_only_the_collector(
         with launcher.running("python", "shop.py") as shop:
             assert shop.wait(PROGRAM_TIMEOUT_SECONDS) == 0, launcher.log()
 
-        with launcher.running("reliamq", "run", "shop:app", "--relay", "--log-format", "text") as service:
+        with launcher.running("reliamq", "run", "shop:app", "--relay") as service:
             wait_until(lambda: set(payments()) == set(expected) or service.poll() is not None, describe=launcher.log)
             service.terminate()
             assert service.wait(PROGRAM_TIMEOUT_SECONDS) == 0, launcher.log()
 
     assert payments() == expected
     assert sorted(database.execute("SELECT number FROM purchase")) == [(number,) for number in range(ORDERS)]
-    assert [
-        line for line in launcher.log().splitlines() if re.search("ERROR|Error:", line) and FAILURE not in line
-    ] == []
+
+    errors = [line for line in launcher.log().splitlines() if re.search("ERROR|Error:", line)]
+    assert errors, "the worker does not log to stderr"
+    assert [line for line in errors if FAILURE not in line] == []
 
     if launcher_name == "opentelemetry-instrument":
         assert set(re.findall("instrumented: (.+)", launcher.log())) >= INSTRUMENTORS
