@@ -22,6 +22,7 @@ from tests.support.selection import require_tier
 from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 
 __all__ = [
+    "BEFORE_0_3",
     "FIRST_RELEASE",
     "LATEST_RELEASE",
     "RELEASES",
@@ -32,10 +33,11 @@ __all__ = [
     "run_module",
 ]
 
-RELEASES = ("fd2880c", "7c8bdf0", "ff1d62d0")
+RELEASES = ("fd2880c", "7c8bdf0", "ff1d62d0", "fad23493")
 """The released commits, oldest first. Today's version must keep their interfaces and read their data."""
 FIRST_RELEASE = RELEASES[0]
 LATEST_RELEASE = RELEASES[-1]
+BEFORE_0_3 = RELEASES[:3]
 TODAY = ROOT / "src"
 
 

@@ -10,7 +10,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.upgrade.released import FIRST_RELEASE, RELEASES, environment, read_released_file, released_source
+from tests.system.upgrade.released import (
+    BEFORE_0_3,
+    FIRST_RELEASE,
+    RELEASES,
+    environment,
+    read_released_file,
+    released_source,
+)
 
 pytestmark = [pytest.mark.full("upgrade"), pytest.mark.timeout(900)]
 
@@ -18,8 +25,13 @@ TEST_MODULES = {
     "fd2880c": "tests/conformance/test_embedded.py",
     "7c8bdf0": "tests/conformance/test_embedded.py",
     "ff1d62d0": "tests/backends/embedded/test_conformance.py",
+    "fad23493": "tests/backends/embedded/test_conformance.py",
 }
-GUIDES = {"7c8bdf0": "docs/backend-author.md", "ff1d62d0": "docs/internals/writing-a-backend.md"}
+GUIDES = {
+    "7c8bdf0": "docs/backend-author.md",
+    "ff1d62d0": "docs/internals/writing-a-backend.md",
+    "fad23493": "docs/internals/writing-a-backend.md",
+}
 """The guides with a complete backend, which is built on `reliamq.logkit`."""
 
 
@@ -42,7 +54,10 @@ def test_the_embedded_backend_of_a_release_passes(release: str, tmp_path: Path) 
         for module in package.glob("*.py"):
             module.write_bytes(module.read_bytes().replace(b"reliamq.embedded", b"reliamq_embedded"))
 
-    assert run_suite(tmp_path, f"{release} backends") >= {"KnowsIdentity", "ListsGroups", "DeletesGroups"}
+    added_in_0_3 = {"KnowsIdentity", "ListsGroups", "DeletesGroups"}
+    lacking = run_suite(tmp_path, f"{release} backends") & added_in_0_3
+
+    assert lacking == (added_in_0_3 if release in BEFORE_0_3 else set())
 
 
 @pytest.mark.parametrize("release", GUIDES)

@@ -15,7 +15,7 @@ from reliamq.backends import open_backend
 from reliamq.spi import ConfigurationError, GroupListing
 from reliamq.testing.harness import Stage
 from tests.system.upgrade.conftest import url_of
-from tests.system.upgrade.released import RELEASES, environment
+from tests.system.upgrade.released import BEFORE_0_3, RELEASES, environment
 
 pytestmark = [pytest.mark.anyio, pytest.mark.full("upgrade")]
 
@@ -83,8 +83,9 @@ async def test_a_group_of_a_release_is_listed_deleted_and_declared_again(stage: 
     assert await backend.read_identity() == identity
 
 
-@pytest.mark.parametrize(("release", "broker"), EMBEDDED)
+@pytest.mark.parametrize(("release", "broker"), [(release, "embedded") for release in BEFORE_0_3])
 async def test_an_idle_consumer_of_a_deleted_group_takes_nothing_from_a_new_one(stage: Stage, released: Step) -> None:
+    """Idle consumers of later releases send heartbeats, which prevent the deletion."""
     await stage.declare("old")
     assert released("join", "old") == []
 
