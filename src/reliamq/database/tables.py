@@ -112,13 +112,15 @@ def create_missing_tables(
     """
     if metadata.schema is not None and not inspect(connection).has_schema(metadata.schema):
         connection.execute(CreateSchema(metadata.schema))
-    metadata.create_all(connection, tables)
+
+    required = metadata.sorted_tables if tables is None else tables
+    existing = [table for table in required if has_table(connection, table)]
+    metadata.create_all(connection, [table for table in required if table not in existing])
 
     inspector = inspect(connection)
-    required = metadata.sorted_tables if tables is None else tables
     missing = [
         part
-        for table in required
+        for table in existing
         for part in _describe_missing(inspector, table, connection.schema_for_object(table), optional_indexes)
     ]
     if missing:
@@ -141,17 +143,20 @@ def _describe_missing(
     if set(inspector.get_pk_constraint(table.name, schema)["constrained_columns"]) != set(key):
         yield f"the primary key ({', '.join(key)}) of {table.name}"
 
-    indexes = inspector.get_indexes(table.name, schema)
+    required_indexes = table.indexes.difference(optional_indexes)
+    constraints = [constraint for constraint in table.constraints if isinstance(constraint, UniqueConstraint)]
+    indexes = inspector.get_indexes(table.name, schema) if required_indexes or constraints else []
     indexed = {tuple(index["column_names"]) for index in indexes}
-    for required in table.indexes.difference(optional_indexes):
+    for required in required_indexes:
         if (names := tuple(column.name for column in required.columns)) not in indexed:
             yield f"an index of {table.name} on ({', '.join(names)})"
 
+    if not constraints:
+        return
+
     unique = {tuple(index["column_names"]) for index in indexes if index["unique"]}
     unique |= {tuple(existing["column_names"]) for existing in inspector.get_unique_constraints(table.name, schema)}
-    for constraint in table.constraints:
-        if not isinstance(constraint, UniqueConstraint):
-            continue
+    for constraint in constraints:
         names = tuple(column.name for column in constraint.columns)
         # A constraint on fewer columns, as older schemas have, is stricter and therefore sufficient
         if not any(set(names).issuperset(existing) for existing in unique):
