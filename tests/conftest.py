@@ -5,6 +5,7 @@ import os
 import shutil
 import signal
 import tempfile
+import tomllib
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -12,6 +13,7 @@ import psutil
 import pytest
 from hypothesis import HealthCheck, settings
 
+from reliamq.settings.sources import PyprojectFile
 from reliamq_embedded.audit import check_file_system
 from tests import ROOT
 from tests.support.run import run_folder, supervised_run
@@ -26,6 +28,7 @@ pytest_plugins = [
     "tests.support.fixtures.rabbitmq",
     "tests.support.fixtures.redis",
     "tests.support.fixtures.services",
+    "tests.support.shared_collection",
     "tests.support.virtual_time",
 ]
 
@@ -106,6 +109,15 @@ def _mount_table_outside_linux(tmp_path_factory: pytest.TempPathFactory) -> None
 def _without_recovery_warning() -> None:
     """Let tests with default settings expect no warning. Those of the warning itself lower the level again."""
     logging.getLogger("reliamq.recovery").setLevel(logging.ERROR)
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _own_pyproject_parsed_once() -> None:
+    """Keep each `Settings()` from parsing the repository's long `pyproject.toml` again, which doubles its cost."""
+    read = PyprojectFile._read_file
+    own_path = ROOT / "pyproject.toml"
+    own_document = tomllib.loads(own_path.read_text("utf-8"))
+    PyprojectFile._read_file = lambda self, path: own_document if path == own_path else read(self, path)
 
 
 @pytest.fixture(scope="session")

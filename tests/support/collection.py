@@ -34,8 +34,8 @@ def pytest_collection():
     try:
         return (yield)
     finally:
-        gc.collect()
         gc.freeze()
+        gc.set_threshold(20_000)
         gc.enable()
 
 

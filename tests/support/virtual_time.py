@@ -44,6 +44,8 @@ import time
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import lru_cache
+from types import ModuleType
 
 import aiosqlite
 import anyio.to_thread
@@ -248,8 +250,15 @@ def _member_of(members: set, member: object) -> Iterator[None]:
         members.remove(member)
 
 
+@lru_cache(maxsize=1)
+def _modules_with_clocks(_module_count: int) -> list[ModuleType]:
+    """Return our modules that import a clock by name. They are searched again when the number of modules changes."""
+    own = [module for name, module in list(sys.modules.items()) if name.startswith(("reliamq", "tests."))]
+    return [module for module in own if any(callable(vars(module).get(name)) for name in ("monotonic", "time"))]
+
+
 def _replace_clocks(patch: pytest.MonkeyPatch) -> None:
-    modules = [module for name, module in list(sys.modules.items()) if name.startswith(("reliamq", "tests."))]
+    modules = _modules_with_clocks(len(sys.modules))
     for name, real, virtual in (("monotonic", _real_monotonic, _monotonic), ("time", _real_time, _time)):
         patch.setattr(time, f"{name}_ns", lambda read=virtual: int(read() * 1e9))
         for module in (time, *modules):

@@ -36,7 +36,7 @@ def checks_by_promise() -> Mapping[str, set[str]]:
 
         tree = ast.parse(source)
         module_docstring = ast.get_docstring(tree) or ""
-        for node in ast.walk(tree):
+        for node in tree.body:
             if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and node.name.startswith("test_"):
                 text = " ".join(
                     [module_docstring, ast.get_docstring(node) or "", *map(ast.unparse, node.decorator_list)]
