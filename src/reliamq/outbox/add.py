@@ -9,7 +9,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
-from typing import Any, ClassVar, TypeVar, overload
+from typing import Any, ClassVar, TypeAlias, TypeVar, overload
 
 from sqlalchemy import (
     BigInteger,
@@ -23,8 +23,8 @@ from sqlalchemy import (
     event,
 )
 from sqlalchemy.exc import IntegrityError
-from sqlalchemy.ext.asyncio import AsyncSession
-from sqlalchemy.orm import Session, class_mapper, object_session
+from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session
+from sqlalchemy.orm import Session, class_mapper, object_session, scoped_session
 
 from reliamq.database import has_table
 from reliamq.database.direct import insert_directly
@@ -44,6 +44,7 @@ from reliamq.topics import Topic
 __all__ = ["add", "add_all", "cancel", "insert_last_message"]
 
 M = TypeVar("M")
+AnySession: TypeAlias = Session | AsyncSession | scoped_session[Any] | async_scoped_session[Any]
 DESTINATIONS = "reliamq_has_added"
 """The `Session.info` key for the relays that the session's next commit wakes."""
 KNOWN_TABLES = "reliamq_has_found"
@@ -132,7 +133,7 @@ flush_last(class_mapper(OutboxMessage))
 
 
 def add(
-    session: Session | AsyncSession,
+    session: AnySession,
     topic: Topic[M],
     model: M,
     *,
@@ -161,7 +162,7 @@ def add(
         at: Delay the message until this time, which must have a time zone.
         delay: Delay the message by this long after the flush.
         ignore_duplicate: If a message with this id is still pending, keep it and add nothing. By default, the flush
-            raises `IntegrityError`.
+            raises `IntegrityError`. If the key or the body differs, an error is logged.
         correlation_id: An id by which `Reliamq.history` finds the message and all that it causes, such as an order
             number: 1 to 200 printable characters. In a handler, the default is that of the handled message.
 
@@ -174,6 +175,7 @@ def add(
         TransactionRequired: The session is in autocommit mode. If only its connection is, the flush raises this.
         ConfigurationError: `at` or `delay` is invalid. The flush raises it if the table of delayed messages is missing.
     """
+    session = _unscoped(session)
     due = due_of(topic.name, at, delay)
     message = create_message(session, topic, model, id=id, headers=headers, correlation_id=correlation_id, due=due)
     _add(session, topic, [message], due, ignore_duplicate)
@@ -181,7 +183,7 @@ def add(
 
 
 def add_all(
-    session: Session | AsyncSession,
+    session: AnySession,
     topic: Topic[M],
     models: Iterable[M],
     *,
@@ -197,6 +199,7 @@ def add_all(
     Returns:
         The message ids, in the order of the models.
     """
+    session = _unscoped(session)
     due = due_of(topic.name, at, delay)
     messages = [
         create_message(session, topic, model, headers=headers, correlation_id=correlation_id, due=due)
@@ -204,6 +207,11 @@ def add_all(
     ]
     _add(session, topic, messages, due)
     return [message.id for message in messages]
+
+
+def _unscoped(session: AnySession) -> Session | AsyncSession:
+    """Return the current session of a scoped session, which is only a proxy, or else the argument."""
+    return session() if isinstance(session, (scoped_session, async_scoped_session)) else session
 
 
 def _add(
@@ -225,7 +233,7 @@ def _add(
         sync_session.info.setdefault(DESTINATIONS, set()).add(destination)
 
     if ignore_duplicate or (messages and may_be_pending(session, messages[0])):
-        sync_session.add_all([_ignorable_row(target, message, due) for message in messages])
+        sync_session.add_all([_ignorable_row(target, topic, message, due) for message in messages])
         return
 
     if due is None:
@@ -245,8 +253,8 @@ def _new_row(new_message: type, message: Message) -> object:
     return row
 
 
-def _ignorable_row(target: Target, message: Message, due: Due | None) -> object:
-    marker = IgnorableId(message.id, due)
+def _ignorable_row(target: Target, topic: Topic[Any], message: Message, due: Due | None) -> object:
+    marker = IgnorableId(message, topic.codec, due)
     # With a position, the ORM expects no result from an INSERT that may be skipped, and batches these rows separately
     values = {**columns_of(message), "message_id": marker, "position": marker}
     if due is None:
@@ -255,10 +263,12 @@ def _ignorable_row(target: Target, message: Message, due: Due | None) -> object:
 
 
 @overload
-def cancel(session: Session, topic: Topic[Any], id: str) -> bool: ...
+def cancel(session: Session | scoped_session[Any], topic: Topic[Any], id: str) -> bool: ...
 @overload
-def cancel(session: AsyncSession, topic: Topic[Any], id: str) -> Coroutine[Any, Any, bool]: ...
-def cancel(session: Session | AsyncSession, topic: Topic[Any], id: str) -> bool | Coroutine[Any, Any, bool]:
+def cancel(
+    session: AsyncSession | async_scoped_session[Any], topic: Topic[Any], id: str
+) -> Coroutine[Any, Any, bool]: ...
+def cancel(session: AnySession, topic: Topic[Any], id: str) -> bool | Coroutine[Any, Any, bool]:
     """Cancel a delayed message that was added with `at` or `delay`. With an `AsyncSession`, await the result.
 
     This executes a DELETE, preceded by a flush if the session has new delayed messages. If another transaction is
@@ -278,6 +288,7 @@ def cancel(session: Session | AsyncSession, topic: Topic[Any], id: str) -> bool 
         ConfigurationError: `id` is not a valid message id, or the table of delayed messages is missing.
         TransactionRequired: The session is in autocommit mode.
     """
+    session = _unscoped(session)
     if isinstance(session, AsyncSession):
         return session.run_sync(_cancel, topic, id)
     return _cancel(session, topic, id)

@@ -7,14 +7,16 @@ from dataclasses import dataclass
 from functools import cache
 from typing import Any
 
-from sqlalchemy import Connection, Double, Engine, Insert, Select, Table, bindparam, event, select
+from sqlalchemy import Connection, Double, Engine, Insert, Table, bindparam, event
 from sqlalchemy.dialects import mysql, postgresql, sqlite
 from sqlalchemy.engine import ExceptionContext
 from sqlalchemy.exc import IntegrityError
 
 from reliamq.database import MYSQL
 from reliamq.outbox.due import Due
-from reliamq.spi import InvalidMessage
+from reliamq.outbox.skipped import compare_with_pending, select_pending
+from reliamq.spi import Message
+from reliamq.topics.codec import Codec
 
 __all__ = [
     "SESSION_TABLE",
@@ -25,14 +27,14 @@ __all__ = [
     "insert_or_skip",
     "is_duplicate",
     "may_have_skipped",
-    "other_type_error",
-    "select_other_type",
 ]
 
 SESSION_TABLE = "reliamq_session_table"
 """The key in `Table.info` that marks the tables into which sessions insert messages."""
 SKIPS_DUPLICATE = "reliamq_skips_duplicate"
 """The execution option that marks a session's `insert_or_skip`."""
+UNCHECKED = "reliamq_unchecked_insert"
+"""The key in `Connection.info` for the `IgnorableId` and the values of that statement, while it runs."""
 Row = Mapping[str, Any]
 
 
@@ -48,28 +50,6 @@ def insert_or_skip(table: Table, dialect: str) -> Insert:
 def may_have_skipped(cursor: Any, dialect: str) -> bool:
     """Return False if the cursor shows that `insert_or_skip` has added its row."""
     return not cursor.lastrowid if dialect in MYSQL else cursor.rowcount != 1  # MySQL may count an unchanged row
-
-
-@cache
-def select_other_type(table: Table, dialect: str) -> Select[Any]:
-    """Return a query for a row with the parameters `topic` and `message_id`, but another `type`.
-
-    Such a message is not a duplicate, so skipping the new one would lose it. The table cannot hold both.
-    """
-    row = table.c
-    query = select(row.type).where(
-        row.message_id == bindparam("message_id"), row.topic == bindparam("topic"), row.type != bindparam("type")
-    )
-    # MySQL's snapshot may be older than the row, which the INSERT has already locked
-    return query.with_for_update() if dialect in MYSQL else query
-
-
-def other_type_error(topic: str, message_id: str) -> InvalidMessage:
-    detail = (
-        "a message of another type is pending in the outbox with this id, so this one is not a duplicate and was not "
-        "added; give each type its own id, such as 'order-2-cancelled'"
-    )
-    return InvalidMessage(topic, message_id, detail)
 
 
 def is_duplicate(error: BaseException) -> bool:
@@ -118,7 +98,8 @@ class IgnorableId:
     such rows. Instances compare by identity, which lets one session hold several rows with the same id.
     """
 
-    message_id: str
+    message: Message
+    codec: Codec
     due: Due | None
 
 
@@ -136,10 +117,14 @@ def _check_skipped(
         return
 
     dialect = connection.dialect.name
-    if may_have_skipped(cursor, dialect):
-        (row,) = execution.compiled_parameters
-        if connection.execute(select_other_type(statement.table, dialect), row).first():
-            raise other_type_error(row["topic"], row["message_id"])
+    marker, values = connection.info.pop(UNCHECKED, (None, None))
+    if marker is None or not may_have_skipped(cursor, dialect):
+        return
+
+    if pending := connection.execute(select_pending(statement.table, dialect), values).first():
+        compare_with_pending(marker.message, pending, marker.codec)
+    else:
+        connection.execute(statement, values)
 
 
 def _replace_insert(
@@ -150,20 +135,22 @@ def _replace_insert(
         return statement, many, single
 
     # One statement per row, in order. The last one takes the place of the ORM's statement
-    *others, (last_statement, last_row) = [_insert_for(statement.table, row, connection.dialect.name) for row in rows]
-    for other in others:
-        connection.execute(*other)
+    for row in rows[:-1]:
+        connection.execute(*_prepare_insert(connection, statement.table, row))
+    last_statement, last_row = _prepare_insert(connection, statement.table, rows[-1])
     return last_statement, [], last_row
 
 
-def _insert_for(table: Table, row: Row, dialect: str) -> tuple[Insert, Row]:
+def _prepare_insert(connection: Connection, table: Table, row: Row) -> tuple[Insert, Row]:
     marker: IgnorableId = row["message_id"]
     values = {name: value for name, value in row.items() if value is not marker}
-    values["message_id"] = marker.message_id
+    values["message_id"] = marker.message.id
     is_delay = marker.due is not None and marker.due.is_delay
     if marker.due is not None:
         values["seconds" if is_delay else "due_at"] = marker.due.seconds
-    return _skipping_insert(table, dialect, is_delay), values
+
+    connection.info[UNCHECKED] = (marker, values)
+    return _skipping_insert(table, connection.dialect.name, is_delay), values
 
 
 @cache

@@ -23,16 +23,10 @@ from sqlalchemy.sql.compiler import SQLCompiler
 from reliamq.database.native import loan_of
 from reliamq.outbox.connections import dialect_of, drivers_of, require_transaction
 from reliamq.outbox.due import Due, cancellation, checked_id, due_of, explain_missing_table, replacement
-from reliamq.outbox.duplicates import (
-    describe_duplicate,
-    insert_or_skip,
-    is_duplicate,
-    may_have_skipped,
-    other_type_error,
-    select_other_type,
-)
+from reliamq.outbox.duplicates import describe_duplicate, insert_or_skip, is_duplicate, may_have_skipped
 from reliamq.outbox.key_locks import check_locked, key_locks, lock_number, locked_position
 from reliamq.outbox.messages import create_message, may_be_pending
+from reliamq.outbox.skipped import compare_with_pending, select_pending
 from reliamq.outbox.table import NEW_ROW, columns_of
 from reliamq.outbox.target import Target, target_of
 from reliamq.outbox.wakeup import destination_of
@@ -74,7 +68,7 @@ def insert(
         at: Delay the message until this time, as in `reliamq.outbox.add`. `cancel_inserted` cancels it.
         delay: Delay the message by this long, as in `reliamq.outbox.add`.
         ignore_duplicate: If a message with this id is still pending, keep it and add nothing. By default, the driver
-            raises its `IntegrityError`.
+            raises its `IntegrityError`. If the key or the body differs, an error is logged.
         correlation_id: See `reliamq.outbox.add`.
 
     Returns:
@@ -99,9 +93,10 @@ def insert(
             _explain_duplicates(message),
             closing(driver_connection.cursor()) as cursor,
         ):
-            cursor.execute(*_delayed_statement(target.tables.later, message, due, dialect, ignore_duplicate))
-            if ignore_duplicate:
-                _check_skipped(cursor, target.tables.later, message, dialect)
+            statement = _delayed_statement(target.tables.later, message, due, dialect, ignore_duplicate)
+            cursor.execute(*statement)
+            if ignore_duplicate and may_have_skipped(cursor, dialect.name):
+                _check_skipped(cursor, dialect, statement, target.tables.later, topic, message)
         return message.id
 
     cursor = driver_connection.cursor()
@@ -110,8 +105,8 @@ def insert(
             cursor.execute(text, parameters)
             if locks:
                 check_locked(target, len(cursor.fetchall()))
-        if ignore_duplicate:
-            _check_skipped(cursor, target.tables.message, message, dialect)
+        if ignore_duplicate and may_have_skipped(cursor, dialect.name):
+            _check_skipped(cursor, dialect, (text, parameters), target.tables.message, topic, message)
     except Exception as error:  # driver errors have no common base class
         _explain_duplicate(error, message)
         raise
@@ -152,7 +147,7 @@ async def insert_async(
         with explain_missing_table(target.tables.later), _explain_duplicates(message):
             is_added = await _execute(connection, dialect, text, parameters)
         if ignore_duplicate and not is_added:
-            await _check_skipped_async(connection, target.tables.later, message, dialect)
+            await _check_skipped_async(connection, dialect, (text, parameters), target.tables.later, topic, message)
         return message.id
 
     # On PostgreSQL the INSERT itself locks the key
@@ -160,7 +155,7 @@ async def insert_async(
     with _explain_duplicates(message):
         is_added = await _execute(connection, dialect, text, parameters)
     if ignore_duplicate and not is_added:
-        await _check_skipped_async(connection, target.tables.message, message, dialect)
+        await _check_skipped_async(connection, dialect, (text, parameters), target.tables.message, topic, message)
     _wake_on_commit(connection, topic, target, dialect)
     return message.id
 
@@ -223,18 +218,35 @@ def _explain_duplicate(error: Exception, message: Message) -> None:
         error.add_note(describe_duplicate([{"topic": message.topic, "message_id": message.id}]))
 
 
-def _check_skipped(cursor: Any, table: Table, message: Message, dialect: Dialect) -> None:
-    """Raise `InvalidMessage` if the cursor's INSERT was skipped because of a message of another type."""
-    if may_have_skipped(cursor, dialect.name):
-        cursor.execute(*_compile(select_other_type(table, dialect.name), columns_of(message), dialect))
-        if cursor.fetchall():
-            raise other_type_error(message.topic, message.id)
+def _check_skipped(
+    cursor: Any, dialect: Dialect, insertion: tuple[str, Any], table: Table, topic: Topic[Any], message: Message
+) -> None:
+    """Compare a skipped message with the pending one, or repeat its INSERT if that one has just left the table."""
+    _reset_row_factory(cursor, dialect)
+    cursor.execute(*_compile(select_pending(table, dialect.name), columns_of(message), dialect))
+    if rows := cursor.fetchall():
+        (pending,) = rows
+        compare_with_pending(message, pending.values() if isinstance(pending, Mapping) else pending, topic.codec)
+    else:
+        cursor.execute(*insertion)
 
 
-async def _check_skipped_async(connection: Any, table: Table, message: Message, dialect: Dialect) -> None:
-    query = _compile(select_other_type(table, dialect.name), columns_of(message), dialect)
-    if await _fetch_one(connection, dialect, *query) is not None:
-        raise other_type_error(message.topic, message.id)
+async def _check_skipped_async(
+    connection: Any, dialect: Dialect, insertion: tuple[str, Any], table: Table, topic: Topic[Any], message: Message
+) -> None:
+    query = _compile(select_pending(table, dialect.name), columns_of(message), dialect)
+    if pending := await _fetch_one(connection, dialect, *query):
+        compare_with_pending(message, pending, topic.codec)
+    else:
+        await _execute(connection, dialect, *insertion)
+
+
+def _reset_row_factory(cursor: Any, dialect: Dialect) -> None:
+    """Make a cursor of sqlite3 or psycopg 3 return tuples, whatever the user's connection returns."""
+    if dialect.name == "sqlite":
+        cursor.row_factory = None
+    elif hasattr(cursor, "pgresult"):
+        cursor.row_factory = lambda _cursor: tuple
 
 
 def _check_sync_connection(connection: Any, function: str) -> tuple[Any, Dialect]:
@@ -271,11 +283,12 @@ async def _execute(connection: Any, dialect: Dialect, text: str, parameters: Any
     return bool((await connection.execute(text, parameters)).rowcount)
 
 
-async def _fetch_one(connection: Any, dialect: Dialect, text: str, parameters: Any) -> object:
+async def _fetch_one(connection: Any, dialect: Dialect, text: str, parameters: Any) -> Any:
     """Execute a query with asyncpg or psycopg, and return its first row or None."""
     if dialect.driver == "asyncpg":
         return await connection.fetchrow(text, *parameters)
     cursor = await connection.execute(text, parameters)
+    _reset_row_factory(cursor, dialect)
     return await cursor.fetchone()
 
 

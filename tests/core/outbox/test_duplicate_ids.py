@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from typing import Any
 
+import psycopg
 import pytest
+from psycopg.rows import scalar_row
 from pydantic import BaseModel
-from sqlalchemy import text
+from pymysql.cursors import DictCursor
+from sqlalchemy import Engine, text
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 
 from reliamq import InvalidMessage, Topic, outbox
+from reliamq.encryption import Keyring
 from reliamq.outbox import SqlOutboxStore
 from tests.core.schedules.conftest import DAY, PAST, add, order, sent
 from tests.support.connections import all_connections, server_connections, transaction, wait_for_blocked
@@ -20,6 +25,10 @@ from tests.support.outbox import Booking, Order, orders
 
 pytestmark = pytest.mark.anyio
 now_and_delayed = pytest.mark.parametrize("when", [{}, {"at": PAST}], ids=["now", "delayed"])
+
+
+def reused_ids(caplog: pytest.LogCaptureFixture) -> list[str]:
+    return re.findall(r"ERROR .* message (\S+) was not added, because its id is reused", caplog.text)
 
 
 async def pending_numbers(engine: AsyncEngine) -> list[int]:
@@ -67,8 +76,10 @@ async def test_every_connection_explains_a_duplicate(engine: AsyncEngine, databa
 
 
 @all_connections
-async def test_an_ignored_duplicate_keeps_the_first_message(engine: AsyncEngine, database: str, kind: str) -> None:
-    for number in (1, 2):
+async def test_an_ignored_duplicate_keeps_the_first_message(
+    engine: AsyncEngine, database: str, kind: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    for number in (1, 1, 2):
         async with transaction(kind, engine, database) as attempt:
             assert await attempt.add(orders, order(number), id="now", ignore_duplicate=True) == "now"
             await attempt.add(orders, order(10 + number), id="due", at=PAST, ignore_duplicate=True)
@@ -76,6 +87,7 @@ async def test_an_ignored_duplicate_keeps_the_first_message(engine: AsyncEngine,
 
     assert await pending_numbers(engine) == [1, 11]
     assert await SqlOutboxStore(engine).later() == 1
+    assert reused_ids(caplog) == ["now", "due", "tomorrow"]
 
 
 @asyncpg_in_full
@@ -136,3 +148,59 @@ async def test_another_type_with_a_pending_id_is_not_ignored(engine: AsyncEngine
         with pytest.raises(InvalidMessage, match=r"order-2.*another type"):
             async with transaction(kind, engine, database) as second:
                 await second.add(cancellations, Cancelled(number=2), id="order-2", ignore_duplicate=True, **when)
+
+
+@pytest.mark.parametrize("database", ["sqlite"], indirect=True)
+async def test_keys_and_decrypted_bodies_are_compared(engine: AsyncEngine, caplog: pytest.LogCaptureFixture) -> None:
+    keyring = Keyring({"a": b"k" * 32})
+    topic = Topic("payments", Order, encryption=keyring)
+    with_key = Topic("payments", Order, encryption=keyring, key=lambda order: order.account)
+    rotated = Topic("payments", Order, encryption=Keyring({"b": b"b" * 32}))
+
+    async with AsyncSession(engine) as session, session.begin():
+        for name, second, number in [("same", topic, 1), ("body", topic, 2), ("key", with_key, 1), ("old", rotated, 1)]:
+            outbox.add(session, topic, order(1), id=name, ignore_duplicate=True)
+            outbox.add(session, second, order(number), id=name, ignore_duplicate=True)
+
+    assert reused_ids(caplog) == ["body", "key"]
+    assert "message old was skipped as a duplicate, but cannot be compared" in caplog.text
+
+
+def test_the_comparison_works_with_any_row_factory(sync_engine: Engine, caplog: pytest.LogCaptureFixture) -> None:
+    with sync_engine.begin() as connection:
+        driver: Any = connection.connection.driver_connection
+        if connection.dialect.name == "mysql":
+            driver.cursorclass = DictCursor
+        else:
+            driver.row_factory = scalar_row if isinstance(driver, psycopg.Connection) else lambda _, row: row[0]
+
+        for number in (1, 1, 2):
+            outbox.insert(driver, orders, order(number), id="payment-7", ignore_duplicate=True)
+
+    assert reused_ids(caplog) == ["payment-7"]
+
+
+@pytest.mark.parametrize("database", ["psycopg"], indirect=True)
+async def test_a_message_is_added_if_the_first_is_sent_before_the_comparison(
+    engine: AsyncEngine, database: str
+) -> None:
+    kinds = ("AsyncSession", "dbapi", "async psycopg", "asyncpg")
+    for kind in kinds:
+        await add(engine, kind)
+
+    # Like a relay, the trigger removes the oldest row right after an INSERT was skipped
+    async with engine.begin() as connection:
+        await connection.exec_driver_sql("""
+            CREATE FUNCTION send() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+                DELETE FROM reliamq_outbox
+                WHERE position = (SELECT min(position) FROM reliamq_outbox) AND NOT EXISTS (TABLE added);
+                RETURN NULL;
+            END $$;
+            CREATE TRIGGER send AFTER INSERT ON reliamq_outbox REFERENCING NEW TABLE AS added EXECUTE FUNCTION send()
+        """)
+
+    for kind in kinds:
+        async with transaction(kind, engine, database) as second:
+            await second.add(orders, order(2), id=kind, ignore_duplicate=True)
+
+    assert await pending_numbers(engine) == [2] * len(kinds)

@@ -18,6 +18,7 @@ RELIAMQ |= {"alias": "orders", "tables": {"prefix": "mq_", "schema": "Mess-ages"
 MAIN_PATHS = [
     "commits_or_rolls_back_with_its_transaction",
     "outside_of_a_transaction_is_refused",
+    "with_another_body_is_reported",
     "a_duplicate_delivery_has_no_effect",
     "that_the_update_missed",
     "a_failure_undoes_the_effect",

@@ -13,6 +13,7 @@ from testapp.tests.case import TABLES, Case, notes, sql
 
 from reliamq.django import app, outbox
 from reliamq.spi import TransactionRequired
+from tests.support.outbox import Order, orders
 from tests.support.waiting import wait_until
 
 
@@ -58,6 +59,14 @@ class OutboxTests(Case):
                 outbox.add(queries, Query(), id="same", ignore_duplicate=True)
 
         assert pending_ids() == ["same"]
+
+    def test_an_ignored_message_with_another_body_is_reported(self) -> None:
+        with self.assertLogs("reliamq.outbox", "ERROR") as logs, transaction.atomic(using=app.alias):
+            for number in (100, 100, 250):
+                outbox.add(orders, Order(account="a", number=number), id="payment-7", ignore_duplicate=True)
+
+        (line,) = logs.output
+        assert "its id is reused" in line
 
     def test_cancel_finds_a_message_that_is_being_rescheduled(self) -> None:
         def cancel() -> bool:
