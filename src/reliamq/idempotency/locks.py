@@ -2,30 +2,46 @@
 
 A lock is a lease, because its holder may die. The lease may also expire while a paused holder still believes that it
 has the lock. So each holder gets a greater fencing token, and the protected system must reject smaller ones.
+
+A token is at least the time in milliseconds, so an old row can be deleted without the next token being smaller.
 """
 
 from __future__ import annotations
 
+import logging
+import time
 import uuid
-from contextlib import AbstractAsyncContextManager
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from datetime import timedelta
 from math import inf
 from typing import Any
 
-from sqlalchemy import and_, insert, select, update
+import anyio
+from sqlalchemy import and_, bindparam, delete, insert, select, update
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import AsyncEngine
 
-from reliamq.database import now_seconds
+from reliamq.database import READING, now_seconds
 from reliamq.database.restores import require_restored
 from reliamq.idempotency.tables import lock, next_token, placed
 from reliamq.idempotency.versions import retry_on_conflict
 from reliamq.parts.holding import held
+from reliamq.runtime.errors import summarize_error
 from reliamq.settings import DEFAULT_TABLES, TableSettings
 from reliamq.spi import FencingToken
 
 __all__ = ["SqlLock"]
 
+logger = logging.getLogger("reliamq.locks")
+
+KEEP_SECONDS = 7 * 86_400
+"""How long the row of an unused lock is kept. It must exceed any difference between the machines' clocks."""
+RESERVED_PREFIX = "reliamq-"
+"""Rows with such a name hold pauses, checkpoints and rate limits, and their `until` is no expiry."""
+PRUNE_ROWS = 100
+PRUNE_INTERVAL_SECONDS = 3600.0
+PRUNE_TIMEOUT_SECONDS = 5.0
 CLOCK_STEP_SECONDS = 2.0
 """A lock that expires this much later than its holder's lease allows is shortened: the clock has stepped back."""
 
@@ -41,10 +57,41 @@ class SqlLock:
     def __init__(self, engine: AsyncEngine, *, tables: TableSettings = DEFAULT_TABLES) -> None:
         self._engine = engine
         self._table = placed(lock, tables)
+        self._prune_at = -inf
 
-    def hold(self, name: str, *, lease: timedelta, wait: timedelta) -> AbstractAsyncContextManager[FencingToken]:
-        """See `reliamq.spi.DistributedLock.hold`."""
-        return held(self, name, lease=lease.total_seconds(), wait=wait.total_seconds())
+    @asynccontextmanager
+    async def hold(self, name: str, *, lease: timedelta, wait: timedelta) -> AsyncIterator[FencingToken]:
+        """See `reliamq.spi.DistributedLock.hold`. After the release, this occasionally deletes unused locks."""
+        async with held(self, name, lease=lease.total_seconds(), wait=wait.total_seconds()) as token:
+            yield token
+
+        if time.monotonic() >= self._prune_at:
+            await self._prune()
+
+    async def _prune(self) -> None:
+        self._prune_at = time.monotonic() + PRUNE_INTERVAL_SECONDS
+        try:
+            with anyio.fail_after(PRUNE_TIMEOUT_SECONDS, shield=True):
+                if await self._delete_unused() == PRUNE_ROWS:
+                    self._prune_at = -inf
+        except Exception as error:  # the caller's block has succeeded
+            logger.warning("cannot delete the rows of unused locks; retrying later: %s", summarize_error(error))
+
+    async def _delete_unused(self) -> int:
+        """Delete up to `PRUNE_ROWS` rows, and return how many were found."""
+        row = self._table.c
+        cutoff = now_seconds() - KEEP_SECONDS
+        is_unused = and_(row.until < cutoff, row.token < cutoff * 1000, ~row.name.startswith(RESERVED_PREFIX))
+
+        async with self._engine.execution_options(**{READING: True}).connect() as connection:
+            names = sorted(await connection.scalars(select(row.name).where(is_unused).limit(PRUNE_ROWS)))
+
+        if names:
+            # One at a time, because for a list of names, MySQL may scan and lock the whole table
+            removal = delete(self._table).where(row.name == bindparam("unused"), is_unused)
+            async with self._engine.begin() as connection:
+                await connection.execute(removal, [{"unused": name} for name in names])
+        return len(names)
 
     async def take(self, name: str, lease: float) -> int | None:
         """See `reliamq.parts.holding.LockSteps`."""

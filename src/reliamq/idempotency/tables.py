@@ -75,7 +75,7 @@ lock = Table(
     Column("until", Double, nullable=False),
     **BY_BYTES,
 )
-"""The distributed locks (I4). A row outlives its lock, because the fencing token must keep increasing."""
+"""The distributed locks (I4), and under names that begin with `reliamq-`, pauses, checkpoints and rate limits."""
 
 
 @cache
