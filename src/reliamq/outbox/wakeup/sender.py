@@ -12,6 +12,7 @@ import threading
 import time
 from math import inf
 from typing import Any
+from weakref import WeakKeyDictionary
 
 from reliamq.database import open_sync_engine
 from reliamq.database.connecting import IS_BEHIND_POOLER
@@ -32,6 +33,7 @@ CHECK_SECONDS = 4.0
 """How often a sender checks that its connection is still wanted. DROP DATABASE waits five seconds for it to close."""
 IDLE_SECONDS = 60.0
 """The connection is closed, and the thread ends, after this long without a commit."""
+FORK_WAIT_SECONDS = 2.0
 RECONNECT_DELAYS = {"first": 0.5, "ceiling": 30.0}
 
 
@@ -86,9 +88,20 @@ class Sender:
             self._is_closing = True
             self._changed.notify()
 
+    def finish(self, thread: threading.Thread) -> None:
+        """Close the sender, and wait for its thread. Relays find the commits of that time by polling."""
+        self._retry_at = time.monotonic() + FORK_WAIT_SECONDS
+        paused_until = self._retry_at
+        self.close()
+        thread.join(FORK_WAIT_SECONDS)
+        if self._retry_at == paused_until:  # otherwise the thread has backed off
+            self._retry_at = -inf
+
     def _start(self) -> None:
+        thread = threading.Thread(target=self._run, name="reliamq-notify", daemon=True)
+        _threads[thread] = self
         try:
-            threading.Thread(target=self._run, name="reliamq-notify", daemon=True).start()
+            thread.start()
         except RuntimeError as error:  # the interpreter is shutting down, or has no more threads
             self._back_off(str(error))
         else:
@@ -180,9 +193,21 @@ def _check(cursor: Any) -> str | None:
     return None if has_spare_connections else NO_SPARE_CONNECTIONS
 
 
+def _finish_greenlets() -> None:
+    """End the threads that gevent has turned into greenlets. They would survive a fork, and share their connections."""
+    deadline = time.monotonic() + FORK_WAIT_SECONDS
+    while time.monotonic() < deadline:
+        greenlets = (thread for thread in threading.enumerate() if thread.native_id == threading.get_native_id())
+        thread = next((thread for thread in greenlets if thread in _threads), None)
+        if thread is None or thread is threading.current_thread():
+            return
+        _threads[thread].finish(thread)
+
+
+_threads: WeakKeyDictionary[threading.Thread, Sender] = WeakKeyDictionary()
 _senders: dict[tuple[str, TableSettings, bool], Sender] = {}
 if hasattr(os, "register_at_fork"):  # a forked child has none of the threads, and their locks may be held
-    os.register_at_fork(after_in_child=_senders.clear)
+    os.register_at_fork(before=_finish_greenlets, after_in_child=_senders.clear)
 
 
 def sender_for(url: str, tables: TableSettings, is_required: bool) -> Sender:
