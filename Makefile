@@ -13,8 +13,8 @@ export PYTHONDONTWRITEBYTECODE =
 PYTEST := pytest -q -n auto --dist loadgroup $(if $(ORDER),--order $(ORDER))
 
 .PHONY: demo check test test-full tests-check tests-test lint types imports install-servers system-packages \
-	coverage constraints docs reference chaos chaos-page chaos-regressions soak oldest interpreter servers servers-stop \
-	format bench bench-short clean
+	coverage constraints docs reference chaos chaos-page chaos-regressions soak oldest newest interpreter servers \
+	servers-stop format bench bench-short clean
 
 demo: $(VENV)/.installed
 	$(BIN)/reliamq prove
@@ -100,6 +100,23 @@ oldest: $(VENV)/.installed-dev
 	$(OLDEST)/bin/uv pip install --quiet --python $(OLDEST) --resolution lowest-direct -e '.[all]'
 	$(OLDEST)/bin/uv pip install --quiet --python $(OLDEST) -e '.[dev]'
 	$(OLDEST)/bin/$(PYTEST) --tier test $(CORE_TESTS)
+
+# The tests of the code that patches a dependency, or uses its private names.
+PATCH_TESTS := $(addprefix tests/,core/database core/native core/pools core/idempotency/test_fence.py \
+	integrations/django_project backends/kafka/test_private.py backends/rabbitmq backends/redis \
+	backends/nats/test_client_internals.py)
+SLOW_PATCH_TESTS := $(addprefix tests/core/database/,test_private_names.py test_driver_changes.py) \
+	$(addprefix tests/integrations/django_project/,test_django_suite.py test_connection_reuse.py test_failover.py)
+
+# Runs the core tests and those of the patches with the newest dependencies that pyproject.toml allows.
+NEWEST := build/newest
+newest: install-servers
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 12))' || \
+		{ echo "The newest Django needs Python 3.12 or newer: make newest PYTHON=python3.13"; exit 1; }
+	$(PYTHON) -m venv --clear $(NEWEST)
+	$(BIN)/uv pip install --quiet --python $(NEWEST) --upgrade -e '.[dev]' 'django>=6'
+	$(NEWEST)/bin/$(PYTEST) --tier test $(CORE_TESTS) $(PATCH_TESTS)
+	$(NEWEST)/bin/$(PYTEST) --tier full -k 'not pooler' $(SLOW_PATCH_TESTS)
 
 # Runs the core tests and the demo on another Python: make interpreter PYTHON=python3.14t, or WITH=uvloop
 # For free-threaded builds, psycopg has no wheel, and the clients of Kafka and Redis would enable the GIL.

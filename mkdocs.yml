@@ -125,6 +125,7 @@ nav:
       - reference/promises.md
       - reference/wire-format.md
       - reference/compatibility.md
+      - reference/process-changes.md
       - reference/glossary.md
       - Python API:
           - reference/api/application.md

@@ -49,13 +49,29 @@ jobs:
           name: server-logs
           path: build/server-logs
 
+  newest:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.13"
+      - run: make newest PYTHON=python
+      - if: failure()
+        uses: actions/upload-artifact@v4
+        with:
+          name: server-logs-newest
+          path: build/server-logs
+
   test-full:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-24.04
     container:
       image: python:3.11-bookworm # `make system-packages` needs Debian
       options: --init --shm-size=1g
-    timeout-minutes: 45
+    timeout-minutes: 90 # the longest part takes up to 50 minutes, after the installation
     strategy:
       fail-fast: false
       matrix:

@@ -2,7 +2,7 @@
 
 Values are bound parameters, and errors are SQLAlchemy's. If anything could observe or change the statement, it gets the
 ordinary execution: a user's engine, an event listener, logging, an execution option such as a tenant's schema, or an
-instrumented driver.
+instrumented driver. So does every statement on a version of psycopg whose internals have changed.
 """
 
 from __future__ import annotations
@@ -17,8 +17,12 @@ from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection
 from reliamq.database.connecting import driver_of
 from reliamq.database.faults import IDLE
 from reliamq.database.sqlalchemy_internals import has_listeners, raise_as_statement_error
+from reliamq.runtime.log_throttle import LogThrottle
 
 __all__ = ["allow_direct_inserts", "insert_directly"]
+
+logger = logging.getLogger("reliamq.database")
+_throttle = LogThrottle(3600)
 
 INSERTS = "reliamq_direct_inserts"
 """The key in `ConnectionPoolEntry.info` for the connection's `PsycopgInserts`."""
@@ -32,8 +36,6 @@ def allow_direct_inserts(engine: Engine) -> None:
 
     import psycopg
 
-    from reliamq.database.psycopg_inserts import PsycopgInserts
-
     if not psycopg.capabilities.has_pipeline():  # libpq 13 or older
         return
 
@@ -42,8 +44,16 @@ def allow_direct_inserts(engine: Engine) -> None:
 
     @event.listens_for(engine, "connect")
     def set_up(connection: Any, entry: ConnectionPoolEntry) -> None:
-        if type(driver := driver_of(connection)) in (psycopg.Connection, psycopg.AsyncConnection):  # not a proxy
+        if type(driver := driver_of(connection)) not in (psycopg.Connection, psycopg.AsyncConnection):  # a proxy
+            return
+
+        try:
+            from reliamq.database.psycopg_inserts import PsycopgInserts
+
             entry.info[INSERTS] = PsycopgInserts(driver)
+        except Exception as error:  # only speed depends on it
+            if _throttle.admit():
+                logger.info("inserts are not pipelined with psycopg %s: %r", psycopg.__version__, error)
 
     def rollback(connection: PoolProxiedConnection) -> None:
         pgconn = getattr(driver_of(connection), "pgconn", None)  # a detached connection hides its driver

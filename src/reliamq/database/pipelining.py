@@ -2,7 +2,8 @@
 
 psycopg's own `Connection.pipeline()` flushes each command separately, and takes more CPU than the round trip that it
 saves: 1.15 times as much for a transaction with one INSERT, where its `pq` layer takes half. That layer needs
-four undocumented names: `Connection.wait`, `Connection.lock`, `waiting.Wait` and `errors.error_from_result`.
+four undocumented names: `Connection.wait`, `Connection.lock`, `waiting.Wait` and `errors.error_from_result`. If they
+fail `check_internals`, statements get the ordinary execution.
 
 COMMIT is not sent with the last statement. The server would execute it whenever that statement's wait for a lock ends,
 so a caller that was cancelled or disconnected during the wait could no longer be sure of a rollback.
@@ -13,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Sequence
 from typing import Any, TypeAlias
 
-from psycopg import AsyncConnection, OperationalError
+from psycopg import AsyncConnection, Error, OperationalError
 from psycopg.errors import error_from_result
 from psycopg.pq import ConnStatus, ExecStatus
 from psycopg.pq.abc import PGconn, PGresult
@@ -21,12 +22,25 @@ from psycopg.waiting import Wait
 
 from reliamq.database.sqlalchemy_internals import await_in_listener
 
-__all__ = ["Parameters", "begin_with", "prepare", "roll_back"]
+__all__ = ["Parameters", "begin_with", "check_internals", "prepare", "roll_back"]
 
 Parameters: TypeAlias = Sequence[Any] | None
 """Values in PostgreSQL's text format."""
 Exchange: TypeAlias = Generator[Wait, Any, list[PGresult]]
 IS_PREPARED = b"SELECT FROM pg_catalog.pg_prepared_statements WHERE name = $1"
+
+
+def check_internals(driver: Any) -> None:
+    """Use each undocumented name without sending anything. Raises any exception if one of them has changed."""
+    failure = driver.pgconn.make_empty_result(ExecStatus.FATAL_ERROR)
+
+    def exchange() -> Exchange:
+        yield Wait.RW  # an idle socket is writable
+        return [failure]
+
+    (result,) = _complete(driver, exchange())
+    if not issubclass(type(error_from_result(result, encoding="utf-8")), Error):
+        raise TypeError("error_from_result does not return an error")
 
 
 def begin_with(driver: Any, text: bytes, name: bytes | None, parameters: Parameters) -> None:
@@ -62,14 +76,8 @@ def _run(driver: Any, send: Callable[[PGconn], None]) -> list[PGresult]:
     Raises:
         psycopg.Error: A command has failed, or the connection is lost.
     """
-    exchange = _exchange(driver.pgconn, send)
-    results: list[PGresult]
     try:
-        if isinstance(driver, AsyncConnection):
-            results = await_in_listener(_wait(driver, exchange))
-        else:
-            with driver.lock:
-                results = driver.wait(exchange)
+        results = _complete(driver, _exchange(driver.pgconn, send))
     except BaseException:
         if not driver.closed and driver.pgconn.pipeline_status:  # the next statement would receive these results
             driver.pgconn.finish()
@@ -78,6 +86,16 @@ def _run(driver: Any, send: Callable[[PGconn], None]) -> list[PGresult]:
     for result in results:
         if result.status == ExecStatus.FATAL_ERROR:
             raise error_from_result(result, encoding="utf-8")
+    return results
+
+
+def _complete(driver: Any, exchange: Exchange) -> list[PGresult]:
+    results: list[PGresult]
+    if isinstance(driver, AsyncConnection):
+        results = await_in_listener(_wait(driver, exchange))
+    else:
+        with driver.lock:
+            results = driver.wait(exchange)
     return results
 
 

@@ -48,7 +48,10 @@ def _compile(statement: Insert, names: tuple[str, ...]) -> CompiledInsert:
 
 
 class PsycopgInserts:
-    """The state of one connection, which is synchronous or belongs to an async engine."""
+    """The state of one connection, which is synchronous or belongs to an async engine.
+
+    The constructor raises an exception if psycopg does not work as this class assumes.
+    """
 
     def __init__(self, driver: Any) -> None:
         self._driver = driver
@@ -56,6 +59,9 @@ class PsycopgInserts:
         self._transformer = Transformer(driver)
         self._cursor: Any = psycopg.AsyncRawCursor(driver) if self._is_async else psycopg.RawCursor(driver)
         self._uses: dict[bytes, int] = {}  # by name, since the prepared statements may last have been deallocated
+
+        pipelining.check_internals(driver)
+        self._dump([1])
 
     def is_usable(self) -> bool:
         """Return False if psycopg would begin a transaction, or encode or execute a statement differently."""
@@ -78,11 +84,14 @@ class PsycopgInserts:
         statement = _compile(insertion, tuple(row))
         values = list({**statement.parameters, **row}.values())
         if self._driver.pgconn.transaction_status == TransactionStatus.IDLE:
-            self._begin_with(statement, self._transformer.dump_sequence(values, [PyFormat.TEXT] * len(values)))
+            self._begin_with(statement, self._dump(values))
         elif self._is_async:  # psycopg prepares it, because a missing statement would now abort the caller's work
             await_in_listener(self._cursor.execute(statement.text, values))
         else:
             self._cursor.execute(statement.text, values)
+
+    def _dump(self, values: list[object]) -> pipelining.Parameters:
+        return self._transformer.dump_sequence(values, [PyFormat.TEXT] * len(values))
 
     def _begin_with(self, statement: CompiledInsert, parameters: pipelining.Parameters) -> None:
         driver = self._driver

@@ -3,11 +3,14 @@
 After a successful handler, the driver's connection is taken from Django and reset. For Django it is then closed. When
 Django next connects, in any thread, it gets that connection as a new one. So it applies its time zone and its role, and
 sends `connection_created`, exactly as without reuse.
+
+Only speed depends on this. If Django or psycopg does not work as assumed here, each handler gets a new connection.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import threading
 import time
@@ -15,10 +18,12 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
-from reliamq.django.session_reset import ReusableSession
+from reliamq.django.session_reset import ATTRIBUTES, ReusableSession
 from reliamq.django.statements import text_of
 
 __all__ = ["enable_reuse", "keep_for_reuse", "reusing_connections"]
+
+logger = logging.getLogger("reliamq.django")
 
 MAX_AGE_SECONDS = 10.0
 """How long a connection serves. So an idle worker holds none, and changes to DNS or to a role soon take effect."""
@@ -113,20 +118,39 @@ class _Connector:
             self._session.note_statement(text_of(sql, self._session.driver), more[-1]["cursor"].cursor)
         return execute(sql, *more)
 
-    def connect(self, parameters: Mapping[str, Any]) -> Any:
+    def connect(self, *args: Any, **kwargs: Any) -> Any:
         """Return an idle connection, or else a new one. Like Django's method, this also sets `isolation_level`."""
         connection = self._connection
-        open_new = type(connection).get_new_connection
         self._session = None
-        if (pool := _current_pool()) is None or connection.alias in pool.unresettable or not _may_reuse(connection):
-            return open_new(connection, parameters)
+        pool = _current_pool()
+        is_known_call = len(args) == 1 and isinstance(args[0], Mapping) and not kwargs
+        if pool is None or not is_known_call or connection.alias in pool.unresettable or not _may_reuse(connection):
+            return type(connection).get_new_connection(connection, *args, **kwargs)
 
         # A backend may generate a new password for each connection
+        (parameters,) = args
         self._settings = (connection.alias, {**parameters, "password": None}, dict(connection.settings_dict["OPTIONS"]))
-        self._session = pool.take(self._settings) or ReusableSession(open_new(connection, parameters))
+        self._session = pool.take(self._settings)
+        if self._session is None:
+            return self._open(pool, parameters)
 
         driver = self._session.driver
         connection.isolation_level = driver.isolation_level or connection.Database.IsolationLevel.READ_COMMITTED
+        return driver
+
+    def _open(self, pool: _Pool, parameters: Mapping[str, Any]) -> Any:
+        """Open a connection with Django's method. Turn reuse off if `connect` could not stand in for that method."""
+        connection = self._connection
+        before = dict(vars(connection))
+        driver = type(connection).get_new_connection(connection, parameters)
+        changed = {name for name, value in vars(connection).items() if name not in before or before[name] is not value}
+        missing = {name for name in ATTRIBUTES if not hasattr(driver, name)}
+
+        if unexpected := sorted((changed - {"isolation_level"}) | missing):
+            logger.info("connections are not reused, because Django or psycopg has changed its use of %s", unexpected)
+            pool.unresettable.add(connection.alias)
+        else:
+            self._session = ReusableSession(driver)
         return driver
 
     def keep(self, setup: list[str]) -> None:

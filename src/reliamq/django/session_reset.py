@@ -13,7 +13,7 @@ from typing import Any
 
 from reliamq.database.session_state import SessionState
 
-__all__ = ["ReusableSession"]
+__all__ = ["ATTRIBUTES", "ReusableSession"]
 
 logger = logging.getLogger("reliamq.django")
 _Selector = getattr(selectors, "PollSelector", selectors.SelectSelector)  # Windows has no poll

@@ -34,15 +34,18 @@ pytestmark = pytest.mark.anyio
 PYPROJECT = Path(__file__).parents[3] / "pyproject.toml"
 
 
-@pytest.mark.parametrize("name", ["sqlalchemy", "aiosqlite", "asyncpg", "psycopg", "aiomysql", "pymysql"])
+@pytest.mark.parametrize("name", ["sqlalchemy", "aiosqlite", "asyncpg", "psycopg", "aiomysql", "pymysql", "django"])
 def test_each_library_has_an_upper_bound_that_the_tested_version_satisfies(name: str) -> None:
     project = tomllib.loads(PYPROJECT.read_text("utf-8"))["project"]
     extras = project["optional-dependencies"]
-    requirements = map(Requirement, [*project["dependencies"], *extras["postgres"], *extras["mysql"]])
+    requirements = map(
+        Requirement, [*project["dependencies"], *extras["postgres"], *extras["mysql"], *extras["django"]]
+    )
 
     (specifier,) = [requirement.specifier for requirement in requirements if requirement.name == name]
 
-    assert "<" in {clause.operator for clause in specifier}
+    (bound,) = [clause.version for clause in specifier if clause.operator == "<"]
+    assert "." in bound, "a minor release may change private names"
     assert specifier.contains(version(name), prereleases=True)
 
 

@@ -1,5 +1,6 @@
 """The GitHub Actions workflow is valid, and it and CONTRIBUTING.md list every part of `make test-full`."""
 
+import re
 import subprocess
 
 import pytest
@@ -29,3 +30,10 @@ def test_the_contributor_guide_describes_every_part():
     guide = (ROOT / "CONTRIBUTING.md").read_text("utf-8")
 
     assert [part for part in PARTS if f"\n| `{part}` |" not in guide] == []
+
+
+def test_the_nightly_job_outlasts_the_longest_part():
+    jobs = yaml.safe_load(WORKFLOW.read_text())["jobs"]
+    (minutes,) = re.findall(r"The longest part.* up to (\d+) minutes", (ROOT / "CONTRIBUTING.md").read_text("utf-8"))
+
+    assert jobs["test-full"]["timeout-minutes"] >= 1.5 * int(minutes)

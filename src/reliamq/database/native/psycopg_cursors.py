@@ -25,10 +25,17 @@ SQL_PARAMETERS = {"execute": "query", "executemany": "query", "stream": "query",
 
 
 def check_lent_cursors() -> None:
-    """Wrap the methods from which all of psycopg's cursors inherit. Call this once."""
-    for cursor_class in (psycopg.Cursor, psycopg.AsyncCursor, psycopg.ServerCursor, psycopg.AsyncServerCursor):
-        for name in SQL_PARAMETERS.keys() & vars(cursor_class).keys():
-            setattr(cursor_class, name, _checking(getattr(cursor_class, name), SQL_PARAMETERS[name]))
+    """Wrap the methods of all of psycopg's cursor classes, wherever they are defined. Call this once."""
+    exported = [value for value in vars(psycopg).values() if isinstance(value, type)]
+    classes = [value for value in exported if value.__name__.endswith("Cursor")]
+    wrappers: list[object] = []
+
+    for cursor_class in sorted(classes, key=lambda value: len(value.__mro__)):  # base classes first
+        for name, sql_parameter in SQL_PARAMETERS.items():
+            method = getattr(cursor_class, name, None)
+            if method is not None and method not in wrappers:
+                wrappers.append(_checking(method, sql_parameter))
+                setattr(cursor_class, name, wrappers[-1])
 
 
 def _checking(method: Callable[..., Any], sql_parameter: str) -> Callable[..., Any]:

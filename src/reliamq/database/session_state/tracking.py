@@ -36,6 +36,8 @@ REGISTRATIONS: dict[str, str | None] = {
     # MySQL and SQLite
     "select_db": None,
     "create_function": None,
+    "create_aggregate": None,
+    "create_window_function": None,
     "create_collation": None,
 }
 """The drivers' methods that change a connection, each with the method that undoes the change."""

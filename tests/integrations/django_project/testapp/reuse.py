@@ -5,7 +5,7 @@ import signal
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import timedelta
-from functools import partial
+from functools import partial, wraps
 from unittest import mock
 
 import psycopg
@@ -183,6 +183,35 @@ class ResetTests(ReuseCase):
 
         wait_until_closed(process)
         assert set(attempts) == {1}
+
+
+class ChangedDjangoTests(ReuseCase):
+    """Imitates versions of Django that open connections differently."""
+
+    def replace_method(self, function: Callable[..., object]) -> None:
+        original = getattr(DatabaseWrapper, function.__name__)
+        setattr(DatabaseWrapper, function.__name__, wraps(original)(function))
+        self.addCleanup(setattr, DatabaseWrapper, function.__name__, original)
+
+    def test_there_is_no_reuse_if_opening_sets_further_state(self) -> None:
+        original = DatabaseWrapper.get_new_connection
+
+        def get_new_connection(wrapper: DatabaseWrapper, parameters: dict) -> object:
+            wrapper.session_token = object()
+            return original(wrapper, parameters)
+
+        self.replace_method(get_new_connection)
+        with worker() as in_handler:
+            assert len({in_handler(process_id) for _ in range(3)}) == 3
+
+    def test_there_is_no_reuse_if_opening_takes_other_arguments(self) -> None:
+        def connect(wrapper: DatabaseWrapper) -> None:
+            wrapper.close_at = 0
+            wrapper.connection = wrapper.get_new_connection(conn_params=wrapper.get_connection_params())
+            wrapper.set_autocommit(True)
+
+        self.replace_method(connect)
+        self.assert_not_reused(lambda: None)
 
 
 class ReuseTests(ReuseCase):
