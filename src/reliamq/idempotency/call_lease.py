@@ -17,6 +17,7 @@ from sqlalchemy.exc import SQLAlchemyError
 from reliamq.idempotency.late_threads import OUTAGE_PAUSE
 from reliamq.idempotency.lease import STORE_RETRY_SECONDS, LeaseGuard, Running, fencing_token, lease_lost
 from reliamq.parts.credentials import CredentialsUnavailable
+from reliamq.runtime.errors import summarize_database_error
 from reliamq.spi import EffectBusy, LeaseGrant, ProcessedId, StoreUnavailable
 
 __all__ = ["CallLeaseGuard"]
@@ -60,10 +61,10 @@ class CallLeaseGuard(LeaseGuard):
                 is_held = await self._store.extend(grant, lease=self._lease)
                 break
             except (StoreUnavailable, CredentialsUnavailable, SQLAlchemyError, OSError) as error:
-                reason = f"the lease store cannot confirm the lease after the call ({type(error).__name__})"
+                reason = f"the lease store cannot confirm the lease after the call ({summarize_database_error(error)})"
                 if anyio.current_time() + STORE_RETRY_SECONDS > deadline:
                     raise EffectBusy(OUTAGE_PAUSE, reason) from error
-                logger.warning("%s; retrying: %s", reason, error)
+                logger.warning("%s; retrying", reason)
             await anyio.sleep(STORE_RETRY_SECONDS)
 
         if not is_held:

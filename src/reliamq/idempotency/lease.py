@@ -27,6 +27,7 @@ from reliamq.handlers.fingerprints import FINGERPRINT_BYTES, fingerprint_in
 from reliamq.idempotency.late_threads import OUTAGE_PAUSE, LateThreads, run_and_report
 from reliamq.idempotency.reused_ids import ReuseLog, reuse_record
 from reliamq.parts.credentials import CredentialsUnavailable
+from reliamq.runtime.errors import summarize_database_error
 from reliamq.spi import (
     EffectBusy,
     FencingToken,
@@ -115,7 +116,9 @@ class LeaseGuard:
         except (SQLAlchemyError, OSError) as error:  # the handler has not started, so an outage uses up no attempt
             if is_about_values(error):  # the store would never accept this id
                 raise
-            raise EffectBusy(OUTAGE_PAUSE, f"the lease store cannot be reached ({type(error).__name__})") from error
+            raise EffectBusy(
+                OUTAGE_PAUSE, f"the lease store cannot be reached ({summarize_database_error(error)})"
+            ) from error
 
         if isinstance(grant, LeaseGrant):
             return grant

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from reliamq.durability.checkpoints import CheckpointMonitor, LossReporters
 from reliamq.durability.checkpoints.state import GroupKey, RecordedLoss
-from reliamq.runtime.errors import summarize_error
+from reliamq.runtime.errors import summarize_database_error, summarize_error
 from reliamq.spi import ConfigurationError
 from reliamq.stores import Databases
 
@@ -65,7 +65,7 @@ class RecentLosses:
             if isinstance(error, ConfigurationError) or lacks_table(error, ""):  # the monitors warn of that
                 logger.debug("cannot read the recorded losses: %s", summarize_error(error))
                 return None
-            raise LossUndecided(f"the checkpoints cannot be read ({type(error).__name__})") from error
+            raise LossUndecided(f"the checkpoints cannot be read ({summarize_database_error(error)})") from error
 
     async def _read(self, tenant: str | None) -> RecordedLoss | None:
         from reliamq.durability.checkpoints.outboxes import OutboxCheckpoints

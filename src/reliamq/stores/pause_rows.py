@@ -16,6 +16,7 @@ from reliamq.database import READING, lacks_table, lasting_faults, now_seconds
 from reliamq.database.urls import shown
 from reliamq.idempotency.tables import lock, placed
 from reliamq.idempotency.versions import retry_on_conflict
+from reliamq.runtime.errors import summarize_database_error
 from reliamq.settings import TableSettings
 from reliamq.spi import ConfigurationError, StoreUnavailable
 
@@ -92,4 +93,4 @@ class SqlPauses:
                     f"{shown(url)} has no table {table.fullname} yet, or is not the application's database; the tables "
                     "are created when the application starts, or by 'await app.create_tables()'"
                 ) from error
-            raise StoreUnavailable(shown(url), f"it cannot be used ({type(error).__name__})") from error
+            raise StoreUnavailable(shown(url), f"it cannot be used ({summarize_database_error(error)})") from error

@@ -15,6 +15,7 @@ from reliamq.handlers import Handler
 from reliamq.idempotency.tables import lock, placed
 from reliamq.idempotency.versions import retry_on_conflict
 from reliamq.runtime.clock import Clock
+from reliamq.runtime.errors import summarize_database_error
 from reliamq.settings import TableSettings
 from reliamq.spi import StoreUnavailable
 
@@ -49,7 +50,9 @@ class SqlRateLimitStore:
             except IntegrityError:  # another worker has just inserted the row
                 return await retry_on_conflict(reserve)
         except (SQLAlchemyError, OSError) as error:
-            raise StoreUnavailable(shown(self._engine.url), f"it cannot be used ({type(error).__name__})") from error
+            raise StoreUnavailable(
+                shown(self._engine.url), f"it cannot be used ({summarize_database_error(error)})"
+            ) from error
 
     async def _reserve(self, name: str, seconds: float, within: float) -> float:
         table = self._table
