@@ -97,7 +97,8 @@ NOTES_AFTER = f"SELECT place, content, revision {MATCHING} AND place > $4 ORDER 
 NOTES_AT = "SELECT place, content, revision FROM reliamq_note WHERE place = ANY ($1::text[])"
 COUNT = f"SELECT count(*) {MATCHING}"
 
-# Like positions, revisions are timestamps in microseconds, so they reflect the order of writes and are never reused
+# Like positions, revisions are timestamps in microseconds, so they reflect the order of writes and are never reused.
+# With a plain equality in the joins, a plan that was made for an empty table would scan the whole index
 WRITE = f"""
 WITH given AS (
   SELECT *, {NOW} + number AS fresh
@@ -107,13 +108,13 @@ changed AS (
   UPDATE reliamq_note AS old
   SET content = given.content, revision = greatest(revision + 1, fresh)
   FROM given
-  WHERE old.place = given.place AND revision = wanted AND given.content <> ''
+  WHERE old.place = ANY (ARRAY[given.place]) AND revision = wanted AND given.content <> ''
   RETURNING old.place, revision
 ),
 removed AS (
   DELETE FROM reliamq_note AS old
   USING given
-  WHERE old.place = given.place AND revision = wanted AND given.content = ''
+  WHERE old.place = ANY (ARRAY[given.place]) AND revision = wanted AND given.content = ''
   RETURNING old.place, revision
 ),
 added AS (

@@ -14,11 +14,12 @@ from typing import Protocol
 
 import anyio
 import anyio.lowlevel
-from sqlalchemy import Table, bindparam, delete, false, func, insert, select, tuple_
+from sqlalchemy import String, Table, any_, bindparam, delete, false, func, insert, literal_column, select, tuple_
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.database import MYSQL, now_seconds, permanent_errors
+from reliamq.database.planner import unindexed, use_indexes
 from reliamq.runtime.polling import poll
 from reliamq.runtime.text import describe_duration
 from reliamq.settings.durations import as_setting
@@ -87,13 +88,23 @@ class TableCleaner:
         # Rows do not age while the system is shut down, or for an hour after it restarts, because the broker may still
         # redeliver the last messages from before the shutdown
         is_past_grace = expires_at <= now_seconds() + self._keep - GRACE_SECONDS
-        last_activity = select(func.max(expires_at)).where(is_past_grace).scalar_subquery() - self._keep
+        newest = select(expires_at).where(is_past_grace).order_by(expires_at.desc()).limit(1).correlate(None)
+        last_activity = newest.scalar_subquery() - self._keep
         is_expired = (expires_at <= now_seconds()) & (expires_at <= last_activity)
-        expired = select(*key).where(is_expired).order_by(expires_at).limit(limit)
+        # Skipping locked rows lets several workers clean at once. The lock keeps a lease from being renewed.
+        expired = select(*key).where(is_expired).order_by(expires_at).limit(limit).with_for_update(skip_locked=True)
 
         async with self._engine.begin() as connection:
-            # Skipping locked rows lets several workers clean at once. The lock keeps a lease from being renewed.
-            rows = (await connection.execute(expired.with_for_update(skip_locked=True))).all()
+            if connection.dialect.name == "postgresql":  # which may read a group's whole inbox for a list of keys
+                await use_indexes(connection)
+                address = literal_column("ctid", String)
+                addresses = expired.with_only_columns(address).correlate(None).scalar_subquery()
+                # The expiry is checked again, because the partitions of a table have the same addresses
+                is_old = unindexed(expires_at) <= func.least(now_seconds(), last_activity)
+                removal = delete(table).where(address == any_(func.array(addresses)), is_old)
+                return (await connection.execute(removal)).rowcount
+
+            rows = (await connection.execute(expired)).all()
             if 0 < len(rows) < limit and connection.dialect.name in MYSQL:
                 # For a list of keys, the server scans a small table, and waits for the rows of running handlers
                 one_row = delete(table).where(*(column == bindparam(column.name) for column in key))

@@ -18,6 +18,7 @@ from sqlalchemy.pool import ConnectionPoolEntry, Pool, PoolProxiedConnection
 from reliamq.database import MYSQL, has_failed, is_about_values
 from reliamq.database.direct import insert_directly
 from reliamq.database.faults import InvalidCredentials
+from reliamq.database.planner import SET_INDEX_SCANS
 from reliamq.database.replication import UnreplicatedCommit, checks_every_commit, replicated_commit
 from reliamq.database.session_state.hooks import SetupFailed
 from reliamq.idempotency.drivers import ID_DISAPPEARED, Transaction, TransactionDriver
@@ -43,6 +44,7 @@ from reliamq.idempotency.statements import (
 from reliamq.idempotency.tables import key_of
 from reliamq.idempotency.versions import is_conflict
 from reliamq.parts.credentials import CredentialsUnavailable
+from reliamq.runtime.errors import summarize_database_error
 from reliamq.spi import ConfigurationError, EffectBusy, ProcessedId, TransactionRequired
 
 __all__ = ["IS_BATCH", "SessionTransaction", "SqlAlchemyDriver"]
@@ -240,7 +242,7 @@ class SessionTransaction(Transaction):
 
         try:
             session.rollback()
-            connection = _connect(session)
+            connection = _connect_for_lookup(session)
             is_stored = connection.execute(*touch_id(self._driver.table, self._identity, dialect)).rowcount
             _commit_replicated(session, connection)
         except DBAPIError as error:
@@ -257,7 +259,7 @@ class SessionTransaction(Transaction):
         row = {**key_of(self._identity), **fingerprint_row(self._identity)}
 
         try:
-            return _connect(self._session).scalar(query, row) is not None
+            return _connect_for_lookup(self._session).scalar(query, row) is not None
         except DBAPIError as error:
             reason = str(error.orig).partition("\n")[0]
             raise EffectBusy(OUTAGE_PAUSE, f"cannot read the processed id of a duplicate: {reason}") from error
@@ -345,12 +347,20 @@ def _connect(session: Session) -> Connection:
             raise
 
         # EffectBusy uses up no attempt. Otherwise a ten-minute outage would dead-letter every message.
-        reason = f"the database cannot be reached ({type(error).__name__})"
+        reason = f"the database cannot be reached ({summarize_database_error(error)})"
         if isinstance(error, PoolTimeout):
             reason = "all connections to the database are in use, or still being opened; are handlers slow, or hung?"
         elif isinstance(error, CredentialsUnavailable | InvalidCredentials | SetupFailed):  # their text has no secrets
             reason = f"the database cannot be used: {error}"
         raise EffectBusy(OUTAGE_PAUSE, reason) from error
+
+
+def _connect_for_lookup(session: Session) -> Connection:
+    """Like `_connect`, for a transaction that only looks up the processed id of a duplicate."""
+    connection = _connect(session)
+    if connection.dialect.driver == "asyncpg":  # psycopg drops its cached plans when it rolls a duplicate back
+        connection.exec_driver_sql(SET_INDEX_SCANS)
+    return connection
 
 
 def _is_outage(error: Exception) -> bool:

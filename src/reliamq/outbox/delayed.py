@@ -21,12 +21,13 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from reliamq.database import MYSQL, READING, has_table, now_seconds, permanent_errors
+from reliamq.database.planner import INDEX_SCAN_SETTINGS, unindexed
 from reliamq.outbox.autocommit import reader_of
 from reliamq.outbox.claims.rows import COLUMNS, outbox_row
 from reliamq.outbox.key_locks import lock_free_keys, lock_number
 from reliamq.outbox.positions import Removal, by_position
 from reliamq.outbox.target import target_for
-from reliamq.outbox.transaction_settings import INDEX_SCAN_SETTINGS, set_local
+from reliamq.outbox.transaction_settings import set_local
 from reliamq.outbox.wakeup import wake_relays
 from reliamq.settings import TableSettings
 from reliamq.spi import ConfigurationError, Message, NotPermitted
@@ -172,7 +173,8 @@ class LaterRows:
 
     @cached_property
     def _seconds_until_due(self) -> Select[Any]:
-        return select(func.min(self._row.due_at) - now_seconds())
+        first = select(self._row.due_at).order_by(self._row.due_at).limit(1)  # min() may read every row
+        return select(first.scalar_subquery() - now_seconds())
 
     async def release(self, rows: Sequence[LaterRow]) -> int:
         """Move these rows into the outbox, whether or not they are due, and return how many were moved.
@@ -195,7 +197,9 @@ class LaterRows:
             # Lock the keys before the rows, so that two relays cannot split the rows of one key between them
             rows = await self._lock_rows(connection, await self._lock_keys(connection, candidates))
             if rows:
-                chosen = self._row.position.in_([row.position for row in rows])
+                chosen: ColumnElement[bool] = self._row.position.in_([row.position for row in rows])
+                if connection.dialect.name == "postgresql":  # where positions also match the index of due times
+                    chosen = self._by_id(rows)
                 await connection.execute(self._copy_to_outbox(chosen))
                 await connection.execute(Removal(self._table).where(chosen))
         return len(rows)
@@ -217,13 +221,8 @@ class LaterRows:
 
     async def _lock_rows(self, connection: AsyncConnection, rows: Sequence[Row[Any]]) -> Sequence[Row[Any]]:
         """Lock and return the free rows, stopping for each key at its first row that another transaction has locked."""
-        columns = self._row
-        ids = [row.message_id for row in rows]
-        positions = [row.position for row in rows]
-
         # Use the id index, as a cancellation does. On MySQL, the two would deadlock if they used different indexes
-        query = select(columns.position).where(columns.message_id.in_(ids), columns.position.in_(positions))
-        query = self._force_index(query, "id")
+        query = self._force_index(select(self._row.position).where(self._by_id(rows)), "id")
         locked = set(await connection.scalars(query.with_for_update(skip_locked=True))) if rows else set()
 
         blocked_keys = set[tuple[str, bytes]]()
@@ -235,6 +234,12 @@ class LaterRows:
                 blocked_keys.add((row.topic, row.key))
         return free
 
+    def _by_id(self, rows: Sequence[Row[Any]]) -> ColumnElement[bool]:
+        """Return a condition for these rows, which PostgreSQL can only find through the index of ids."""
+        columns = self._row
+        position = unindexed(columns.position) if self._engine.dialect.name == "postgresql" else columns.position
+        return columns.message_id.in_([row.message_id for row in rows]) & position.in_([row.position for row in rows])
+
     def _force_index(self, query: Select[Any], index: str) -> Select[Any]:
         for dialect in MYSQL:
             query = query.with_hint(self._table, f"FORCE INDEX ({self._table.name}_{index})", dialect)
@@ -244,5 +249,5 @@ class LaterRows:
         row = self._row
         names = ("bucket", *MESSAGE)
         rows = select(*[row[name] for name in names], self._pending_since, literal(0), literal(0.0)).where(chosen)
-        in_order = by_position(rows, self._table).order_by(row.due_at, row.position)
+        in_order = by_position(rows, self._table).order_by(unindexed(row.due_at), row.position)
         return insert(self._outbox).from_select([*names, "created_at", "attempts", "available_at"], in_order)

@@ -20,6 +20,7 @@ from sqlalchemy.dialects import postgresql, sqlite
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from reliamq.database import READING, full_name, now_seconds
+from reliamq.database.planner import unindexed, use_indexes
 from reliamq.outbox.autocommit import Executor
 from reliamq.outbox.positions import Removal, by_position, position_filters
 from reliamq.outbox.table import OutboxTables, SentMessage, describe_missing_retention
@@ -144,13 +145,16 @@ class SentRows:
         is_old = sent.c.sent_at <= now_seconds() - self._keep
         expired = select(sent.c.position).where(is_old).order_by(sent.c.sent_at)
         async with self._reading.connect() as connection:
+            await use_indexes(connection)
             positions = (await connection.scalars(expired.limit(limit))).all()
         return await self.delete_expired(positions)
 
     async def expired_before(self) -> float | None:
         """Return the Unix time before which rows are older than `keep`, or None if there is no such row."""
-        query = select(func.min(self._tables.sent.c.sent_at), now_seconds() - self._keep)
+        sent_at = self._tables.sent.c.sent_at
+        query = select(select(sent_at).order_by(sent_at).limit(1).scalar_subquery(), now_seconds() - self._keep)
         async with self._reading.connect() as connection:
+            await use_indexes(connection)
             oldest, cutoff = (await connection.execute(query)).one()
         return None if oldest is None or oldest >= cutoff else float(cutoff)
 
@@ -160,9 +164,10 @@ class SentRows:
             return 0
 
         sent = self._tables.sent
-        is_old = sent.c.sent_at <= now_seconds() - self._keep
+        is_old = unindexed(sent.c.sent_at) <= now_seconds() - self._keep
         async with self._engine.begin() as connection:
             await set_idle_timeout(connection)
+            await use_indexes(connection)
             # Check the age again, because a row may have been replayed and sent in the meantime
             removals = [Removal(sent).where(chosen, is_old) for chosen in position_filters(connection, sent, positions)]
             results = [await connection.execute(removal) for removal in removals]

@@ -51,10 +51,12 @@ async def open_lease_store(settings: Settings) -> AsyncIterator[IdempotencyStore
     else:
         from reliamq.database import open_engine
         from reliamq.database.idle_transactions import end_idle_transactions
+        from reliamq.database.planner import always_use_indexes
         from reliamq.idempotency import SqlLeaseStore
 
         async with open_engine(require_database(settings, 'effects="lease"')) as engine:
             end_idle_transactions(engine)
+            always_use_indexes(engine)
             yield SqlLeaseStore(engine, remember=remember, tables=settings.tables)
 
 
@@ -67,10 +69,12 @@ async def open_locks(settings: Settings) -> AsyncIterator[DistributedLock | None
     elif settings.database is not None:
         from reliamq.database import open_engine
         from reliamq.database.idle_transactions import end_idle_transactions
+        from reliamq.database.planner import always_use_indexes
         from reliamq.idempotency import SqlLock
 
         async with open_engine(settings.database) as engine:
             end_idle_transactions(engine)
+            always_use_indexes(engine)
             yield SqlLock(engine, tables=settings.tables)
     else:
         yield None

@@ -16,10 +16,11 @@ from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 from reliamq import ConfigurationError
 from reliamq.backends import open_backend
 from reliamq.database import now_seconds, open_engine
+from reliamq.database.planner import INDEX_SCAN_SETTINGS
 from reliamq.outbox import OutboxMessage, Relay, SqlOutboxStore
 from reliamq.outbox.table import OutboxLease, columns_of
 from reliamq.outbox.topic_backoff import TopicBackoff
-from reliamq.outbox.transaction_settings import INDEX_SCAN_SETTINGS, set_local
+from reliamq.outbox.transaction_settings import set_local
 from reliamq.outbox.wakeup import was_woken
 from reliamq.settings import DEFAULT_TABLES
 from reliamq.spi import (

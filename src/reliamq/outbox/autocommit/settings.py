@@ -1,4 +1,4 @@
-"""The server settings that the statements need: READ COMMITTED, and the planner settings of `transaction_settings`.
+"""The server settings that the statements need: READ COMMITTED, and those of `reliamq.database.planner`.
 
 A statement cannot apply these to itself, because it is planned before it runs.
 
@@ -17,7 +17,8 @@ from sqlalchemy.exc import DisconnectionError
 from sqlalchemy.pool import ConnectionPoolEntry
 
 from reliamq.database.pinging import is_relay_checkout
-from reliamq.outbox.transaction_settings import IDLE_TIMEOUT, INDEX_SCAN_SETTINGS
+from reliamq.database.planner import INDEX_SCAN_SETTINGS
+from reliamq.outbox.transaction_settings import IDLE_TIMEOUT
 
 __all__ = ["APPLY_SESSION_SETTINGS", "RESTORE", "TRANSACTION_SETTINGS", "restore_settings", "restoring"]
 
@@ -27,8 +28,7 @@ SESSION_SETTINGS = {
     "default_transaction_isolation": "read committed",
 }
 LOCAL_SETTINGS = {
-    **{name: value for name, value in INDEX_SCAN_SETTINGS.items() if name != "jit"},
-    "jit_above_cost": "-1",  # when asyncpg looks up a type, it turns a local jit = off into a session setting
+    **INDEX_SCAN_SETTINGS,
     "idle_in_transaction_session_timeout": IDLE_TIMEOUT,
 }
 TRANSACTION_SETTINGS = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; " + "; ".join(

@@ -135,10 +135,11 @@ class PostgresqlClaims:
 
 def _first(rows: Rows, bucket: Any, has_excluded: bool) -> Select[Any]:
     """Return a query for the positions of a bucket's sendable rows."""
-    # This form of the condition matches only the index of rows in retry, and OFFSET stops PostgreSQL from turning the
+    # These forms of the conditions match only the index of rows in retry, and OFFSET stops PostgreSQL from turning the
     # subquery into a join
     not_parked = func.coalesce(rows.earlier.parked_at, 0) == 0
-    blocked = rows.waiting_for_retry(rows.row.bucket, not_parked).offset(0).exists()
+    same_topic = rows.earlier.topic.concat("") == rows.row.topic
+    blocked = rows.waiting_for_retry(rows.row.bucket, not_parked, same_topic).offset(0).exists()
     from_watermark = rows.row.position >= watermark_of(bucket)
     # The condition is expensive, because the database reads every row of these topics
     not_excluded = [rows.row.topic != all_(bindparam("excluded_topics", type_=ARRAY(String)))] if has_excluded else []

@@ -98,7 +98,7 @@ class Rows:
         self.due = (self.not_parked, self.row.available_at <= now_seconds())
         self.idle_since = case((self.lease_row.until > now_seconds(), 0.0), else_=self.lease_row.until)
 
-    def waiting_for_retry(self, bucket: Any, not_parked: Any = None) -> Select[Any]:
+    def waiting_for_retry(self, bucket: Any, not_parked: Any = None, same_topic: Any = None) -> Select[Any]:
         """Return a subquery for rows that are waiting for a retry and have the same key as the outer query's row.
 
         While such a row exists, the outer row is blocked too (O3).
@@ -106,6 +106,7 @@ class Rows:
         Args:
             bucket: A SQL expression for the key's bucket number.
             not_parked: An alternative form of the condition that a row of the subquery is not parked.
+            same_topic: An alternative form of the condition that both rows have the same topic.
         """
         earlier = self.earlier
         return select(earlier.position).where(
@@ -115,7 +116,7 @@ class Rows:
             text("earlier.available_at > 0"),  # must match the predicate of the partial index
             earlier.available_at > now_seconds(),
             earlier.key == self.row.key,
-            earlier.topic == self.row.topic,
+            earlier.topic == self.row.topic if same_topic is None else same_topic,
         )
 
     def not_excluded(self, has_excluded: bool) -> tuple[ColumnElement[bool], ...]:
