@@ -23,8 +23,13 @@ def run_suite(folder: Path, url: str, *arguments: str) -> int:
     return int(re.findall(r"Ran (\d+) test", output)[0])
 
 
-def test_a_reused_connection_has_no_session_state_and_reuse_falls_back(postgresql_url: str, tmp_path: Path) -> None:
-    assert run_suite(tmp_path, postgresql_url, "testapp.reuse.ResetTests", "testapp.reuse.ChangedDjangoTests") == 3
+def test_a_reused_connection_has_no_session_state(postgresql_url: str, tmp_path: Path) -> None:
+    assert run_suite(tmp_path, postgresql_url, "testapp.reuse.ResetTests") == 1
+
+
+@pytest.mark.full("postgresql")
+def test_reuse_is_off_if_django_opens_connections_differently(postgresql_url: str, tmp_path: Path) -> None:
+    assert run_suite(tmp_path, postgresql_url, "testapp.reuse.ChangedDjangoTests") == 2
 
 
 @pytest.mark.full("postgresql")
