@@ -39,34 +39,49 @@ def fail_once(order: Order, delivery: Delivery) -> None:
         raise RuntimeError(FAILURE)
 
 
+def commits_early(order: Order, delivery: Delivery) -> bool:
+    """Return whether a handler tries to commit, which must be refused."""
+    return order.number == 1 and delivery.attempt == 1
+
+
 @app.handler(orders, group="async-session", effects="transaction")
 async def pay_in_async_session(order: Order, session: AsyncSession, delivery: Delivery) -> None:
     await session.execute(PAYMENT, {"kind": "async-session", "number": order.number})
     fail_once(order, delivery)
+    if commits_early(order, delivery):
+        await session.execute(text("COMMIT"))
 
 
 @app.handler(orders, group="session", effects="transaction")
 def pay_in_session(order: Order, session: Session, delivery: Delivery) -> None:
     session.execute(PAYMENT, {"kind": "session", "number": order.number})
     fail_once(order, delivery)
+    if commits_early(order, delivery):
+        session.execute(text("COMMIT"))
 
 
 @app.handler(orders, group="asyncpg", effects="transaction")
 async def pay_with_asyncpg(order: Order, connection: asyncpg.Connection, delivery: Delivery) -> None:
     await connection.execute("INSERT INTO payment VALUES ('asyncpg', $1)", order.number)
     fail_once(order, delivery)
+    if commits_early(order, delivery):
+        await connection.execute("COMMIT")
 
 
 @app.handler(orders, group="async-psycopg", effects="transaction")
 async def pay_with_async_psycopg(order: Order, connection: psycopg.AsyncConnection, delivery: Delivery) -> None:
     await connection.execute("INSERT INTO payment VALUES ('async-psycopg', %s)", [order.number])
     fail_once(order, delivery)
+    if commits_early(order, delivery):
+        await connection.execute("COMMIT")
 
 
 @app.handler(orders, group="psycopg", effects="transaction")
 def pay_with_psycopg(order: Order, connection: psycopg.Connection, delivery: Delivery) -> None:
     connection.execute("INSERT INTO payment VALUES ('psycopg', %s)", [order.number])
     fail_once(order, delivery)
+    if commits_early(order, delivery):
+        connection.execute("COMMIT")
 
 
 async def place_async(numbers: range) -> None:

@@ -113,7 +113,7 @@ def test_each_order_has_one_effect_and_spans_reach_only_the_collector(
             assert shop.wait(PROGRAM_TIMEOUT_SECONDS) == 0, launcher.log()
 
         with launcher.running("reliamq", "run", "shop:app", "--relay") as service:
-            wait_until(lambda: set(payments()) == set(expected) or service.poll() is not None, describe=launcher.log)
+            wait_until(lambda: set(payments()) >= set(expected) or service.poll() is not None, describe=launcher.log)
             service.terminate()
             assert service.wait(PROGRAM_TIMEOUT_SECONDS) == 0, launcher.log()
 
@@ -121,7 +121,7 @@ def test_each_order_has_one_effect_and_spans_reach_only_the_collector(
     assert sorted(database.execute("SELECT number FROM purchase")) == [(number,) for number in range(ORDERS)]
 
     errors = [line for line in launcher.log().splitlines() if re.search("ERROR|Error:", line)]
-    assert errors, "the worker does not log to stderr"
+    assert set(re.findall(r"group (\S+), attempt 1: TransactionRequired", launcher.log())) == set(KINDS)
     assert [line for line in errors if FAILURE not in line] == []
 
     if launcher_name == "opentelemetry-instrument":
