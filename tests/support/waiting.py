@@ -33,9 +33,12 @@ async def eventually(
     started = anyio.current_time()
     with anyio.move_on_after(seconds):
         while True:
+            polled_at = anyio.current_time()
             if result := await _evaluate(condition):
                 return result
-            await anyio.sleep(_interval(anyio.current_time() - started))
+
+            now = anyio.current_time()
+            await anyio.sleep(_interval(now - started, poll_seconds=now - polled_at))
 
     raise _timeout_error(seconds, describe)
 
@@ -85,9 +88,9 @@ async def _evaluate(condition: Callable[[], Any]) -> Any:
     return await result if inspect.isawaitable(result) else result
 
 
-def _interval(elapsed: float) -> float:
-    """Poll less often as a wait gets longer, because polling takes processor time from the code under test."""
-    return min(max(elapsed / 10, SHORTEST_INTERVAL_SECONDS), LONGEST_INTERVAL_SECONDS)
+def _interval(elapsed: float, poll_seconds: float = 0.0) -> float:
+    """Poll less often if the wait is long or a poll is slow, to leave processor time for the code under test."""
+    return min(max(elapsed / 10, 2 * poll_seconds, SHORTEST_INTERVAL_SECONDS), LONGEST_INTERVAL_SECONDS)
 
 
 def _timeout_error(seconds: float, describe: Callable[[], object] | None) -> TimeoutError:
