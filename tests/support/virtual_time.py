@@ -152,6 +152,7 @@ class _WorkerThreads:
         self._track_anyio_threads()
         self._track_lock_waits()
         self._track_aiosqlite_queues()
+        self._track_executor_shutdown()
 
         self._after(asyncio.BaseEventLoop, "run_in_executor", lambda future, *_: self._jobs.append(future.done))
         self._after(aiosqlite.Connection, AIOSQLITE_STOP_METHOD, self._track_exit)
@@ -197,6 +198,16 @@ class _WorkerThreads:
                 super().put_nowait(call)
 
         self._patch.setattr(aiosqlite.core, "SimpleQueue", CallQueue)
+
+    def _track_executor_shutdown(self) -> None:
+        """From Python 3.12, a closing event loop waits for its threads with a timeout."""
+        shut_down = asyncio.BaseEventLoop.shutdown_default_executor
+
+        async def tracked(*arguments):
+            with _member_of(self._awaited_calls, object()):
+                await shut_down(*arguments)
+
+        self._patch.setattr(asyncio.BaseEventLoop, "shutdown_default_executor", tracked)
 
     def _track_lock_waits(self) -> None:
         """Let time pass while a thread waits for another SQLite transaction, whose task may wait for the clock."""

@@ -377,8 +377,13 @@ def _request(url: str, path: str, method: str = "GET", body: object = None) -> A
     request = Request(f"{url}/api/{path}", data, headers, method=method)  # noqa: S310  # always http
 
     without_proxy = build_opener(ProxyHandler({}))
-    with without_proxy.open(request, timeout=TIMEOUT_SECONDS) as response:
-        return json.loads(response.read() or b"null")
+    try:
+        with without_proxy.open(request, timeout=TIMEOUT_SECONDS) as response:
+            return json.loads(response.read() or b"null")
+    except HTTPError as refusal:
+        with refusal:  # it holds the connection
+            refusal.body = refusal.read()
+        raise
 
 
 def _count_connected_nodes(url: str) -> int:
@@ -393,7 +398,7 @@ def _critical_queues(url: str) -> set[Queue]:
     except HTTPError as refusal:
         if refusal.code != HTTPStatus.SERVICE_UNAVAILABLE:
             raise
-        return {(queue["virtual_host"], queue["name"]) for queue in json.load(refusal)["queues"]}
+        return {(queue["virtual_host"], queue["name"]) for queue in json.loads(refusal.body)["queues"]}
     return set()
 
 

@@ -12,7 +12,7 @@ import json
 import pkgutil
 import re
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from datetime import timedelta
 from enum import Enum, EnumType
 from importlib import import_module
@@ -133,8 +133,17 @@ def _described(name: str, value: Any) -> Iterator[tuple[str, Described]]:
 
 def _members(kind: type) -> set[str]:
     ours = [base for base in kind.__mro__ if base.__module__.startswith("reliamq")]
-    found = {name for base in ours for name in (*vars(base), *vars(base).get("__annotations__", ()))}
+    found = {name for base in ours for name in (*vars(base), *_annotated_names(base))}
     return {name for name in found if not name.startswith("_") and name != "model_config"}
+
+
+def _annotated_names(kind: type) -> Iterable[str]:
+    if sys.version_info < (3, 14):
+        return inspect.get_annotations(kind)
+
+    import annotationlib
+
+    return annotationlib.get_annotations(kind, format=annotationlib.Format.STRING)
 
 
 def _member(name: str, value: Any) -> Iterator[tuple[str, Described]]:
