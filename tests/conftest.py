@@ -29,6 +29,7 @@ pytest_plugins = [
     "tests.support.fixtures.redis",
     "tests.support.fixtures.services",
     "tests.support.shared_collection",
+    "tests.support.statement_cache",
     "tests.support.virtual_time",
 ]
 
