@@ -217,6 +217,12 @@ def _reason(response: httpx.Response) -> str:
         return response.reason_phrase
 
 
+def _ssl_context(settings: RabbitmqSettings) -> ssl.SSLContext:
+    if all(address.startswith("http://") for address in settings.management):
+        return ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # unused; it saves httpx from loading certificates
+    return settings.ssl_context() or ssl.create_default_context()
+
+
 @asynccontextmanager
 async def open_management(settings: RabbitmqSettings) -> AsyncIterator[ManagementClient | ManagementError]:
     """Yield a client for a node whose management API responds, or the error if none does.
@@ -227,7 +233,7 @@ async def open_management(settings: RabbitmqSettings) -> AsyncIterator[Managemen
     seconds = settings.request_timeout_seconds
     async with httpx.AsyncClient(
         auth=(login.user, login.password),
-        verify=settings.ssl_context() or ssl.create_default_context(),
+        verify=_ssl_context(settings),
         timeout=httpx.Timeout(seconds, connect=min(seconds, CONNECT_SECONDS)),
         trust_env=False,  # so that no proxy from the environment sees the password
     ) as client:
