@@ -16,6 +16,7 @@ from tests.support.docs import DOCS, python, titled, untitled
 PAGE = "internals/architecture.md"
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("program", "first_word"), [("zlib_transform.py", "received"), ("ack_counter.py", "handling")])
 def test_an_example_is_one_file_that_prints_what_the_page_shows(program: str, first_word: str, tmp_path: Path) -> None:
     (tmp_path / program).write_text(titled(PAGE, program))

@@ -6,6 +6,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 
 from reliamq import outbox
 from tests.core.history.reconciling import Order, Service
+from tests.support.tiers import full
 
 pytestmark = pytest.mark.anyio
 
@@ -34,7 +35,7 @@ async def bill_and_archive(shop):
     await shop.work()
 
 
-@pytest.mark.parametrize("invoice_id", [None, "invoice-1"])
+@pytest.mark.parametrize("invoice_id", [None, *full("invoice-1")])
 async def test_one_repair_also_restores_the_effect_of_a_follow_up(tmp_path, invoice_id):
     shop = create_shop(tmp_path, invoice_id, "transaction")
     await shop.send(["order-1"])
@@ -51,6 +52,7 @@ async def test_one_repair_also_restores_the_effect_of_a_follow_up(tmp_path, invo
     assert shop.effects == [Order()]
 
 
+@pytest.mark.full
 async def test_a_follow_up_of_another_message_with_the_same_id_is_a_duplicate(tmp_path):
     shop = create_shop(tmp_path, "invoice-1", "repeatable")
     for order_id in ("order-1", "order-2"):

@@ -14,7 +14,6 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from reliamq import Batch, DeadLetter, outbox
 from tests.core.history.reconciling import Order, Service
 from tests.support.tenants import sql
-from tests.support.tiers import full
 
 pytestmark = pytest.mark.anyio
 ORDERS = 20
@@ -98,6 +97,7 @@ async def test_the_repair_of_a_restored_service_charges_nothing_twice(tmp_path):
     assert warnings_in(result.notes) == []
 
 
+@pytest.mark.full
 async def test_the_repair_of_a_restored_service_does_not_undo_a_drop(tmp_path):
     chain = Chain(tmp_path)
     chain.bank.rejected = {"ada"}
@@ -116,7 +116,8 @@ async def test_the_repair_of_a_restored_service_does_not_undo_a_drop(tmp_path):
     assert await billing.counts("bank") == {"dropped": ORDERS}
 
 
-@pytest.mark.parametrize("reason", ["takes lists", *full("a new key", "random ids")])
+@pytest.mark.full
+@pytest.mark.parametrize("reason", ["takes lists", "a new key", "random ids"])
 async def test_a_repair_says_where_an_effect_may_repeat(reason, tmp_path, caplog):
     chain = Chain(tmp_path, key="invoice" if reason == "a new key" else "account", takes_list=reason == "takes lists")
     await chain.shop.send([None])

@@ -148,6 +148,7 @@ async def test_each_message_keeps_its_id_in_another_order(case):
     await check_every_order(Checkout(decide), commands)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("model", [DataclassCommand, StructCommand])
 async def test_a_dataclass_or_a_struct_keeps_its_id_in_another_order(model):
     await check_every_order(Checkout(join, model=model), 1)

@@ -66,6 +66,7 @@ async def test_a_group_is_remembered_after_a_wipe_until_it_is_retired(
     assert (retired.unknown, retired.unchecked) == (0, ())
 
 
+@pytest.mark.full
 async def test_a_loss_is_missing_in_a_group_that_the_publisher_has_seen_on_the_broker(tmp_path: Path) -> None:
     await Service(tmp_path, "billing").handle("billing").work()
     shop = shop_in(tmp_path, "billing")

@@ -46,7 +46,8 @@ async def started_billing(folder: Path, **options: Any) -> Service:
     return billing
 
 
-@pytest.mark.parametrize("url", ["sqlite", *full("psycopg", "asyncpg"), MYSQL], indirect=True)
+@pytest.mark.full
+@pytest.mark.parametrize("url", ["sqlite", "psycopg", "asyncpg", MYSQL], indirect=True)
 async def test_the_dashboard_gives_the_same_results_as_the_database(tmp_path: Path, url: str) -> None:
     billing = await started_billing(tmp_path, database=url, history={"keep": "1d"})
     billing.rejected = {"dead"}

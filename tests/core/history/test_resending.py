@@ -124,6 +124,7 @@ async def test_a_repeatable_handler_ends_with_the_latest_message_of_a_key(tmp_pa
     assert ids_of(shop, "cache") == ["v2", "v1", "v2"]
 
 
+@pytest.mark.full
 async def test_groups_that_cannot_be_listed_need_confirmation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def list_nothing(backend: object, topics: list[str]) -> dict[str, GroupListing]:
         return dict.fromkeys(topics, GroupListing(incomplete_reason="no management API"))
@@ -157,6 +158,7 @@ async def test_a_drop_stays_on_record_for_the_window_of_the_workers(tmp_path: Pa
     assert counts_of(await shop.app.reconcile(since=ALL)) == {"dropped": 1}
 
 
+@pytest.mark.full
 async def test_a_raised_window_does_not_make_handled_messages_missing(tmp_path: Path) -> None:
     shop = Service(tmp_path).handle("billing")
     await shop.send(["handled", "lost"])
@@ -318,6 +320,7 @@ async def with_handled_dead_letter(folder: Path, days: float) -> Service:
     return shop
 
 
+@pytest.mark.full
 async def test_the_age_of_a_delayed_dead_letter_counts_from_its_due_time(tmp_path: Path) -> None:
     shop = Service(tmp_path).handle("billing")
     shop.rejected = {"a"}
@@ -331,6 +334,7 @@ async def test_the_age_of_a_delayed_dead_letter_counts_from_its_due_time(tmp_pat
     assert await replay_dead_letters(shop) == 1
 
 
+@pytest.mark.full
 async def test_a_dead_letter_older_than_the_inbox_window_needs_confirmation(tmp_path: Path) -> None:
     shop = await with_handled_dead_letter(tmp_path, days=20)
 

@@ -130,7 +130,7 @@ def around_next_check(
     monkeypatch.setattr(Reconciler, "check", interrupted)
 
 
-@pytest.mark.parametrize("access", ["database", "url", *full("own")])
+@pytest.mark.parametrize("access", ["url", *full("database", "own")])
 async def test_a_restore_that_fills_empty_tables_is_repaired_exactly(tmp_path: Path, access: str) -> None:
     async with open_scene(tmp_path, access, repair=True) as scene:
         await scene.deliver("kept")

@@ -314,6 +314,7 @@ def test_a_handler_that_blocks_the_event_loop_does_not_prevent_a_reload(folder: 
 # --- the log and the dashboard ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.full
 def test_dev_logs_each_outcome_protects_the_dashboard_and_reloads(folder: Path, run: Run) -> None:
     publish(run, {"number": 1, "action": "invoice"}, {"number": 2, "action": "fail"})
     publish(run, {"number": 3, "action": "4111-secret"}, topic="cards")

@@ -36,6 +36,7 @@ async def retire_audit(folder: Path) -> Service:
     return after
 
 
+@pytest.mark.full
 async def test_list_shows_own_retired_and_other_groups(tmp_path: Path) -> None:
     await Service(tmp_path, "mail").handle("mail").start()
     shop = await retire_audit(tmp_path)

@@ -16,7 +16,7 @@ from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 from tests.system.simulation.processes import Process, run_repeatably
 from tests.system.simulation.simulation import FAULTS, KEYS, MESSAGES, SEED_VARIABLE, Job, Simulation, SimulationFailure
 
-SEEDS = [int(os.environ[SEED_VARIABLE])] if os.environ.get(SEED_VARIABLE) else [1, 2, *full(*range(3, 15))]
+SEEDS = [int(os.environ[SEED_VARIABLE])] if os.environ.get(SEED_VARIABLE) else [1, *full(*range(2, 15))]
 
 
 def simulate(seed: int) -> list[str]:

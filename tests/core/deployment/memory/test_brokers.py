@@ -18,7 +18,6 @@ from tests.support.brokers import broker, only_on
 from tests.support.databases import MYSQL, database_url
 from tests.support.outbox import running
 from tests.support.tenants import sql
-from tests.support.tiers import full
 from tests.support.waiting import eventually
 
 __all__ = ["broker"]
@@ -41,6 +40,7 @@ def wipe(folder: Path) -> None:
         file.unlink()
 
 
+@pytest.mark.full
 async def test_a_swapped_broker_gets_the_groups_of_other_services_and_the_former_one_is_named(tmp_path, caplog):
     await deploy_both(tmp_path)
     new = broker_in(tmp_path, "new")
@@ -175,7 +175,8 @@ async def test_a_relay_without_the_application_declares_the_remembered_groups(tm
     assert len(logged(caplog, "former")) == 1
 
 
-@pytest.mark.parametrize("driver", ["psycopg", *full("asyncpg"), MYSQL])
+@pytest.mark.full
+@pytest.mark.parametrize("driver", ["psycopg", "asyncpg", MYSQL])
 async def test_processes_that_start_together_share_one_memory(driver, request, tmp_path, caplog):
     url = database_url(request, driver, tmp_path)
     await Service(tmp_path, "billing", handles=["billing"]).start()

@@ -12,7 +12,6 @@ from reliamq import ConfigurationError, GroupSpec
 from tests.core.deployment.memory.support import POISON, Order, Service, broker_in, logged
 from tests.support.outbox import running
 from tests.support.tenants import sql
-from tests.support.tiers import full
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
@@ -36,6 +35,7 @@ async def wait_for_members(service: Service, *groups: str) -> None:
     await eventually(have_joined)
 
 
+@pytest.mark.full
 async def test_a_renamed_topic_is_reported_until_its_delayed_messages_are_handled(tmp_path, caplog):
     old = Service(tmp_path, handles=["billing"])
     async with old.app:
@@ -79,8 +79,9 @@ async def test_a_name_from_before_the_upgrade_is_reported(tmp_path, caplog):
     assert report.startswith("former group 'mail'")
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("_unhurried_history")
-@pytest.mark.parametrize("remover", [*full("shop"), "mailer"])
+@pytest.mark.parametrize("remover", ["shop", "mailer"])
 async def test_a_forgotten_group_is_neither_reported_nor_expected_by_any_service(remover, tmp_path, caplog):
     from reliamq.deployment.memory import forget_group
 
@@ -105,6 +106,7 @@ async def test_a_forgotten_group_is_neither_reported_nor_expected_by_any_service
     assert await moved.groups() == {"billing"}
 
 
+@pytest.mark.full
 async def test_a_renamed_saga_is_refused_and_its_open_instances_are_reported(tmp_path, caplog):
     old = Service(tmp_path, sagas=["checkout"])
     await old.publish(range(3))
@@ -186,6 +188,7 @@ async def test_a_rolling_deploy_causes_no_warning_in_either_version(tmp_path, ca
     assert report.startswith("former group 'mail'")
 
 
+@pytest.mark.full
 async def test_a_worker_for_some_groups_causes_no_warning_about_the_others(tmp_path, caplog):
     service = Service(tmp_path, handles=["billing", "mail"], sagas=["checkout"])
     await service.publish([1])

@@ -53,6 +53,7 @@ async def test_a_backlog_is_finished_before_later_messages_of_its_keys(system):
     await system.assert_every_order_is_finished_once_and_in_order()
 
 
+@pytest.mark.full
 async def test_long_retries_and_delayed_messages_run_and_dead_letters_move(system):
     await system.place("reject")
     await system.place("retry 100")

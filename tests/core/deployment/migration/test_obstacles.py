@@ -54,6 +54,7 @@ async def test_the_group_of_a_stopped_service_keeps_its_topic_on_the_previous_br
     await system.assert_every_order_is_finished_once_and_in_order()
 
 
+@pytest.mark.full
 async def test_a_relay_with_the_old_settings_does_not_publish_a_topic_that_has_moved(system, caplog):
     await migrate(system)
     await system.wait_for_state("done")
