@@ -23,9 +23,9 @@ demo: $(VENV)/.installed
 check: lint
 	@$(MAKE) --no-print-directory --jobs=2 tests-check types imports
 
-# Adds the manual, and the tests on Kafka, RabbitMQ, Redis, NATS and PostgreSQL.
+# Adds the tests on Kafka, RabbitMQ, Redis, NATS and PostgreSQL.
 test: lint install-servers
-	@$(MAKE) --no-print-directory --jobs=2 tests-test types imports docs
+	@$(MAKE) --no-print-directory --jobs=2 tests-test types imports
 
 tests-check tests-test: tests-%: $(VENV)/.installed-dev
 	$(BIN)/$(PYTEST) --tier $*
