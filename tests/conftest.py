@@ -6,7 +6,7 @@ import shutil
 import signal
 import tempfile
 import tomllib
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import psutil
@@ -46,6 +46,8 @@ def pytest_configure(config: pytest.Config) -> None:
     _isolate_cloud_clients()
     _accept_interrupts()
     _keep_temporary_files_on_disk()
+    if config.getoption("--tier") in ("check", "test"):
+        _schedule_as_batch()
 
     if run_folder() is None:  # the workers of xdist inherit the run
         stack = ExitStack()
@@ -78,6 +80,13 @@ def _keep_temporary_files_on_disk() -> None:
     if any(map(Path(tempfile.gettempdir()).is_relative_to, in_memory)):
         os.environ["TMPDIR"] = "/var/tmp"  # noqa: S108
         tempfile.tempdir = None
+
+
+def _schedule_as_batch() -> None:
+    """On Linux, keep a woken thread from preempting the one that holds the GIL. Child processes inherit this."""
+    if hasattr(os, "SCHED_BATCH"):
+        with suppress(OSError):  # some sandboxes have only the default policy
+            os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
 
 
 def _accept_interrupts() -> None:
