@@ -14,7 +14,7 @@ from pydantic import BaseModel
 from reliamq import CloudEvents, DeadLetter, Delivery, Reliamq, Topic
 from tests.backends.all.test_external_topics import NAMES, letters
 from tests.support.broker_app import Broker, make_app, running_worker
-from tests.support.brokers import ON, only_on
+from tests.support.brokers import ON
 from tests.support.external_topics import Owner, Record
 from tests.support.waiting import eventually
 
@@ -67,6 +67,7 @@ def record_deliveries(app: Reliamq, pings: Topic[Ping]) -> list[tuple[str, int]]
     return received
 
 
+@pytest.mark.full
 @on_external_topics
 async def test_the_content_type_selects_structured_mode(app: Reliamq, owner: Owner) -> None:
     received = record_deliveries(app, app.topic(owner.topic, Ping, key=lambda _: "k", external=CloudEvents()))
@@ -142,7 +143,7 @@ async def test_sequences_sort_as_text(app: Reliamq, owner: Owner) -> None:
     assert [int(text) for text in written] == [9, 10, 2**63 - 1]
 
 
-@only_on("redis")
+@pytest.mark.full
 async def test_the_content_type_selects_structured_mode_on_a_managed_topic(
     broker: Broker, tmp_path: Path, topic: str
 ) -> None:

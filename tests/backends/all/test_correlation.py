@@ -8,13 +8,12 @@ import pytest
 
 from reliamq import DeadLetter, DeadLetterRecord, Delivery
 from tests.support.broker_app import Broker, Order, make_app, running_worker
-from tests.support.brokers import only_on
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 
 
-@only_on("redis")
+@pytest.mark.full
 async def test_the_ids_reach_handlers_and_dead_letters(broker: Broker, tmp_path: Path, topic: str) -> None:
     app = make_app(broker, tmp_path, partitions=1)
     orders = app.topic(topic, Order)

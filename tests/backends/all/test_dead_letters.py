@@ -105,7 +105,7 @@ async def test_only_the_same_message_replaces_a_dead_letter(broker: Broker, tmp_
     assert [record.message for record in await scanned(shop.app)] == [similar]
 
 
-@networked_in_full
+@pytest.mark.full
 async def test_two_types_with_one_id_both_fail_and_are_both_replayed(
     broker: Broker, tmp_path: Path, topic: str
 ) -> None:
@@ -156,7 +156,7 @@ async def test_a_dead_letter_stays_until_it_is_replayed_to_the_new_group_of_its_
         assert await queue.show("order-2") == []
 
 
-@networked_in_full
+@pytest.mark.full
 async def test_a_worker_without_the_handler_returns_a_replay_to_the_dead_letter_queue(
     broker: Broker, tmp_path: Path, topic: str
 ) -> None:

@@ -20,6 +20,7 @@ pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("redis")]
 BODY = '{"number": 1, "account": "ada"}'
 
 
+@pytest.mark.full
 async def test_events_are_deduplicated_by_source_and_id(redis: RedisServers, tmp_path: Path, topic: str) -> None:
     """I1, and the dead letter of an undecodable event names the cause."""
     app = make_app(on_redis(redis).with_long_timeouts(), tmp_path, partitions=1)
@@ -43,6 +44,7 @@ async def test_events_are_deduplicated_by_source_and_id(redis: RedisServers, tmp
     assert "it has no CloudEvents attribute 'source'" in record.reason
 
 
+@pytest.mark.full
 async def test_events_with_empty_ids_are_not_duplicates_of_each_other(
     redis: RedisServers, tmp_path: Path, topic: str
 ) -> None:
@@ -61,6 +63,7 @@ async def test_events_with_empty_ids_are_not_duplicates_of_each_other(
         await letters(app, topic, 2)
 
 
+@pytest.mark.full
 async def test_an_event_keeps_its_identity_as_a_dead_letter_and_when_it_is_replayed(
     redis: RedisServers, tmp_path: Path, topic: str
 ) -> None:

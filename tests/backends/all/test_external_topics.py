@@ -84,6 +84,7 @@ async def letters(app: Reliamq, topic: str, count: int) -> Sequence[DeadLetterRe
         return await eventually(read)
 
 
+@pytest.mark.full
 async def test_plain_messages_are_deduplicated_retried_and_replayed_without_changing_the_topic(
     app: Reliamq, owner: Owner
 ) -> None:

@@ -14,7 +14,7 @@ from pydantic import BaseModel
 
 from reliamq import Delivery, Outage, Rate, Reliamq, Settings, Tenant
 from tests.support.broker_app import Broker, Order, make_app, running_worker
-from tests.support.brokers import on_redis, only_on
+from tests.support.brokers import on_redis
 from tests.support.servers.redis import RedisServers
 from tests.support.waiting import eventually
 
@@ -69,6 +69,7 @@ class LongJobs:
             await eventually(lambda: len(self.done) >= len(numbers))
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("is_keyed", [False, True])
 @pytest.mark.parametrize("instant_jobs", [0, 100])
 @pytest.mark.usefixtures("virtual_time")
@@ -199,7 +200,7 @@ async def test_a_tenant_whose_database_is_down_does_not_block_others_with_messag
             await eventually(lambda: handled == ["up"])
 
 
-@only_on("redis")
+@pytest.mark.full
 async def test_many_waiting_messages_with_keys_are_reported(
     broker: Broker, topic: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

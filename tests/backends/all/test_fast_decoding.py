@@ -7,6 +7,7 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any
 
+import pytest
 from hypothesis import given, strategies as st
 
 from reliamq.spi import Message
@@ -48,12 +49,14 @@ def variants(pairs: Sequence[Any], names: Sequence[object], values: Sequence[obj
     return [*changed, *([*pairs, (name, value)] for name in names for value in values), [*reversed(pairs)]]
 
 
+@pytest.mark.full
 @given(standard_messages)
 def test_a_standard_message_round_trips_through_the_redis_encoding(message: Message) -> None:
     """P4"""
     assert redis.decode_fast("t", redis.fields_of(message)) == message
 
 
+@pytest.mark.full
 @given(standard_messages)
 def test_a_standard_message_round_trips_through_the_kafka_encoding(message: Message) -> None:
     """P4"""

@@ -14,7 +14,6 @@ from reliamq.backends import open_backend
 from reliamq.settings import Settings
 from reliamq.spi import Finding, Severity
 from tests.support.broker_app import Broker, Order, make_app
-from tests.support.brokers import only_on
 
 pytestmark = pytest.mark.anyio
 
@@ -44,6 +43,7 @@ async def count_partitions(broker: Broker, topic: str) -> int:
     return (await open_backend(broker.url_with()).count_partitions([topic]))[topic]
 
 
+@pytest.mark.full
 async def test_a_raised_setting_is_reported_with_the_command_that_applies_it(
     broker: Broker, tmp_path: Path, topic: str, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -58,7 +58,7 @@ async def test_a_raised_setting_is_reported_with_the_command_that_applies_it(
     assert any(record.levelno == logging.WARNING and "reliamq audit" in record.message for record in caplog.records)
 
 
-@only_on("postgresql")
+@pytest.mark.full
 async def test_the_topic_option_overrides_the_setting(broker: Broker, tmp_path: Path, topic: str) -> None:
     assert not await start(with_orders(make_app(broker, tmp_path, partitions=1), topic, partitions=2))
     assert await count_partitions(broker, topic) == 2
@@ -67,7 +67,7 @@ async def test_the_topic_option_overrides_the_setting(broker: Broker, tmp_path: 
     assert fewer.fix == f"Run: reliamq repartition MODULE:APP {topic} --partitions 4"
 
 
-@only_on("postgresql")
+@pytest.mark.full
 async def test_another_service_adopts_the_number_without_a_finding(broker: Broker, tmp_path: Path, topic: str) -> None:
     await start(with_orders(without_setting(broker, tmp_path), topic, partitions=1))
 
@@ -75,7 +75,7 @@ async def test_another_service_adopts_the_number_without_a_finding(broker: Broke
     assert await count_partitions(broker, topic) == 1
 
 
-@only_on("postgresql")
+@pytest.mark.full
 async def test_a_lowered_setting_is_only_a_note(broker: Broker, tmp_path: Path, topic: str) -> None:
     await start(with_orders(make_app(broker, tmp_path, partitions=4), topic))
 
@@ -85,7 +85,7 @@ async def test_a_lowered_setting_is_only_a_note(broker: Broker, tmp_path: Path, 
     assert "MODULE:APP" not in surplus.fix
 
 
-@only_on("postgresql")
+@pytest.mark.full
 async def test_a_schedule_gets_one_partition(broker: Broker, tmp_path: Path, topic: str) -> None:
     app = make_app(broker, tmp_path, partitions=4)
 

@@ -98,6 +98,7 @@ async def test_the_backlog_has_exactly_the_unfinished_messages(stage):
     assert drained.is_declared
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("limit", "value"), [("MAX_LISTED_MESSAGES", 3), pytest.param("MAX_LISTED_BYTES", 0, marks=pytest.mark.soak)]
 )

@@ -9,14 +9,13 @@ import pytest
 from tests.core.sagas.notebook import rows
 from tests.core.sagas.shipping import Changed, Placed, Shipping
 from tests.support.broker_app import Broker, make_app, running_worker
-from tests.support.brokers import only_on
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 ORDERS = range(30)
 
 
-@only_on("redis")
+@pytest.mark.full
 async def test_the_changes_in_a_backlog_keep_their_order(broker: Broker, tmp_path: Path) -> None:
     shipping = Shipping(make_app(broker, tmp_path, partitions=1))
 

@@ -119,6 +119,7 @@ async def roll_out(url: str, folder: Path, topic: str, monkeypatch: pytest.Monke
     assert sorted(printed, key=lambda line: line.split()[1]) == expected
 
 
+@pytest.mark.full
 async def test_the_documented_schema_change_is_rolled_out_without_a_dead_letter(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

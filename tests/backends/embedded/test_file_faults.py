@@ -91,6 +91,7 @@ async def is_accepted(publisher: Publisher, sent: Message) -> bool:
     return isinstance(outcome, Confirmation)
 
 
+@pytest.mark.full
 async def test_a_rejected_batch_does_not_fail_the_rest_of_its_group_commit(file_url: str) -> None:
     """An acknowledgement in the same group commit as a publish that does not fit is still committed."""
     backend = EmbeddedBackend(file_url, {"max_bytes": 1_000_000})
@@ -119,6 +120,7 @@ async def test_a_rejected_batch_does_not_fail_the_rest_of_its_group_commit(file_
         assert [type(outcome) for outcome in rejected] == [Rejection, Rejection]
 
 
+@pytest.mark.full
 async def test_a_group_continues_without_space_to_record_blocked_messages(
     file_url: str, clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -157,6 +157,7 @@ def test_a_writer_that_is_killed_in_a_transaction_does_not_block_other_writers(f
     anyio.run(cycle)
 
 
+@pytest.mark.full
 def test_a_forked_child_opens_its_own_connection(file_url: str) -> None:
     backend = declared(file_url)
 

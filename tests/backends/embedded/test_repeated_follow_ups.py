@@ -6,7 +6,6 @@ from sqlalchemy.ext.asyncio import AsyncSession
 
 from reliamq import outbox
 from tests.core.history.reconciling import Order, Service
-from tests.support.tiers import full
 
 pytestmark = pytest.mark.anyio
 
@@ -35,7 +34,8 @@ async def bill_and_archive(shop):
     await shop.work()
 
 
-@pytest.mark.parametrize("invoice_id", [None, *full("invoice-1")])
+@pytest.mark.full
+@pytest.mark.parametrize("invoice_id", [None, "invoice-1"])
 async def test_one_repair_also_restores_the_effect_of_a_follow_up(tmp_path, invoice_id):
     shop = create_shop(tmp_path, invoice_id, "transaction")
     await shop.send(["order-1"])

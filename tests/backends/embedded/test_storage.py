@@ -124,6 +124,7 @@ async def finish_all(consumer: Subscription) -> None:
         assert list(await consumer.settle([Ack(delivery) for delivery in deliveries])) == []
 
 
+@pytest.mark.full
 async def test_a_message_is_removed_when_every_group_has_finished_it_and_its_retention_is_over(
     backend: EmbeddedBackend, clock: Clock
 ) -> None:
@@ -165,6 +166,7 @@ async def test_a_message_with_a_pending_retry_is_kept_while_others_are_removed(
         assert texts(await receive(consumer)) == ["waiting"]
 
 
+@pytest.mark.full
 async def test_a_retained_message_is_kept_until_a_new_group_has_finished_it(
     backend: EmbeddedBackend, clock: Clock
 ) -> None:

@@ -136,6 +136,7 @@ def summarize(findings: Sequence[Finding]) -> list[tuple[Severity, str, str]]:
 # --- topics -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.full
 async def test_a_safe_topic_on_a_safe_cluster_has_no_findings(admin: Admin, settings: KafkaSettings) -> None:
     topic = await topic_with(admin)
     await commit(settings, topic, "g", 0, range(3))
@@ -251,6 +252,7 @@ async def test_a_group_with_expired_offsets_is_reported_with_a_command_that_remo
     assert await findings_on(admin, settings, TopicSpec(topic)) == []
 
 
+@pytest.mark.full
 async def test_an_offset_outside_the_log_is_reported_with_the_number_of_affected_messages(
     admin: Admin, settings: KafkaSettings
 ) -> None:
@@ -350,6 +352,7 @@ NO_RACKS = [replace(broker, rack=None) for broker in THREE_RACKS]
 HEALTHY = Partition(0, 1, (1, 2, 3), (1, 2, 3))
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("partition", "brokers", "expected"),
     [

@@ -32,6 +32,7 @@ CLIENTS_PER_PROCESS = 3
 """The admin client, the publisher's producer and the producer of checkpoints."""
 
 
+@pytest.mark.full
 async def test_a_worker_holds_no_more_connections_than_documented(
     kafka: KafkaCluster, broker: Broker, proxies: Sequence[Proxy], tmp_path: Path
 ) -> None:

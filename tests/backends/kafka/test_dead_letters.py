@@ -67,6 +67,7 @@ async def test_a_dead_letter_keeps_the_original_message_and_the_reason(settings:
         assert await dead_letters.remove(found) == len(records)
 
 
+@pytest.mark.full
 async def test_a_large_message_is_stored_with_a_truncated_reason_and_traceback(
     settings: KafkaSettings, topic: str
 ) -> None:

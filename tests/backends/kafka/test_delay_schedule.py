@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from datetime import timedelta
 
+import pytest
 from hypothesis import given, strategies as st
 
 from reliamq.parts.attempts import Attempts
@@ -28,6 +29,7 @@ names = st.text(max_size=20)
 headers = st.lists(st.tuples(st.sampled_from(["a", "ce_id", "reliamq_header_x", "reliamq_left"]), st.binary()))
 
 
+@pytest.mark.full
 @given(delay=delays, late=st.lists(lateness, min_size=30, max_size=30), partitions=st.integers(14, 24))
 def test_every_delay_takes_a_bounded_number_of_tiers_and_never_ends_early(
     delay: timedelta, late: list[float], partitions: int
@@ -81,6 +83,7 @@ def test_a_record_is_due_at_its_timestamp_plus_the_duration_of_its_tier() -> Non
     assert due_at(19, 1_000) == 1 + 524_288
 
 
+@pytest.mark.full
 @given(own=headers, topic=names, group=names, failures=st.integers(0, 99), crashes=st.integers(0, 9), delay=delays)
 def test_a_returned_record_has_its_original_headers_and_its_attempts(
     own: list[tuple[str, bytes]], topic: str, group: str, failures: int, crashes: int, delay: timedelta

@@ -88,6 +88,7 @@ def findings_by_setting(topic: str, findings: Sequence[Finding]) -> dict[str, tu
     }
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("configs", "named"),
     [
@@ -390,6 +391,7 @@ async def test_a_managed_topic_that_becomes_external_is_neither_trimmed_nor_writ
 # --- publishing -------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.full
 async def test_an_external_topic_without_groups_accepts_messages_up_to_its_size_limit(
     app: Reliamq, kafka: KafkaCluster, topic: str
 ) -> None:

@@ -159,6 +159,7 @@ async def test_a_lagging_coordinator_is_not_mistaken_for_a_restore(backend, sett
     assert "changed while disconnected" not in caplog.text
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("lagging_coordinator")
 async def test_the_next_consumer_repeats_no_message_behind_a_lagging_coordinator(backend, settings, topic):
     received = []
@@ -439,6 +440,7 @@ async def test_a_consumer_can_commit_hundreds_of_partitions(
                 await subscription.receive(1, max_bytes=1, wait=timedelta(seconds=0.2))
 
 
+@pytest.mark.full
 async def test_a_consumer_rejoins_after_its_fetch_task_has_failed(
     backend: KafkaBackend, settings: KafkaSettings, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

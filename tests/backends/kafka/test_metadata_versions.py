@@ -30,6 +30,7 @@ def read(log: Sequence[RecordSummary]) -> Versions:
     return versions
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("seed", range(20))
 def test_racing_writes_and_compaction_follow_a_compare_and_set_model(seed: int) -> None:
     choices = random.Random(seed)

@@ -81,6 +81,7 @@ async def test_denied_access_is_an_authentication_error(issuer: Issuer, code: st
         await connect(issuer.settings)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("expires_in", [400, "400", None, "soon", -1])
 async def test_a_token_is_replaced_before_it_expires_and_used_until_then_if_the_issuer_is_down(
     issuer: Issuer, expires_in: object, monkeypatch: pytest.MonkeyPatch
@@ -150,6 +151,7 @@ async def test_a_wrong_client_secret_prevents_startup_and_is_not_shown(
     assert "wr0ng-secret" not in str(caught.value) + caplog.text
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("status", "body", "cause"),
     [

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta
 
+import pytest
 from aiokafka.partitioner import murmur2
 from hypothesis import given, strategies as st
 
@@ -34,6 +35,7 @@ def test_a_message_survives_a_round_trip(message: Message) -> None:
     assert message_of("t", message.key, message.body, headers_of(message)) == message
 
 
+@pytest.mark.full
 @given(message=messages, value=text)
 def test_an_unknown_attribute_becomes_a_header_with_the_same_name(message: Message, value: str) -> None:
     """An external producer's attribute is republished unchanged."""
@@ -44,6 +46,7 @@ def test_an_unknown_attribute_becomes_a_header_with_the_same_name(message: Messa
     assert ("ce_external", value.encode()) in headers_of(read)
 
 
+@pytest.mark.full
 @given(message=messages, value=st.none() | st.binary())
 def test_an_added_header_with_any_value_does_not_prevent_decoding(message: Message, value: bytes | None) -> None:
     headers = [*headers_of(message), ("added", value)]
@@ -63,6 +66,7 @@ def test_the_crc32_partitioner_matches_librdkafka() -> None:
     assert {key: partition_of(key.encode(), 7, "crc32") for key in stored} == stored
 
 
+@pytest.mark.full
 @given(headers=st.lists(st.tuples(text, st.none() | st.binary())))
 def test_any_header_can_be_converted_to_text(headers: list[tuple[str, bytes | None]]) -> None:
     assert readable(headers).keys() == {name for name, _ in headers}

@@ -84,6 +84,7 @@ async def test_only_records_that_every_group_has_finished_are_deleted(settings: 
     assert await first_offsets(settings, topic) == [-1, -1, -1]
 
 
+@pytest.mark.full
 async def test_a_group_with_expired_offsets_prevents_trimming(settings: KafkaSettings, topic: str) -> None:
     await declare(settings, topic, "g", "forgotten")
     await publish(settings, topic, 2)
@@ -93,6 +94,7 @@ async def test_a_group_with_expired_offsets_prevents_trimming(settings: KafkaSet
     assert await first_offsets(settings, topic) == [0, 0, 0]
 
 
+@pytest.mark.full
 async def test_finished_records_are_kept_for_the_longest_declared_retention(
     settings: KafkaSettings, topic: str
 ) -> None:

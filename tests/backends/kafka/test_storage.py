@@ -259,6 +259,7 @@ async def test_an_internal_topic_is_created_with_a_lower_size_limit_if_a_policy_
         assert (await admin.topic_settings(table.name))["max.message.bytes"] == str(8 * 1024 * 1024)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("name", "explanation"),
     [("orders#1", "a-z, A-Z, 0-9, '.', '_' and '-'"), ("é", "a-z, A-Z, 0-9"), ("..", "a-z"), ("UUID.a_b", "collides")],
@@ -287,6 +288,7 @@ async def test_a_new_group_starts_at_the_earliest_or_latest_offset(settings: Kaf
     assert await offsets(settings, old.name, "latest") == dict(enumerate(ends))
 
 
+@pytest.mark.full
 async def test_declaring_does_not_move_an_existing_group(settings: KafkaSettings) -> None:
     """S1 C9: this applies to active groups, inactive groups, and active groups that have not committed yet."""
     declared = spec("g", GroupSpec("h", "latest"))
@@ -375,6 +377,7 @@ async def test_groups_of_a_recreated_topic_start_at_its_first_message(settings: 
     assert await offsets(settings, declared.name, "g") == dict.fromkeys(range(PARTITIONS), 0)
 
 
+@pytest.mark.full
 async def test_retention_is_raised_and_not_lowered(settings: KafkaSettings) -> None:
     """S1"""
     declared = spec("g", retention=timedelta(hours=2))

@@ -53,6 +53,7 @@ async def test_the_sdk_reads_a_message_with_headers(
     assert (event.get_type(), event.get_data()) == ("Ping", {"number": 1})
 
 
+@pytest.mark.full
 async def test_headers_are_read_in_the_current_and_in_the_earlier_form(
     nats: NatsCluster, streams: JetStreamContext, tmp_path: Path, topic: str
 ) -> None:
@@ -73,6 +74,7 @@ async def test_headers_are_read_in_the_current_and_in_the_earlier_form(
     assert received == [HEADERS, {"a b": '"c"'}]
 
 
+@pytest.mark.full
 async def test_a_managed_topic_reads_quoted_values_and_the_content_type(
     nats: NatsCluster, streams: JetStreamContext, tmp_path: Path, topic: str
 ) -> None:

@@ -82,6 +82,7 @@ async def is_missing(client: nats.NATS, stream: str, request: bytes) -> bool:
     return "Status" in reply.headers
 
 
+@pytest.mark.full
 async def test_a_stale_replica_does_not_hide_messages_or_dead_letters(tmp_path: Path) -> None:
     with run_nats(tmp_path) as server:
         stage = stage_on(f"{server.url}&partitions=1")

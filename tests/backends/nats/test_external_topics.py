@@ -135,6 +135,7 @@ async def test_a_missing_stream_is_reported_and_not_created(stream: Stream, endi
     assert not [info for info in await stream.streams.streams_info() if stream.name in str(info.config.name)]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("retention", ["workqueue", "interest"])
 async def test_a_stream_that_deletes_consumed_messages_allows_publishing_but_no_group(
     stream: Stream, retention: str
@@ -159,6 +160,7 @@ async def test_invalid_routes_are_reported(stream: Stream, routes: list[str]) ->
 LIMITS = {"max_age": 3600, "max_msgs": 9, "max_bytes": 999, "max_msgs_per_subject": 1, "max_consumers": 5}
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("config", "risks"),
     [
@@ -211,6 +213,7 @@ async def test_a_managed_topic_and_an_external_stream_of_the_same_name_have_sepa
 # --- Consuming ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.full
 async def test_a_group_gets_and_counts_only_its_routes(stream: Stream) -> None:
     await stream.create(">")
     for number, subject in enumerate(["a.1", "b", "c", "a.2", "b"]):
@@ -235,6 +238,7 @@ async def test_a_group_that_starts_at_the_latest_gets_only_later_messages(stream
         await stream.assert_handled(2)
 
 
+@pytest.mark.full
 async def test_a_plain_message_has_its_subject_as_key_its_position_as_id_and_all_its_headers(stream: Stream) -> None:
     await stream.create()
     await stream.write(1, headers=(headers := {"Note": "50%25 ü", "ce-onlygroup": "other", "reliamq-retry": "["}))
@@ -248,6 +252,7 @@ async def test_a_plain_message_has_its_subject_as_key_its_position_as_id_and_all
     assert re.fullmatch(r"1-\d{19}", message.id)
 
 
+@pytest.mark.full
 async def test_cloudevents_headers_are_case_insensitive_and_extensions_become_headers(stream: Stream) -> None:
     await stream.create()
     event = {"Ce-Id": "1", "CE-type": "Invoice", "ce-source": "/caf%C3%A9", "ce-partitionkey": "k", "ce-tenant": "t"}
@@ -260,6 +265,7 @@ async def test_cloudevents_headers_are_case_insensitive_and_extensions_become_he
     ]
 
 
+@pytest.mark.full
 async def test_a_recreated_stream_is_read_from_its_start_with_new_ids(
     stream: Stream, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -287,6 +293,7 @@ async def test_a_running_worker_follows_a_recreated_stream(stream: Stream, caplo
     assert losses_in(caplog) == ["was recreated"]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("limit", "routes", "remaining"),
     [({"max_msgs": 2}, [], (3, 4)), ({"max_msgs": 2}, ["*.*"], (3, 4)), ({"max_msgs_per_subject": 1}, [], (1, 4))],
@@ -396,6 +403,7 @@ async def test_the_subject_comes_from_a_header_or_from_the_key(
     assert (type(outcome), stored.subject, stored.headers) == (Confirmation, f"{stream.name}.{chosen}", None)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("subjects", "key", "headers", "expected"),
     [

@@ -49,6 +49,7 @@ async def test_concurrent_reads_get_their_own_records_and_limits(log):
     ]
 
 
+@pytest.mark.full
 async def test_cancelling_one_read_does_not_affect_another(log):
     await append(log, 0, b"a")
     await append(log, 1, b"b")
@@ -93,6 +94,7 @@ async def test_a_notification_has_the_end_positions(log, reader, monkeypatch):
         assert bodies_of(await reader()) == [b"a"]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("payload", ["orders", "orders 0:x", "orders 0:1 "])
 async def test_after_a_notification_without_positions_readers_poll(log, reader, postgresql_url, payload, monkeypatch):
     """Version 0.2 sends only the topic, and only for the first of several commits in quick succession."""

@@ -10,7 +10,6 @@ from reliamq import DurabilityError, Reliamq, Settings
 from reliamq.spi import Severity
 from tests.backends.postgresql.test_postgresql import Order, connected, stage_on
 from tests.support.servers.pgbouncer import run_pgbouncer
-from tests.support.tiers import full
 
 pytestmark = pytest.mark.anyio
 
@@ -42,7 +41,8 @@ async def test_an_unrelated_warning_is_logged_once_and_the_message_is_confirmed(
     assert caplog.text.count("must be vacuumed") == 1
 
 
-@pytest.mark.parametrize("pooled", [False, *full(True)], ids=["direct", "pgbouncer"])
+@pytest.mark.full
+@pytest.mark.parametrize("pooled", [False, True], ids=["direct", "pgbouncer"])
 @pytest.mark.parametrize("isolation", ["repeatable read", "serializable"])
 async def test_the_broker_uses_read_committed_whatever_the_default(
     postgresql_url: str, isolation: str, pooled: bool

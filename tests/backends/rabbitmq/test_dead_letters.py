@@ -21,7 +21,6 @@ from reliamq_rabbitmq.status import open_status
 from reliamq_rabbitmq.wire.journal import Journal
 from tests.backends.rabbitmq.conftest import deadline, delete_queue, drain, message
 from tests.support.servers.rabbitmq import RabbitmqCluster
-from tests.support.tiers import full
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq")]
@@ -166,7 +165,8 @@ async def test_a_deleted_dead_letter_queue_is_declared_again(
         assert found.message.body == b"after"
 
 
-@pytest.mark.parametrize("limit", ["MAX_DEAD_LETTERS_TO_SCAN", *full("SCAN_TIMEOUT_SECONDS")])
+@pytest.mark.full
+@pytest.mark.parametrize("limit", ["MAX_DEAD_LETTERS_TO_SCAN", "SCAN_TIMEOUT_SECONDS"])
 async def test_a_count_that_cannot_be_read_is_unknown_and_not_that_of_all_groups(
     settings: RabbitmqSettings, topic: str, monkeypatch: pytest.MonkeyPatch, limit: str
 ) -> None:

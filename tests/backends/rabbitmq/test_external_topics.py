@@ -247,6 +247,7 @@ async def test_messages_keep_their_order_across_routing_keys_and_count_as_backlo
     ]
 
 
+@pytest.mark.full
 async def test_a_plain_message_keeps_its_headers_properties_and_id_across_deliveries(
     settings: RabbitmqSettings, owner: RabbitmqOwner
 ) -> None:

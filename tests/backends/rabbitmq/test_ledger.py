@@ -27,13 +27,13 @@ from reliamq_rabbitmq.wire.frames import header_table
 from reliamq_rabbitmq.wire.journal import open_journal
 from tests.backends.rabbitmq.conftest import LEASE, TIMEOUT, deadline, declare, message, take
 from tests.support.servers.rabbitmq import RabbitmqCluster
-from tests.support.tiers import full
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq")]
 
 
-@pytest.mark.parametrize("count", [50, *full(1, 500)])
+@pytest.mark.full
+@pytest.mark.parametrize("count", [50, 1, 500])
 async def test_a_waiting_reader_also_reads_the_records_written_meanwhile(
     settings: RabbitmqSettings, topic: str, count: int
 ) -> None:

@@ -145,6 +145,7 @@ async def test_unreachable_servers_are_reported_and_skipped(
             assert isinstance(outcome, Confirmation)
 
 
+@pytest.mark.full
 async def test_connecting_to_a_silent_server_fails_after_the_request_timeout() -> None:
     async def ignore(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read()

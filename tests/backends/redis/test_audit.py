@@ -166,6 +166,7 @@ async def test_a_topic_that_is_being_consumed_and_trimmed_is_healthy(private: Re
     assert await topic_findings(trimming, topic, "g", "h", **kept) == []
 
 
+@pytest.mark.full
 async def test_an_audit_changes_nothing_and_fails_if_the_server_is_down(
     pair: OwnPair, private: RedisSettings, orders: str
 ) -> None:
@@ -263,6 +264,7 @@ async def test_a_replica_without_aof_is_reported_and_does_not_count_for_waitaof(
     assert {"appendonly", "replicas online"}.isdisjoint(finding.setting for finding in await run_audit(private, orders))
 
 
+@pytest.mark.full
 async def test_missing_replicas_are_reported(pair: OwnPair, private: RedisSettings, orders: str) -> None:
     replica = read_settings(f"redis://127.0.0.1:{pair.replica.port}", {"partitions": 1})
     assert (LOSES, "role") in severities(await run_audit(replica, orders))
@@ -400,6 +402,7 @@ def user(pair: OwnPair) -> Iterator[Callable[..., RedisSettings]]:
         server("ACL", "DELUSER", name)
 
 
+@pytest.mark.full
 async def test_a_setting_that_cannot_be_read_is_reported_as_unchecked(
     pair: OwnPair, orders: str, user: Callable[..., RedisSettings]
 ) -> None:
@@ -441,6 +444,7 @@ async def test_a_missing_or_differently_declared_topic_is_reported(pair: OwnPair
     assert "3 partitions" in found
 
 
+@pytest.mark.full
 async def test_missing_groups_and_streams_are_reported(pair: OwnPair) -> None:
     settings = read_settings(pair.url, {"partitions": 2})
     async with open_storage(settings) as storage:
@@ -461,6 +465,7 @@ async def test_missing_groups_and_streams_are_reported(pair: OwnPair) -> None:
     ]
 
 
+@pytest.mark.full
 async def test_keys_with_an_expiry_or_a_wrong_type_are_reported_with_a_command_that_fixes_them(
     pair: OwnPair, private: RedisSettings, orders: str
 ) -> None:
@@ -532,6 +537,7 @@ async def test_removed_unread_entries_are_reported_until_the_fix_is_run(
     assert await topic_findings(private, orders) == []
 
 
+@pytest.mark.full
 async def test_entries_removed_before_the_first_read_are_only_a_risk(pair: OwnPair, private: RedisSettings) -> None:
     for deleted, kept in ((True, 10), (False, 3), (True, 3)):
         topic = await declare(private, "g")
@@ -545,6 +551,7 @@ async def test_entries_removed_before_the_first_read_are_only_a_risk(pair: OwnPa
         assert await topic_findings(private, topic) == []
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("how", ["XTRIM", "XDEL"])
 async def test_removed_pending_entries_are_reported(
     pair: OwnPair, private: RedisSettings, orders: str, how: str

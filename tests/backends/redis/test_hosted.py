@@ -78,6 +78,7 @@ def cache_url(tmp_path: Path) -> Iterator[str]:
         yield f"redis://127.0.0.1:{primary.port}"
 
 
+@pytest.mark.full
 @pytest.mark.server
 async def test_a_service_without_an_aof_is_refused_and_no_fix_needs_a_disabled_command(cache_url: str) -> None:
     app = Reliamq(Settings(broker=cache_url))

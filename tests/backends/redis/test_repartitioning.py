@@ -36,6 +36,7 @@ async def publish(settings: RedisSettings, topic: str, count: int = KEYS) -> Non
     assert all(isinstance(outcome, Confirmation) for outcome in outcomes)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("options", "partitions", "fix"),
     [
@@ -129,6 +130,7 @@ async def test_a_retry_with_an_unread_duplicate_is_not_deferred(settings: RedisS
     assert not (await list_pending(settings, [(topic, "g")]))[topic, "g"].deferred_ids
 
 
+@pytest.mark.full
 async def test_a_wiped_topic_is_restored_with_the_new_number(servers: RedisServers, settings: RedisSettings) -> None:
     topic = await declare(settings, "g", partitions=1)
     await add_partitions(settings, topic, 2)

@@ -116,6 +116,7 @@ async def publish_two_and_reject_one(app: Reliamq, history: History) -> list[str
 EVENTS = ["Ack direct", "Ack relayed", "dead-lettered relayed", "published direct", "published relayed"]
 
 
+@pytest.mark.full
 async def test_an_extension_adds_a_table_a_parameter_a_task_and_a_listener(app: Reliamq) -> None:
     history = History()
     app._add_extension(history)
@@ -205,6 +206,7 @@ async def test_an_extension_refuses_its_settings_before_anything_is_created(app:
     assert list(tmp_path.glob("*.db")) == []
 
 
+@pytest.mark.full
 async def test_an_extension_adds_to_the_status_and_the_audit(with_quota: Reliamq) -> None:
     status = await with_quota.status()
     subjects = [finding.subject for finding in await audit_all(with_quota) if finding.setting == "quota"]

@@ -305,6 +305,7 @@ def open_plain() -> Iterator[Client]:
     yield Client()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "value", [Client(), Client, lambda: Client(), make_async, open_async, open_plain, open_async(), open_plain()]
 )

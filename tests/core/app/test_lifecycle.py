@@ -17,7 +17,6 @@ from reliamq import BrokerUnavailable, ConfigurationError, DurabilityError, Reli
 from reliamq.settings import PublisherSettings, Settings
 from reliamq.spi import Backend, Durability, NotPermitted, Unroutable
 from tests.support.local_app import Order
-from tests.support.tiers import full
 from tests.support.timeouts import TIMEOUT_SECONDS
 
 pytestmark = pytest.mark.anyio
@@ -36,6 +35,7 @@ async def test_publishing_outside_the_block_explains_the_fix(app: Reliamq) -> No
         await orders.publish(Order(number=1))
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("deadline", "expected"),
     [
@@ -60,7 +60,8 @@ async def test_a_topic_without_a_group_is_unroutable(app: Reliamq) -> None:
             await orders.publish(Order(number=1))
 
 
-@pytest.mark.parametrize("rounds", [2, *full(10)])
+@pytest.mark.full
+@pytest.mark.parametrize("rounds", [2, 10])
 async def test_a_thread_may_be_the_first_to_publish(app: Reliamq, rounds: int) -> None:
     """P2: the publisher must not bind itself to the thread's event loop, or the caller would hang."""
     orders = app.topic("orders", Order, groups=["g"])
@@ -118,6 +119,7 @@ async def test_an_application_is_not_opened_while_it_closes(broker: str) -> None
         pass
 
 
+@pytest.mark.full
 async def test_a_thousand_callers_each_get_their_own_outcome(app: Reliamq) -> None:
     """P2"""
     orders = app.topic("orders", Order, groups=["g"])

@@ -49,6 +49,7 @@ async def test_a_lock_is_exclusive_and_each_holder_gets_a_higher_token(app: Reli
             assert second.value > first.value
 
 
+@pytest.mark.full
 async def test_concurrent_tasks_hold_a_lock_one_at_a_time(app: Reliamq, name: str) -> None:
     """I4"""
     holders = peak = 0

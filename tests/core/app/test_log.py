@@ -20,6 +20,7 @@ from tests.support.waiting import eventually
 pytestmark = pytest.mark.anyio
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("virtual_time")
 async def test_a_failure_is_logged_with_its_traceback_and_its_repetitions_in_one_line_each(
     app: Reliamq, caplog: pytest.LogCaptureFixture
@@ -57,6 +58,7 @@ def look_up(order: Order) -> None:
     raise KeyError("no such account")
 
 
+@pytest.mark.full
 async def test_the_warning_for_a_deliberate_failure_has_no_traceback(
     app: Reliamq, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -133,6 +135,7 @@ def test_durations_are_written_in_words(delay: timedelta, words: str) -> None:
     assert str(RetryAfter(delay)) == f"asked to be tried again after {words}"
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("virtual_time")
 async def test_an_unavailable_store_is_logged_once_and_not_for_every_message(app, caplog):
     orders = app.topic("orders", Order)

@@ -145,6 +145,7 @@ def subscribe(app, seen):
         app.handler(topic, group=group, effects="transaction")(recorder(f"{topic_name}/{group}"))
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("selection", "expected"),
     [
@@ -171,6 +172,7 @@ async def test_a_worker_runs_its_selection_and_the_other_messages_wait(app, sele
     assert sorted(seen) == ["orders/billing", "orders/mail", "refunds/billing"]
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("virtual_time")
 async def test_only_workers_that_handle_a_schedule_add_its_runs(app):
     """Otherwise, the runs would pile up on the broker in spite of `missed="latest"`."""

@@ -72,6 +72,7 @@ async def test_missing_tables_are_reported_and_not_created(tmp_path):
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.full
 async def test_a_consuming_service_is_reported_until_it_is_listed(tmp_path):
     ledger = Service(tmp_path, "ledger").handle("ledger")
     shop = Service(tmp_path, profile="production")
@@ -85,6 +86,7 @@ async def test_a_consuming_service_is_reported_until_it_is_listed(tmp_path):
     assert await audit_processes(listing.app) == []
 
 
+@pytest.mark.full
 async def test_an_old_unsent_message_and_a_missing_worker_are_reported_until_the_processes_run(tmp_path):
     async def is_clean():
         return not await audit_processes(shop.app)

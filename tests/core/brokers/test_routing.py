@@ -28,6 +28,7 @@ async def groups_on(url: str) -> list[str]:
     return [group.topic for group in (await app.status()).groups or ()]
 
 
+@pytest.mark.full
 async def test_messages_and_dead_letters_are_on_the_broker_of_their_topic(tmp_path: Path) -> None:
     shop = Shop(tmp_path, f"embedded:///{tmp_path}/remote.db")
     async with serving(shop.app):
@@ -46,6 +47,7 @@ async def test_messages_and_dead_letters_are_on_the_broker_of_their_topic(tmp_pa
     assert await groups_on(f"embedded:///{tmp_path}/remote.db") == ["remote"]
 
 
+@pytest.mark.full
 @pytest.mark.server
 async def test_the_metrics_of_worker_and_relay_name_the_backend_of_each_topic(
     tmp_path: Path, remote: ProxiedRedis, monkeypatch: pytest.MonkeyPatch
@@ -74,6 +76,7 @@ async def test_an_application_without_topics_does_not_claim_that_there_are_no_de
             await queue.list()
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("virtual_time")
 async def test_the_row_of_an_unknown_topic_waits_and_goes_to_no_broker(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
@@ -94,6 +97,7 @@ async def test_the_row_of_an_unknown_topic_waits_and_goes_to_no_broker(
     assert (rows.waiting, rows.retrying, rows.parked) == (1, 0, 0)
 
 
+@pytest.mark.full
 @pytest.mark.server
 async def test_each_broker_must_offer_the_default_durability_of_its_backend(
     tmp_path: Path, remote: ProxiedRedis

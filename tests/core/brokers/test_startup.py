@@ -138,6 +138,7 @@ async def test_in_a_web_server_publishing_and_closing_raise_a_crash_in_the_backe
     assert "the client has crashed" in repr(error)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("steps", range(4))
 async def test_no_message_overtakes_those_that_have_waited_for_the_broker(tmp_path: Path, steps: int) -> None:
     service = Service(tmp_path)

@@ -41,6 +41,7 @@ async def test_a_broker_that_is_down_at_startup_is_used_when_it_recovers(tmp_pat
         await shop.wait_for_dead_letters("local", "remote")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("fault", ["refuse", pytest.param("blackhole", marks=pytest.mark.soak)])
 @pytest.mark.server
 async def test_a_worker_and_a_relay_stop_cleanly_although_a_broker_was_never_reachable(
@@ -146,6 +147,7 @@ async def test_status_audit_and_gauges_cover_the_other_brokers_and_name_the_unav
     assert [finding.severity for finding in findings if finding.subject == "broker 'legacy'"] == [Severity.UNSEEN]
 
 
+@pytest.mark.full
 @pytest.mark.server
 async def test_an_external_topic_and_its_return_topic_are_on_their_broker(tmp_path: Path, remote: ProxiedRedis) -> None:
     shop = Shop(tmp_path, remote.url)

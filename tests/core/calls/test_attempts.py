@@ -115,7 +115,8 @@ async def test_the_handler_can_take_a_native_connection(
         assert await payments.stored() == payments.provider.keys
 
 
-@pytest.mark.parametrize("handler", [store, *full(store_in_thread)])
+@pytest.mark.full
+@pytest.mark.parametrize("handler", [store, store_in_thread])
 async def test_no_transaction_and_no_connection_is_held_during_the_call(server: str | None, handler: Function) -> None:
     """Three calls wait for each other, although the pool has one connection. Then each call writes to the inbox."""
     payments = Payments(Settings(database_pool_size=1))
@@ -171,6 +172,7 @@ async def test_a_call_without_a_result_needs_no_parameter_and_a_union_matches_in
     assert set(seen) == {FencingToken, "notified", None}
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("error", "calls"), [(StaleDataError, 1), (ValueError, 2)])
 async def test_a_conflict_repeats_only_the_handler_and_any_other_error_the_call_too(
     payments: Payments, error: type[Exception], calls: int

@@ -64,6 +64,7 @@ def settings(request: pytest.FixtureRequest, tmp_path: Path) -> Settings:
     return local_settings(tmp_path, worker=worker, database=database_url(request, request.param, tmp_path))
 
 
+@pytest.mark.full
 async def test_a_worker_whose_lease_was_taken_during_the_call_commits_nothing(settings: Settings) -> None:
     payments = Payments(settings)
     attempts = payments.record_attempts()
@@ -87,6 +88,7 @@ async def test_a_worker_whose_lease_was_taken_during_the_call_commits_nothing(se
         assert await sql(str(settings.database), f"SELECT count(*) FROM {table}") == [0]
 
 
+@pytest.mark.full
 async def test_a_second_worker_makes_no_call_while_the_first_one_runs_or_after_its_commit(settings: Settings) -> None:
     """The workers have brokers of their own, so that both get the message at once."""
     first, second = [Payments(settings.model_copy(update={"broker": f"memory://{uuid4()}"})) for _ in range(2)]
@@ -238,6 +240,7 @@ async def test_a_short_outage_of_the_lease_store_does_not_repeat_the_call(tmp_pa
         assert await payments.until_stored(1) == ["request 1"]
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("virtual_time")
 async def test_nothing_commits_while_the_store_cannot_confirm_the_lease_and_no_attempt_counts(tmp_path: Path) -> None:
     leases = ScriptedLeases()
@@ -255,6 +258,7 @@ async def test_nothing_commits_while_the_store_cannot_confirm_the_lease_and_no_a
         assert await payments.stored() == []
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("virtual_time")
 async def test_no_call_is_made_while_the_database_could_not_store_its_result(tmp_path: Path) -> None:
     settings = local_settings(tmp_path)

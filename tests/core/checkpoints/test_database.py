@@ -261,6 +261,7 @@ async def test_a_lost_commit_is_reported_on_every_database_and_a_stored_one_is_n
         assert "the commit that applied message" in await wait_for_loss_report(caplog, "database")
 
 
+@pytest.mark.full
 async def test_a_replaced_database_is_reported(embedded, tmp_path, caplog):
     ledger = Ledger(embedded.url, f"sqlite:///{tmp_path}/first.db")
     async with ledger.running():

@@ -45,8 +45,9 @@ async def handle_and_truncate(ledger, server):
     return published_at
 
 
-@pytest.mark.parametrize("later", [*full(range(200, 205)), range(200, 230)], ids=["fewer", "more"])
-@pytest.mark.parametrize("worker", [*full("running"), "restarted"])
+@pytest.mark.full
+@pytest.mark.parametrize("later", [range(200, 205), range(200, 230)], ids=["fewer", "more"])
+@pytest.mark.parametrize("worker", ["running", "restarted"])
 async def test_messages_at_reused_sequence_numbers_are_handled(server, tmp_path, caplog, worker, later):
     ledger = Ledger(server.url, f"sqlite:///{tmp_path}/app.db")
 
@@ -111,6 +112,7 @@ async def test_an_external_stream_that_was_restored_is_read_from_its_surviving_e
     await wait_for_loss_report(caplog)
 
 
+@pytest.mark.full
 async def test_a_deleted_stream_is_created_again(server, tmp_path, caplog):
     ledger = Ledger(server.url, f"sqlite:///{tmp_path}/app.db")
 

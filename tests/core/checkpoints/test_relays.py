@@ -48,6 +48,7 @@ async def keep_busy(shop, tenant=None, rounds=3):
     await eventually(has_changed)
 
 
+@pytest.mark.full
 async def test_a_restarted_relay_reports_a_restored_database(tmp_path, caplog):
     database = restorable_database(tmp_path)
     shop = publisher(tmp_path, database=database.url)

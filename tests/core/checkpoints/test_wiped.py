@@ -25,6 +25,7 @@ async def empty_snapshot(request, tmp_path):
         yield broker
 
 
+@pytest.mark.full
 async def test_a_running_worker_declares_a_wiped_broker_again(empty_snapshot, tmp_path, caplog):
     ledger = Ledger(empty_snapshot.url, f"sqlite:///{tmp_path}/app.db")
 

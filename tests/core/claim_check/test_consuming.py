@@ -18,6 +18,7 @@ pytestmark = pytest.mark.anyio
 REFERENCE_TYPE = "application/vnd.reliamq.claim-check"
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("damage", "reason"),
     [
@@ -100,11 +101,12 @@ async def test_a_body_over_the_maximum_is_not_downloaded(tmp_path, stub):
     assert stub.count("GET") == 0
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "error",
     [
         (404, "<Code>NoSuchBucket</Code>"),
-        pytest.param((429, ""), marks=pytest.mark.full),
+        (429, ""),
         *soak((403, "<Code>ExpiredToken</Code>"), (503, "<Code>SlowDown</Code>")),
     ],
     ids=["no bucket", "throttled", "denied", "overloaded"],

@@ -89,6 +89,7 @@ async def test_direct_publishing_is_certainly_rejected_at_the_deadline(tmp_path,
     assert billing.handled == [invoice(2)]
 
 
+@pytest.mark.full
 async def test_direct_publishing_retries_and_holds_back_only_the_key(tmp_path, stub):
     billing = Billing(tmp_path, stub.settings, publisher={"in_flight": 1})
     async with billing.app, billing.running(relay=False):

@@ -82,6 +82,7 @@ async def test_a_batch_of_a_slow_handler_is_limited_by_its_duration(sql_app: Rel
     assert commits.numbers == list(range(28))
 
 
+@pytest.mark.full
 async def test_a_fast_handler_gets_full_batches_after_the_first(sql_app: Reliamq) -> None:
     commits = Commits(sql_app, 0.001)
 
@@ -92,6 +93,7 @@ async def test_a_fast_handler_gets_full_batches_after_the_first(sql_app: Reliamq
     assert commits.sizes == [10, 100, 10]
 
 
+@pytest.mark.full
 async def test_batches_stay_large_if_commits_are_slow_too_as_on_an_overloaded_machine(sql_app: Reliamq) -> None:
     commits = Commits(sql_app, SLOW, "commit")
 
@@ -102,6 +104,7 @@ async def test_batches_stay_large_if_commits_are_slow_too_as_on_an_overloaded_ma
     assert commits.sizes == [10, 30, 2]
 
 
+@pytest.mark.full
 async def test_a_slow_handler_takes_one_tasks_part_of_the_messages_until_it_is_fast_again(sql_app: Reliamq) -> None:
     commits = Commits(sql_app, SLOW, concurrency=64)
 
@@ -115,6 +118,7 @@ async def test_a_slow_handler_takes_one_tasks_part_of_the_messages_until_it_is_f
     assert commits.sizes[-1] > 10
 
 
+@pytest.mark.full
 async def test_a_slow_handler_that_waits_for_its_batches_is_limited_only_by_the_duration(sql_app: Reliamq) -> None:
     commits = Commits(sql_app, SLOW, concurrency=64, batch=Batch(within=timedelta(seconds=1)))
 

@@ -91,6 +91,7 @@ async def test_a_worker_is_not_live_while_hung_threads_block_it(
         await eventually(lambda: sql_app.health().live and handled == set(range(count)))
 
 
+@pytest.mark.full
 async def test_a_hung_thread_without_a_transaction_does_not_fail_liveness(app: Reliamq, release: ThreadEvent) -> None:
     orders = app.topic("orders", Order)
 

@@ -71,6 +71,7 @@ def app_with_budget(folder: Path) -> Reliamq:
     return Reliamq(Settings(broker=f"embedded:///{folder}/broker.db", worker=WorkerSettings(prefetch_bytes=100_000)))
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("size", [1, 5])
 async def test_an_outage_keeps_the_order_counts_no_attempt_and_is_logged_once(
     size: int, caplog: pytest.LogCaptureFixture

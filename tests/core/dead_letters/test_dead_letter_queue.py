@@ -33,6 +33,7 @@ async def remaining(app: Reliamq) -> set[int]:
     return {int(record.message.id) for record in await scanned(app)}
 
 
+@pytest.mark.full
 async def test_a_store_without_pages_is_scanned_and_emptied_with_progress(app: Reliamq) -> None:
     await store_dead_letters(app, [letter(number) for number in range(1200)])
     progress = list[int]()

@@ -58,6 +58,7 @@ async def runs_invalid_sql(order: Order, session: AsyncSession) -> None:
     await session.execute(text("SELECT * FROM no_such_table"))
 
 
+@pytest.mark.full
 async def test_a_traceback_starts_at_the_handler(tmp_path):
     app = Reliamq(Settings(broker=f"embedded:///{tmp_path}/broker.db", database=f"sqlite:///{tmp_path}/shop.db"))
     orders = app.topic("orders", Order)

@@ -19,7 +19,6 @@ from sqlalchemy.orm import Session
 from reliamq import Batch, Delivery, Reliamq, Tenant, outbox
 from reliamq.testing import run
 from tests.support.databases import database_url
-from tests.support.tiers import full
 
 pytestmark = pytest.mark.anyio
 
@@ -116,7 +115,8 @@ def add_handler(billing, kind):
     billing.handler(**options)(function)
 
 
-@pytest.mark.parametrize("kind", ["async", "sync", "call", *full("batch", "asyncpg", "psycopg")])
+@pytest.mark.full
+@pytest.mark.parametrize("kind", ["async", "sync", "call", "batch", "asyncpg", "psycopg"])
 async def test_a_follow_up_keeps_its_id_although_its_body_has_new_values(kind, request, tmp_path):
     billing = Billing(database_url(request, kind, tmp_path) if kind in ("asyncpg", "psycopg") else None)
     add_handler(billing, kind)
@@ -129,6 +129,7 @@ async def test_a_follow_up_keeps_its_id_although_its_body_has_new_values(kind, r
     assert {id: charge.order for id, charge in first.items()} == {id: charge.order for id, charge in second.items()}
 
 
+@pytest.mark.full
 async def test_the_derivation_never_changes_and_keeps_the_time_of_the_cause():
     billing = Billing()
     add_handler(billing, "async")
@@ -144,6 +145,7 @@ async def test_the_derivation_never_changes_and_keeps_the_time_of_the_cause():
     assert {UUID(id).version for id in derived} == {8}
 
 
+@pytest.mark.full
 async def test_groups_types_keys_lines_and_equal_messages_have_their_own_ids_in_any_order():
     billing = Billing()
     models = [Charge(order=1), Charge(order=1), Refund(order=1), Charge(order=2)]
@@ -163,6 +165,7 @@ async def test_groups_types_keys_lines_and_equal_messages_have_their_own_ids_in_
     assert await billing.handle([order]) == first
 
 
+@pytest.mark.full
 async def test_a_different_order_under_a_reused_id_has_another_follow_up():
     billing = Billing()
     add_handler(billing, "async")
@@ -192,6 +195,7 @@ async def test_the_follow_ups_of_a_list_handler_keep_their_ids_in_other_lists():
     assert {id: charge.order for id, charge in first.items()} == {id: charge.order for id, charge in second.items()}
 
 
+@pytest.mark.full
 async def test_the_totals_of_different_lists_never_share_an_id():
     billing = Billing()
 
@@ -205,6 +209,7 @@ async def test_the_totals_of_different_lists_never_share_an_id():
     assert len(set(ids)) == len(ids) == 3
 
 
+@pytest.mark.full
 async def test_a_direct_publish_keeps_its_id_only_if_its_content_is_the_same():
     billing = Billing()
     notes = iter(["a", "a", "b"])
@@ -260,6 +265,7 @@ async def test_a_follow_up_that_is_still_in_the_outbox_is_not_added_twice():
         assert [charge.note for charge in stage.published(billing.charges)] == ["run 1"]
 
 
+@pytest.mark.full
 async def test_each_tenant_has_its_own_ids():
     billing = Billing()
     billing.app.tenants = lambda: [Tenant(name, database=f"sqlite:///{name}.db") for name in ("acme", "bolt")]

@@ -142,6 +142,7 @@ async def check_every_order(checkout, commands):
     assert second == first
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("case", DECISIONS)
 async def test_each_message_keeps_its_id_in_another_order(case):
     decide, commands = DECISIONS[case]
@@ -159,6 +160,7 @@ async def test_a_join_keeps_its_id_on_a_database_server(kind, request, tmp_path)
     await check_every_order(Checkout(join, database_url(request, kind, tmp_path)), 1)
 
 
+@pytest.mark.full
 async def test_a_message_keeps_its_id_if_its_cause_returns_with_another_serial_number():
     checkout = Checkout(lambda event, state: {"details": [event.step]})
     cause_id = "019b7a6e-5c00-8000-8000-000000000000"  # from a handler that the restore has undone too
@@ -180,6 +182,7 @@ async def test_a_new_instance_with_the_id_of_a_former_one_sends_new_messages(sta
     assert len(first | second) == 6
 
 
+@pytest.mark.full
 async def test_a_repeated_step_sets_a_timeout_that_is_not_a_duplicate_of_the_lost_one():
     checkout = Checkout(join)
     ids = []
@@ -193,6 +196,7 @@ async def test_a_repeated_step_sets_a_timeout_that_is_not_a_duplicate_of_the_los
     assert len(set(ids)) == len(ids) == 2
 
 
+@pytest.mark.full
 async def test_the_derivation_from_an_instance_never_changes():
     checkout = Checkout(lambda event, state: {"name": event.step})
     checkout.start = checkout.events.message(Placed(), id="019b7a6e-5c00-7000-8000-000000000000")

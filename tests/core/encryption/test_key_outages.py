@@ -39,7 +39,8 @@ async def publish_with_new_key(service: Service, number: int) -> None:
     await service.app.publish(Service(Keyring({"b": NEW})).orders.message(Order(number=number)))
 
 
-@pytest.mark.parametrize("has_key", [True, pytest.param(False, marks=pytest.mark.full)])
+@pytest.mark.full
+@pytest.mark.parametrize("has_key", [True, False])
 async def test_messages_wait_in_order_until_the_source_answers(has_key: bool, caplog: pytest.LogCaptureFixture) -> None:
     source = KeyService()
     service = service_with(source)

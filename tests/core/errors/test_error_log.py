@@ -25,6 +25,7 @@ def errors(caplog):
     return [record for record in caplog.records if record.levelno >= logging.ERROR]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("sensitive", [False, True])
 async def test_only_the_dead_letter_is_an_error_and_it_has_fields_and_the_exception(caplog, sensitive):
     app = Reliamq()

@@ -72,6 +72,7 @@ def steps_in(folder: Path) -> list[str]:
     return (folder / "steps").read_text().splitlines()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("step", ["after storing", *soak("before storing", "in the hook", "before acknowledging")])
 def test_a_message_that_fails_again_after_a_crash_reaches_the_hook_before_its_acknowledgement(tmp_path, step):
     assert exit_code_of(run_worker, tmp_path, step, False, timeout=PROGRAM_TIMEOUT_SECONDS) == KILLED

@@ -37,6 +37,7 @@ class Shop:
                 outbox.add(session, self.cancellations, Cancelled(number=number))
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("repeated", "expected"), [([1, 2], [1, 2]), ([2], [1, 2]), ([1, 1, 2], [1, 1, 2])])
 async def test_a_hook_that_is_interrupted_and_called_again_has_each_effect_once(tmp_path, repeated, expected):
     shop = Shop(tmp_path)
@@ -65,6 +66,7 @@ async def test_a_hook_that_is_interrupted_and_called_again_has_each_effect_once(
     assert shop.refunds == expected
 
 
+@pytest.mark.full
 async def test_equal_messages_of_other_hooks_groups_orders_and_replays_all_take_effect(tmp_path):
     shop = Shop(tmp_path, groups=("billing", "shipping"))
 

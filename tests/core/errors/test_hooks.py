@@ -15,7 +15,6 @@ from reliamq.consuming import dead_letter_hooks
 from reliamq.testing import run
 from tests.core.errors.intercepted import intercepted_app
 from tests.support.local_app import Cancelled, Order, working
-from tests.support.tiers import full
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
@@ -34,7 +33,8 @@ def add_handler(app, handled=None):
     return orders
 
 
-@pytest.mark.parametrize("tenant", [None, *full("acme")])
+@pytest.mark.full
+@pytest.mark.parametrize("tenant", [None, "acme"])
 async def test_hooks_get_the_stored_record_in_order_and_can_publish_and_commit(tmp_path, tenant, caplog):
     tenants = None if tenant is None else lambda: [Tenant("acme", schema="acme")]
     app = Reliamq(Settings(database=f"sqlite:///{tmp_path}/unused.db"), tenants=tenants)
@@ -112,8 +112,9 @@ def returning_a_coroutine(record):
     return raising(record)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
-    "hook", [raising, raising_a_cancellation, *full(exiting, stopping, cancelling_its_task, returning_a_coroutine)]
+    "hook", [raising, raising_a_cancellation, exiting, stopping, cancelling_its_task, returning_a_coroutine]
 )
 async def test_a_failing_hook_is_logged_and_affects_neither_the_dead_letter_nor_other_hooks(hook, caplog):
     app = Reliamq()
@@ -130,6 +131,7 @@ async def test_a_failing_hook_is_logged_and_affects_neither_the_dead_letter_nor_
     assert caplog.text.count(f"on_dead_letter hook {hook.__name__} failed") == 1
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("kind", ["async", "thread"])
 async def test_a_hook_that_hangs_and_ignores_cancellation_is_abandoned(kind, caplog, monkeypatch):
     monkeypatch.setattr(dead_letter_hooks, "HOOK_TIMEOUT_SECONDS", 0.05)

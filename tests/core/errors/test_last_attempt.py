@@ -15,6 +15,7 @@ from tests.support.waiting import eventually
 pytestmark = pytest.mark.anyio
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("retry", "expected"),
     [
@@ -42,6 +43,7 @@ async def test_is_last_attempt_follows_the_retry_policy(retry, expected):
     assert (seen, len(stage.dead_letters)) == (expected, 1)
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("virtual_time")
 async def test_crashes_count_and_a_batch_is_never_the_last_attempt(tmp_path):
     app = intercepted_app(settings(f"embedded:///{tmp_path}/broker.db", tmp_path, lease=60))

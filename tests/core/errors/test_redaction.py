@@ -82,6 +82,7 @@ async def test_a_failing_function_stores_a_placeholder(redact, caplog):
     assert {(entry.levelno, CARD in entry.getMessage()) for entry in warnings} == {(logging.WARNING, False)}
 
 
+@pytest.mark.full
 async def test_the_reasons_of_all_kinds_of_retries_are_redacted(monkeypatch):
     settlements = []
     settled = Ledger.settled
@@ -107,7 +108,8 @@ async def test_the_reasons_of_all_kinds_of_retries_are_redacted(monkeypatch):
     assert ["[card]" in retry.reason for retry in settlements if isinstance(retry, Retry)] == [True] * 3
 
 
-@pytest.mark.parametrize("tenant", [None, *full("acme")])
+@pytest.mark.full
+@pytest.mark.parametrize("tenant", [None, "acme"])
 async def test_the_error_of_a_parked_row_is_redacted(tmp_path, caplog, tenant):
     settings = Settings(
         broker=f"embedded:///{tmp_path}/broker.db",

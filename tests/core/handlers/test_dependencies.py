@@ -167,6 +167,7 @@ async def test_exit_code_is_part_of_the_transaction_of_a_sync_handler(app: Relia
         assert await committed(app) == [1]
 
 
+@pytest.mark.full
 async def test_a_replacement_can_switch_to_a_native_connection(app: Reliamq, postgresql_url: str) -> None:
     def from_connection(connection: asyncpg.Connection) -> Value:
         return Value(connection)
@@ -184,6 +185,7 @@ async def test_a_replacement_can_switch_to_a_native_connection(app: Reliamq, pos
         assert await committed(app) == [1]
 
 
+@pytest.mark.full
 async def test_each_message_of_a_shared_commit_gets_a_dependency_for_its_tenant(tmp_path: Path) -> None:
     tenants = [Tenant(name, database=f"sqlite:///{tmp_path}/{name}.db") for name in ("acme", "bolt")]
     settings = Settings(broker=f"memory://{uuid.uuid4().hex}", database=f"sqlite:///{tmp_path}/main.db")

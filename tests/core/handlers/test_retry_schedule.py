@@ -28,6 +28,7 @@ def policies(draw: st.DrawFn) -> Backoff:
     )
 
 
+@pytest.mark.full
 @given(policy=policies(), failures=st.integers(1, 5_000))
 def test_a_delay_is_between_its_jitters_bounds_and_below_the_ceiling(policy: Backoff, failures: int) -> None:
     without_jitter = Backoff(attempts=1, first=policy.first, factor=policy.factor, ceiling=policy.ceiling, jitter=0)
@@ -39,6 +40,7 @@ def test_a_delay_is_between_its_jitters_bounds_and_below_the_ceiling(policy: Bac
     assert full <= policy.ceiling + TICK
 
 
+@pytest.mark.full
 @given(policy=policies(), failures=st.integers(1, 5_000))
 def test_delays_without_jitter_never_shrink_and_start_with_the_first(policy: Backoff, failures: int) -> None:
     without_jitter = Backoff(first=policy.first, factor=policy.factor, ceiling=policy.ceiling, jitter=0)
@@ -71,6 +73,7 @@ def test_the_longest_time_is_not_below_the_delays_after_any_errors(
     assert waited <= policy.longest() + TICK * len(errors)
 
 
+@pytest.mark.full
 @given(own=policies(), other=policies())
 def test_the_longest_time_counts_policies_for_exceptions_and_the_most_specific_one_is_chosen(
     own: Backoff, other: Backoff
@@ -82,6 +85,7 @@ def test_the_longest_time_counts_policies_for_exceptions_and_the_most_specific_o
     assert policy.policy_for(ValueError()) is policy
 
 
+@pytest.mark.full
 @given(delay=short, limit=short)
 def test_retries_are_blocking_up_to_the_configured_delay(delay: timedelta, limit: timedelta) -> None:
     assert Backoff(keep_order_up_to=limit).keeps_order(delay) is (delay <= limit)

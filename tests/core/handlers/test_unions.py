@@ -53,6 +53,7 @@ def collector(hint: Any, received: list[Any]) -> Any:
     return collect
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "hint",
     [Placed | Paid, Union[Paid, Placed], "Placed | Paid", Annotated[Placed, 1] | Paid, Event, Event | Paid, Events],  # noqa: UP007
@@ -115,6 +116,7 @@ async def test_a_batch_mixes_types_in_order_and_does_not_overtake_another_handle
     assert types == ["Paid"] * 3 + ["Placed"] * 3
 
 
+@pytest.mark.full
 async def test_a_call_takes_the_union_and_a_dead_letter_keeps_its_type() -> None:
     app, orders = create_app()
     stored: list[str] = []
@@ -176,6 +178,7 @@ async def deploy(folder: Path, *hints: Any) -> tuple[list[Any], list[str]]:
     return calls, await sql(str(app.settings.database), query)
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("_unhurried_history")
 async def test_merging_two_handlers_keeps_deduplication_keys_and_history(tmp_path: Path) -> None:
     calls, types = await deploy(tmp_path / "upgraded", Placed, Paid)

@@ -148,6 +148,7 @@ async def test_a_repair_republishes_each_message_once_and_in_order(
     assert await sql(url, "SELECT count(*) FROM reliamq_history_event WHERE event = 'repaired'") == [12]
 
 
+@pytest.mark.full
 async def test_a_relay_alone_notices_and_repairs_the_restore_of_another_services_database(
     url: str, broker: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -321,6 +322,7 @@ async def test_a_missing_message_whose_row_expires_is_logged(
     assert "have expired before they were verified, including 3 missing messages" in record.getMessage()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("seed", range(5))
 def test_merged_segments_never_verify_an_unknown_message_and_keep_the_released_format(seed: int) -> None:
     generator = random.Random(seed)
@@ -341,6 +343,7 @@ def test_merged_segments_never_verify_an_unknown_message_and_keep_the_released_f
     assert (stored["version"], len(stored["segments"][0])) == (1, 8)
 
 
+@pytest.mark.full
 def test_the_state_stays_small_and_keeps_its_totals() -> None:
     start = time.time()
     progress = Progress(start)

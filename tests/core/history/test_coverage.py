@@ -26,6 +26,7 @@ def _without_delays(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rounds, "OVERHEAD_ROWS", 0)
 
 
+@pytest.mark.full
 async def test_unknown_messages_are_not_verified_until_their_service_is_listed(tmp_path: Path) -> None:
     unaware = Service(tmp_path, groups=["billing"])
     await unaware.send(["a"])

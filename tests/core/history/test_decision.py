@@ -8,6 +8,8 @@ from dataclasses import dataclass, replace
 from functools import cache
 from random import Random
 
+import pytest
+
 from reliamq.history.backlog import Backlog
 from reliamq.history.decision import (
     MISSING,
@@ -109,6 +111,7 @@ def is_provably_lost(case: Case, margin: float) -> bool:
     return all([was_expected, not is_retired, not is_accounted_for, is_listing_complete, precedes_listing, is_retained])
 
 
+@pytest.mark.full
 def test_the_cases_reach_every_state_that_takes_a_decision() -> None:
     counts = Counter(case.verdict.state for case in cases())
 
@@ -124,6 +127,7 @@ def test_a_message_is_missing_only_on_positive_evidence_and_always_then() -> Non
             assert not is_provably_lost(case, margin=60), case
 
 
+@pytest.mark.full
 def test_a_message_is_skipped_only_if_it_was_not_meant_for_the_group() -> None:
     for case in cases():
         if case.verdict.state is GroupState.SKIPPED:

@@ -161,6 +161,7 @@ async def test_a_sent_message_still_has_its_due_time_and_consumers_get_no_header
     assert (delayed.due_at - delayed.created_at).total_seconds() == pytest.approx(0.05, abs=0.001)
 
 
+@pytest.mark.full
 async def test_without_retention_the_inbox_and_the_dead_letters_are_searched(tmp_path: Path) -> None:
     app = Reliamq(settings(f"sqlite:///{tmp_path}/app.db"))
     orders = orders_of(app)

@@ -27,6 +27,7 @@ async def audit(service: Service) -> list[Finding]:
     return [finding for finding in await audit_all(service.app) if finding.promise in ("O7", "I5")]
 
 
+@pytest.mark.full
 async def test_default_settings_are_reported_once_and_do_not_fail_the_audit(tmp_path: Path, warnings: Warnings) -> None:
     shop = Service(tmp_path, outbox={}).handle("billing")
 

@@ -202,6 +202,7 @@ async def test_no_query_scans_or_sorts_a_table_of_messages(
 # --- repairs -----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.full
 async def test_a_repair_after_a_wipe_keeps_the_order_of_each_key_and_a_second_sends_nothing(tmp_path: Path) -> None:
     shop = Service(tmp_path).handle("billing", concurrency=4).handle("mail", effects="repeatable")
     ids = {account: [f"{account}-{number}" for number in range(12, 0, -1)] for account in ("ada", "eve")}
@@ -638,6 +639,7 @@ async def test_the_broker_is_not_asked_about_handled_and_skipped_messages(shop: 
     assert result.is_complete
 
 
+@pytest.mark.full
 async def test_a_dead_letter_does_not_hide_the_loss_of_another_type_with_its_id(tmp_path: Path) -> None:
     shop = Service(tmp_path).handle("billing").handle("billing", Refund)
     shop.rejected = {"dead", "dropped"}

@@ -34,7 +34,6 @@ from reliamq.testing import run
 from tests.support.databases import MYSQL, database_url
 from tests.support.outbox import running
 from tests.support.tenants import Order, sql
-from tests.support.tiers import full
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("_unhurried_history")]
@@ -100,7 +99,8 @@ async def wait_for_events(url: str, count: int) -> list[Any]:
 # --- dropped and replayed dead letters --------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("url", ["psycopg", *full("sqlite", "asyncpg"), MYSQL], indirect=True)
+@pytest.mark.full
+@pytest.mark.parametrize("url", ["psycopg", "sqlite", "asyncpg", MYSQL], indirect=True)
 async def test_drops_and_replays_are_retained_for_the_deduplication_window(url: str) -> None:
     shop = Shop(url)
     await shop.create_dead_letters("first", "second")
@@ -178,6 +178,7 @@ async def test_a_frozen_database_delays_a_drop_once_and_not_once_for_each_tenant
 # --- attempts ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("virtual_time")
 async def test_failures_are_recorded_for_all_handlers_and_successes_only_without_an_inbox(url: str) -> None:
     shop = Shop(url, history=KEEP)
@@ -263,7 +264,8 @@ async def test_the_test_harness_records_the_message_of_an_external_topic_as_its_
     assert (event.event, event.topic, event.message_type, [event.message_id]) == ("handled", "legacy", "Order", seen)
 
 
-@pytest.mark.parametrize("url", ["psycopg", *full("sqlite", "asyncpg"), MYSQL], indirect=True)
+@pytest.mark.full
+@pytest.mark.parametrize("url", ["psycopg", "sqlite", "asyncpg", MYSQL], indirect=True)
 async def test_any_key_fits_and_events_expire(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(upkeep, "TICK_SECONDS", 0.02)
     monkeypatch.setattr(upkeep, "ROUND_SECONDS", 0.02)

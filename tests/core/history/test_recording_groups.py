@@ -26,7 +26,6 @@ from reliamq.testing import run
 from tests.support.databases import MYSQL, database_url
 from tests.support.outbox import running
 from tests.support.tenants import sql
-from tests.support.tiers import full
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("_unhurried_history")]
@@ -97,7 +96,8 @@ async def age_rows(url: str, seconds: int) -> None:
     await sql(url, f"UPDATE reliamq_history_group SET last_seen_at = last_seen_at - {seconds}")
 
 
-@pytest.mark.parametrize("url", ["psycopg", *full("sqlite", "asyncpg"), MYSQL], indirect=True)
+@pytest.mark.full
+@pytest.mark.parametrize("url", ["psycopg", "sqlite", "asyncpg", MYSQL], indirect=True)
 async def test_applications_that_open_together_record_their_groups_once(url: str) -> None:
     await create_app(url).create_tables()
     before = time.time()
@@ -172,6 +172,7 @@ async def test_a_group_that_has_moved_to_another_service_is_eventually_marked_as
         assert (await read_evidence(url))[WHOLE_GROUP] == "elsewhere"
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("paid", "expected"), [(True, "inbox"), (False, "upcast")])
 async def test_an_upcast_that_can_change_the_type_has_evidence_only_if_every_type_has(
     url: str, paid: bool, expected: str

@@ -121,6 +121,7 @@ async def test_long_ids_and_many_events_are_read_in_smaller_batches(tmp_path: Pa
             assert await reader.notices("a_") == [("notice/a_/1", "x", 1)]
 
 
+@pytest.mark.full
 async def test_the_endpoint_refuses_strangers_and_oversized_requests(tmp_path: Path) -> None:
     billing = await started_billing(tmp_path)
     groups = {"query": {"kind": "groups"}}

@@ -17,7 +17,6 @@ from reliamq.spi import GroupListing, OutboxError, Unroutable
 from tests.core.history.reconciling import Order, Refund, Service, counts_of
 from tests.support.databases import MYSQL, database_url
 from tests.support.tenants import sql
-from tests.support.tiers import full
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("_unhurried_history")]
@@ -69,7 +68,8 @@ def ids_of(service: Service, group: str = "billing") -> list[str]:
 # --- the outbox --------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("driver", ["sqlite", *full("psycopg"), MYSQL])
+@pytest.mark.full
+@pytest.mark.parametrize("driver", ["sqlite", "psycopg", MYSQL])
 async def test_a_replay_sends_neither_dropped_nor_dead_messages(
     driver: str, request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:
@@ -91,6 +91,7 @@ async def test_a_replay_sends_neither_dropped_nor_dead_messages(
     assert count == 2
 
 
+@pytest.mark.full
 async def test_messages_older_than_the_consumers_window_need_confirmation(tmp_path: Path) -> None:
     billing = Service(tmp_path, "billing").handle("billing")
     shop = Service(tmp_path, services={"billing": {"database": billing.database}}, **LONG)
@@ -111,6 +112,7 @@ async def test_messages_older_than_the_consumers_window_need_confirmation(tmp_pa
     assert await replay(shop, group="billing", allow_repeats=True) == 1
 
 
+@pytest.mark.full
 async def test_a_repeatable_handler_ends_with_the_latest_message_of_a_key(tmp_path: Path) -> None:
     shop = Service(tmp_path, history={"keep": "1d"}).handle("cache", effects="repeatable")
     await shop.send(["v1", "v2"])
@@ -146,6 +148,7 @@ async def test_groups_that_cannot_be_listed_need_confirmation(tmp_path: Path, mo
     assert ids_of(mail, "mail") == ["a"]
 
 
+@pytest.mark.full
 async def test_a_drop_stays_on_record_for_the_window_of_the_workers(tmp_path: Path) -> None:
     shop = Service(tmp_path, **LONG).handle("billing")
     shop.rejected = {"a"}

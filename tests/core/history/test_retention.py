@@ -14,7 +14,6 @@ from reliamq.spi import BrokerUnavailable
 from tests.core.history.reconciling import Service, counts_of
 from tests.support.databases import KINDS, database_url
 from tests.support.tenants import sql
-from tests.support.tiers import full
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("_unhurried_history")]
@@ -39,7 +38,8 @@ async def expire(service: Service, finished: str, tenant: str | None = None) -> 
         return await kept_ids(service, tenant)
 
 
-@pytest.mark.parametrize("kind", ["sqlite", *full("psycopg"), *KINDS[2:]])
+@pytest.mark.full
+@pytest.mark.parametrize("kind", ["sqlite", "psycopg", *KINDS[2:]])
 async def test_pending_and_missing_messages_stay_repairable(
     kind: str, request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:

@@ -647,6 +647,7 @@ async def test_renewal_extends_a_lock(lock: SqlLock | RedisLock, name: str) -> N
     assert await lock.take(name, LONG.total_seconds()) is None
 
 
+@pytest.mark.full
 @in_virtual_time
 @pytest.mark.parametrize("store", ["sqlite"], indirect=True)
 async def test_a_long_block_keeps_its_lock(lock: DistributedLock, name: str) -> None:

@@ -161,6 +161,7 @@ async def test_a_consumer_that_joins_during_a_deletion_receives_nothing_until_it
         assert bodies(await member.receive(wait=HOUR)) == [b"pending"]
 
 
+@pytest.mark.full
 async def test_a_deletion_that_fails_at_any_step_stays_visible_and_can_be_repeated() -> None:
     for step in itertools.count():
         broker = MemoryBroker()

@@ -89,6 +89,7 @@ async def test_a_long_retry_returns_when_due_with_its_attempts_and_only_to_its_g
         assert [group.unfinished for group in await reader.read([stage.spec("g", "other")])] == [0, 0]
 
 
+@pytest.mark.full
 async def test_a_thousand_keys_with_long_blocking_retries_block_no_other_key(connect: Connect) -> None:
     stage = Stage(connect)
     async with stage.member_for(*[stage.message(key=b"%d" % number) for number in range(1500)]) as consumer:
@@ -186,6 +187,7 @@ async def test_a_batch_in_doubt_is_not_overtaken_by_the_next(connect: Connect) -
         assert bodies(await consumer.handle(3)) == [b"0", b"1", b"2"]
 
 
+@pytest.mark.full
 @also_on_postgresql
 @pytest.mark.parametrize("seed", range(examples(1)))
 async def test_random_faults_cause_no_loss_reordering_or_delivery_after_an_acknowledgement(

@@ -28,7 +28,6 @@ from tests.support.broker_app import Broker
 from tests.support.local_app import working
 from tests.support.servers.closed_port import CLOSED_ADDRESS
 from tests.support.servers.cluster import Cluster
-from tests.support.tiers import full
 from tests.support.timeouts import TIMEOUT_SECONDS
 from tests.support.waiting import eventually, wait_until
 
@@ -165,9 +164,10 @@ def test_a_handler_of_ten_minutes_is_live_and_ready_all_the_time(service: Servic
             time.sleep(5)
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("virtual_time")
 @pytest.mark.anyio
-@pytest.mark.parametrize("error", [KeyError, *full(DeadLetter)])
+@pytest.mark.parametrize("error", [KeyError, DeadLetter])
 async def test_a_worker_whose_messages_all_fail_is_not_ready_until_one_succeeds(
     tmp_path: Path, error: type[Exception]
 ) -> None:

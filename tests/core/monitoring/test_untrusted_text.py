@@ -64,6 +64,7 @@ def formatted(caplog: pytest.LogCaptureFixture, formatter: logging.Formatter) ->
     return "\n".join(formatter.format(record) for record in caplog.records if record.name.startswith("reliamq"))
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("fail", FAILURES)
 async def test_an_error_that_quotes_a_message_cannot_forge_log_lines(
     fail: Callable[[str], None], caplog: pytest.LogCaptureFixture
@@ -126,6 +127,7 @@ async def test_sql_parameters_are_left_out_of_dead_letters_and_logs(
         assert EMAIL not in output
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("fail", FAILURES)
 async def test_a_sensitive_topic_records_only_the_type_and_the_frames_of_an_error(
     fail: Callable[[str], None], caplog: pytest.LogCaptureFixture

@@ -47,7 +47,8 @@ async def check_ten_minute_outage(
         assert (stage.dead_letters, stage.retried, shop.attempts) == ([], [], {1})
 
 
-@pytest.mark.parametrize("effects", ["repeatable", pytest.param("lease", marks=pytest.mark.soak), *full("transaction")])
+@pytest.mark.full
+@pytest.mark.parametrize("effects", ["repeatable", pytest.param("lease", marks=pytest.mark.soak), "transaction"])
 @pytest.mark.usefixtures("virtual_time")
 async def test_ten_minutes_of_outage_cost_no_attempt_and_under_ten_calls(
     carrier: Carrier, effects: str, caplog: pytest.LogCaptureFixture
@@ -94,6 +95,7 @@ async def test_poison_messages_become_dead_letters_while_the_service_is_up(carri
         assert [record.attempts for record in stage.dead_letters] == [8] * 4
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("virtual_time")
 async def test_poison_messages_do_not_take_every_trial_call(carrier: Carrier) -> None:
     shop = shipping(carrier)
@@ -182,6 +184,7 @@ async def test_a_lone_poison_message_is_dead_lettered_after_an_hour(carrier: Car
         assert len(stage.dead_letters) == 1
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "options",
     [
@@ -335,6 +338,7 @@ async def test_a_slow_first_call_delays_the_other_calls_only_briefly() -> None:
         assert (last.is_set(), stage.retried) == (True, [])
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("virtual_time")
 async def test_a_paused_worker_is_ready_shows_its_pause_and_stops_without_counting_an_attempt() -> None:
     app = Reliamq(Settings(broker="memory://paused"))

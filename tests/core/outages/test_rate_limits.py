@@ -46,6 +46,7 @@ def limited_to(rate: RateLimit, settings: Settings | None = None, **options: Any
     return app, done
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("virtual_time")
 async def test_a_test_advances_through_a_rate_of_one_a_minute() -> None:
     app, done = limited_to(ONE_A_MINUTE, timeout=timedelta(seconds=10))
@@ -71,6 +72,7 @@ async def test_a_high_rate_stops_when_the_clock_does() -> None:
         assert done == list(range(90))
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("virtual_time")
 async def test_a_batch_is_one_call_and_postponed_messages_come_back_as_batches() -> None:
     app = Reliamq()

@@ -11,7 +11,6 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.outbox import Relay, SqlOutboxStore
 from reliamq.outbox.table import BUCKETS
-from tests.support.databases import servers_in_full
 from tests.support.outbox import Recorder, add, running
 from tests.support.statements import observing
 from tests.support.waiting import eventually
@@ -19,6 +18,7 @@ from tests.support.waiting import eventually
 pytestmark = pytest.mark.anyio
 
 
+@pytest.mark.full
 async def test_a_recently_served_key_does_not_wait_behind_new_keys(engine: AsyncEngine, store: SqlOutboxStore) -> None:
     for number in range(5):
         new = await add(engine, ("anna", number), *((f"account-{number}-{index}", 0) for index in range(3 * number)))
@@ -28,7 +28,7 @@ async def test_a_recently_served_key_does_not_wait_behind_new_keys(engine: Async
         assert sorted(row.message.id for row in rows) == sorted(new)
 
 
-@servers_in_full
+@pytest.mark.full
 async def test_a_backlog_after_a_period_of_low_traffic_is_shared_between_relays(
     engine: AsyncEngine, store: SqlOutboxStore
 ) -> None:

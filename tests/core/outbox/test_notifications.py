@@ -19,7 +19,6 @@ from reliamq.outbox.wakeup.channel import LISTENER_NAME
 from tests.support.outbox import Order, running
 from tests.support.servers.pgbouncer import run_pgbouncer
 from tests.support.tenants import sql
-from tests.support.tiers import full
 from tests.support.timeouts import TIMEOUT_SECONDS
 from tests.support.waiting import eventually
 
@@ -80,7 +79,8 @@ async def count_notifications(relay: psycopg.AsyncConnection, *, wait_for_one: b
     return len(first) + len([found async for found in relay.notifies(timeout=0.2)])
 
 
-@pytest.mark.parametrize("driver", ["psycopg", *full("asyncpg")])
+@pytest.mark.full
+@pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
 async def test_every_way_of_publishing_wakes_a_relay_in_another_process(postgresql_url: str, driver: str) -> None:
     shop = Shop(postgresql_url.replace("postgresql:", f"postgresql+{driver}:"), poll="1h")
     async with shop.running(), other_process(postgresql_url, shop) as commit:

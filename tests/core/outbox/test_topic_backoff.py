@@ -7,7 +7,6 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.outbox import SqlOutboxStore, topic_backoff
 from reliamq.spi import Message, Outcome, RejectionReason
-from tests.support.databases import servers_in_full
 from tests.support.outbox import Recorder, add, relaying
 from tests.support.waiting import eventually
 
@@ -16,7 +15,7 @@ from .test_relay import add_stuck, rejection
 pytestmark = pytest.mark.anyio
 
 
-@servers_in_full
+@pytest.mark.full
 async def test_a_backlog_is_not_throttled_while_another_topic_is_backing_off(
     engine: AsyncEngine, store: SqlOutboxStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -10,6 +10,7 @@ from reliamq.parts.watermark import Watermark
 gaps = st.lists(st.integers(1, 5), min_size=1, max_size=40)
 
 
+@pytest.mark.full
 @given(gaps=gaps, data=st.data())
 def test_the_watermark_is_always_the_end_of_the_finished_prefix(gaps: list[int], data: st.DataObject) -> None:
     positions = [sum(gaps[: count + 1]) for count in range(len(gaps))]
@@ -44,6 +45,7 @@ def _prefix(delivered: list[int], finished: set[int]) -> int | None:
     return last
 
 
+@pytest.mark.full
 @given(gaps=gaps, unknown=st.lists(st.integers(-10, 300)))
 def test_finishing_a_position_twice_or_an_unknown_position_changes_nothing(gaps: list[int], unknown: list[int]) -> None:
     positions = [sum(gaps[: count + 1]) for count in range(len(gaps))]

@@ -41,6 +41,7 @@ def worker_with_hook(url: str, kind: str, statement: str) -> Worker:
     return worker
 
 
+@pytest.mark.full
 @on_postgresql
 async def test_the_setup_lasts_and_is_repeated_on_a_replacement(url: str, kind: str) -> None:
     async with worker_with_hook(url, kind, "SET TimeZone = 'Asia/Tokyo'").running() as worker:

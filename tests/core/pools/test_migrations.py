@@ -36,6 +36,7 @@ async def read_on_every_connection(worker: Worker) -> int:
     return len(calls)
 
 
+@pytest.mark.full
 @on_postgresql
 async def test_a_new_column_is_a_conflict_that_renews_the_whole_pool(url: str, kind: str) -> None:
     """I4"""

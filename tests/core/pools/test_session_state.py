@@ -15,7 +15,6 @@ from tests.core.native.conftest import Order, add, maybe_await
 from tests.support.databases import MYSQL
 from tests.support.servers.pgbouncer import run_pgbouncer
 from tests.support.tenants import sql
-from tests.support.tiers import full
 from tests.support.waiting import eventually
 
 from .conftest import Worker, driver_of, execute, on_postgresql, with_sessions
@@ -83,6 +82,7 @@ async def test_state_ends_with_its_handler_on_other_databases(url: str, kind: st
         assert await worker.handle(driver_of) is await worker.handle(driver_of)
 
 
+@pytest.mark.full
 @on_postgresql
 async def test_a_codec_ends_with_its_handler(url: str, kind: str) -> None:
     query = "SELECT CAST('[1]' AS jsonb)"
@@ -100,8 +100,9 @@ async def test_a_codec_ends_with_its_handler(url: str, kind: str) -> None:
         assert await worker.execute(query) in ("[1]", [1])
 
 
+@pytest.mark.full
 @on_postgresql
-@pytest.mark.parametrize("tenant", [Tenant("acme", schema="acme"), *full(None)], ids=["tenant", "no tenant"])
+@pytest.mark.parametrize("tenant", [Tenant("acme", schema="acme"), None], ids=["tenant", "no tenant"])
 async def test_local_changes_keep_the_connection(url: str, kind: str, tenant: Tenant | None) -> None:
     await sql(url, "CREATE SCHEMA acme")
     worker = Worker(url, kind, tenant=tenant)

@@ -24,6 +24,7 @@ class Overdue(BaseModel):
     parcels: dict[str, Packing]
 
 
+@pytest.mark.full
 async def test_a_field_that_reads_back_differently_is_logged_without_its_data(caplog):
     app = Reliamq(Settings(broker="memory://"))
     inputs = app.topic("inputs", Begin)

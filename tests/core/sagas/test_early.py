@@ -17,6 +17,7 @@ pytestmark = pytest.mark.anyio
 HOUR = timedelta(hours=1)
 
 
+@pytest.mark.full
 async def test_an_early_message_lets_the_start_behind_it_pass_and_uses_no_attempt() -> None:
     notebook = Notebook(retry=Backoff(attempts=1))
 

@@ -21,12 +21,13 @@ async def change(stage: Stage, shipping: Shipping, order: int, *numbers: int, te
     await stage.settled()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("key", "seconds", "tenant"),
     [
         (by_customer, 1, None),
-        pytest.param(by_order, 1800, None, marks=pytest.mark.full),
-        pytest.param(by_order, 300, "acme", marks=pytest.mark.full),
+        (by_order, 1800, None),
+        (by_order, 300, "acme"),
     ],
 )
 async def test_a_key_keeps_its_order_if_the_start_is_on_another_topic(key, seconds, tenant):
@@ -64,6 +65,7 @@ async def test_only_a_backlog_of_starts_keeps_a_shared_key_blocked(is_backlog, e
         assert ("may have overtaken" in caplog.text) != is_backlog
 
 
+@pytest.mark.full
 async def test_starts_that_never_come_delay_a_shared_key_only_once(caplog):
     shipping = Shipping(key=by_customer)
     backlog = [shipping.changes.message(Changed(order=order)) for order in (7, 8, 9, 1)]
@@ -104,6 +106,7 @@ async def test_the_messages_behind_an_expired_one_wait_together():
         assert len(stage.dead_letters) == 4
 
 
+@pytest.mark.full
 async def test_overtaking_on_the_topic_of_the_start_is_reported(caplog):
     notebook = Notebook()
 

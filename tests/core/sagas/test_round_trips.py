@@ -96,6 +96,7 @@ def random_models(seed: int) -> list[BaseModel]:
     return models
 
 
+@pytest.mark.full
 @seeded
 def test_exactly_the_fields_that_change_are_reported(seed):
     for model in random_models(seed):

@@ -136,17 +136,14 @@ async def test_a_failed_start_leaves_no_instance_and_is_retried() -> None:
         assert (await notebook.notes(), len(stage.retried)) == (["begin"], 1)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("without", "messages", "reason"),
     [
         ("on begin", [Begin(), Begin()], "is already open, and has no function for a Begin in that case; add one"),
-        pytest.param("on", [Begin(), Add()], "with the decorator @….on, then replay", marks=pytest.mark.full),
-        pytest.param(
-            "after_completion", [Begin(), Add(complete=True), Add()], "@….after_completion", marks=pytest.mark.full
-        ),
-        pytest.param(
-            "after_completion", [Begin(), Add(complete=True), Begin()], "has completed", marks=pytest.mark.full
-        ),
+        ("on", [Begin(), Add()], "with the decorator @….on, then replay"),
+        ("after_completion", [Begin(), Add(complete=True), Add()], "@….after_completion"),
+        ("after_completion", [Begin(), Add(complete=True), Begin()], "has completed"),
     ],
 )
 async def test_a_message_without_a_function_for_the_phase_is_a_dead_letter(
@@ -221,12 +218,13 @@ async def test_a_timeout_function_can_set_its_own_timeout_again() -> None:
         assert await notebook.notes() == ["begin", "reminder x", "reminder x"]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("message", "detail"),
     [
-        pytest.param(Add(cancel=True), "it was cancelled or replaced", marks=pytest.mark.full),
+        (Add(cancel=True), "it was cancelled or replaced"),
         (Add(remind_in=60), "it was cancelled or replaced"),
-        pytest.param(Add(complete=True), "the instance had completed", marks=pytest.mark.full),
+        (Add(complete=True), "the instance had completed"),
     ],
 )
 async def test_a_timeout_that_was_already_sent_is_skipped_once_it_is_obsolete(message: Add, detail: str) -> None:
@@ -263,6 +261,7 @@ async def test_the_timeout_of_a_deleted_instance_is_logged(caplog: pytest.LogCap
 # --- the context -----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.full
 async def test_a_sent_message_is_a_snapshot_with_its_headers_delay_and_cause() -> None:
     notebook = Notebook()
 

@@ -12,12 +12,12 @@ from reliamq import Backoff, Reliamq, Saga, SagaContext, Settings
 from reliamq.testing import Stage, run
 from tests.core.sagas.notebook import Add, Begin, Notebook, Notes, Reminder, replay_all, rows
 from tests.support.databases import MYSQL
-from tests.support.tiers import full
 
 pytestmark = pytest.mark.anyio
 MINUTE = timedelta(minutes=1)
 
 
+@pytest.mark.full
 async def test_setting_a_timeout_again_in_one_step_is_reported(caplog):
     notebook = Notebook()
     notebook.hook = lambda state, saga: [saga.set_timeout(Reminder(note=""), count * MINUTE) for count in (1, 2, 3)]
@@ -34,7 +34,8 @@ async def test_setting_a_timeout_again_in_one_step_is_reported(caplog):
     assert [record.levelname for record in caplog.records if "name=" in record.getMessage()] == ["WARNING"]
 
 
-@pytest.mark.parametrize("url", ["sqlite", *full("psycopg"), MYSQL], indirect=True)
+@pytest.mark.full
+@pytest.mark.parametrize("url", ["sqlite", "psycopg", MYSQL], indirect=True)
 async def test_named_timeouts_are_set_replaced_and_cancelled_separately(url, caplog):
     notebook = Notebook()
 
@@ -125,7 +126,8 @@ class Refunds:
         await rows(self.app, "UPDATE reliamq_saga SET timeouts = replace(timeouts, 'cents', 'amount')")
 
 
-@pytest.mark.parametrize("model", [Renamed, pytest.param(Strict, marks=pytest.mark.full)])
+@pytest.mark.full
+@pytest.mark.parametrize("model", [Renamed, Strict])
 async def test_a_timeout_never_runs_without_one_of_its_fields(model):
     refunds = Refunds(model)
 
@@ -142,7 +144,8 @@ async def test_a_timeout_never_runs_without_one_of_its_fields(model):
         assert refunds.refunded == [2500]
 
 
-@pytest.mark.parametrize("model", [Aliased, pytest.param(Converted, marks=pytest.mark.full)])
+@pytest.mark.full
+@pytest.mark.parametrize("model", [Aliased, Converted])
 async def test_a_timeout_may_read_a_field_under_its_former_name(model):
     refunds = Refunds(model)
 

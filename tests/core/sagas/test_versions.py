@@ -72,12 +72,13 @@ class Service:
         return json.loads(state), version
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("state", "version"),
     [
         ({"euros": 5}, 1),
-        pytest.param({"amount": 500}, 2, marks=pytest.mark.full),
-        pytest.param({"cents": 500}, 4, marks=pytest.mark.full),
+        ({"amount": 500}, 2),
+        ({"cents": 500}, 4),
     ],
 )
 async def test_old_state_passes_through_the_later_upcasts_in_order(state: object, version: int) -> None:

@@ -61,6 +61,7 @@ async def test_a_message_is_sent_at_its_time_by_the_clock_of_the_database(clock:
     assert seen == [["now"], ["delay"], [], ["at"]]
 
 
+@pytest.mark.full
 async def test_the_messages_of_a_key_are_ordered_by_due_time_and_then_by_insertion(engine: AsyncEngine) -> None:
     """O3"""
     async with AsyncSession(engine) as session, session.begin():
@@ -70,6 +71,7 @@ async def test_the_messages_of_a_key_are_ordered_by_due_time_and_then_by_inserti
     assert await sent(engine) == [*first, last]
 
 
+@pytest.mark.full
 @sqlite_by_default
 async def test_cancel_returns_whether_the_message_was_still_delayed(engine: AsyncEngine) -> None:
     await add(engine, "gone", at=PAST)
@@ -124,6 +126,7 @@ async def test_a_message_whose_id_is_in_the_outbox_stays_delayed_and_blocks_no_o
     assert await sent(engine) == ["duplicate"]
 
 
+@pytest.mark.full
 @on_servers
 async def test_an_open_transaction_blocks_only_its_own_keys(engine: AsyncEngine) -> None:
     """O3"""

@@ -41,12 +41,13 @@ class Job:
             self.runs.setdefault(delivery.message.headers.get("tenant"), []).append(number)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("missed", "expected"),
     [
         ("latest", [3]),
-        pytest.param("skip", [3], marks=pytest.mark.full),
-        pytest.param("all", [1, 2, 3], marks=pytest.mark.full),
+        ("skip", [3]),
+        ("all", [1, 2, 3]),
     ],
 )
 async def test_runs_that_waited_for_the_relay_follow_the_catch_up_policy(tmp_path, missed, expected):

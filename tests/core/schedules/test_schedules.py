@@ -106,6 +106,7 @@ async def test_the_first_startup_has_no_missed_runs(engine: AsyncEngine) -> None
     assert await poll(Reliamq(app.settings), engine, "01T12:00") is None
 
 
+@pytest.mark.full
 @only_sqlite
 @pytest.mark.parametrize(
     ("options", "restarted_at", "runs"),
@@ -167,6 +168,7 @@ def test_daylight_saving_time_neither_skips_nor_repeats_a_daily_run(
     assert all(map(Times(expression, "Europe/Berlin").includes, expected))
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("virtual_time")
 async def test_a_scheduled_function_has_dependencies_and_retries_like_a_handler(tmp_path: Path) -> None:
     app = Reliamq(Settings(broker=f"embedded:///{tmp_path}/broker.db", database=f"sqlite:///{tmp_path}/app.db"))

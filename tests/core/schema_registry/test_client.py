@@ -75,6 +75,7 @@ async def test_references_are_resolved_and_each_is_requested_once(server: Script
     assert server.count("GET /subjects/money/versions/1") == 1
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "answer",
     [
@@ -148,6 +149,7 @@ async def test_an_id_that_no_registry_can_assign_is_not_an_outage(registry: Regi
 # --- limits -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("mebibytes", [5, 13])
 async def test_a_large_schema_is_refused(server: ScriptedRegistry, registry: Registry, mebibytes: int) -> None:
     server.answers[FETCH] = stored("x" * mebibytes * MEBIBYTE)

@@ -78,6 +78,7 @@ async def test_a_reference_is_in_the_context_of_its_schema(server: ScriptedRegis
     assert consumer.handled == [Cart(line=VALUE)]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("subject", "other_subject", "is_certain"),
     [

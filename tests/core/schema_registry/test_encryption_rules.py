@@ -20,7 +20,8 @@ RULE_SETS: dict[int, Any] = {
 OWN_VERSION = (200, {"id": 1, "version": 1, "ruleSet": RULE_SETS[1]})
 
 
-@pytest.mark.parametrize("has_type", [False, pytest.param(True, marks=pytest.mark.full)])
+@pytest.mark.full
+@pytest.mark.parametrize("has_type", [False, True])
 async def test_ciphertext_never_reaches_a_handler(server: ScriptedRegistry, sample: Sample, has_type: bool) -> None:
     catalog = Catalog(server)
     for schema_id, rules in RULE_SETS.items():

@@ -13,6 +13,7 @@ pytestmark = pytest.mark.parametrize("sample", SAMPLES, ids=lambda sample: sampl
 LOOKUP = "POST /subjects/orders-value"
 
 
+@pytest.mark.full
 @pytest.mark.anyio
 async def test_startup_retries_the_lookup_of_an_id(server: ScriptedRegistry, sample: Sample) -> None:
     answers = iter([(429, b""), (503, b""), (200, {"id": 9, "version": 1})])

@@ -162,6 +162,7 @@ def read_with_confluent(writer: Any, reader: Any, data: bytes) -> Any:
     return read(b"\0" + schema_id.to_bytes(4, "big") + data, SerializationContext("rows", MessageField.VALUE))
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("read_independently", [read_with_apache, read_with_confluent])
 @pytest.mark.parametrize("seed", SEEDS)
 async def test_a_value_survives_a_change_of_schema(seed: int, read_independently: Callable[..., Any]) -> None:

@@ -195,6 +195,7 @@ def doubling(levels: int) -> Any:
     return schema
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("schema", "data", "reason"),
     [

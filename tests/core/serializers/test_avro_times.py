@@ -35,6 +35,7 @@ DURATION = debezium("MicroDuration")
 UNCHANGED = BeforeValidator(lambda value: value)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("schema", "number", "value"),
     [
@@ -75,6 +76,7 @@ def test_a_time_is_written_in_its_declared_unit() -> None:
         topic.message(model(took=90, at=DAY.replace(microsecond=1)))
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("annotation", "writer", "reader", "number", "value"),
     [

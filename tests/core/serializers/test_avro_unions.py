@@ -42,7 +42,8 @@ ClosedData: Any = make_dataclass("Closed", [("account", str)])
 Event = RootModel[Frozen | Closed]
 
 
-@pytest.mark.parametrize("upcast", [False, pytest.param(True, marks=pytest.mark.full)])
+@pytest.mark.full
+@pytest.mark.parametrize("upcast", [False, True])
 @pytest.mark.parametrize(
     ("annotation", "schema", "datum", "value"),
     [

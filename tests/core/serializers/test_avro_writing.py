@@ -56,6 +56,7 @@ def one_field(annotation: Any, schema: Any, value: object) -> tuple[Topic[Any], 
     return loaded(model, serializer=Avro(record("Row", value=schema))), model(value=value)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("annotation", "schema", "value"),
     [

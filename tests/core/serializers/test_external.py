@@ -76,6 +76,7 @@ def test_json_is_read_by_confluent_and_the_other_way_round(client: Any) -> None:
     assert JSONDeserializer(text)(ours.body, CONTEXT) == {"number": 7, "account": "ada"}
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("model", [Placed(number=1, total=Money(cents=5)), Paid(number=1), Paid.Receipt(text="x")])
 def test_protobuf_is_written_as_confluent_writes_it(client: Any, model: Any) -> None:
     topic = loaded(Placed, Paid, Paid.Receipt, serializer=Protobuf(), external=Plain())

@@ -49,17 +49,18 @@ class Pdf(bytes):
     pass
 
 
+@pytest.mark.full
 @pytest.mark.anyio
 @pytest.mark.parametrize(
     ("model", "serializer"),
     [
         (Order(number=1), Avro(ORDER)),
-        pytest.param(Order(number=1), JsonSchema(), marks=pytest.mark.full),
+        (Order(number=1), JsonSchema()),
         (Placed(number=2**63 - 1, total=Money(cents=5)), Protobuf()),
-        pytest.param(Placed(), Protobuf(registry=False), marks=pytest.mark.full),
+        (Placed(), Protobuf(registry=False)),
         (b"\xff\0", Raw()),
-        pytest.param(Pdf(b""), Raw("application/pdf"), marks=pytest.mark.full),
-        pytest.param(Point("1", "2"), Pipes(), marks=pytest.mark.full),
+        (Pdf(b""), Raw("application/pdf")),
+        (Point("1", "2"), Pipes()),
     ],
 )
 async def test_the_test_harness_passes_a_message_through_the_outbox(model: Any, serializer: Any) -> None:

@@ -72,7 +72,8 @@ def random_version(random: Random, kinds: list[str], scope: str = "") -> tuple[s
     return source, numbers
 
 
-@pytest.mark.parametrize("seeds", [range(8), pytest.param(range(8, 150), marks=pytest.mark.full)], ids=str)
+@pytest.mark.full
+@pytest.mark.parametrize("seeds", [range(8), range(8, 150)], ids=str)
 async def test_any_two_versions_of_a_file_agree_on_types_and_shared_fields(seeds: range) -> None:
     for seed in seeds:
         random = Random(seed)

@@ -103,6 +103,7 @@ def in_code(values: dict[str, object]) -> Settings:
     return Settings(**arguments)
 
 
+@pytest.mark.full
 def test_a_variable_sets_each_setting_as_code_does(set_variables: SetVariables) -> None:
     defaults = Settings().model_dump()
     settings = dict(walk(FieldInfo.from_annotation(Settings)))

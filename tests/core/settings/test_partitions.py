@@ -70,6 +70,7 @@ def test_the_default_is_unchanged(broker: Broker, configure: Callable[..., int])
     assert configure({}) == broker.default
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("source", SOURCES)
 @pytest.mark.parametrize("old", [False, True])
 def test_every_source_accepts_both_spellings(
@@ -78,6 +79,7 @@ def test_every_source_accepts_both_spellings(
     assert configure({source: {broker.old_name if old else "partitions": 8}}) == 8
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("rank", range(len(SOURCES) - 1))
 @pytest.mark.parametrize("old_wins", [False, True])
 def test_precedence_does_not_depend_on_the_spelling(
@@ -89,6 +91,7 @@ def test_precedence_does_not_depend_on_the_spelling(
     assert configure({**sources, SOURCES[rank]: {winner: 8}}) == 8
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("source", SOURCES)
 def test_different_values_in_one_source_are_refused(broker: Broker, configure: Callable[..., int], source: str) -> None:
     with pytest.raises(ConfigurationError, match=f"partitions: conflicts with '{broker.old_name}', an older name"):

@@ -91,6 +91,7 @@ def test_the_window_covers_a_handler_that_is_added_after_the_settings_were_read(
     assert app.settings.worker.processed_window == 17 * DAY
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("keep", "window"), [("7d", "14d"), ("7d", "1d"), (0, "7d")])
 async def test_a_short_window_is_refused_with_a_value_that_works(tmp_path: Path, keep: object, window: str) -> None:
     """I5: a message that is sent again after its id has expired would be applied twice."""

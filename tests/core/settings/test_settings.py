@@ -64,6 +64,7 @@ def test_a_backends_section_is_kept_for_the_backend(folder: Path) -> None:
     assert load_settings().backends == {"parcel": {"colour": "red"}}
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("text", "error"),
     [

@@ -101,6 +101,7 @@ async def test_each_batch_has_one_tenant_and_commits_in_its_database(form: str, 
         assert sorted(processed) == sorted(f"{tenant.name}/{number}" for number in numbers)
 
 
+@pytest.mark.full
 async def test_a_batch_stores_its_processed_ids_in_the_schema_of_its_tenant(postgresql_url: str) -> None:
     tenants = [Tenant(name, schema=name) for name in ("acme", "bolt")]
     await sql(postgresql_url, "CREATE SCHEMA acme", "CREATE SCHEMA bolt")
@@ -198,6 +199,7 @@ async def test_an_unavailable_tenant_neither_uses_up_the_rate_limit_nor_opens_th
     assert "circuit breaker opened" not in caplog.text
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("virtual_time")
 async def test_another_tenant_closes_the_breaker_that_the_failures_of_one_tenant_opened(
     tmp_path: Path, caplog: pytest.LogCaptureFixture

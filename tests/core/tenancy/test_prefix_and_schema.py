@@ -71,6 +71,7 @@ async def quoted_tables(url: str) -> AsyncIterator[TableSettings]:
         await sql(url, f"DROP DATABASE IF EXISTS `{schema}`")
 
 
+@pytest.mark.full
 async def test_two_services_in_one_database_touch_none_of_each_others_rows(
     url: str, quoted_tables: TableSettings
 ) -> None:

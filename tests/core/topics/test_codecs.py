@@ -71,6 +71,7 @@ class ClaimCheck(Transform):
         return replace(message, body=self.bodies[message.headers["claim"]])
 
 
+@pytest.mark.full
 async def test_codecs_work_through_outbox_relay_inbox_dead_letter_and_replay(app: Reliamq) -> None:
     orders = app.topic("orders", Order, key=lambda order: "same", max_message_bytes=1000)
     orders.codec.set_serializer(Pipes)
@@ -108,6 +109,7 @@ async def test_codecs_work_through_outbox_relay_inbox_dead_letter_and_replay(app
     assert record.message.body == bytes(byte ^ 90 for byte in b"3|secret")
 
 
+@pytest.mark.full
 async def test_a_message_that_cannot_be_unwrapped_is_dead_lettered_unless_the_group_skips_its_type(
     app: Reliamq,
 ) -> None:

@@ -103,6 +103,7 @@ async def test_a_chain_shares_one_correlation_id(app: Reliamq, correlation_id: s
     assert [ids_of(message) for message in seen] == [(correlation_id, None), (shared, "m1"), (shared, "m2")]
 
 
+@pytest.mark.full
 async def test_sessions_threads_and_delayed_messages_inherit_the_ids(tmp_path: Path) -> None:
     app = app_with_database(tmp_path)
     orders = app.topic("orders", Order)

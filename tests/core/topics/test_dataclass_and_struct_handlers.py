@@ -25,6 +25,7 @@ class Paid(Struct, rename="camel", tag=True):
     amount: Decimal
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("encryption", [None, Keyring({"a": b"k" * 32})])
 async def test_messages_from_the_outbox_reach_single_and_batch_handlers(encryption):
     app = Reliamq()
@@ -50,6 +51,7 @@ async def test_messages_from_the_outbox_reach_single_and_batch_handlers(encrypti
         assert single == batched == stage.published(orders) == sent
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("model", [Placed(1), Paid(1, Decimal(1))])
 async def test_an_invalid_body_is_dead_lettered(model):
     app = Reliamq()

@@ -284,6 +284,7 @@ VALID = {
 }
 
 
+@pytest.mark.full
 @settings(max_examples=100)
 @given(st.sampled_from(list(VALID)), st.data())
 def test_equivalent_classes_of_all_kinds_read_each_other(annotation, data):
@@ -293,6 +294,7 @@ def test_equivalent_classes_of_all_kinds_read_each_other(annotation, data):
     assert [round_trip(writer(value=value), reader).value for writer in models for reader in models] == [value] * 9
 
 
+@pytest.mark.full
 @each_kind
 @settings(max_examples=100)
 @given(value=st.one_of(*VALID.values(), st.floats(), st.binary(max_size=3)))
@@ -427,6 +429,7 @@ def test_asyncapi_describes_what_a_struct_writes():
     ]
 
 
+@pytest.mark.full
 def test_a_dataclass_does_not_import_msgspec(tmp_path):
     program = (
         "import dataclasses, sys, reliamq; Order = dataclasses.make_dataclass('Order', [('number', int)]);"

@@ -150,6 +150,7 @@ def changes(old: dict[str, Any], new: dict[str, Any]) -> list[str]:
     return [line.removeprefix("topic 'orders': type 'Order': ") for line in breaking_changes(old, new)]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("old", "new", "expected"),
     [
@@ -207,6 +208,7 @@ def test_a_new_default_and_a_computed_field_break_nothing() -> None:
     assert "Infinity" not in json.dumps(new)
 
 
+@pytest.mark.full
 def test_models_that_all_refer_to_one_another_are_compared_once_each() -> None:
     def cyclic(number: type) -> dict[str, Any]:
         fields: Any = {f"to{index}": (f"M{index} | None", None) for index in range(12)}

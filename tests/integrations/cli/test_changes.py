@@ -10,6 +10,7 @@ MIGRATING = {"RELIAMQ_BROKER": "embedded:///new.db", "RELIAMQ_PREVIOUS_BROKER": 
 ORDER = '{"number": 1}\n'
 
 
+@pytest.mark.full
 def test_the_status_says_what_a_migration_is_waiting_for(run):
     text = run("status", "orders:app", env=MIGRATING).stdout
     migration = json.loads(run("status", "orders:app", "--json", env=MIGRATING).stdout)["migration"]
@@ -20,6 +21,7 @@ def test_the_status_says_what_a_migration_is_waiting_for(run):
     assert migration["is_complete"] is False
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("arguments", "error"),
     [

@@ -13,6 +13,7 @@ from tests.integrations.cli.test_run import log_of, running_worker
 from tests.support.waiting import wait_until
 
 
+@pytest.mark.full
 def test_publish_confirms_every_good_line_and_names_the_bad_ones(run: Run, folder: Path) -> None:
     lines = [
         '{"number": 1}',
@@ -33,6 +34,7 @@ def test_publish_confirms_every_good_line_and_names_the_bad_ones(run: Run, folde
     assert "over the topic's limit of 1000" in done.stderr
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("file", ["/dev/stdin", "-"])
 def test_a_pipe_is_read_once_and_every_line_of_it_is_published(run: Run, file: str) -> None:
     lines = "\ufeff" + "".join(f'{{"number": {number}}}\n' for number in range(5))
@@ -229,6 +231,7 @@ def test_dead_letters_are_listed_shown_replayed_and_dropped(run: Run, folder: Pa
     assert _dead_letters(run) == []
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("initialized")
 def test_audit_exits_with_1_only_for_findings_that_lose_messages(run: Run) -> None:
 
@@ -262,6 +265,7 @@ def test_an_in_memory_broker_fails_the_audit_unless_durability_is_development(ru
     assert [finding["severity"] for finding in json.loads(in_development.stdout)] == ["note"]
 
 
+@pytest.mark.full
 def test_backends_lists_the_embedded_broker(run: Run) -> None:
     done = run("backends", "--json")
 
@@ -289,6 +293,7 @@ def test_the_version_is_that_of_the_installed_package(run: Run) -> None:
     assert (done.returncode, done.stdout) == (0, f"reliamq {version('reliamq')}\n")
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("initialized")
 def test_outbox_status_of_an_empty_outbox(run: Run) -> None:
 

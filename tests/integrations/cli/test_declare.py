@@ -15,6 +15,7 @@ from tests.support.tenants import sql
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("_unhurried_history")]
 
 
+@pytest.mark.full
 async def test_declare_creates_what_a_dry_run_has_named(tmp_path: Path) -> None:
     shop = Service(tmp_path, groups=["mail"]).handle("billing")
 

@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 
 from tests.integrations.cli.test_run import log_of, running_worker
-from tests.support.tiers import full
 from tests.support.waiting import wait_until
 
 UVLOOP = """
@@ -26,7 +25,8 @@ class new_event_loop(asyncio.SelectorEventLoop):
 STARTUP_MESSAGES = {"run": "consuming from", "relay": "relaying from"}
 
 
-@pytest.mark.parametrize("command", [*full("run"), "relay"])
+@pytest.mark.full
+@pytest.mark.parametrize("command", ["run", "relay"])
 @pytest.mark.parametrize(("setting", "is_used"), [("", True), ("uvloop = false\n", False)], ids=["default", "off"])
 def test_an_installed_uvloop_is_used_unless_it_is_turned_off(
     folder: Path, command: str, setting: str, is_used: bool

@@ -53,6 +53,7 @@ async def test_list_shows_own_retired_and_other_groups(tmp_path: Path) -> None:
     assert "orders\taudit\t40\t1\t0\t" in (await reliamq(shop, "groups list")).stdout
 
 
+@pytest.mark.full
 async def test_list_says_when_it_is_incomplete(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     shop = Service(tmp_path).handle("billing")
     await shop.start()
@@ -63,6 +64,7 @@ async def test_list_says_when_it_is_incomplete(tmp_path: Path, monkeypatch: pyte
     assert "the list is incomplete: topic 'orders' may have more groups" in result.stderr
 
 
+@pytest.mark.full
 async def test_a_retired_group_is_removed_for_good_and_is_not_reconciled(tmp_path: Path) -> None:
     shop = await retire_audit(tmp_path)
 

@@ -89,6 +89,7 @@ def test_show_prints_all_fields_of_a_parked_row(run: Run, parked: list[str]) -> 
     assert shown["headers"] == {"colour": "red"}
 
 
+@pytest.mark.full
 def test_parked_rows_are_requeued_or_purged_by_id(run: Run, parked: list[str]) -> None:
     assert counts(run) == (1, 3)
     assert run("outbox", "requeue", parked[0], *APP).stdout == "1 requeued\n"

@@ -71,6 +71,7 @@ def test_windows_line_endings_and_a_byte_order_mark_are_accepted(run: Run, folde
     assert stored(folder) == [0, 1, 2]
 
 
+@pytest.mark.full
 def test_only_the_first_invalid_lines_are_shown_but_all_are_counted(run: Run, folder: Path) -> None:
     (folder / "file").write_text('{"number": "\\u001b[2J"}\n' * 500)
 
@@ -106,6 +107,7 @@ def test_an_oversized_line_is_skipped_without_being_read_completely(run: Run, fo
     assert stored(folder) == [1, 3]
 
 
+@pytest.mark.full
 def test_ids_may_come_from_a_field(run: Run, folder: Path) -> None:
     (folder / "file").write_text(LINES)
 

@@ -38,6 +38,7 @@ def reconcile(*arguments: str, input: str | None = None) -> SimpleNamespace:
     return SimpleNamespace(code=done.exit_code, out=done.stdout, err=done.stderr)
 
 
+@pytest.mark.full
 def test_missing_ids_are_listed_as_text_until_they_are_repaired(shop: Service, tmp_path: Path) -> None:
     found = reconcile()
     repaired = reconcile("--repair")
@@ -56,6 +57,7 @@ def test_missing_ids_are_listed_as_text_until_they_are_repaired(shop: Service, t
     assert after.out.endswith("\n0 republished\n")
 
 
+@pytest.mark.full
 def test_every_id_is_listed_and_stays_text(shop: Service, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reconciliation, "MAX_LISTED_IDS", 1)
     monkeypatch.setattr("reliamq.cli.reconcile.IDS_PER_WRITE", 1)

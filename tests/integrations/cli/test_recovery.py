@@ -75,6 +75,7 @@ async def test_the_logged_command_covers_rows_that_are_older_than_the_consumers_
     assert re.search("older kept rows.*were not checked.*--since all", partial.stderr)
 
 
+@pytest.mark.full
 async def test_a_group_without_records_is_held_back_until_the_printed_command_is_run(
     run: Run, shop: Service, billing: Service, folder: Path
 ) -> None:

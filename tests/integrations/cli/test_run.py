@@ -348,7 +348,8 @@ def test_insufficient_durability_at_the_first_start_stops_all_workers_with_exit_
     assert "restarting" not in log_of(folder)
 
 
-@pytest.mark.parametrize("command", [*full("run"), "relay", "publish"])
+@pytest.mark.full
+@pytest.mark.parametrize("command", ["run", "relay", "publish"])
 def test_an_invalid_database_url_is_not_retried(run: Run, folder: Path, command: str) -> None:
     (folder / "reliamq.toml").write_text('broker = "embedded:///broker.db"\ndatabase = "sqlite://database.db"\n')
     (folder / "one.ndjson").write_text('{"number": 1}\n')

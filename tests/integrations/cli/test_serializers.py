@@ -46,6 +46,7 @@ def project(tmp_path: Path) -> Path:
     return tmp_path
 
 
+@pytest.mark.full
 def test_publish_reads_protobuf_from_json_and_refuses_bytes(project: Path) -> None:
     names = reliamq(project, "publish", "files:app", "names", "--file", "lines", "--id-field", "file_name")
     scans = reliamq(project, "publish", "files:app", "scans", "--file", "lines")
@@ -57,6 +58,7 @@ def test_publish_reads_protobuf_from_json_and_refuses_bytes(project: Path) -> No
     assert "cannot be read from JSON" in scans.stderr
 
 
+@pytest.mark.full
 def test_a_relay_needs_no_registry(project: Path) -> None:
     with running(project, "relay", "orders:app") as log:
         wait_until(lambda: "relaying from" in log.read_text())

@@ -69,6 +69,7 @@ def remaining(run: Run) -> set[str]:
     return {record["message"] for record in json.loads(run("dead-letters", "list", "orders:app", "--json").stdout)}
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("command", "rest"),
     [pytest.param(*pair, marks=() if pair[0] in ONE_OF_EACH_SHAPE else pytest.mark.soak) for pair in COMMANDS],

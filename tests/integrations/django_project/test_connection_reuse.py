@@ -23,6 +23,7 @@ def run_suite(folder: Path, url: str, *arguments: str) -> int:
     return int(re.findall(r"Ran (\d+) test", output)[0])
 
 
+@pytest.mark.full
 def test_a_reused_connection_has_no_session_state(postgresql_url: str, tmp_path: Path) -> None:
     assert run_suite(tmp_path, postgresql_url, "testapp.reuse.ResetTests") == 1
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 
+import pytest
 from hypothesis import given, strategies as st
 
 from reliamq.cli.proving.checker import Entry, Facts, check
@@ -26,6 +27,7 @@ def balances(effects: list[Entry]) -> dict[str, int]:
     return {key: sum(entry.amount for entry in effects if entry.key == key) for key in KEYS}
 
 
+@pytest.mark.full
 @given(runs())
 def test_a_correct_run_passes(run: tuple[list[Entry], list[Entry]]) -> None:
     committed, effects = run
@@ -33,6 +35,7 @@ def test_a_correct_run_passes(run: tuple[list[Entry], list[Entry]]) -> None:
     assert check(Facts(committed, effects, balances=balances(effects))).holds
 
 
+@pytest.mark.full
 @given(runs(), st.randoms())
 def test_a_missing_effect_is_lost(run: tuple[list[Entry], list[Entry]], choose: random.Random) -> None:
     committed, effects = run
@@ -54,6 +57,7 @@ def test_a_repeated_effect_is_doubled(run: tuple[list[Entry], list[Entry]], choo
     assert (verdict.lost, verdict.doubled, verdict.reordered, verdict.unbalanced) == (0, 1, 0, 1)
 
 
+@pytest.mark.full
 @given(runs())
 def test_an_effect_of_a_rolled_back_transaction_is_a_phantom(run: tuple[list[Entry], list[Entry]]) -> None:
     committed, effects = run

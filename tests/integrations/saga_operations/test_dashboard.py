@@ -59,6 +59,7 @@ async def test_an_instance_has_its_state_timeouts_and_history(app: Reliamq) -> N
     assert [response.status_code for response in near_misses] == [404, 404, 404]
 
 
+@pytest.mark.full
 async def test_the_list_of_topics_omits_the_topic_of_the_timeouts(settings: Settings) -> None:
     app = create_app(settings)
     await store(app, row("1", 1))

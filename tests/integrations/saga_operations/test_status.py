@@ -23,6 +23,7 @@ from tests.support.waiting import eventually
 pytestmark = pytest.mark.anyio
 
 
+@pytest.mark.full
 async def test_the_status_counts_only_open_instances_and_is_empty_before_the_tables_exist(app: Reliamq) -> None:
     without_sagas = Reliamq(app.settings)
     await without_sagas.create_tables()
@@ -57,6 +58,7 @@ async def test_the_status_survives_grants_that_predate_the_saga_tables(settings:
     assert isinstance(status.saga_errors[None], NotPermitted)
 
 
+@pytest.mark.full
 async def test_a_broken_tenant_is_reported_and_does_not_hide_the_others(
     settings: Settings, tenants: list[Tenant], broken_tenant: Tenant, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -79,6 +79,7 @@ def test_a_frozen_event_loop_is_refused_and_the_advice_works(tmp_path: Path) -> 
     assert lines[1::2] == [str(["2020-02-03"] * 3)] * 2
 
 
+@pytest.mark.full
 @pytest.mark.anyio
 @pytest.mark.filterwarnings("ignore:Using `httpx` with `starlette.testclient` is deprecated")
 async def test_publishing_through_a_blocking_test_client_names_the_alternative(tmp_path: Path) -> None:

@@ -96,6 +96,7 @@ async def test_the_outbox_retries_delays_and_dead_letters_follow_the_virtual_clo
         assert (mailer.sent, await shop.booked(), len(stage.retried)) == ([3, 1, 2, 5], [1, 2, 3, 4, 5], 3)
 
 
+@pytest.mark.full
 async def test_a_non_blocking_retry_does_not_delay_later_messages_of_its_key() -> None:
     shop = Shop(blocking_retries=False)
     mailer = Mailer({1: 2})
@@ -113,6 +114,7 @@ async def test_a_non_blocking_retry_does_not_delay_later_messages_of_its_key() -
         assert round((stage.now - started).total_seconds()) == 180
 
 
+@pytest.mark.full
 async def test_delayed_messages_and_schedules_follow_the_virtual_clock(
     url: str | None,
 ) -> None:
@@ -144,6 +146,7 @@ async def test_delayed_messages_and_schedules_follow_the_virtual_clock(
     assert seen == [(1, "00:00"), ("night", "02:00"), (2, "03:00"), (4, "06:00")]
 
 
+@pytest.mark.full
 async def test_delivering_twice_repeats_only_handlers_without_an_inbox(
     stage: Stage, shop: Shop, mailer: Mailer
 ) -> None:
@@ -171,6 +174,7 @@ async def test_a_batch_does_not_wait_for_more_messages_than_the_test_has() -> No
     assert sorted(seen) == [1, 2]
 
 
+@pytest.mark.full
 async def test_a_batched_single_message_handler_commits_separately_without_a_middleware_warning(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
@@ -191,6 +195,7 @@ async def test_a_batched_single_message_handler_commits_separately_without_a_mid
     assert "middleware" not in caplog.text
 
 
+@pytest.mark.full
 async def test_a_value_can_be_replaced_again_while_handlers_run_and_by_any_object(
     stage: Stage, shop: Shop, mailer: Mailer
 ) -> None:
@@ -204,6 +209,7 @@ async def test_a_value_can_be_replaced_again_while_handlers_run_and_by_any_objec
     assert (mailer.sent, seen) == ([1], [2])
 
 
+@pytest.mark.full
 async def test_a_dead_letter_can_be_replayed(stage: Stage, shop: Shop, mailer: Mailer) -> None:
     mailer.failures[1] = 3
     await stage.publish(shop.orders, Order(number=1))
@@ -215,6 +221,7 @@ async def test_a_dead_letter_can_be_replayed(stage: Stage, shop: Shop, mailer: M
     assert (mailer.sent, stage.dead_letters, stage.published(shop.orders)) == ([1], [], [Order(number=1)])
 
 
+@pytest.mark.full
 async def test_a_message_that_is_published_twice_with_one_id_is_waited_for_once(
     stage: Stage, shop: Shop, mailer: Mailer
 ) -> None:
@@ -225,6 +232,7 @@ async def test_a_message_that_is_published_twice_with_one_id_is_waited_for_once(
     assert mailer.sent == [1]
 
 
+@pytest.mark.full
 async def test_a_rolled_back_message_is_neither_in_the_outbox_nor_published(stage: Stage, shop: Shop) -> None:
     with pytest.raises(ZeroDivisionError):
         async with shop.app.transaction() as session:
@@ -236,6 +244,7 @@ async def test_a_rolled_back_message_is_neither_in_the_outbox_nor_published(stag
     assert stage.outbox == stage.published(shop.orders) == []
 
 
+@pytest.mark.full
 async def test_an_outbox_message_of_an_unknown_topic_raises_a_helpful_error(stage: Stage, shop: Shop) -> None:
     async with shop.app.transaction() as session:
         outbox.add(session, Topic("elsewhere", Order), Order(number=1))
@@ -245,6 +254,7 @@ async def test_an_outbox_message_of_an_unknown_topic_raises_a_helpful_error(stag
             await stage.settled()
 
 
+@pytest.mark.full
 async def test_the_production_relay_applies_its_settings_and_keeps_sent_rows() -> None:
     shop = Shop(relay={"batch": 1}, outbox={"keep": timedelta(days=1)})
     async with run(shop.app, metadata=metadata) as stage:
@@ -267,6 +277,7 @@ async def test_a_database_error_of_the_relay_is_raised_instead_of_retried(stage:
         await stage.settled()
 
 
+@pytest.mark.full
 async def test_a_topic_with_a_transform_is_handled_and_published_decodes_it(shop: Shop) -> None:
     shop.orders.codec.add_transform(Scramble())
     async with run(shop.app, metadata=metadata) as stage:
@@ -293,6 +304,7 @@ async def test_a_hung_handler_is_reported_after_the_timeout() -> None:
             await stage.settled()
 
 
+@pytest.mark.full
 async def test_settling_inside_a_transaction_reports_the_open_transaction(stage: Stage, shop: Shop) -> None:
     stage.patience = timedelta(milliseconds=200)
     async with shop.app.transaction() as session:
@@ -309,6 +321,7 @@ async def test_the_error_that_ends_the_worker_is_raised_by_settled(shop: Shop) -
             await stage.settled()
 
 
+@pytest.mark.full
 async def test_the_real_broker_and_database_are_untouched_and_the_settings_are_restored(
     tmp_path: Path,
 ) -> None:
@@ -436,6 +449,7 @@ def test_the_fixture_works_under_pytest_asyncio(tmp_path: Path) -> None:
     assert "2 passed" in done.stdout, done.stdout + done.stderr
 
 
+@pytest.mark.full
 async def test_types_that_share_an_id_are_separate_dead_letters_and_replays() -> None:
     app = Reliamq()
     events = app.topic("events", Order, Booked)

@@ -61,6 +61,7 @@ def server(request: pytest.FixtureRequest) -> str | None:
     return None if request.param == "sqlite" else request.getfixturevalue(request.param)
 
 
+@pytest.mark.full
 async def test_each_tenant_gets_fresh_tables_and_the_real_databases_are_untouched(
     shop: TenantShop, server: str | None, tmp_path: Path
 ) -> None:

@@ -11,7 +11,6 @@ from sqlalchemy.ext.asyncio import AsyncSession
 
 from reliamq import Backoff, ConfigurationError, DeadLetter, Delivery, Reliamq, Settings, Tenant, outbox
 from reliamq.testing import run
-from tests.support.tiers import full
 
 pytestmark = pytest.mark.anyio
 
@@ -61,7 +60,8 @@ async def place(shop, *numbers):
         outbox.add_all(session, shop.topics["orders"], [Placed(number=number) for number in numbers])
 
 
-@pytest.mark.parametrize("driver", ["first", *full("added")])
+@pytest.mark.full
+@pytest.mark.parametrize("driver", ["first", "added"])
 async def test_a_message_travels_to_the_other_application_and_back(driver):
     notified = []
     shop = create_shop(notified)

@@ -65,6 +65,7 @@ async def test_every_write_request_is_refused_without_an_operator_or_from_anothe
     assert (await shop.dead_letter_ids(), await shop.app.paused()) == (["order-1"], {})
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("settings", "options", "name"),
     [

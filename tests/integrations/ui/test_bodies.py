@@ -12,6 +12,7 @@ from tests.integrations.ui.conftest import Shop
 pytestmark = pytest.mark.anyio
 
 
+@pytest.mark.full
 async def test_numbers_are_displayed_with_all_their_digits(shop: Shop, dashboard: httpx.AsyncClient) -> None:
     letter = shop.dead_letter(1)
     body = b'{"amount": 92233720368547758.07, "price": 19.90}'

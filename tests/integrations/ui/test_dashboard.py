@@ -106,6 +106,7 @@ async def test_an_unavailable_broker_does_not_hide_the_dead_letters_of_other_bro
     assert "its dead letters may be missing" in page.text
 
 
+@pytest.mark.full
 async def test_failures_are_grouped_by_error_and_handler_without_those_of_other_applications(
     shop: Shop, dashboard: httpx.AsyncClient
 ) -> None:
@@ -129,6 +130,7 @@ async def test_failures_are_grouped_by_error_and_handler_without_those_of_other_
     assert sum(found["KeyError", "shop.refund"]["trend"][-2:]) == 1
 
 
+@pytest.mark.full
 async def test_messages_are_found_by_id_key_error_traceback_and_body_and_come_in_pages(
     shop: Shop, dashboard: httpx.AsyncClient
 ) -> None:
@@ -229,6 +231,7 @@ async def test_message_fields_are_escaped_in_json_and_in_the_log(
     assert json.loads(line.partition(": drop ")[2])["q"] == MARKUP
 
 
+@pytest.mark.full
 async def test_a_job_changes_only_the_counted_messages(shop: Shop, dashboard: httpx.AsyncClient) -> None:
     await shop.add_dead_letters([shop.dead_letter(1), shop.dead_letter(2, "OSError"), shop.dead_letter(3)])
     order = {
@@ -248,6 +251,7 @@ async def test_a_job_changes_only_the_counted_messages(shop: Shop, dashboard: ht
     assert (await read_failures(dashboard, "/failures"))["count"] == 2
 
 
+@pytest.mark.full
 async def test_a_job_that_does_not_fit_into_memory_runs_in_batches_and_keeps_the_order(
     shop: Shop, dashboard: httpx.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -266,6 +270,7 @@ async def test_a_job_that_does_not_fit_into_memory_runs_in_batches_and_keeps_the
     )
 
 
+@pytest.mark.full
 async def test_a_replay_that_the_broker_rejects_fails_with_the_reason_and_loses_nothing(tmp_path: Path) -> None:
     shop = Shop(tmp_path, max_message_bytes=200)
     await shop.add_dead_letters([shop.dead_letter(1, message=replace(shop.dead_letter(1).message, body=b" " * 300))])
@@ -384,6 +389,7 @@ async def test_the_group_of_another_service_has_no_pause_button(tmp_path):
     assert "Pause group shipping" not in page
 
 
+@pytest.mark.full
 async def test_a_dead_letter_without_a_handler_stays_until_it_is_replayed_to_another_group(tmp_path: Path) -> None:
     shop = Shop(tmp_path, groups=["former"])
     first = shop.dead_letter(1, group="former", handler=shop.app.handlers[0].name)

@@ -32,6 +32,7 @@ async def test_the_overview_names_a_former_group_and_a_migration(tmp_path: Path)
     assert "\nprevious_broker is still needed" in text
 
 
+@pytest.mark.full
 def test_the_status_command_prints_them_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     anyio.run(Service(tmp_path, handles=["billing", "mail"]).publish, [1])
     shop = Service(

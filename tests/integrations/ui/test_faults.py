@@ -51,6 +51,7 @@ async def test_a_job_that_finds_more_than_was_counted_changes_nothing(shop: Shop
     assert (job["state"], "count again" in job["trouble"], len(await shop.dead_letter_ids())) == ("failed", True, 2)
 
 
+@pytest.mark.full
 async def test_a_message_that_fails_during_the_scan_is_not_counted(shop: Shop, dashboard: httpx.AsyncClient) -> None:
     """Other new failures may be in a range that is already scanned, and the job would include them."""
     await shop.add_dead_letters([shop.dead_letter(1), shop.dead_letter(2, died_at=datetime(2100, 1, 1, tzinfo=UTC))])
@@ -60,6 +61,7 @@ async def test_a_message_that_fails_during_the_scan_is_not_counted(shop: Shop, d
     assert await shop.dead_letter_ids() == ["order-2"]
 
 
+@pytest.mark.full
 async def test_a_message_that_failed_after_the_list_was_read_can_be_dropped_from_its_page(
     shop: Shop, dashboard: httpx.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -131,6 +133,7 @@ def test_an_unknown_dead_letter_count_is_not_treated_as_zero() -> None:
     assert (sums.unfinished, sums.dead_letters) == (4, None)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("count", [0, 7])
 async def test_an_estimate_of_dead_letters_is_marked_and_links_to_them(
     count: int, shop: Shop, monkeypatch: pytest.MonkeyPatch

@@ -53,6 +53,7 @@ async def test_a_browser_logs_in_returns_to_its_page_and_logs_out_below_a_mount_
     assert (await shop.app.paused())["billing"].by == "ada"
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("base_url", "headers", "is_secure"),
     [
@@ -151,6 +152,7 @@ async def test_a_login_leads_only_to_a_page_of_the_dashboard(shop: Shop) -> None
             assert (await client.get("/login", params={"next": target})).headers["location"] == location
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("settings", "headers", "challenge"),
     [

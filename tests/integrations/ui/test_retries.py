@@ -79,6 +79,7 @@ async def test_without_history_a_retry_has_only_its_id_and_the_page_names_the_se
     assert "set history.keep" in html
 
 
+@pytest.mark.full
 async def test_a_reader_sees_the_failures_of_a_sensitive_topic_without_their_text(tmp_path: Path) -> None:
     app = failing_app(tmp_path, sensitive=True)
     await fail_orders(app)

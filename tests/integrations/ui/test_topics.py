@@ -75,6 +75,7 @@ async def add_handled(app: Reliamq, times: list[float], tenant: str | None = Non
         await session.execute(insert(processed), rows)
 
 
+@pytest.mark.full
 async def test_throughput_and_latency_come_from_kept_rows_and_the_inbox(tmp_path: Path, database_url: str) -> None:
     app = billing_app(tmp_path, database_url, outbox=KEEP)
     start = time.time() // 10 * 10 - 300
@@ -135,6 +136,7 @@ async def test_every_kind_of_handler_is_counted_from_the_rows_of_a_real_worker(t
     assert ['aria-label="Handled over time"' in page.text for page in pages] == [False, True, True]
 
 
+@pytest.mark.full
 async def test_a_figure_without_data_is_unknown_and_names_the_setting(tmp_path: Path) -> None:
     shop = Shop(tmp_path, groups=["shipping"])
     async with shop.app, operator_client(shop.app) as dashboard:
@@ -175,6 +177,7 @@ async def test_all_pages_work_without_a_database(tmp_path: Path) -> None:
     assert "none is configured" in group.text
 
 
+@pytest.mark.full
 async def test_intervals_beyond_the_row_limit_are_unknown_and_not_zero(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -192,6 +195,7 @@ async def test_intervals_beyond_the_row_limit_are_unknown_and_not_zero(
     assert "outbox.keep" in activity["latency"]["note"]
 
 
+@pytest.mark.full
 async def test_a_later_measurement_adds_late_commits_and_keeps_older_counts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -210,6 +214,7 @@ async def test_a_later_measurement_adds_late_commits_and_keeps_older_counts(
         )
 
 
+@pytest.mark.full
 async def test_latency_is_not_measured_with_a_table_scan(tmp_path: Path) -> None:
     app = billing_app(tmp_path, f"sqlite:///{tmp_path}/shop.db", outbox=KEEP)
     async with app:
@@ -224,6 +229,7 @@ async def test_latency_is_not_measured_with_a_table_scan(tmp_path: Path) -> None
     assert (latency["samples"], "index" in latency["note"]) == (0, True)
 
 
+@pytest.mark.full
 async def test_tenants_are_summed_and_an_unavailable_tenant_is_reported(tmp_path: Path) -> None:
     tenants = [Tenant(name, database=f"sqlite:///{tmp_path}/{name}.db") for name in ("north", "south")]
     app = billing_app(tmp_path, None, tenants=tenants, outbox=KEEP)
@@ -244,6 +250,7 @@ async def test_tenants_are_summed_and_an_unavailable_tenant_is_reported(tmp_path
     assert any("'east' cannot be read, so throughput" in error for error in page["troubles"])
 
 
+@pytest.mark.full
 async def test_the_group_of_another_service_is_read_from_its_database(tmp_path: Path) -> None:
     billing = billing_app(tmp_path, f"sqlite:///{tmp_path}/billing.db")
     database = f"sqlite:///{tmp_path}/shop.db"
@@ -266,6 +273,7 @@ async def test_the_group_of_another_service_is_read_from_its_database(tmp_path: 
     assert group["latency"]["median_seconds"] == pytest.approx(5, abs=0.01)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "path",
     ["/topic?topic=<b>", "/group?topic=orders&group=<b>", "/retries?topic=orders&group=<b>", "/delayed?tenant=<b>"],

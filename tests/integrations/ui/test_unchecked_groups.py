@@ -11,6 +11,7 @@ pytestmark = pytest.mark.anyio
 HTML = {"accept": "text/html"}
 
 
+@pytest.mark.full
 async def test_the_groups_of_other_services_and_a_check_that_never_ran_are_named(tmp_path: Path) -> None:
     await Service(tmp_path, "billing").handle("billing").start()
     shop = Service(tmp_path, reconcile={"every": "1m"}).handle("mail")

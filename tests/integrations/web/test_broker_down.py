@@ -16,7 +16,6 @@ from reliamq.settings import load_settings
 from reliamq.spi import BrokerUnavailable, DurabilityError, StoreUnavailable
 from tests.core.brokers.conftest import ProxiedRedis, remote as remote
 from tests.integrations.web.shops import ORDERS, Placed, Shop, make_shop
-from tests.support.tiers import full
 from tests.support.timeouts import TIMEOUT_SECONDS
 from tests.support.waiting import eventually
 
@@ -43,7 +42,8 @@ async def create_orders(app: Reliamq) -> None:
         await session.run_sync(lambda plain: ORDERS.create(plain.connection()))
 
 
-@pytest.mark.parametrize("framework", ["fastapi", *full("litestar", "starlette")])
+@pytest.mark.full
+@pytest.mark.parametrize("framework", ["fastapi", "litestar", "starlette"])
 async def test_orders_are_accepted_during_an_outage_and_handled_after_it(
     framework: str, remote: ProxiedRedis, tmp_path: Path
 ) -> None:
@@ -62,6 +62,7 @@ async def test_orders_are_accepted_during_an_outage_and_handled_after_it(
         await eventually(lambda: sorted(handled) == [1, 2] and shop.app.health().ready)
 
 
+@pytest.mark.full
 async def test_a_direct_publish_waits_for_the_broker_until_its_deadline(remote: ProxiedRedis, tmp_path: Path) -> None:
     shop = make_shop("fastapi", application(remote, tmp_path), worker="here")
     handled = record_handled(shop)
@@ -90,6 +91,7 @@ async def test_shutdown_without_the_broker_rejects_waiting_publishes(remote: Pro
         await waiting
 
 
+@pytest.mark.full
 async def test_nothing_is_sent_to_a_broker_that_comes_back_and_fails_the_audit(
     remote: ProxiedRedis, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -111,6 +113,7 @@ async def test_nothing_is_sent_to_a_broker_that_comes_back_and_fails_the_audit(
         assert "the relay: it is waiting for the broker" in shop.app.health().not_ready
 
 
+@pytest.mark.full
 async def test_a_reachable_broker_that_fails_the_audit_stops_the_start(remote: ProxiedRedis, tmp_path: Path) -> None:
     api = make_shop(
         "fastapi", application(remote, tmp_path, durability="replicated", start_deadline=TIMEOUT_SECONDS)

@@ -67,6 +67,7 @@ async def under_uvicorn(shop: Shop) -> AsyncIterator[httpx.AsyncClient]:
             server.should_exit = True
 
 
+@pytest.mark.full
 async def test_a_commit_that_the_database_refuses_is_a_500(framework: str, deferred_app: Reliamq) -> None:
     async with under_uvicorn(make_shop(framework, deferred_app, relay="apart")) as client:
         for number, kind in enumerate(KINDS, 1):

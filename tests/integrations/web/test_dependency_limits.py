@@ -54,6 +54,7 @@ async def test_async_and_sync_handlers_share_the_limit_of_a_dependency(app: Reli
     assert max(counts) <= 2
 
 
+@pytest.mark.full
 async def test_attempts_that_time_out_give_their_permit_back(app: Reliamq) -> None:
     web = attach(FastAPI(), app, worker="apart")
     orders = app.topic("orders", Placed)

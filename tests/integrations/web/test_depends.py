@@ -87,6 +87,7 @@ async def record(
     events.append(f"{prices.count} {count} {uncached} {name} {block}")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("overrides", [{}, {rate: lambda: 3}])
 async def test_a_handler_gets_the_same_dependencies_as_an_endpoint(
     overrides: dict[Any, Any], app: Reliamq, web: Attachment, orders: Topic[Placed]
@@ -129,6 +130,7 @@ async def stored(app: Reliamq) -> list[int]:
         return list(await session.scalars(select(ORDERS.c.number)))
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("kind", ["async", "plain"])
 async def test_a_dependency_gets_the_handlers_transaction_and_cannot_hide_its_failure(
     kind: str, app: Reliamq, web: Attachment, orders: Topic[Placed]

@@ -52,6 +52,7 @@ def extended_shop(framework: str, app: Reliamq, events: list[str]) -> Shop:
     return shop
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("framework", ["fastapi", "starlette"])
 @pytest.mark.parametrize("process", ["server", "worker"])
 async def test_handlers_get_the_state_of_a_lifespan_that_is_added_after_attach(

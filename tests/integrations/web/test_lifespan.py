@@ -49,6 +49,7 @@ def recording_shop(framework: str, app: Reliamq, events: list[str], **options: A
 ALL_EVENTS = ["begin", "billing in EUR", "billed", "end, open: True"]
 
 
+@pytest.mark.full
 async def test_worker_and_relay_run_inside_the_users_lifespan_and_stop_cleanly(framework: str, app: Reliamq) -> None:
     events: list[str] = []
     async with recording_shop(framework, app, events, worker="here").served() as client:
@@ -58,6 +59,7 @@ async def test_worker_and_relay_run_inside_the_users_lifespan_and_stop_cleanly(f
     assert (events, app.is_open) == (ALL_EVENTS, False)
 
 
+@pytest.mark.full
 async def test_a_separate_worker_runs_the_lifespan_to_get_its_state(
     framework: str, app: Reliamq, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -81,6 +83,7 @@ async def test_a_separate_worker_skips_a_lifespan_that_no_handler_needs(app: Rel
         await stage.settled()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("worker", "warns"), [(None, True), ("apart", False)])
 async def test_handlers_without_a_worker_cause_a_warning_unless_the_worker_is_separate(
     framework: str, worker: str | None, warns: bool, app: Reliamq, caplog: pytest.LogCaptureFixture
@@ -91,6 +94,7 @@ async def test_handlers_without_a_worker_cause_a_warning_unless_the_worker_is_se
     assert ("this process does not run them" in caplog.text) == warns
 
 
+@pytest.mark.full
 async def test_the_lifespan_starts_nothing_in_the_test_harness(framework: str, app: Reliamq) -> None:
     shop = recording_shop(framework, app, [], worker="here")
     async with run(app) as stage:
@@ -100,6 +104,7 @@ async def test_the_lifespan_starts_nothing_in_the_test_harness(framework: str, a
         assert (app.is_open, len(stage.outbox)) == (True, 1)
 
 
+@pytest.mark.full
 async def test_a_crashed_worker_is_logged_fails_readiness_and_restarts(
     app: Reliamq, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -115,6 +120,7 @@ async def test_a_crashed_worker_is_logged_fails_readiness_and_restarts(
         await eventually(lambda: "billed" in events and not app.health().not_ready)
 
 
+@pytest.mark.full
 async def test_a_crashed_relay_is_logged_fails_readiness_and_sends_its_backlog_after_the_restart(
     app: Reliamq, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -131,6 +137,7 @@ async def test_a_crashed_relay_is_logged_fails_readiness_and_sends_its_backlog_a
     assert events == ALL_EVENTS
 
 
+@pytest.mark.full
 async def test_a_lifespan_that_starts_nothing_because_the_application_is_open_warns(
     framework: str, app: Reliamq, caplog: pytest.LogCaptureFixture
 ) -> None:

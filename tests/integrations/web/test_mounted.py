@@ -19,6 +19,7 @@ from tests.support.waiting import eventually
 pytestmark = pytest.mark.anyio
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("worker", ["here", "apart"])
 @pytest.mark.parametrize("order", ["root first", "root last"])
 async def test_attaching_a_mounted_application_keeps_the_lifespan_state(app: Reliamq, worker: str, order: str) -> None:

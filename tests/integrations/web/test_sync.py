@@ -74,6 +74,7 @@ async def test_other_threads_can_use_an_open_application_but_the_event_loop_thre
         pass
 
 
+@pytest.mark.full
 @pytest.mark.anyio
 async def test_a_message_is_unconfirmed_if_the_loop_of_the_application_is_blocked(app: Reliamq) -> None:
     orders = app.topic("orders", Placed, groups=["billing"])

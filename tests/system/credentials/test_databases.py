@@ -175,6 +175,7 @@ async def test_a_relay_listens_again_with_the_new_password(role: Role, password_
         await eventually(role.is_listening)
 
 
+@pytest.mark.full
 @ON_POSTGRESQL
 async def test_each_tenant_has_its_own_credentials(
     server: PostgresqlServer, role: Role, password_file: Path, local_broker: str
@@ -204,6 +205,7 @@ async def current_user(url: str) -> object:
                 return await connection.scalar(text("SELECT current_user"))
 
 
+@pytest.mark.full
 @ON_POSTGRESQL
 @pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
 async def test_a_rejected_login_is_a_configuration_error_only_until_one_has_succeeded(role: Role, driver: str) -> None:
@@ -227,6 +229,7 @@ async def test_a_rejected_login_is_a_configuration_error_only_until_one_has_succ
     assert await current_user(url) == "postgres"
 
 
+@pytest.mark.full
 @ON_POSTGRESQL
 @pytest.mark.parametrize("problem", ["authentication failed", "the file cannot be read"])
 async def test_credentials_that_have_never_worked_stop_the_start(

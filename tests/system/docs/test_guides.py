@@ -121,6 +121,7 @@ def test_both_ways_to_publish_reach_the_first_handler(folder: Path) -> None:
     assert sorted(python(folder, "-c", CONSUME_BOTH).splitlines()) == ["ada pays 5", "eve pays 7"]
 
 
+@pytest.mark.full
 async def test_an_invoice_over_the_limit_of_the_broker_is_archived(
     load: Load, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -183,6 +184,7 @@ async def test_the_lifespan_surrounds_the_application(load: Load, capsys: pytest
     assert capsys.readouterr().out == "stopped\n"
 
 
+@pytest.mark.full
 async def test_both_kinds_of_batch_write_their_rows(load: Load) -> None:
     program = load("sales_ledger")
 
@@ -307,6 +309,7 @@ async def test_the_policy_for_specific_exceptions_is_valid() -> None:
     await run_snippet("guides/retries.md", "policy", Backoff=Backoff)
 
 
+@pytest.mark.full
 async def test_the_rate_limit_spreads_the_calls(load: Load, capsys: pytest.CaptureFixture[str]) -> None:
     program = load("send_texts")
 
@@ -329,10 +332,12 @@ async def test_the_schedule_runs_every_night(load: Load, capsys: pytest.CaptureF
 # --- calling an HTTP API ---------------------------------------------------------------------------------------------
 
 
+@pytest.mark.full
 async def test_the_test_of_the_http_guide_passes(load: Load) -> None:
     await load("test_charge_resilient").test_every_attempt_sends_the_same_key()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("module", "answers", "counted", "published"),
     [
@@ -372,6 +377,7 @@ async def test_each_answer_of_the_provider_has_the_documented_result(
         assert await column(program.app, "SELECT reference FROM payments") == (["ch_1"] if is_basic else [])
 
 
+@pytest.mark.full
 async def test_a_worker_opens_the_shared_client_and_closes_it(load: Load) -> None:
     app: Reliamq = load("charge_basic").app
     triggers = app.topic("triggers", Trigger)

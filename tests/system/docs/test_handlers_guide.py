@@ -30,6 +30,7 @@ def program(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
         del sys.modules[name]
 
 
+@pytest.mark.full
 @pytest.mark.anyio
 async def test_the_repository_writes_once_with_and_without_dishka(
     program: Any, monkeypatch: pytest.MonkeyPatch

@@ -63,6 +63,7 @@ def test_the_migrated_celery_task_creates_an_invoice(tmp_path: Path) -> None:
         wait_until(lambda: query(tmp_path / "shop.db", 'SELECT "order", amount FROM invoices') == [(1, 5)])
 
 
+@pytest.mark.full
 @pytest.mark.anyio
 @pytest.mark.parametrize("is_external", [False, True])
 async def test_the_migrated_faststream_subscriber_opens_an_account_once(is_external: bool) -> None:

@@ -15,6 +15,7 @@ from tests.support.docs import titled
 pytestmark = pytest.mark.anyio
 
 
+@pytest.mark.full
 async def test_the_shop_bills_an_order(postgresql_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     shop = ModuleType("native_shop")
     monkeypatch.setitem(sys.modules, shop.__name__, shop)

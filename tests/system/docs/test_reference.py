@@ -7,6 +7,7 @@ import re
 import subprocess
 import tomllib
 
+import pytest
 from docs.tools.pages import current_pages
 from pydantic import BaseModel
 
@@ -58,6 +59,7 @@ def test_defaults_are_values_and_not_names_of_constants() -> None:
     assert [default for default in defaults if re.search(r"[A-Z_]{4}|<", default)] == []
 
 
+@pytest.mark.full
 def test_a_file_is_published_as_its_guide_says(tmp_path) -> None:
     page = "guides/publishing.md"
     (tmp_path / "publish_order.py").write_text(titled(page, "publish_order.py"))

@@ -23,6 +23,7 @@ def guide(monkeypatch: pytest.MonkeyPatch) -> Any:
     return module
 
 
+@pytest.mark.full
 @pytest.mark.anyio
 async def test_a_payment_after_the_timeout_is_refunded(guide: Any) -> None:
     async with run(guide.app) as stage:
@@ -38,6 +39,7 @@ async def test_a_payment_after_the_timeout_is_refunded(guide: Any) -> None:
         assert stage.dead_letters == []
 
 
+@pytest.mark.full
 @pytest.mark.anyio
 async def test_a_start_that_is_repeated_after_a_restore_charges_with_the_same_key(guide: Any) -> None:
     keys = []

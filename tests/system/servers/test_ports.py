@@ -18,6 +18,7 @@ def test_a_port_is_not_allocated_twice_in_one_process() -> None:
         free_ports(1, range(port, port + 1))
 
 
+@pytest.mark.full
 def test_a_port_is_not_allocated_to_a_second_process() -> None:
     (port,) = free_ports(1, PORTS)
     script = f"from tests.support.servers.cluster import free_ports; free_ports(1, range({port}, {port + 1}))"

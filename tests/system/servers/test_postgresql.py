@@ -20,6 +20,7 @@ def test_each_test_gets_an_empty_database_of_a_real_server(postgresql_url: str) 
     assert tables == 0
 
 
+@pytest.mark.full
 def test_a_server_outlives_the_thread_that_restarted_it() -> None:
     with run_postgresql() as server:
         server.process.stop()

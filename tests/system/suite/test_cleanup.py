@@ -28,6 +28,7 @@ with supervised_run() as folder:
 """
 
 
+@pytest.mark.full
 @pytest.mark.server
 @pytest.mark.parametrize("ending", [None, signal.SIGINT, signal.SIGKILL], ids=["exit", "interrupt", "kill"])
 def test_a_run_leaves_nothing_behind(ending):

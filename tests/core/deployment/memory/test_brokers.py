@@ -14,7 +14,7 @@ from reliamq.app import broker_optional
 from tests.core.checkpoints.conftest import BROKERS, restorable_params
 from tests.core.deployment.memory.support import Order, Service, broker_in, logged
 from tests.support.broker_app import Broker
-from tests.support.brokers import broker, only_on
+from tests.support.brokers import broker
 from tests.support.databases import MYSQL, database_url
 from tests.support.outbox import running
 from tests.support.tenants import sql
@@ -64,7 +64,7 @@ async def test_a_swapped_broker_gets_the_groups_of_other_services_and_the_former
     assert sorted(billing.handled) == list(range(10))
 
 
-@only_on("rabbitmq")
+@pytest.mark.full
 async def test_no_message_is_lost_if_the_publisher_moves_first(broker: Broker, tmp_path, caplog):
     await deploy_both(tmp_path)
     new = {"broker": broker.url, "backends": {broker.name: broker.options}, "durability": broker.durability}
@@ -77,6 +77,7 @@ async def test_no_message_is_lost_if_the_publisher_moves_first(broker: Broker, t
     assert len(logged(caplog, "former broker", logging.ERROR)) == 2
 
 
+@pytest.mark.full
 async def test_a_forgotten_broker_is_no_longer_reported_and_its_groups_are_still_declared(tmp_path, caplog):
     from reliamq.deployment.memory import forget_former_brokers
 
@@ -94,6 +95,7 @@ async def test_a_forgotten_broker_is_no_longer_reported_and_its_groups_are_still
     assert await shop.groups() == {"mail", "billing"}
 
 
+@pytest.mark.full
 async def test_neither_another_url_nor_a_wipe_is_a_change_of_broker(tmp_path, caplog):
     await deploy_both(tmp_path)
     for file in tmp_path.glob("old-broker.db*"):
@@ -112,6 +114,7 @@ async def test_neither_another_url_nor_a_wipe_is_a_change_of_broker(tmp_path, ca
     assert not (await shop.app.status()).findings
 
 
+@pytest.mark.full
 async def test_a_deleted_group_does_not_come_back(tmp_path):
     await deploy_both(tmp_path)
     shop = Service(tmp_path, handles=["mail"])
@@ -193,6 +196,7 @@ async def test_processes_that_start_together_share_one_memory(driver, request, t
     assert not logged(caplog, "cannot", logging.INFO)
 
 
+@pytest.mark.full
 async def test_the_memory_of_tenants_survives_a_change_of_the_first_tenant(tmp_path, caplog):
     def tenants(*names: str) -> dict[str, object]:
         found = [Tenant(name, database=f"sqlite:///{tmp_path}/{name}.db") for name in names]

@@ -55,6 +55,7 @@ async def test_a_renamed_topic_is_reported_until_its_delayed_messages_are_handle
     assert await reports_of(renamed, caplog) == []
 
 
+@pytest.mark.full
 async def test_a_retired_group_is_reported_with_its_backlog_and_dead_letters(tmp_path, caplog):
     old = Service(tmp_path, handles=["billing", "mail"])
     await old.publish([POISON])
@@ -166,6 +167,7 @@ async def test_a_saga_that_starts_at_the_latest_message_may_replace_another(tmp_
     assert new.handled == [2]
 
 
+@pytest.mark.full
 async def test_a_rolling_deploy_causes_no_warning_in_either_version(tmp_path, caplog):
     def old() -> Service:
         return Service(tmp_path, handles=["billing", "mail"])

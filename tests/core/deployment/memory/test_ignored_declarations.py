@@ -12,7 +12,6 @@ from tests.core.deployment.memory.support import Order, Service, logged
 from tests.support.broker_app import Broker
 from tests.support.brokers import broker, only_on
 from tests.support.outbox import running
-from tests.support.tiers import full
 from tests.support.waiting import eventually
 
 __all__ = ["broker"]
@@ -26,6 +25,7 @@ def settings_for(broker: Broker) -> dict[str, object]:
     return {"broker": broker.url, "backends": {broker.name: broker.options}, "durability": broker.durability}
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("has_database", [True, False])
 async def test_a_start_that_the_publisher_has_overridden_is_reported(has_database, tmp_path, caplog):
     await Service(tmp_path, topic_options={"groups": ["analytics"]}).publish(range(3))
@@ -41,7 +41,8 @@ async def test_a_start_that_the_publisher_has_overridden_is_reported(has_databas
     assert [str(finding) for finding in (await analytics.app.status()).findings] == [warning]
 
 
-@pytest.mark.parametrize("first", ["consumer", *full("publisher", "pipeline")])
+@pytest.mark.full
+@pytest.mark.parametrize("first", ["consumer", "publisher", "pipeline"])
 async def test_a_start_that_has_taken_effect_is_not_reported_despite_a_backlog(first, tmp_path, caplog):
     analytics = Service(tmp_path, "analytics", handles=["analytics"], topic_options=FROM_LATEST)
     if first == "consumer":
@@ -71,7 +72,8 @@ async def test_the_status_reports_ignored_starts_and_partitions_on_every_broker(
     assert "reliamq repartition" in partitions.fix
 
 
-@pytest.mark.parametrize("is_copy", [False, pytest.param(True, marks=pytest.mark.full)])
+@pytest.mark.full
+@pytest.mark.parametrize("is_copy", [False, True])
 async def test_two_databases_on_one_group_are_reported_and_not_taken_for_a_restore(is_copy, tmp_path, caplog):
     production = Service(tmp_path, "production", handles=["billing"])
     staging = Service(tmp_path, "staging", handles=["billing"])

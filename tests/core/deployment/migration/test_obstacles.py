@@ -25,6 +25,7 @@ async def migrate(system):
         await system.deploy(service, NEW, OLD)
 
 
+@pytest.mark.full
 async def test_a_service_that_is_never_redeployed_loses_nothing_and_is_named(system):
     """M2"""
     await system.deploy("shop", NEW, OLD)

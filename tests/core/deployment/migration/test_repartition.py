@@ -89,11 +89,13 @@ async def test_running_the_command_again_finishes_its_work(system):
     assert await partitions(system) == 16
 
 
+@pytest.mark.full
 async def test_the_number_cannot_be_lowered(system):
     with pytest.raises(ConfigurationError, match="has 4 partitions, and their number cannot be lowered"):
         await check_repartition(system.backend(OLD), "orders", 2)
 
 
+@pytest.mark.full
 async def test_partitions_are_not_added_during_a_migration(system):
     await system.deploy("billing", NEW, OLD)
     await anyio.sleep(5)
