@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from operator import itemgetter
 from typing import Any
 
-from reliamq_embedded.chains import recover_expired, rejoin_due_retries
+from reliamq_embedded.chains import recover_expired, rejoin_due_retries, release_owner
 from reliamq_embedded.rows import LEASED, MESSAGE_JSON, WAITING
 
 __all__ = ["Budget", "Claimed", "Member", "claim", "seconds_until_ready"]
@@ -173,7 +173,14 @@ def seconds_until_ready(connection: sqlite3.Connection, member: Member, now: flo
 
 
 def claim(
-    connection: sqlite3.Connection, member: Member, budget: Budget, *, now: float, until: float, read_log: bool = True
+    connection: sqlite3.Connection,
+    member: Member,
+    budget: Budget,
+    *,
+    now: float,
+    until: float,
+    previous: int,
+    read_log: bool = True,
 ) -> Claimed | None:
     """Lease the next messages to a consumer.
 
@@ -183,6 +190,7 @@ def claim(
         budget: The limits of the claim. The claimed messages are subtracted from it.
         now: The current Unix time.
         until: The Unix time at which the leases expire.
+        previous: The number of this consumer's previous claim, or 0.
         read_log: Whether to also take new messages from the topic's log.
 
     Returns:
@@ -194,6 +202,11 @@ def claim(
         return None
 
     name, cursor, last, number, cursor_passed_retry, *due_at = state
+    if number <= previous:
+        # A restore has brought back leases that this consumer may have settled. It would overtake their messages (C3).
+        release_owner(connection, member.group, member.owner)
+        return claim(connection, member, budget, now=now, until=until, previous=0, read_log=read_log)
+
     ready, expired, due = (time is not None and time <= now for time in due_at)
     last = last if read_log else cursor
 

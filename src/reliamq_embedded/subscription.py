@@ -67,6 +67,7 @@ class EmbeddedSubscription:
         self._member = member
 
         self._receiving_until = time.monotonic()
+        self._last_claim = 0
         self._last_claim_was_full = False
         self._polled_at = 0.0
 
@@ -122,7 +123,9 @@ class EmbeddedSubscription:
             now = self._database.clock()
             budget = Budget(limit, min(max_bytes, MAX_MESSAGE_BYTES))
             until = now + self.lease_seconds
-            claimed = claim(connection, self._member, budget, now=now, until=until, read_log=read_log)
+            claimed = claim(
+                connection, self._member, budget, now=now, until=until, previous=self._last_claim, read_log=read_log
+            )
             number = 0 if claimed is None else claimed[0]
             return claimed
 
@@ -137,6 +140,7 @@ class EmbeddedSubscription:
             )
             raise
 
+        self._last_claim = number
         if claimed is None:
             await redeclare(self._database, self._topic, self._group)
             self._member = await join(self._database, self._topic, self._group)

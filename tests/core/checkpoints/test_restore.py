@@ -6,9 +6,10 @@ import anyio
 import pytest
 
 from reliamq.backends import open_backend
-from reliamq.spi import Durability
+from reliamq.spi import Ack, Durability
 from reliamq.testing.harness import Stage
 from tests.core.checkpoints.ledger import Ledger, loss_reports, wait_for_loss_report
+from tests.support.servers.restorable import RestorableFile
 
 pytestmark = pytest.mark.anyio
 SURVIVING = range(3)
@@ -78,3 +79,23 @@ async def test_a_checkpoint_only_grows(broker):
         await other.write([first, second], now + 1)
 
         assert list(await checkpoints.read([first, second])) == [now + 2, now + 1]
+
+
+async def test_a_lease_that_a_restore_brings_back_is_not_overtaken(tmp_path):
+    embedded = RestorableFile(tmp_path)
+    stage = Stage(lambda: open_backend(embedded.url))
+    surviving, lost, later = stage.numbered(3, key=b"k")
+
+    async with stage.member_for(surviving) as consumer:
+        (delivery,) = await consumer.take(1)
+        embedded.snapshot()
+        await consumer.settle(Ack(delivery))
+        await stage.publish(lost)
+        await consumer.handle(1)
+
+        embedded.restore()
+        await stage.publish(later)
+
+        for expected in (surviving, later):
+            (delivery,) = await consumer.handle(1)
+            assert delivery.message.id == expected.id
