@@ -96,12 +96,7 @@ class Proxy:
 
     def heal(self) -> None:
         """End all faults. If data was being discarded, reset the open connections."""
-        if self._dropping:
-            self.cut()
-        self._dropping = set()
-        self._delay = 0.0
-        self._remaining = None
-        self._call(self._accept)
+        self._call(self._heal)
 
     # --- in the proxy's own thread ---------------------------------------------------------------------------------
 
@@ -112,6 +107,15 @@ class Proxy:
                 await result
 
         asyncio.run_coroutine_threadsafe(call(), self._loop).result(TIMEOUT_SECONDS)
+
+    async def _heal(self) -> None:
+        """End the faults in the same step as the reset, because a client may reconnect at once."""
+        if self._dropping:
+            self._reset_all()
+        self._dropping = set()
+        self._delay = 0.0
+        self._remaining = None
+        await self._accept()
 
     async def _accept(self) -> None:
         if self._server is None:
