@@ -40,7 +40,7 @@ VIOLATIONS = [
     ("reliamq.idempotency.lease", "reliamq.consuming"),  # capability to its user
     ("reliamq.monitoring.status", "reliamq.sagas"),
     ("reliamq.consuming.pipeline", "reliamq.encryption"),
-    ("reliamq.durability.verification", "reliamq.history"),
+    ("reliamq.durability.worker", "reliamq.history"),
     ("reliamq.sagas.runner", "reliamq.schedules"),  # feature to feature
     ("reliamq.spi.messages", "pydantic"),
     ("reliamq.spi.contracts", "anyio"),

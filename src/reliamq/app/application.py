@@ -28,7 +28,7 @@ from reliamq.app.worker import Worker
 from reliamq.brokers import brokers_of
 from reliamq.consuming import DeadLetterDesk
 from reliamq.consuming.dead_letters import AfterDrop, BeforeRemoval, RepeatCheck
-from reliamq.durability.checkpoints import LossReporters
+from reliamq.durability.reporting import LossReporters
 from reliamq.extensions import Extension
 from reliamq.handlers.connections import ASYNC_CONNECTIONS, require_connection_name
 from reliamq.history import History, Reconciliation, ReconciliationStatus

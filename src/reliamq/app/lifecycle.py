@@ -28,7 +28,7 @@ from reliamq.app.features import Features
 from reliamq.app.guards import Guards
 from reliamq.app.transactions import Sessions
 from reliamq.brokers import Brokers, Startup, TopicPublisher, brokers_of, specs_for, with_external_topics
-from reliamq.durability.verification import required_durability, verify_durability
+from reliamq.brokers.verification import required_durability, verify_durability
 from reliamq.extensions import AppContext
 from reliamq.handlers import Handler
 from reliamq.handlers.handler import HandlerFactory

@@ -10,7 +10,7 @@ import anyio
 from reliamq.app.features import Features
 from reliamq.app.registry import Registry
 from reliamq.brokers import Brokers, OpenPublisher
-from reliamq.durability.checkpoints import LossReporters
+from reliamq.durability.reporting import LossReporters
 from reliamq.monitoring import HealthMonitor, Listener, observe_publisher
 from reliamq.spi import Backend, Publisher
 from reliamq.stores import Databases, OutboxOpener, require_database
@@ -34,7 +34,7 @@ async def run_relays(
     stop: anyio.Event,
 ) -> None:
     """Relay messages until `stop` is set. See `reliamq.Reliamq.run_relay`."""
-    from reliamq.monitoring.relay_checkpoints import RelayCheckpoints
+    from reliamq.durability.relay import RelayCheckpoints
     from reliamq.outbox.rejections import error_privacy  # it loads SQLAlchemy
 
     settings = databases.settings
@@ -44,7 +44,8 @@ async def run_relays(
     @asynccontextmanager
     async def connect_and_trace(backend: Backend) -> AsyncIterator[Publisher]:
         async with connect(backend) as publisher:
-            observed = observe_publisher(publisher, backend.name, [Listener(published=checkpoints.record)])
+            listener = Listener(published=lambda batch: checkpoints.record(batch.messages))
+            observed = observe_publisher(publisher, backend.name, [listener])
             yield traced(observed, backend.name, continues=settings.traces == "continue")
 
     @asynccontextmanager

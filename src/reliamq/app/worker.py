@@ -23,18 +23,18 @@ from reliamq.consuming.observer import Observer
 from reliamq.consuming.pause_state import PauseState
 from reliamq.consuming.rate_limiter import RateLimitStore
 from reliamq.consuming.restarts import RestartingConsumers
-from reliamq.durability.checkpoints import LossReporters
+from reliamq.durability.recent_losses import RecentLosses
+from reliamq.durability.reporting import LossReporters
+from reliamq.durability.worker import monitoring_checkpoints
 from reliamq.extensions import WorkerContext
 from reliamq.handlers.handler import call_of
 from reliamq.monitoring import (
     DatabaseMonitor,
     HealthMonitor,
     attempt_callback,
-    monitoring_checkpoints,
     observe_dead_letters,
     observe_subscription,
 )
-from reliamq.monitoring.recent_losses import RecentLosses
 from reliamq.settings import Settings
 from reliamq.spi import Backend, DeadLetters, EffectGuard, Subscription, return_topic
 from reliamq.stores import Databases

@@ -7,10 +7,10 @@ from typing import Any
 
 from reliamq.backends import open_backend
 from reliamq.brokers.contract import Brokers
+from reliamq.brokers.metadata_durability import HasMetadataDurability
 from reliamq.brokers.multi import MultiBroker
 from reliamq.brokers.single import SingleBroker
-from reliamq.durability.metadata import HasMetadataDurability
-from reliamq.durability.verification import required_durability
+from reliamq.brokers.verification import required_durability
 from reliamq.settings import Settings
 from reliamq.settings.brokers import DEFAULT_BROKER
 from reliamq.spi import Backend, ConfigurationError, Durability, TopicSpec

@@ -19,7 +19,7 @@ from reliamq.brokers.routes import Broker, DurabilityCheck, Routes
 from reliamq.brokers.status import BrokerStatus, open_group_reader
 from reliamq.brokers.storage import RoutingStorage
 from reliamq.brokers.subscription import open_deferred_subscription
-from reliamq.durability.verification import default_durability, required_durability, verify_durability
+from reliamq.brokers.verification import default_durability, required_durability, verify_durability
 from reliamq.runtime.masking import Masked
 from reliamq.settings import Settings, masked
 from reliamq.spi import (

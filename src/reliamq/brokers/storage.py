@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Iterable, Sequence
 from dataclasses import dataclass
 
 from reliamq.brokers.routes import Broker, Routes
-from reliamq.durability.verification import label_findings
+from reliamq.brokers.verification import label_findings
 from reliamq.parts.rules import Audit
 from reliamq.runtime.tasks import gather_all
 from reliamq.spi import BrokerUnavailable, Durability, Finding, NotPermitted, TopicSpec

@@ -7,10 +7,10 @@ from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from typing import Any
 
+from reliamq.durability.recent_losses import RecentLosses
 from reliamq.handlers import Handler
 from reliamq.handlers.handler import HandlerFactory
 from reliamq.monitoring import Listener
-from reliamq.monitoring.recent_losses import RecentLosses
 from reliamq.runtime.clock import Clock
 from reliamq.settings import Settings
 from reliamq.spi import Backend, Confirmation, Message, TopicSpec

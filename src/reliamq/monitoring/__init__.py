@@ -1,7 +1,6 @@
-"""Health checks, consumer lag, outbox backlog and data-loss detection for a running application."""
+"""Health checks, consumer lag and outbox backlog for a running application."""
 
 from reliamq.brokers import open_group_reader as open_group_reader
-from reliamq.monitoring.checkpoints import monitoring_checkpoints as monitoring_checkpoints
 from reliamq.monitoring.gauges import (
     DatabaseGauges as DatabaseGauges,
     Gauge as Gauge,

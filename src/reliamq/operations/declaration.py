@@ -11,8 +11,8 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 from reliamq.app import Reliamq, databases_of
 from reliamq.brokers import brokers_of, open_group_reader
 from reliamq.brokers.composite import members_of
+from reliamq.brokers.verification import label_findings, required_durability
 from reliamq.database import READING, open_engine, permanent_errors
-from reliamq.durability.verification import label_findings, required_durability
 from reliamq.history.sources import require_file
 from reliamq.idempotency.tables import metadata_for
 from reliamq.outbox.table import outbox_tables

@@ -10,7 +10,7 @@ import logging
 from datetime import timedelta
 
 from reliamq.consuming.postponed import Postponed
-from reliamq.monitoring.recent_losses import LossUndecided, RecentLosses
+from reliamq.durability.recent_losses import LossUndecided, RecentLosses
 from reliamq.parts.data_loss import REPAIR_COMMAND
 from reliamq.runtime.clock import Clock
 from reliamq.runtime.outage_log import OutageLog

@@ -14,7 +14,7 @@ import anyio.from_thread
 from sqlalchemy.ext.asyncio import AsyncSession
 
 from reliamq.consuming.postponed import Postponed
-from reliamq.monitoring.recent_losses import RecentLosses
+from reliamq.durability.recent_losses import RecentLosses
 from reliamq.runtime.clock import Clock
 from reliamq.runtime.outage_log import OutageLog
 from reliamq.runtime.text import describe_duration, visible

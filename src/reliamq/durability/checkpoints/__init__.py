@@ -13,6 +13,4 @@ any database. Relays do the same for their outbox, which takes the place of a gr
 A checkpoint is the time in Unix milliseconds, unless a clock has stepped. Detection depends only on their order.
 """
 
-from reliamq.durability.checkpoints.losses import LossReporters as LossReporters
 from reliamq.durability.checkpoints.monitor import CheckpointMonitor as CheckpointMonitor
-from reliamq.durability.checkpoints.reporting import DatabaseLossReporter as DatabaseLossReporter

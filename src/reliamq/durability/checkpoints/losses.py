@@ -2,32 +2,15 @@
 
 from __future__ import annotations
 
-from reliamq.durability.checkpoints.reporting import DatabaseLossReporter
 from reliamq.durability.checkpoints.state import DatabaseState, GroupKey, is_outbox
 from reliamq.parts.data_loss import DatabaseLoss
 
-__all__ = ["LossReporters", "describe_gap", "find_database_loss", "subject_of"]
+__all__ = ["describe_gap", "find_database_loss", "subject_of"]
 
 OUTBOX_ADVICE = (
     ". Consumers may have applied messages of lost transactions, so advance the database's sequences past the lost "
     "values"
 )
-
-
-class LossReporters:
-    """The reporter of each database. A worker and a relay in one process share them, and so report a loss once."""
-
-    def __init__(self) -> None:
-        self._by_tenant: dict[str | None, DatabaseLossReporter] = {}
-
-    def of(self, tenant: str | None) -> DatabaseLossReporter:
-        """Return the reporter of a tenant's database, or for None that of the main database."""
-        return self._by_tenant.setdefault(tenant, DatabaseLossReporter(tenant))
-
-    def flush(self) -> None:
-        """Log the delayed reports now."""
-        for reporter in self._by_tenant.values():
-            reporter.flush()
 
 
 def find_database_loss(group: GroupKey, expected: int, state: DatabaseState, lead: float) -> DatabaseLoss | None:

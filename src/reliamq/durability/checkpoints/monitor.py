@@ -12,8 +12,8 @@ from math import inf
 from typing import TYPE_CHECKING
 
 from reliamq.durability.checkpoints.losses import describe_gap, find_database_loss, subject_of
-from reliamq.durability.checkpoints.reporting import DatabaseLossReporter
 from reliamq.durability.checkpoints.state import DatabaseState, GroupKey
+from reliamq.durability.reporting import DatabaseLossReporter
 from reliamq.parts.data_loss import DatabaseLoss, report_data_loss
 from reliamq.runtime.backoff import RetryDelay
 from reliamq.runtime.tasks import background_tasks

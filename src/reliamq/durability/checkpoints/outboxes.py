@@ -9,8 +9,9 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 
 from reliamq.durability.checkpoints.database import DatabaseCheckpoints
-from reliamq.durability.checkpoints.losses import LossReporters, find_database_loss
+from reliamq.durability.checkpoints.losses import find_database_loss
 from reliamq.durability.checkpoints.state import OUTBOX_GROUP, DatabaseState, GroupKey
+from reliamq.durability.reporting import LossReporters
 from reliamq.parts.data_loss import DatabaseLoss
 
 __all__ = ["OutboxCheckpoints"]

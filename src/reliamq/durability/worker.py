@@ -10,8 +10,9 @@ from functools import partial
 
 from reliamq.brokers import Brokers
 from reliamq.brokers.composite import members_of
-from reliamq.durability.checkpoints import CheckpointMonitor, LossReporters
-from reliamq.monitoring.recent_losses import RecentLosses, checkpoints_in
+from reliamq.durability.checkpoints import CheckpointMonitor
+from reliamq.durability.recent_losses import RecentLosses, checkpoints_in
+from reliamq.durability.reporting import LossReporters
 from reliamq.parts.data_loss import DatabaseLoss
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.polling import poll

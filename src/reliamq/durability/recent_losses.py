@@ -8,8 +8,9 @@ from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING
 
-from reliamq.durability.checkpoints import CheckpointMonitor, LossReporters
+from reliamq.durability.checkpoints import CheckpointMonitor
 from reliamq.durability.checkpoints.state import GroupKey, RecordedLoss
+from reliamq.durability.reporting import LossReporters
 from reliamq.runtime.errors import summarize_database_error, summarize_error
 from reliamq.spi import ConfigurationError
 from reliamq.stores import Databases

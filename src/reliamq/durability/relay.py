@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Collection
+from collections.abc import AsyncIterator, Collection, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 
@@ -18,18 +18,18 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 from reliamq.brokers import Brokers
 from reliamq.brokers.composite import members_of
 from reliamq.database import open_engine
-from reliamq.durability.checkpoints import CheckpointMonitor, LossReporters
+from reliamq.durability.checkpoints import CheckpointMonitor
 from reliamq.durability.checkpoints.database import DatabaseCheckpoints
 from reliamq.durability.checkpoints.monitor import BUSY_INTERVAL_SECONDS, IDLE_WRITE_SECONDS, SHUTDOWN_SECONDS
 from reliamq.durability.checkpoints.outboxes import OutboxCheckpoints
 from reliamq.durability.checkpoints.state import OUTBOX_GROUP
-from reliamq.monitoring.listeners import PublishedBatch
-from reliamq.monitoring.recent_losses import checkpoints_in
+from reliamq.durability.recent_losses import checkpoints_in
+from reliamq.durability.reporting import LossReporters
 from reliamq.runtime.backoff import RetryDelay
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.polling import poll
 from reliamq.runtime.tasks import background_tasks
-from reliamq.spi import KeepsCheckpoints
+from reliamq.spi import KeepsCheckpoints, Message
 from reliamq.stores import Databases
 from reliamq.telemetry.health import ComponentHealth
 
@@ -63,11 +63,11 @@ class RelayCheckpoints:
         self._active_outboxes: dict[str | None, None] = {}  # the longest waiting first
         self._failing: set[str | None] = set()
 
-    def record(self, batch: PublishedBatch) -> None:
+    def record(self, messages: Sequence[Message]) -> None:
         """Note that the relay has sent a batch, all of which comes from one outbox."""
         self._activity.made_progress()
-        if batch.messages:
-            self._active_outboxes.update(dict.fromkeys(self._databases.owners_of(batch.messages[0])))
+        if messages:
+            self._active_outboxes.update(dict.fromkeys(self._databases.owners_of(messages[0])))
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:

@@ -9,10 +9,9 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from math import inf
 
-from reliamq.durability.checkpoints.state import GroupKey
 from reliamq.parts.data_loss import REPORT_INTERVAL_SECONDS, DatabaseLoss, report_database_loss
 
-__all__ = ["DatabaseLossReporter"]
+__all__ = ["DatabaseLossReporter", "LossReporters"]
 
 logger = logging.getLogger("reliamq.checkpoints")
 
@@ -28,14 +27,14 @@ class DatabaseLossReporter:
     """
 
     def __init__(self, tenant: str | None = None) -> None:
-        self.explanations: list[Callable[[GroupKey], Awaitable[bool]]] = []
+        self.explanations: list[Callable[[tuple[str, str]], Awaitable[bool]]] = []
         self._tenant = tenant
         self._noticed_at = -inf
         self._logged_at = -inf
         self._pending: Callable[[], None] | None = None
         self._timer: asyncio.TimerHandle | None = None
 
-    async def is_shared(self, group: GroupKey) -> bool:
+    async def is_shared(self, group: tuple[str, str]) -> bool:
         """Return whether a database is behind a group's checkpoint without having lost data."""
         return bool(self.explanations) and await self.explanations[-1](group)
 
@@ -65,3 +64,19 @@ class DatabaseLossReporter:
             self._pending()
             self._pending = None
             self._logged_at = time.monotonic()
+
+
+class LossReporters:
+    """The reporter of each database. A worker and a relay in one process share them, and so report a loss once."""
+
+    def __init__(self) -> None:
+        self._by_tenant: dict[str | None, DatabaseLossReporter] = {}
+
+    def of(self, tenant: str | None) -> DatabaseLossReporter:
+        """Return the reporter of a tenant's database, or for None that of the main database."""
+        return self._by_tenant.setdefault(tenant, DatabaseLossReporter(tenant))
+
+    def flush(self) -> None:
+        """Log the delayed reports now."""
+        for reporter in self._by_tenant.values():
+            reporter.flush()

@@ -1,0 +1,117 @@
+"""Determines how durable a broker must be, and rejects a weaker one before it receives a message (S3)."""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+
+from reliamq.settings import Settings
+from reliamq.spi import WORKER_NUMBER, Backend, Capabilities, Durability, DurabilityError, Finding, Severity, TopicSpec
+
+__all__ = ["default_durability", "label_findings", "required_durability", "verify_durability"]
+
+logger = logging.getLogger("reliamq")
+
+SEVERITY_PHRASES = {
+    Severity.LOSES: ("setting that can lose messages", "settings that can lose messages"),
+    Severity.RISKS: ("setting that puts messages at risk", "settings that put messages at risk"),
+    Severity.UNSEEN: ("check that could not be made", "checks that could not be made"),
+    Severity.NOTE: ("note", "notes"),
+}
+
+
+def default_durability(capabilities: Capabilities) -> Durability:
+    """Return the durability that a broker must offer if the settings specify none."""
+    if capabilities.default_durability is not None:
+        return capabilities.default_durability
+    return Durability.REPLICATED if capabilities.networked else capabilities.durability
+
+
+def required_durability(backend: Backend, settings: Settings) -> Durability:
+    """Return the durability that a broker must offer."""
+    return default_durability(backend.capabilities) if settings.durability is None else settings.durability
+
+
+async def verify_durability(
+    backend: Backend,
+    specs: Sequence[TopicSpec],
+    required: Durability,
+    *,
+    name: str | None = None,
+    is_quiet: bool = False,
+) -> None:
+    """Declare the topics, audit the broker and log the findings.
+
+    Args:
+        backend: The broker.
+        specs: Its topics.
+        required: The durability that it must offer.
+        name: Its name, if the application has several brokers.
+        is_quiet: Whether an earlier audit has already logged the findings.
+
+    Raises:
+        DurabilityError: The broker is less durable than required.
+    """
+    async with backend.storage() as storage:
+        found = [*await storage.declare(specs), *await storage.audit(specs)]
+
+        capabilities = backend.capabilities
+        if not specs and default_durability(capabilities) < required <= capabilities.durability:
+            # A relay without topics publishes too, and this broker offers such durability only on request
+            probed = await storage.audit([TopicSpec("reliamq.durability", durability=required)])
+            found += [finding for finding in probed if finding.severity is Severity.LOSES]
+
+    findings = list(dict.fromkeys(found if name is None else label_findings(name, found)))
+    unsafe = [finding for finding in findings if finding.severity is Severity.LOSES]
+    if unsafe and required > Durability.DEVELOPMENT:
+        raise DurabilityError(unsafe)
+
+    if os.environ.get(WORKER_NUMBER, "0") == "0" and not is_quiet:  # only the first of several worker processes logs
+        _log_findings(findings)
+        if required is Durability.DEVELOPMENT:
+            broker = "this broker" if name is None else f"broker '{name}'"
+            logger.warning("durability = development: messages on %s can be lost", broker)
+
+
+def label_findings(broker: str, findings: Iterable[Finding]) -> Sequence[Finding]:
+    """Prefix the subject of each finding with the name of its broker."""
+    return [replace(finding, subject=f"broker '{broker}', {finding.subject}") for finding in findings]
+
+
+def _log_findings(findings: Sequence[Finding]) -> None:
+    for finding in findings:
+        if finding.promise == "C13":  # the user cannot fix an external topic, but must know its limits
+            logger.log(logging.INFO if finding.severity is Severity.NOTE else logging.WARNING, "%s", finding)
+
+    _log_summary([finding for finding in findings if finding.promise != "C13"])
+
+
+def _log_summary(findings: Sequence[Finding]) -> None:
+    """Log one line with the number of findings and the most severe one that needs action."""
+    if not findings:
+        return
+
+    summary = f"the audit of the broker found {_count_findings(findings)}"
+    hint = "Run `reliamq audit MODULE:APP` for details and fixes"
+
+    for finding in sorted(findings, key=lambda finding: list(Severity).index(finding.severity)):
+        if finding.severity is not Severity.NOTE or "MODULE:APP" in finding.fix:  # a reliamq command fixes it
+            example = f"{finding.subject}: {finding.setting} is {finding.found}, required {finding.required}"
+            logger.warning("%s. Start with %s. %s", summary, example, hint)
+            return
+
+    logger.info("%s. %s", summary, hint)
+
+
+def _count_findings(findings: Sequence[Finding]) -> str:
+    """Say how many findings there are of each severity, the most severe first."""
+    counts = Counter(finding.severity for finding in findings)
+    *others, last = [
+        f"{counts[severity]} {singular if counts[severity] == 1 else plural}"
+        for severity, (singular, plural) in SEVERITY_PHRASES.items()
+        if counts[severity]
+    ]
+    return f"{', '.join(others)} and {last}" if others else last
