@@ -26,14 +26,14 @@ from reliamq_kafka.wire.admin import Admin, Log, group_id, open_admin
 from reliamq_kafka.wire.concurrency import map_concurrently
 from reliamq_kafka.wire.divergence import find_divergence
 from reliamq_kafka.wire.inspection import RecordSummary, parse_page
-from reliamq_kafka.wire.progress import Progress, anchor_of
+from reliamq_kafka.wire.progress import PartitionProgress, anchor_of
 
 __all__ = ["list_pending"]
 
 MAX_ATTEMPTS = 3
 """The listing starts again if records are deleted while it runs, as forwarded retries are."""
 
-Positions = Mapping[int, Progress]
+Positions = Mapping[int, PartitionProgress]
 """A consumer group's progress, by partition."""
 
 
@@ -42,7 +42,7 @@ class _Remainder:
     """The unfinished part of one partition."""
 
     log: Log
-    progress: Progress
+    progress: PartitionProgress
 
     @property
     def count(self) -> int:
@@ -129,13 +129,13 @@ class _Lister:
     async def _positions(self, logs: Sequence[Log], commits: Mapping[int, tuple[int, str]]) -> Positions:
         return {log.partition: await self._resumed_progress(log, commits.get(log.partition)) for log in logs}
 
-    async def _resumed_progress(self, log: Log, commit: tuple[int, str] | None) -> Progress:
+    async def _resumed_progress(self, log: Log, commit: tuple[int, str] | None) -> PartitionProgress:
         """Return the progress from which a consumer would resume, also if the log was truncated after the commit."""
         if commit is None or (divergence := await find_divergence(self._admin, log, anchor_of(*commit))) is None:
             return progress_in(log, commit)
 
         offset = max(log.first, min(commit[0], divergence.offset))
-        return Progress(offset, offset, offset)
+        return PartitionProgress(offset, offset, offset)
 
     # --- records ---------------------------------------------------------------------------------------------------
 

@@ -32,7 +32,7 @@ from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import METADATA_DELAY_SECONDS, Admin, Log, group_id
 from reliamq_kafka.wire.concurrency import map_concurrently
 from reliamq_kafka.wire.inspection import Page, RecordSummary
-from reliamq_kafka.wire.progress import Progress, decode
+from reliamq_kafka.wire.progress import PartitionProgress, decode
 from reliamq_kafka.wire.shared_admin import shared_admin
 
 __all__ = ["FORBIDDEN", "PAGE_BYTES", "declared_offsets", "open_status", "progress_in", "wait_for_topics"]
@@ -238,14 +238,14 @@ async def declared_offsets(
     }
 
 
-def progress_in(log: Log, commit: tuple[int, str] | None) -> Progress:
+def progress_in(log: Log, commit: tuple[int, str] | None) -> PartitionProgress:
     """Return a group's progress in a log. Without a commit within the log, the group starts at the log start offset."""
     if commit is None or not log.first <= commit[0] <= log.end:
         commit = log.first, ""
 
     offset, metadata = commit
     progress = decode(offset, metadata)
-    return progress if progress is not None and progress.known <= log.end else Progress(offset, offset, offset)
+    return progress if progress is not None and progress.known <= log.end else PartitionProgress(offset, offset, offset)
 
 
 async def _peek(admin: Admin, log: Log, offset: int, max_bytes: int) -> Page:

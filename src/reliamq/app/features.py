@@ -9,9 +9,9 @@ from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from typing import TYPE_CHECKING, Any
 
-from reliamq.deployment.memory.extension import MemoryExtension
 from reliamq.deployment.migration.backend import MigratingBackend
 from reliamq.deployment.migration.extension import MigrationExtension
+from reliamq.deployment.state.extension import DeploymentStateExtension
 from reliamq.extensions import AppContext, Extension, Listener
 from reliamq.history.extension import HistoryExtension
 from reliamq.schedules import Schedule
@@ -56,7 +56,9 @@ class Features:
         self.history = HistoryExtension(app)
 
         self.add(self.schedules)
-        self.add(MemoryExtension(app))  # before history adds this version to the rows that the memory starts from
+        self.add(
+            DeploymentStateExtension(app)
+        )  # before history adds this version to the rows that the memory starts from
         self.add(self.history)
         self.add(MigrationExtension(app))
         if tenants is not None:
@@ -153,7 +155,7 @@ def combine_brokers(
 
 def feature_metadata(settings: TableSettings) -> Sequence[MetaData]:
     """Return the tables of all built-in features, for migrations, which do not know the application."""
-    from reliamq.history.tables import history_tables
     from reliamq.sagas.tables import saga_tables
+    from reliamq.stores.history_tables import history_tables
 
     return [history_tables(settings).metadata, saga_tables(settings).metadata]

@@ -25,10 +25,9 @@ from reliamq.spi import ConfigurationError, DuplicateHandler, GroupSpec
 from reliamq.spi.arguments import need
 from reliamq.telemetry.redaction import Redact
 from reliamq.topics import Topic
+from reliamq.topics.groups import GroupKey
 
-__all__ = ["GroupKey", "Registry"]
-
-GroupKey = tuple[str, str]  # topic, group
+__all__ = ["Registry"]
 
 
 class Registry:

@@ -13,7 +13,7 @@ import anyio
 from reliamq.app.environment import Environment
 from reliamq.app.features import Features
 from reliamq.app.guards import Guards
-from reliamq.app.registry import GroupKey, Registry
+from reliamq.app.registry import Registry
 from reliamq.brokers import brokers_of, check_open_file_limit, is_external, open_when_available, with_external_topics
 from reliamq.brokers.composite import CompositeBackend, Source
 from reliamq.consuming import Consumer, Pipeline
@@ -43,6 +43,7 @@ from reliamq.stores.rate_limits import open_rate_limit_store
 from reliamq.telemetry import otel
 from reliamq.telemetry.health import STALL_TIMEOUT, ComponentHealth
 from reliamq.telemetry.redaction import Redactor
+from reliamq.topics.groups import GroupKey
 
 __all__ = ["Worker"]
 

@@ -12,8 +12,8 @@ from reliamq.cli.application import load_shared_app
 from reliamq.cli.arguments import Target, Yes
 from reliamq.cli.runner import run_async
 from reliamq.cli.terminal import confirm, escape_controls, fail
-from reliamq.deployment.memory import forget_former_brokers
 from reliamq.deployment.migration.forgetting import reclaim_topics
+from reliamq.deployment.state import forget_former_brokers
 
 __all__ = ["forget_broker"]
 

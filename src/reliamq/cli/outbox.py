@@ -196,7 +196,7 @@ def create_indexes(
     Workers and relays can keep running. Only SQLite blocks writers while it builds an index. The database user must own
     the tables. Without --tenant, the tables of all tenants are indexed.
     """
-    from reliamq.history import indexes  # loads SQLAlchemy
+    from reliamq.history.storage import indexes  # loads SQLAlchemy
 
     application = load_app(app)
     tables = application.settings.tables

@@ -18,7 +18,7 @@ from reliamq.cli.times import SINCE_FORMATS, format_time, parse_since, parse_tim
 from reliamq.spi import KeptWindow
 
 if TYPE_CHECKING:  # it loads SQLAlchemy
-    from reliamq.history.replay.outbox import OutboxReplay
+    from reliamq.history.resending.outbox import OutboxReplay
 
 __all__ = ["replay"]
 
@@ -42,7 +42,7 @@ def replay(
     handlers get handled messages again. Exit code 1: messages were held back, because they could take effect twice, or
     the broker cannot list all groups. Exit code 2: a server could not be read, or a message could not be sent.
     """
-    from reliamq.history.replay.outbox import open_replay
+    from reliamq.history.resending.outbox import open_replay
     from reliamq.outbox.sent import ReplayRequest
 
     start = parse_since(since)

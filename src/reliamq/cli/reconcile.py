@@ -25,7 +25,7 @@ from reliamq.history.results import GroupTotals, Reconciliation
 from reliamq.runtime.text import visible
 
 if TYPE_CHECKING:  # it loads SQLAlchemy
-    from reliamq.history.reconciliation import Reconciler
+    from reliamq.history.reconciliation.reconciler import Reconciler
 
 __all__ = ["reconcile"]
 
@@ -56,7 +56,7 @@ def reconcile(
     This needs the setting outbox.keep, and does not cover topic.publish. Exit code 1: messages are missing, and were
     not repaired. Exit code 2: a broker or a database could not be read.
     """
-    from reliamq.history.reconciliation import open_reconciler
+    from reliamq.history.reconciliation.reconciler import open_reconciler
 
     start = parse_since(since)
     end = None if until is None else parse_time("--until", until)
@@ -100,7 +100,7 @@ def reconcile(
 
 
 def _print_text(reconciler: Reconciler, result: Reconciliation, target: str) -> None:
-    from reliamq.history.replay.commands import advice_for_unknown
+    from reliamq.history.resending.commands import advice_for_unknown
 
     for totals in result.groups:
         terms = [f"{count} {state}" for state in STATES if (count := getattr(totals, state))]

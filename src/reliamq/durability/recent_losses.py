@@ -9,11 +9,12 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from reliamq.durability.checkpoints import CheckpointMonitor
-from reliamq.durability.checkpoints.state import GroupKey, RecordedLoss
+from reliamq.durability.checkpoints.state import RecordedLoss
 from reliamq.durability.reporting import LossReporters
 from reliamq.runtime.errors import summarize_database_error, summarize_error
 from reliamq.spi import ConfigurationError
 from reliamq.stores import Databases
+from reliamq.topics.groups import GroupKey
 
 if TYPE_CHECKING:  # it loads SQLAlchemy
     from reliamq.durability.checkpoints.database import DatabaseCheckpoints

@@ -21,12 +21,12 @@ from reliamq.settings import Settings
 from reliamq.spi import Backend, EffectGuard, KeepsCheckpoints
 from reliamq.stores import Databases
 from reliamq.telemetry.health import ComponentHealth
+from reliamq.topics.groups import GroupKey
 
 __all__ = ["monitoring_checkpoints"]
 
 logger = logging.getLogger("reliamq.checkpoints")
 
-GroupKey = tuple[str, str]  # topic, group
 
 VERIFY_INTERVAL_SECONDS = 1.0
 VERIFY_TIMEOUT_SECONDS = 10.0

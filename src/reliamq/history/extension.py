@@ -27,8 +27,8 @@ if TYPE_CHECKING:
     from reliamq.history.recording.descriptions import GroupDescriptions
     from reliamq.history.recording.removals import RemovalRecorder
     from reliamq.history.recording.upkeep import Upkeep
-    from reliamq.history.tables import Evidence
     from reliamq.outbox.sent import ReplayRequest
+    from reliamq.stores.history_tables import Evidence
 
 __all__ = ["HistoryExtension"]
 
@@ -81,7 +81,7 @@ class HistoryExtension(Extension):
         self, *, since: datetime | timedelta, until: datetime | timedelta | None, tenant: str | None, repair: bool
     ) -> Reconciliation:
         """See `reliamq.Reliamq.reconcile`."""
-        from reliamq.history.reconciliation import reconcile
+        from reliamq.history.reconciliation.reconciler import reconcile
 
         return await reconcile(self.snapshot(), since=since, until=until, tenant=tenant, repair=repair)
 
@@ -91,33 +91,33 @@ class HistoryExtension(Extension):
             if not databases.has_outbox:
                 return None
 
-            from reliamq.history.status import read_status
+            from reliamq.history.reconciliation.status import read_status
 
             return await read_status(databases)
 
     async def replay_selectively(self, tenant: str | None, request: ReplayRequest) -> int | None:
-        """See `reliamq.history.replay.store.replay_selectively`."""
-        from reliamq.history.replay.store import replay_selectively
+        """See `reliamq.history.resending.store.replay_selectively`."""
+        from reliamq.history.resending.store import replay_selectively
 
         return await replay_selectively(self.snapshot(), tenant, request)
 
     async def find_repeats(self, records: Sequence[DeadLetterRecord], to_group: str | None) -> Mapping[int, str]:
-        """See `reliamq.history.replay.dead_letters.find_repeats`."""
-        from reliamq.history.replay.dead_letters import find_repeats
+        """See `reliamq.history.resending.dead_letters.find_repeats`."""
+        from reliamq.history.resending.dead_letters import find_repeats
 
         return await find_repeats(self.snapshot(), records, to_group)
 
     async def suppress_copies(self, records: Sequence[DeadLetterRecord]) -> None:
-        """See `reliamq.history.dropped_ids.suppress_copies`."""
+        """See `reliamq.history.tracking.dropped_ids.suppress_copies`."""
         if follow_ups := [record for record in records if is_derived_id(record.message.id)]:
-            from reliamq.history.dropped_ids import suppress_copies
+            from reliamq.history.tracking.dropped_ids import suppress_copies
 
             await suppress_copies(self.snapshot(), follow_ups)
 
     # --- hooks -----------------------------------------------------------------------------------------------------
 
     def tables(self, settings: TableSettings) -> Sequence[Table]:
-        from reliamq.history.tables import history_tables
+        from reliamq.stores.history_tables import history_tables
 
         return history_tables(settings).metadata.sorted_tables
 
@@ -125,7 +125,7 @@ class HistoryExtension(Extension):
         every = settings.reconcile.every
 
         if every and any(service.url for service in settings.services.values()):
-            import_module("reliamq.history.remote.client")  # raises MissingExtra
+            import_module("reliamq.history.storage.remote.client")  # raises MissingExtra
         if every or settings.history.keep:
             if settings.profile == "production" and not self._app.create_databases().has_outbox:
                 raise ConfigurationError(
@@ -174,7 +174,7 @@ class HistoryExtension(Extension):
                 await stack.enter_async_context(upkeep.running())
             await stack.enter_async_context(self._checking_readiness(databases))
             if databases.has_outbox and databases.settings.outbox.keep:
-                from reliamq.history.retention import expiring_sent_rows
+                from reliamq.history.retention.expiry import expiring_sent_rows
 
                 await stack.enter_async_context(expiring_sent_rows(self.snapshot()))
             if databases.settings.reconcile.every:
@@ -185,7 +185,7 @@ class HistoryExtension(Extension):
         if not self._app.create_databases().has_outbox:
             return [NO_OUTBOX] if self._app.topics else []
 
-        from reliamq.history.readiness import audit_recovery
+        from reliamq.history.reconciliation.readiness import audit_recovery
 
         return await audit_recovery(self.snapshot())
 
@@ -194,7 +194,7 @@ class HistoryExtension(Extension):
         if self._has_checked_readiness or not databases.has_outbox:
             return nullcontext()
 
-        from reliamq.history.readiness import warn_at_startup
+        from reliamq.history.reconciliation.readiness import warn_at_startup
 
         self._has_checked_readiness = True
         return background_tasks(warn_at_startup(self.snapshot()), name="reliamq recovery check")
@@ -203,7 +203,7 @@ class HistoryExtension(Extension):
         if not settings.reconcile.every:
             return ()
 
-        from reliamq.history.status import status_gauges
+        from reliamq.history.reconciliation.status import status_gauges
 
         return [status_gauges(settings.tables)]
 
@@ -230,7 +230,7 @@ class HistoryExtension(Extension):
             yield record
 
     def _reconciling(self) -> AbstractAsyncContextManager[None]:
-        from reliamq.history.continuous.runner import reconciling
+        from reliamq.history.reconciliation.continuous.runner import reconciling
 
         return reconciling(self.snapshot())
 
@@ -264,7 +264,7 @@ class HistoryExtension(Extension):
         return describe_groups(self._app.topics.values(), self._app.get_handlers(), evidence, databases.settings)
 
     def _evidence_by_effects(self, databases: Databases) -> Mapping[str, Evidence]:
-        from reliamq.history.tables import Evidence
+        from reliamq.stores.history_tables import Evidence
 
         # The leases of all tenants are in the main database, and not next to their inboxes
         has_leases = not (self._app.has_own_leases or databases.settings.leases is not None or databases.has_tenants)

@@ -8,7 +8,7 @@ from math import ceil
 from reliamq.logkit.codec import decode_name, encode_name, pack, place_of, unpack_values
 from reliamq.logkit.contract import Log, Note, PagedNotes
 from reliamq.logkit.history import Truncation, history_of
-from reliamq.logkit.partition import Progress
+from reliamq.logkit.partition import CommittedState
 from reliamq.logkit.partition_counts import check_partition_count, partition_findings
 from reliamq.parts.paging import pages_by_limit
 from reliamq.parts.rules import Audit, Rule
@@ -92,14 +92,14 @@ async def read_progress(log: Log, topic: str, group: str, partitions: Collection
     # The notes are read individually, because a broker may never finish listing notes that keep changing
     notes: list[Note] = []
     for place in [f"progress.{encode_name(topic)}.{group}.{partition}" for partition in partitions]:
-        notes += await log.notes(place, 1) or [Note(place, Progress().packed(), 0)]
+        notes += await log.notes(place, 1) or [Note(place, CommittedState().packed(), 0)]
 
     return notes
 
 
-async def surviving_progress(log: Log, topic: str, note: Note) -> tuple[Progress, Truncation | None]:
+async def surviving_progress(log: Log, topic: str, note: Note) -> tuple[CommittedState, Truncation | None]:
     """Return the progress in a note, rewound if the broker has lost records that the progress covers (S5)."""
-    progress = Progress.read(note)
+    progress = CommittedState.read(note)
     partition = int(note.place.rpartition(".")[2])
     truncation = await history_of(log).truncation(encode_name(topic), partition, progress.top, progress.stored_until)
     return progress if truncation is None else progress.rewound_to(truncation.position), truncation
@@ -190,7 +190,7 @@ class LogStorage:
         """Store the start position of a new group, and then the group. Existing notes are not overwritten."""
         for partition in range(partitions if group.start == "latest" else 0):
             extent = await self._log.measure(encode_name(topic), partition, 0)
-            start = Progress(top=extent.end, stored_until=ceil(extent.now * 1000 + 1) * 10**6)
+            start = CommittedState(top=extent.end, stored_until=ceil(extent.now * 1000 + 1) * 10**6)
             await self._log.write([Note(place_of("progress", topic, group.name, partition), start.packed(), 0)])
 
         await self._log.write([Note(place_of("group", topic, group.name), pack({"members": {}}), 0)])

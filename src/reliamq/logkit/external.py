@@ -7,7 +7,7 @@ from reliamq.logkit.catalog import LogStorage
 from reliamq.logkit.codec import encode_name, place_of, record_of
 from reliamq.logkit.contract import END_OF_LOG, Extent, ForeignStream, Log, Note, Record
 from reliamq.logkit.history import history_of
-from reliamq.logkit.partition import Progress
+from reliamq.logkit.partition import CommittedState
 from reliamq.logkit.status import LogStatus
 from reliamq.parts.rules import Rule
 from reliamq.spi import Finding, Foreign, GroupStatus, TopicSpec, return_topic
@@ -96,7 +96,7 @@ class ExternalAwareStorage:
             # With a stored start position, a group notices messages that are deleted before its first worker runs
             groups = [group for group in spec.groups if group.start == "earliest"]
             places = [place_of("progress", spec.name, group.name, 0) for group in groups]
-            await log.write([Note(place, Progress(top=oldest).packed(), 0) for place in places])
+            await log.write([Note(place, CommittedState(top=oldest).packed(), 0) for place in places])
             findings += await LogStorage(log, 1, self._rules).declare([spec])
 
         return findings

@@ -14,7 +14,7 @@ from reliamq.logkit.catalog import read_progress, surviving_progress
 from reliamq.logkit.codec import encode_name, unpack_record
 from reliamq.logkit.contract import Log, Note, Record
 from reliamq.logkit.history import history_of
-from reliamq.logkit.partition import PERIOD_SECONDS, RETURN_EARLY_SECONDS, Partition, Progress
+from reliamq.logkit.partition import PERIOD_SECONDS, RETURN_EARLY_SECONDS, CommittedState, Partition
 from reliamq.logkit.tombstones import read_tombstone
 from reliamq.parts.data_loss import REPORT_INTERVAL_SECONDS, report_data_loss
 from reliamq.parts.presence import Presence
@@ -80,8 +80,8 @@ class Ownership:
     def _check_against_confirmed(self, note: Note) -> None:
         """Report a loss if a partition's progress is behind what this consumer stored before it lost the partition."""
         confirmed = self._confirmed.pop(note.place, None)
-        stored = Progress.read(note)
-        if confirmed is not None and stored.finished < Progress.read(confirmed).finished:
+        stored = CommittedState.read(note)
+        if confirmed is not None and stored.finished < CommittedState.read(confirmed).finished:
             self.report_loss(PROGRESS_LOST, stored.written_at or None)
 
     async def release(self, partitions: Collection[Partition]) -> None:
@@ -159,7 +159,7 @@ class Ownership:
         A later write is one whose reply was lost. An earlier write means that the broker went back in time. The
         partition is then dropped, so that its next owner resumes from the progress that has survived (S5).
         """
-        stored = Progress.read(notes[0]) if notes else Progress()
+        stored = CommittedState.read(notes[0]) if notes else CommittedState()
         if stored.owner != partition.owner:
             self.drop([partition])
         elif stored.written_at < partition.progress.written_at:

@@ -36,7 +36,7 @@ period that is being returned.
 
 
 @dataclass(slots=True)
-class Progress:
+class CommittedState:
     """The committed state of one group in one partition. The field names are part of the storage format.
 
     Attributes:
@@ -62,7 +62,7 @@ class Progress:
     written_at: float = 0.0
 
     @classmethod
-    def read(cls, note: Note) -> Progress:
+    def read(cls, note: Note) -> CommittedState:
         values = from_json(note.content)
         # An earlier version stores fewer fields, and a later one may store more
         return cls(**{spec.name: values[spec.name] for spec in fields(cls) if spec.name in values})
@@ -70,7 +70,7 @@ class Progress:
     def packed(self) -> bytes:
         return to_json(self)
 
-    def taken_by(self, owner: str, now: float) -> Progress:
+    def taken_by(self, owner: str, now: float) -> CommittedState:
         """Return the progress that a new owner stores. If the previous owner crashed, mark its messages (C4)."""
         taken = replace(self, owner=owner, period=self.period or int(now // PERIOD_SECONDS), written_at=now)
         if self.owner:
@@ -82,7 +82,7 @@ class Progress:
             }
         return taken
 
-    def rewound_to(self, position: int) -> Progress:
+    def rewound_to(self, position: int) -> CommittedState:
         """Return the progress without the records after a position, which the broker has lost (S5)."""
         return replace(
             self,
@@ -112,7 +112,7 @@ class Partition(Window[Message]):
     """
 
     def __init__(
-        self, place: str, revision: int, progress: Progress, clock: float, tombstone: Tombstone | None
+        self, place: str, revision: int, progress: CommittedState, clock: float, tombstone: Tombstone | None
     ) -> None:
         super().__init__()
         self.place = place

@@ -11,7 +11,7 @@ from contextlib import aclosing
 from reliamq.logkit.catalog import read_declaration, read_progress, scan_notes, surviving_progress
 from reliamq.logkit.codec import encode_name, message_of, place_of, retry_state_of, unpack_record
 from reliamq.logkit.contract import END_OF_LOG, Log, Record
-from reliamq.logkit.partition import Progress
+from reliamq.logkit.partition import CommittedState
 from reliamq.parts.pending import NewListing, TopicGroup
 from reliamq.spi import PendingListing
 
@@ -71,7 +71,7 @@ class _GroupLister:
                     *_, due = retry_state_of(record) or (0.0,)
                     self._add(message_of(self._topic, record).id, is_retrying=True, is_deferred=due > self._now)
 
-    async def _add_partition(self, partition: int, progress: Progress, end: int) -> None:
+    async def _add_partition(self, partition: int, progress: CommittedState, end: int) -> None:
         open_positions = set(progress.open)
         after = progress.finished
         available = 0
@@ -97,7 +97,7 @@ class _GroupLister:
             available -= len(records)
             after = _skip_finished(progress, records[-1].position)
 
-    def _add_record(self, record: Record, progress: Progress) -> None:
+    def _add_record(self, record: Record, progress: CommittedState) -> None:
         message = message_of(self._topic, record)
         only_group, failures, _, due = retry_state_of(record) or (message.only_group, 0, 0, 0.0)
         if only_group not in (None, self._group):
@@ -120,7 +120,7 @@ class _GroupLister:
             self._listing.mark_deferred(message_id)
 
 
-def _skip_finished(progress: Progress, position: int) -> int:
+def _skip_finished(progress: CommittedState, position: int) -> int:
     """Return the position just before the first unfinished record after `position`."""
     index = bisect_right(progress.open, position)
     return progress.open[index] - 1 if index < len(progress.open) else max(position, progress.top)

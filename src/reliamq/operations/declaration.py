@@ -13,7 +13,7 @@ from reliamq.brokers import brokers_of, open_group_reader
 from reliamq.brokers.composite import members_of
 from reliamq.brokers.verification import label_findings, required_durability
 from reliamq.database import READING, open_engine, permanent_errors
-from reliamq.history.sources import require_file
+from reliamq.history.storage.sources import require_file
 from reliamq.idempotency.tables import metadata_for
 from reliamq.outbox.table import outbox_tables
 from reliamq.spi import Backend, ConfigurationError, Durability, DurabilityError, Finding, Severity, TopicSpec

@@ -23,7 +23,7 @@ from reliamq.outbox.table import outbox_tables
 from reliamq.outbox.transaction_settings import set_idle_timeout
 from reliamq.runtime.clock import Clock
 from reliamq.schedules.backlog import Observation
-from reliamq.schedules.schedule import ON_TIME_SECONDS, Progress, Schedule, ScheduledRun
+from reliamq.schedules.schedule import ON_TIME_SECONDS, Schedule, ScheduleCursor, ScheduledRun
 from reliamq.settings import TableSettings
 from reliamq.spi import rfc3339
 
@@ -67,14 +67,14 @@ class Runs:
         for schedule, observation in self._observations.items():
             schedule.backlogs[tenant].observe(observation)
 
-    async def _read(self) -> tuple[float, Mapping[str, Progress]]:
+    async def _read(self) -> tuple[float, Mapping[str, ScheduleCursor]]:
         """Return the current time, and the progress of each schedule by name."""
         async with self._engine.execution_options(**{READING: True}).connect() as connection:
             rows = await connection.execute(select(self._table))
             now = (await connection.execute(select(now_seconds()))).scalar_one()
-        return self._clock.shared(float(now)), {row.name: Progress(row.rule, row.done_until) for row in rows}
+        return self._clock.shared(float(now)), {row.name: ScheduleCursor(row.rule, row.done_until) for row in rows}
 
-    async def _advance(self, schedule: Schedule, stored: Progress | None, now: int) -> bool:
+    async def _advance(self, schedule: Schedule, stored: ScheduleCursor | None, now: int) -> bool:
         """Store a schedule's progress and add its due runs. Return whether any were due, in which case more may be."""
         runs, progress = schedule.advance(stored, now)
         if stored is None:
@@ -88,13 +88,13 @@ class Runs:
         self._observations[schedule] = Observation(now, None if stored is None else schedule.latest_run(stored))
         return bool(runs)
 
-    async def _insert_progress(self, name: str, progress: Progress) -> None:
+    async def _insert_progress(self, name: str, progress: ScheduleCursor) -> None:
         with suppress(IntegrityError):  # another worker inserted the row first
             async with self._engine.begin() as connection:
                 await set_idle_timeout(connection)
                 await connection.execute(insert(self._table).values(name=name, **progress._asdict()))
 
-    async def _replace(self, connection: AsyncConnection, name: str, old: Progress, new: Progress) -> bool:
+    async def _replace(self, connection: AsyncConnection, name: str, old: ScheduleCursor, new: ScheduleCursor) -> bool:
         """Replace a schedule's progress and return True, or return False if another worker has changed it."""
         row = self._table.c
         await set_idle_timeout(connection)
@@ -102,7 +102,7 @@ class Runs:
         return (await connection.execute(update(self._table).where(*as_read).values(new._asdict()))).rowcount == 1
 
 
-def _report_skipped_by_change(schedule: Schedule, stored: Progress, now: int) -> None:
+def _report_skipped_by_change(schedule: Schedule, stored: ScheduleCursor, now: int) -> None:
     if stored.rule == schedule.times.rule or schedule.missed == "skip":
         return
 

@@ -15,7 +15,7 @@ from reliamq.schedules.times import Times
 from reliamq.spi.arguments import check_name, need
 from reliamq.topics import Topic
 
-__all__ = ["ON_TIME_SECONDS", "Missed", "Progress", "Schedule", "ScheduledRun"]
+__all__ = ["ON_TIME_SECONDS", "Missed", "Schedule", "ScheduleCursor", "ScheduledRun"]
 
 Missed = Literal["latest", "all", "skip"]
 ON_TIME_SECONDS = 60
@@ -37,7 +37,7 @@ class ScheduledRun(BaseModel):
     due_at: datetime
 
 
-class Progress(NamedTuple):
+class ScheduleCursor(NamedTuple):
     """Every run up to `done_until` was added or skipped. `rule` is the checksum `Times.rule`."""
 
     rule: int
@@ -66,10 +66,10 @@ class Schedule:
             f"schedule.{name}", ScheduledRun, key=lambda run: run.schedule, source=None, broker=broker, partitions=1
         )
 
-    def advance(self, progress: Progress | None, now: int) -> tuple[Sequence[ScheduledRun], Progress]:
+    def advance(self, progress: ScheduleCursor | None, now: int) -> tuple[Sequence[ScheduledRun], ScheduleCursor]:
         """Return the runs to add now, and the progress to store with them. `progress` is None on the first start."""
         if progress is None:
-            return (), Progress(self.times.rule, now)
+            return (), ScheduleCursor(self.times.rule, now)
 
         since = progress.done_until
         # A new expression has no missed runs. The progress does not jump to the present, because workers with the old
@@ -82,9 +82,9 @@ class Schedule:
             return (), progress
 
         runs = [ScheduledRun(schedule=self.name, due_at=datetime.fromtimestamp(moment, UTC)) for moment in due]
-        return runs, Progress(self.times.rule, max(due, default=since))
+        return runs, ScheduleCursor(self.times.rule, max(due, default=since))
 
-    def latest_run(self, progress: Progress) -> int | None:
+    def latest_run(self, progress: ScheduleCursor) -> int | None:
         """Return the time of the last run that was added, or None if the progress is that of a new expression."""
         # Until the first run, the progress is the time of the first start
         return progress.done_until if self.times.includes(progress.done_until) else None

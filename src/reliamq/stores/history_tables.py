@@ -18,11 +18,11 @@ from reliamq.stores.optional_tables import OPTIONAL_FOR
 from reliamq.telemetry.errors import storable
 
 __all__ = [
+    "DISCOVERED_SECONDS",
     "FEATURE",
     "FORMER_WINDOW",
     "REFRESH_SECONDS",
     "RETIREMENT",
-    "SIGHTING_SECONDS",
     "WHOLE_GROUP",
     "Event",
     "Evidence",
@@ -36,7 +36,7 @@ FEATURE = "message history"
 MAX_KEY_CHARACTERS = 255
 REFRESH_SECONDS = 600.0
 """While a worker runs a group and can reach the database, the group's `last_seen_at` is never older than this."""
-SIGHTING_SECONDS = 0.0
+DISCOVERED_SECONDS = 0.0
 """The `evidence_seconds` of an `ELSEWHERE` row for a group that the application has only seen on the broker.
 
 Such a row is never refreshed. It keeps the group known after the broker has lost it.

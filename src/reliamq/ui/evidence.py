@@ -11,7 +11,7 @@ from starlette.exceptions import HTTPException
 from reliamq.app import Reliamq, databases_of
 from reliamq.database.restores import RestoreInProgress
 from reliamq.history.lookup.dashboard import answer_search
-from reliamq.history.remote.protocol import (
+from reliamq.history.storage.remote.protocol import (
     MAX_REQUEST_BYTES,
     MAX_ROWS,
     AnyProcessedQuery,
@@ -23,9 +23,9 @@ from reliamq.history.remote.protocol import (
     Query,
     SearchQuery,
 )
-from reliamq.history.sources import Source
-from reliamq.history.sql_store import SqlStore
-from reliamq.history.tables import Evidence
+from reliamq.history.storage.sources import Source
+from reliamq.history.storage.sql_store import SqlStore
+from reliamq.stores.history_tables import Evidence
 from reliamq.telemetry import otel
 from reliamq.ui.background import with_grace_period
 from reliamq.ui.params import Params

@@ -16,9 +16,9 @@ import anyio
 from reliamq.app import Reliamq, databases_of
 from reliamq.brokers import brokers_of
 from reliamq.brokers.groups import UncheckedGroup, find_other_groups
-from reliamq.deployment.memory.extension import MemoryExtension
 from reliamq.deployment.migration.extension import MigrationExtension
 from reliamq.deployment.registry.service import service_name
+from reliamq.deployment.state.extension import DeploymentStateExtension
 from reliamq.history.results import ReconciliationStatus
 from reliamq.monitoring import (
     MigrationStatus,
@@ -338,7 +338,7 @@ async def _read_deployment(app: Reliamq) -> Status:
     status = Status(None, (), None)
     async with databases_of(app) as databases:
         for extension in app._features.extensions:
-            if isinstance(extension, MemoryExtension | MigrationExtension):
+            if isinstance(extension, DeploymentStateExtension | MigrationExtension):
                 status = await extension.status(status, databases)
     return status
 

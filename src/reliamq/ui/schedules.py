@@ -15,7 +15,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection
 from reliamq.app import Reliamq
 from reliamq.database import has_table, now_seconds
 from reliamq.outbox.table import outbox_tables
-from reliamq.schedules.schedule import ON_TIME_SECONDS, Progress, Schedule
+from reliamq.schedules.schedule import ON_TIME_SECONDS, Schedule, ScheduleCursor
 from reliamq.ui.params import Params
 from reliamq.ui.tenants import read_outboxes, select_tenants
 
@@ -79,15 +79,15 @@ async def list_schedules(app: Reliamq, params: ScheduleParams) -> ScheduleList:
     return ScheduleList(page, pages, rows, troubles)
 
 
-async def _read_progress(table: Table, connection: AsyncConnection) -> tuple[int, Mapping[str, Progress]]:
+async def _read_progress(table: Table, connection: AsyncConnection) -> tuple[int, Mapping[str, ScheduleCursor]]:
     """Return the database's time, and the progress of each schedule by name."""
     now = int((await connection.execute(select(now_seconds()))).scalar_one())
     if not await connection.run_sync(has_table, table):
         return now, {}
-    return now, {row.name: Progress(row.rule, row.done_until) for row in await connection.execute(select(table))}
+    return now, {row.name: ScheduleCursor(row.rule, row.done_until) for row in await connection.execute(select(table))}
 
 
-def _to_row(schedule: Schedule, tenant: str | None, now: int, stored: Mapping[str, Progress]) -> ScheduleRow:
+def _to_row(schedule: Schedule, tenant: str | None, now: int, stored: Mapping[str, ScheduleCursor]) -> ScheduleRow:
     times = schedule.times
     progress = stored.get(schedule.name)
 

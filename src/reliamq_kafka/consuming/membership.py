@@ -47,7 +47,7 @@ from reliamq_kafka.wire.group_consumers import (
 from reliamq_kafka.wire.private.consumer import Consumer
 from reliamq_kafka.wire.private.coordinator import generation_of, observe_heartbeats
 from reliamq_kafka.wire.private.fetching import known_positions, set_fetch_max_wait
-from reliamq_kafka.wire.progress import Progress, anchor_of, decode, finished_end
+from reliamq_kafka.wire.progress import PartitionProgress, anchor_of, decode, finished_end
 from reliamq_kafka.wire.records import Record
 
 __all__ = ["Membership"]
@@ -283,7 +283,7 @@ class Membership(Presence):
         self._report_truncation(number, self.windows[number].position, offset)
         self._guard.follow(number, None)
         # The old window would skip the new records up to its old position.
-        window = self._new_window(number, Progress(offset, offset, offset))
+        window = self._new_window(number, PartitionProgress(offset, offset, offset))
         self.windows[number] = window
         return window
 
@@ -428,7 +428,7 @@ class Membership(Presence):
             progress = self._progress_of(log.partition, commit, log.first, log.end, group)
         else:
             offset = log.first if commit is None else max(log.first, min(commit[0], divergence.offset))
-            progress = Progress(offset, offset, offset)
+            progress = PartitionProgress(offset, offset, offset)
             anchor = None
 
         anchor = anchor or await anchor_before(self._admin, log, progress.known)
@@ -447,7 +447,7 @@ class Membership(Presence):
         )
         report_data_loss(logger, f"topic '{self._topic}'", evidence, since=since)
 
-    def _new_window(self, number: int, progress: Progress) -> PartitionWindow:
+    def _new_window(self, number: int, progress: PartitionProgress) -> PartitionWindow:
         return PartitionWindow(self._name, progress, now(), number, self.settled)
 
     async def _find_declaration(self) -> DeclaredGroup | None:
@@ -456,7 +456,7 @@ class Membership(Presence):
 
     def _progress_of(
         self, partition: int, commit: tuple[int, str] | None, start: int, end: int, group: DeclaredGroup | None
-    ) -> Progress:
+    ) -> PartitionProgress:
         """Return the progress from which a partition's window starts.
 
         Args:
@@ -476,20 +476,20 @@ class Membership(Presence):
                 partition,
                 offset,
             )
-            return Progress(offset, offset, offset)
+            return PartitionProgress(offset, offset, offset)
 
         offset, metadata = commit
         reached = finished_end(offset, metadata)
         if offset < start:
             # Either trimming raced with the group's declaration, which loses nothing, or an administrator deleted them.
             self._log_removed(partition, offset, start)
-            return Progress(start, start, start)
+            return PartitionProgress(start, start, start)
         if reached > end:
             first, limit = (offset, end) if offset <= end else (start, start)
             self._report_truncation(partition, reached, first)
-            return Progress(first, first, limit)
+            return PartitionProgress(first, first, limit)
 
-        progress = decode(offset, metadata) or Progress(offset, offset, offset)
+        progress = decode(offset, metadata) or PartitionProgress(offset, offset, offset)
         # The previous owner cannot have delivered records that do not exist yet, so they need not run one at a time.
         return replace(progress, limit=min(progress.limit, end))
 

@@ -16,7 +16,7 @@ from reliamq.parts.attempts import NONE, Attempts
 from reliamq.parts.window import Entry, Room, Window
 from reliamq.spi import Message
 from reliamq_kafka.delays.state import attempts_of, may_have_returned
-from reliamq_kafka.wire.progress import MAX_TRACKED_RECORDS, Progress
+from reliamq_kafka.wire.progress import MAX_TRACKED_RECORDS, PartitionProgress
 from reliamq_kafka.wire.records import Record, decode_standard_record
 
 __all__ = ["ClockReading", "Fetched", "PartitionWindow", "entry_of", "now"]
@@ -73,7 +73,12 @@ class PartitionWindow(Window[Fetched]):
     retiring = False  # a rebalance revokes all partitions at once, which the membership tracks
 
     def __init__(
-        self, group: str, restored: Progress, times: ClockReading, number: int = 0, settled: asyncio.Event | None = None
+        self,
+        group: str,
+        restored: PartitionProgress,
+        times: ClockReading,
+        number: int = 0,
+        settled: asyncio.Event | None = None,
     ) -> None:
         super().__init__()
         self.number = number
@@ -186,7 +191,7 @@ class PartitionWindow(Window[Fetched]):
 
     # --- committing ------------------------------------------------------------------------------------------------
 
-    def progress(self, times: ClockReading, *, closing: bool = False) -> Progress:
+    def progress(self, times: ClockReading, *, closing: bool = False) -> PartitionProgress:
         """Return the progress to commit.
 
         Args:
@@ -196,7 +201,7 @@ class PartitionWindow(Window[Fetched]):
         known, unfinished = self._unfinished_range()
         offset = unfinished[0] if unfinished else known
         attempts = self._attempts(times, closing)
-        return Progress(
+        return PartitionProgress(
             offset=offset,
             known=known,
             limit=self._redelivery_limit(offset) if closing else self._next_limit(known),

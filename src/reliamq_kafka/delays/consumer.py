@@ -34,7 +34,7 @@ from reliamq_kafka.wire.fetch_guard import FetchGuard
 from reliamq_kafka.wire.group_consumers import create_group_consumer, fetch, join_group, leave, pause_and_resume
 from reliamq_kafka.wire.private.consumer import Consumer, CoordinatorReconnected
 from reliamq_kafka.wire.private.coordinator import coordinator_connection
-from reliamq_kafka.wire.progress import Progress, anchor_of, encode
+from reliamq_kafka.wire.progress import PartitionProgress, anchor_of, encode
 
 __all__ = ["DelayConsumer", "open_delay_consumer", "resume_offset"]
 
@@ -136,7 +136,9 @@ class DelayConsumer(aiokafka.ConsumerRebalanceListener):  # type: ignore[misc]  
 
     async def _commit(self, ends: Mapping[TopicPartition, int]) -> None:
         offsets = {
-            part: OffsetAndMetadata(end, encode(Progress(end, end, end, anchor=self._guard.anchor(part.partition))))
+            part: OffsetAndMetadata(
+                end, encode(PartitionProgress(end, end, end, anchor=self._guard.anchor(part.partition)))
+            )
             for part, end in ends.items()
         }
         # aiokafka retries a commit indefinitely. After the timeout, the commit may still have been stored.

@@ -13,7 +13,7 @@ from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import Admin, Log
 from reliamq_kafka.wire.consumers import open_consumer
 from reliamq_kafka.wire.divergence import anchor_before
-from reliamq_kafka.wire.progress import Progress, encode
+from reliamq_kafka.wire.progress import PartitionProgress, encode
 
 __all__ = ["commit_initial_offsets"]
 
@@ -44,5 +44,5 @@ async def commit_initial_offsets(
 async def _first_commit(admin: Admin, group: DeclaredGroup, log: Log) -> OffsetAndMetadata:
     offset = group.start_offset(log.partition, log.first, log.end)
     anchor = await anchor_before(admin, log, offset)
-    metadata = "" if anchor is None else encode(Progress(offset, offset, offset, anchor=anchor))
+    metadata = "" if anchor is None else encode(PartitionProgress(offset, offset, offset, anchor=anchor))
     return OffsetAndMetadata(offset, metadata)

@@ -19,7 +19,15 @@ from dataclasses import dataclass, field, replace
 from reliamq.parts.attempts import Attempts
 from reliamq_kafka.wire.anchors import Anchor
 
-__all__ = ["MAX_CHARACTERS", "MAX_TRACKED_RECORDS", "Progress", "anchor_of", "decode", "encode", "finished_end"]
+__all__ = [
+    "MAX_CHARACTERS",
+    "MAX_TRACKED_RECORDS",
+    "PartitionProgress",
+    "anchor_of",
+    "decode",
+    "encode",
+    "finished_end",
+]
 
 MAX_CHARACTERS = 4_000
 """A broker refuses metadata over `offset.metadata.max.bytes`, which is 4096 by default."""
@@ -35,7 +43,7 @@ TENTHS = 10  # times are stored in tenths of a second
 
 
 @dataclass(frozen=True, slots=True)
-class Progress:
+class PartitionProgress:
     """A group's progress on one partition.
 
     Attributes:
@@ -57,7 +65,7 @@ class Progress:
     anchor: Anchor | None = None
 
 
-def encode(progress: Progress, max_length: int = MAX_CHARACTERS) -> str:
+def encode(progress: PartitionProgress, max_length: int = MAX_CHARACTERS) -> str:
     """Encode progress as commit metadata of at most `max_length` characters.
 
     If it does not all fit, the partition's next owner gets some finished records again, and may retry records early.
@@ -81,7 +89,7 @@ def encode(progress: Progress, max_length: int = MAX_CHARACTERS) -> str:
     return text
 
 
-def _text(progress: Progress, known: int, runs: Sequence[tuple[int, int]]) -> str:
+def _text(progress: PartitionProgress, known: int, runs: Sequence[tuple[int, int]]) -> str:
     base = min((_tenths(state.due) for state in progress.attempts.values() if state.due), default=1) - 1
     numbers = [
         VERSION,
@@ -142,7 +150,7 @@ def _flat_attempts(offset: int, attempts: Mapping[int, Attempts], base: int) -> 
     return flat
 
 
-def decode(offset: int, metadata: str) -> Progress | None:
+def decode(offset: int, metadata: str) -> PartitionProgress | None:
     """Decode the metadata that `encode` wrote for this offset. Return None for any other metadata."""
     try:
         if metadata.startswith(COMPRESSED):
@@ -155,7 +163,9 @@ def decode(offset: int, metadata: str) -> Progress | None:
         unfinished = _unfinished(offset, runs)
         attempts = _attempts(offset, flat_attempts, base)
         (written_at,) = [int(tenths) / TENTHS for tenths in at] or [0.0]
-        return Progress(offset, offset + known, offset + limit, unfinished, attempts, written_at, _anchor(runs))
+        return PartitionProgress(
+            offset, offset + known, offset + limit, unfinished, attempts, written_at, _anchor(runs)
+        )
     except (ValueError, TypeError, zlib.error):
         return None
 

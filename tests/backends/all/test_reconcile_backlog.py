@@ -8,7 +8,7 @@ import pytest
 
 from reliamq.backends import open_backend
 from reliamq.brokers import brokers_of
-from reliamq.history.backlog import Backlog, open_backlog
+from reliamq.history.tracking.backlog import Backlog, open_backlog
 from reliamq.parts import pending
 from reliamq.parts.shares import LONG
 from reliamq.spi import Ack, Foreign, GroupStatus, Retry

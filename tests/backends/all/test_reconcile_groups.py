@@ -2,7 +2,7 @@
 
 import pytest
 
-from reliamq.history.continuous import rounds
+from reliamq.history.reconciliation.continuous import rounds
 from tests.core.history.reconciling import Service, next_status, shop_in
 
 pytestmark = [pytest.mark.anyio, pytest.mark.full, pytest.mark.usefixtures("_unhurried_history")]

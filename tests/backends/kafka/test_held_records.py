@@ -15,7 +15,7 @@ from reliamq.spi import Foreign, Message
 from reliamq_kafka.consuming import external, membership
 from reliamq_kafka.consuming.external import ExternalMembership
 from reliamq_kafka.settings import read_settings
-from reliamq_kafka.wire.progress import Progress
+from reliamq_kafka.wire.progress import PartitionProgress
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
@@ -37,7 +37,7 @@ class Consumer:
         reader = Foreign(self._read, plain=True, is_prepared=self._is_prepared, prepare=self._prepare)
         admin: Any = SimpleNamespace(commits=self._commits)
         self.member = ExternalMembership(admin, read_settings("kafka://127.0.0.1:1", {}), "t", "g", reader)
-        self.member.windows |= {number: self.member._new_window(number, Progress(0, 0, 0)) for number in LOGS}
+        self.member.windows |= {number: self.member._new_window(number, PartitionProgress(0, 0, 0)) for number in LOGS}
 
     async def _commits(self, *arguments: object, stable: bool = False) -> dict[int, tuple[int, str]]:
         return dict.fromkeys(LOGS, (0, ""))

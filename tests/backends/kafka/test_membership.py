@@ -40,7 +40,7 @@ from reliamq_kafka.wire import group_consumers
 from reliamq_kafka.wire.admin import Admin, group_id, open_admin
 from reliamq_kafka.wire.consumers import open_consumer
 from reliamq_kafka.wire.private import coordinator
-from reliamq_kafka.wire.progress import Progress, encode
+from reliamq_kafka.wire.progress import PartitionProgress, encode
 from tests.backends.kafka.conftest import PARTITIONS, create_topic, delete_topic, log_of, message, wait_for_partitions
 from tests.support.servers.kafka import KafkaCluster
 from tests.support.timeouts import TIMEOUT_SECONDS
@@ -213,12 +213,12 @@ async def test_failovers_of_leaders_and_coordinators_repeat_no_message_and_repor
 @pytest.mark.parametrize(
     ("offset", "progress"),
     [
-        pytest.param(1, Progress(1, 50, 50, [1]), id="from a longer log"),
-        pytest.param(1, Progress(2, 3, 3), id="for another offset, as after mirroring"),
+        pytest.param(1, PartitionProgress(1, 50, 50, [1]), id="from a longer log"),
+        pytest.param(1, PartitionProgress(2, 3, 3), id="for another offset, as after mirroring"),
     ],
 )
 async def test_inconsistent_commit_metadata_skips_no_message(
-    backend: KafkaBackend, settings: KafkaSettings, topic: str, offset: int, progress: Progress
+    backend: KafkaBackend, settings: KafkaSettings, topic: str, offset: int, progress: PartitionProgress
 ) -> None:
     """C1"""
     await publish(settings, topic, 30)
@@ -236,7 +236,7 @@ async def test_messages_published_after_a_takeover_are_not_treated_as_redelivere
     backend: KafkaBackend, settings: KafkaSettings, topic: str
 ) -> None:
     await publish(settings, topic, 30)
-    crashed_owner = OffsetAndMetadata(0, encode(Progress(0, 0, limit=1000)))
+    crashed_owner = OffsetAndMetadata(0, encode(PartitionProgress(0, 0, limit=1000)))
     async with open_consumer(settings, group_id(topic, "g")) as consumer:
         parts = [TopicPartition(topic, number) for number in range(PARTITIONS)]
         consumer.assign(parts)

@@ -12,7 +12,7 @@ from hypothesis import given, settings, strategies as st
 from reliamq.parts.attempts import Attempts
 from reliamq.parts.window import Entry
 from reliamq_kafka.consuming.window import ClockReading, PartitionWindow, entry_of
-from reliamq_kafka.wire.progress import MAX_CHARACTERS, MAX_TRACKED_RECORDS, Progress, decode, encode
+from reliamq_kafka.wire.progress import MAX_CHARACTERS, MAX_TRACKED_RECORDS, PartitionProgress, decode, encode
 from reliamq_kafka.wire.records import Record
 from tests.support.partition_model import PartitionModel
 from tests.support.tiers import examples
@@ -45,7 +45,7 @@ attempt_counts = st.builds(
 )
 def test_progress_survives_a_round_trip(offset: int, ahead: set[int], marked: dict[int, Attempts]) -> None:
     """C4"""
-    progress = Progress(
+    progress = PartitionProgress(
         offset=offset,
         known=offset + 3_000,
         limit=offset + 4_000,
@@ -76,7 +76,7 @@ def test_encoded_progress_fits_the_limit_and_never_marks_a_pending_record_as_fin
         )
         for offset in generator.sample(unfinished, MAX_TRACKED_RECORDS)
     }
-    progress = Progress(0, 4_000 * spread, 4_000 * spread, unfinished, attempts)
+    progress = PartitionProgress(0, 4_000 * spread, 4_000 * spread, unfinished, attempts)
 
     text = encode(progress)
 
@@ -101,7 +101,7 @@ def test_metadata_that_reliamq_did_not_write_for_this_offset_is_ignored() -> Non
         "[2,5,0,0,0,[],[1,2]]",
         "[2,5,0,0,0,[],[],1,2]",
         "[1,0,0,0,[],[]]",
-        encode(Progress(4, 9, 9)),  # an administrator moved the group to another offset
+        encode(PartitionProgress(4, 9, 9)),  # an administrator moved the group to another offset
     ):
         assert decode(5, text) is None, text
 
@@ -128,7 +128,7 @@ class Partition(PartitionModel[Record]):
     def restart(self) -> None:
         """Start a new consumer from the committed progress."""
         offset, text = self.committed
-        progress = decode(offset, text) or Progress(offset, offset, offset)
+        progress = decode(offset, text) or PartitionProgress(offset, offset, offset)
         self.window = PartitionWindow("g", progress, self.times())
 
     def publish(self, *keys: bytes | None) -> None:
@@ -195,7 +195,7 @@ def test_more_retried_records_than_the_tracking_limit_do_not_block_an_earlier_re
     retried = {offset: Attempts(1) for offset in range(1, MAX_TRACKED_RECORDS + 100)}
     for offset in retried:
         part.model.change(offset, failures=1)
-    part.window = PartitionWindow("g", Progress(0, 600, 600, range(600), retried), part.times())
+    part.window = PartitionWindow("g", PartitionProgress(0, 600, 600, range(600), retried), part.times())
 
     part.finish_all()
 

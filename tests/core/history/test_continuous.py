@@ -18,12 +18,12 @@ import pytest
 from sqlalchemy.ext.asyncio import AsyncSession
 
 from reliamq import ConfigurationError, Reliamq, Settings, Tenant, outbox
-from reliamq.history import observation, outcomes
-from reliamq.history.backlog import BacklogReader
-from reliamq.history.continuous import rounds
-from reliamq.history.continuous.progress import MAX_SEGMENTS, Progress, Segment
-from reliamq.history.reconciliation import Reconciler
+from reliamq.history.reconciliation.continuous import rounds
+from reliamq.history.reconciliation.continuous.progress import MAX_SEGMENTS, ReconciliationProgress, Segment
+from reliamq.history.reconciliation.reconciler import Reconciler
 from reliamq.history.results import ReconciliationStatus
+from reliamq.history.tracking import observation, tracker
+from reliamq.history.tracking.backlog import BacklogReader
 from reliamq.runtime.tasks import background_tasks
 from reliamq.telemetry import names
 from reliamq.telemetry.registry import metrics_registry
@@ -309,7 +309,9 @@ async def test_a_missing_message_whose_row_expires_is_logged(
 ) -> None:
     shop = Service(url, broker)
     long_ago = time.time() - 7200
-    state = Progress(long_ago, [Segment(long_ago - 1, long_ago, size=3, missing=3, open_since=long_ago - 1)]).to_json()
+    state = ReconciliationProgress(
+        long_ago, [Segment(long_ago - 1, long_ago, size=3, missing=3, open_since=long_ago - 1)]
+    ).to_json()
 
     async with shop.app:
         row = f"'reconciliation/progress', '{state}', 0".replace(":", "\\:")
@@ -326,7 +328,7 @@ async def test_a_missing_message_whose_row_expires_is_logged(
 @pytest.mark.parametrize("seed", range(5))
 def test_merged_segments_never_verify_an_unknown_message_and_keep_the_released_format(seed: int) -> None:
     generator = random.Random(seed)
-    progress = Progress(0.0)
+    progress = ReconciliationProgress(0.0)
     unverified = []
     for start in range(MAX_SEGMENTS + 50):
         unknown = int(generator.random() < 0.02)
@@ -346,7 +348,7 @@ def test_merged_segments_never_verify_an_unknown_message_and_keep_the_released_f
 @pytest.mark.full
 def test_the_state_stays_small_and_keeps_its_totals() -> None:
     start = time.time()
-    progress = Progress(start)
+    progress = ReconciliationProgress(start)
     for number in range(1000):
         since = progress.checked_until
         is_lost = number % 7 == 3
@@ -357,7 +359,7 @@ def test_the_state_stays_small_and_keeps_its_totals() -> None:
     assert (len(progress.segments), progress.missing, progress.unknown) == (MAX_SEGMENTS, 143, 1000)
     assert progress.verified_until == pytest.approx(start + 3.003, abs=0.001)
     assert len(progress.to_json()) < 32_000
-    assert Progress.from_json(progress.to_json()) == progress
+    assert ReconciliationProgress.from_json(progress.to_json()) == progress
 
 
 @pytest.mark.parametrize(
@@ -388,7 +390,7 @@ async def test_a_slow_broker_does_not_limit_a_round_to_one_segment(
         delays.append(3600)
         return await read(reader, groups)
 
-    for module in (observation, outcomes):
+    for module in (observation, tracker):
         monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: time.monotonic() + sum(delays)))
     monkeypatch.setattr(BacklogReader, "read", read_slowly)
     monkeypatch.setattr(rounds, "SEGMENT_ROWS", 1)

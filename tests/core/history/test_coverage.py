@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from reliamq import CloudEvents, GroupSpec, Tenant
-from reliamq.history.continuous import rounds
+from reliamq.history.reconciliation.continuous import rounds
 from tests.core.history.reconciling import Refund, Service, counts_of, next_status, shop_in
 from tests.integrations.cli.grouping import reliamq
 from tests.support.databases import KINDS, database_url

@@ -10,8 +10,9 @@ from random import Random
 
 import pytest
 
-from reliamq.history.backlog import Backlog
-from reliamq.history.decision import (
+from reliamq.history.results import GroupState
+from reliamq.history.tracking.backlog import Backlog
+from reliamq.history.tracking.decision import (
     MISSING,
     PENDING_OR_LOST,
     BrokerView,
@@ -24,7 +25,6 @@ from reliamq.history.decision import (
     skipped,
     unknown,
 )
-from reliamq.history.results import GroupState
 from tests.support.tiers import examples
 
 NOW = 10_000.0

@@ -13,10 +13,10 @@ import pytest
 from sqlalchemy import Engine, event
 
 from reliamq import Batch, CloudEvents, ConfigurationError, GroupSpec, Reliamq, Settings, Tenant, outbox
-from reliamq.history import sent_rows
-from reliamq.history.backlog import BacklogReader
-from reliamq.history.outcomes import SentMessage, open_tracker
 from reliamq.history.results import GroupState
+from reliamq.history.tracking import sent_rows
+from reliamq.history.tracking.backlog import BacklogReader
+from reliamq.history.tracking.tracker import SentMessage, open_tracker
 from reliamq.testing import run
 from tests.core.history.reconciling import Order, Refund, Service, counts_of, reasons_of, totals_of
 from tests.support.databases import MYSQL, database_url

@@ -28,8 +28,8 @@ from reliamq import (
 )
 from reliamq.database import open_engine
 from reliamq.history.recording import buffer, removals, upkeep
-from reliamq.history.tables import history_tables, stored_key
 from reliamq.settings import DEFAULT_TABLES, HistorySettings
+from reliamq.stores.history_tables import history_tables, stored_key
 from reliamq.testing import run
 from tests.support.databases import MYSQL, database_url
 from tests.support.outbox import running

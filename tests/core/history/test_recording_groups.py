@@ -20,8 +20,8 @@ from reliamq import CloudEvents, FencingToken, Reliamq, Settings, Tenant, outbox
 from reliamq.brokers.single import SingleBroker
 from reliamq.database import open_engine
 from reliamq.history.recording import upkeep
-from reliamq.history.tables import WHOLE_GROUP, history_tables
 from reliamq.settings import DEFAULT_TABLES, WorkerSettings
+from reliamq.stores.history_tables import WHOLE_GROUP, history_tables
 from reliamq.testing import run
 from tests.support.databases import MYSQL, database_url
 from tests.support.outbox import running

@@ -16,8 +16,8 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, RedirectResponse, Response
 
 from reliamq import ConfigurationError, Settings, Tenant
-from reliamq.history.outcomes import open_tracker
-from reliamq.history.remote import client
+from reliamq.history.storage.remote import client
+from reliamq.history.tracking.tracker import open_tracker
 from reliamq.settings import UiSettings
 from reliamq.ui import Page
 from tests.core.history.reconciling import Order, Refund, Service, counts_of, reasons_of

@@ -262,9 +262,9 @@ async def test_an_external_topic_is_replayed_only_with_confirmation(tmp_path: Pa
 
 @pytest.mark.full
 async def test_a_new_message_does_not_wait_for_a_large_replay(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("reliamq.history.spool.PAGE", 5)
-    monkeypatch.setattr("reliamq.history.replay.throttle.MAX_LAG", 4)
-    monkeypatch.setattr("reliamq.history.replay.throttle.STALL_SECONDS", 3600)
+    monkeypatch.setattr("reliamq.history.tracking.spool.PAGE", 5)
+    monkeypatch.setattr("reliamq.history.resending.throttle.MAX_LAG", 4)
+    monkeypatch.setattr("reliamq.history.resending.throttle.STALL_SECONDS", 3600)
     shop = Service(tmp_path)
     accounts: list[str] = []
     released = anyio.Event()

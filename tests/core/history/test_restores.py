@@ -14,11 +14,11 @@ from typing import Any
 import anyio
 import pytest
 
-from reliamq.history.backlog import BacklogReader
-from reliamq.history.continuous import rounds
-from reliamq.history.continuous.runner import _Runner
-from reliamq.history.reconciliation import Reconciler
+from reliamq.history.reconciliation.continuous import rounds
+from reliamq.history.reconciliation.continuous.runner import _Runner
+from reliamq.history.reconciliation.reconciler import Reconciler
 from reliamq.history.results import ReconciliationStatus
+from reliamq.history.tracking.backlog import BacklogReader
 from tests.core.history.reconciling import Refund, Service, counts_of, reasons_of
 from tests.support.dashboards import service_settings
 from tests.support.databases import MYSQL, database_url
@@ -29,7 +29,7 @@ from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("_unhurried_history")]
 TABLES = ("history_group", "history_event", "lease", "processed")
-EMPTY_SECONDS = "reliamq.history.continuous.restores.MIN_EMPTY_SECONDS"
+EMPTY_SECONDS = "reliamq.history.reconciliation.continuous.restores.MIN_EMPTY_SECONDS"
 
 
 @pytest.fixture(autouse=True)
@@ -349,7 +349,7 @@ async def test_the_newest_messages_are_repaired_before_all_are_checked_again(
 
         await scene.fill()
         monkeypatch.setattr(rounds, "RECHECK", rounds.Budget("recheck", "open", 0, 0))
-        monkeypatch.setattr("reliamq.history.continuous.restores.MERGED_ROWS", 1)
+        monkeypatch.setattr("reliamq.history.reconciliation.continuous.restores.MERGED_ROWS", 1)
         monkeypatch.setattr(rounds.Round, "_has_time", property(lambda current: len(current._checked) < 2))
         statuses = [await scene.round() for _ in range(3)]
 

@@ -118,8 +118,8 @@ async def test_a_message_that_was_handled_late_can_be_repaired_after_a_restore(
 async def test_a_lasting_doubt_holds_rows_only_for_the_inbox_window(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("reliamq.history.retention.MIN_DOUBT_SECONDS", 0.1)
-    monkeypatch.setattr("reliamq.history.retention.MAX_INTERVAL_SECONDS", 0.1)
+    monkeypatch.setattr("reliamq.history.retention.expiry.MIN_DOUBT_SECONDS", 0.1)
+    monkeypatch.setattr("reliamq.history.retention.expiry.MAX_INTERVAL_SECONDS", 0.1)
     shop = Service(tmp_path, services={"gone": {"database": f"sqlite:///{tmp_path}/gone.db"}}).handle("billing")
     shop.postponed = {"pending"}
     await shop.send(["old", "pending", "recent"])

@@ -17,7 +17,7 @@ import pytest
 from reliamq import Reliamq, Settings
 from reliamq.backends import open_backend
 from reliamq.logkit import LogBackend, Note
-from reliamq.logkit.partition import MAX_UNCOMMITTED, PERIOD_SECONDS, Progress
+from reliamq.logkit.partition import MAX_UNCOMMITTED, PERIOD_SECONDS, CommittedState
 from reliamq.parts.shares import LONG
 from reliamq.spi import (
     Ack,
@@ -252,7 +252,7 @@ async def test_a_partition_without_an_owner_for_a_week_does_not_query_every_retr
     stage = Stage(lambda: connect(lambda name, _: calls.append(name)))
     await stage.declare()
     await stage.publish(*stage.numbered(1200))
-    week_ago = Progress(period=int(time.time() - 7 * 86_400) // PERIOD_SECONDS)
+    week_ago = CommittedState(period=int(time.time() - 7 * 86_400) // PERIOD_SECONDS)
     async with aclosing(stage.backend.make_log()) as log:
         await log.write([Note(f"progress.{stage.topic}.g.0", week_ago.packed(), 0)])
 

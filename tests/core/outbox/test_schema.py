@@ -17,9 +17,9 @@ from sqlalchemy.orm import Session
 import reliamq
 from reliamq import ConfigurationError, idempotency, outbox
 from reliamq.database import open_sync_engine
-from reliamq.history.tables import history_tables
 from reliamq.sagas.tables import saga_tables
 from reliamq.settings import DEFAULT_TABLES
+from reliamq.stores.history_tables import history_tables
 from tests.support.databases import servers_in_full
 from tests.support.outbox import Order, orders, unordered
 

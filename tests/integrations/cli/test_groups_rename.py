@@ -175,7 +175,7 @@ async def test_a_rename_survives_a_failure_after_every_step(
     def fail_once(name: str, function: Callable[..., Any]) -> Callable[..., Any]:
         async def wrapper(*arguments: Any, **options: Any) -> Any:
             result = await function(*arguments, **options)
-            details = [value.step if isinstance(value, journal.Progress) else value for value in arguments[1:]]
+            details = [value.step if isinstance(value, journal.RenameProgress) else value for value in arguments[1:]]
             step = f"{name} {[str(value) for value in details if not isinstance(value, list) and name != '_sort']}"
             if step not in failed:
                 failed.add(step)

@@ -14,7 +14,7 @@ import pytest
 from reliamq.logkit import LogBackend, Note
 from reliamq.logkit.codec import pack, place_of
 from reliamq.logkit.metadata import LogMetadata
-from reliamq.logkit.partition import Progress
+from reliamq.logkit.partition import CommittedState
 from reliamq.spi import (
     BrokerUnavailable,
     ConfigurationError,
@@ -242,7 +242,7 @@ class ResetsProgress(Correct):
 class SkipsNewPartitions(Correct):
     async def add_partitions(self, topic, count, *, dry_run=False):
         await super().add_partitions(topic, count, dry_run=dry_run)
-        await self.broker.write([Note(f"progress.{topic}.g.{count - 1}", Progress(top=2**61).packed())])
+        await self.broker.write([Note(f"progress.{topic}.g.{count - 1}", CommittedState(top=2**61).packed())])
 
 
 class InMemoryProxy:

@@ -12,9 +12,9 @@ from sqlalchemy.schema import CreateIndex, CreateTable
 from reliamq import idempotency, outbox
 from reliamq.app.metadata import metadata_for
 from reliamq.database import open_sync_engine
-from reliamq.history.tables import history_tables
 from reliamq.sagas.tables import saga_tables
 from reliamq.settings import TableSettings
+from reliamq.stores.history_tables import history_tables
 from tests.integrations.django_project.project import Project
 from tests.support.django_fixtures import matrix
 

@@ -8,7 +8,7 @@ from pathlib import Path
 from sqlalchemy import func, select
 
 from reliamq import Backoff, Reliamq, Settings, Tenant
-from reliamq.history.tables import history_tables
+from reliamq.stores.history_tables import history_tables
 from tests.integrations.ui.conftest import Order
 from tests.support.waiting import eventually
 

@@ -9,7 +9,7 @@ import pytest
 from typer.testing import CliRunner
 
 from reliamq.cli.commands import command
-from tests.core.deployment.memory.support import Service, broker_in
+from tests.core.deployment.state.support import Service, broker_in
 from tests.integrations.ui.conftest import operator_client, poll_page
 
 HTML = {"accept": "text/html"}

@@ -9,8 +9,8 @@ import pytest
 from sqlalchemy import update
 
 from reliamq import Reliamq, Settings, Tenant, outbox
-from reliamq.history.tables import history_tables
 from reliamq.outbox import OutboxMessage
+from reliamq.stores.history_tables import history_tables
 from tests.integrations.ui.conftest import READER_PASSWORD, Order, operator_client, poll_page, relaying
 from tests.integrations.ui.retrying import failing_app, wait_for_failures
 from tests.integrations.ui.test_dashboard import HTML

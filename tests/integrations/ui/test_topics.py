@@ -13,10 +13,10 @@ from sqlalchemy import func, insert, select, text, update
 from sqlalchemy.ext.asyncio import AsyncSession
 
 from reliamq import Reliamq, Settings, Tenant, outbox
-from reliamq.history.tables import history_tables
 from reliamq.idempotency.tables import lease, processed
 from reliamq.outbox.table import SentMessage
 from reliamq.settings import HistorySettings, OutboxSettings, ServiceSettings
+from reliamq.stores.history_tables import history_tables
 from reliamq.ui.activity import cache
 from reliamq.ui.charts import build_chart
 from reliamq.ui.overview import GroupSample

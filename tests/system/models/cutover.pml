@@ -9,7 +9,7 @@
  *   src/reliamq/deployment/migration/gate.py     Gate.send, _hold_back, _validate
  *   src/reliamq/deployment/migration/barrier.py  Barrier.announce, hold, wait_until_drained, release
  *   src/reliamq/deployment/migration/cutover.py  Cutover._switch
- *   src/reliamq/deployment/migration/homing.py   open_successor
+ *   src/reliamq/deployment/migration/routing.py  open_successor
  *   src/reliamq/deployment/registry/watcher.py   Watcher.is_current
  *
  * Properties:

@@ -6,7 +6,7 @@ import pytest
 
 from reliamq.parts.attempts import Attempts
 from reliamq_kafka.wire.anchors import Anchor
-from reliamq_kafka.wire.progress import Progress, decode, encode
+from reliamq_kafka.wire.progress import PartitionProgress, decode, encode
 from tests.system.upgrade.released import RELEASES, run_module
 
 
@@ -14,7 +14,7 @@ from tests.system.upgrade.released import RELEASES, run_module
 @pytest.mark.full("upgrade")
 def test_a_released_version_ignores_the_anchor_and_keeps_the_rest(release: str) -> None:
     anchor = Anchor(offset=30, leader_epoch=0, timestamp=1_800_000_000_000, checksum=2**32 - 1)
-    progress = Progress(5, 20, 1020, [5, 6, 9], {6: Attempts(failures=2)}, anchor=anchor)
+    progress = PartitionProgress(5, 20, 1020, [5, 6, 9], {6: Attempts(failures=2)}, anchor=anchor)
     metadata = encode(progress)
 
     read = run_module(release, "tests.system.upgrade.kafka_offsets", input=json.dumps([5, metadata]))

@@ -9,8 +9,8 @@ import pytest
 from sqlalchemy import select
 
 from reliamq.database import open_sync_engine
-from reliamq.history.tables import history_tables
 from reliamq.settings import DEFAULT_TABLES
+from reliamq.stores.history_tables import history_tables
 from tests.system.upgrade.application import GROUPS
 from tests.system.upgrade.conftest import CASES, Deployment, Process, brokers_of, case
 from tests.system.upgrade.process import STOP_FILE

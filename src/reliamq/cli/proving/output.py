@@ -13,7 +13,7 @@ from rich.table import Table
 
 from reliamq.cli.proving.move import COORDINATOR, Move
 from reliamq.cli.proving.plan import Plan
-from reliamq.cli.proving.proof import Progress, Result
+from reliamq.cli.proving.proof import ProofProgress, Result
 from reliamq.settings import masked
 
 __all__ = ["print_introduction", "print_result", "progress_reporter", "result_json"]
@@ -42,14 +42,14 @@ def print_introduction(plan: Plan, console: Console) -> None:
     )
 
 
-def progress_reporter(live: Live, plan: Plan) -> Callable[[Progress], None]:
+def progress_reporter(live: Live, plan: Plan) -> Callable[[ProofProgress], None]:
     """Return a callback that shows progress as a live table on a terminal, and as periodic lines elsewhere."""
     printed_at = -LINE_INTERVAL
 
-    def update_table(progress: Progress) -> None:
+    def update_table(progress: ProofProgress) -> None:
         live.update(_progress_table(progress, plan))
 
-    def print_line(progress: Progress) -> None:
+    def print_line(progress: ProofProgress) -> None:
         nonlocal printed_at
         if progress.seconds - printed_at >= LINE_INTERVAL:
             printed_at = progress.seconds
@@ -63,7 +63,7 @@ def progress_reporter(live: Live, plan: Plan) -> Callable[[Progress], None]:
     return update_table if live.console.is_terminal else print_line
 
 
-def _progress_table(progress: Progress, plan: Plan) -> Table:
+def _progress_table(progress: ProofProgress, plan: Plan) -> Table:
     table = Table.grid(padding=(0, 2))
     planned = "" if plan.messages is None else f"/{plan.messages - plan.messages // 20}"
     for name, value in (
@@ -78,7 +78,7 @@ def _progress_table(progress: Progress, plan: Plan) -> Table:
     return table
 
 
-def _phase(progress: Progress) -> str:
+def _phase(progress: ProofProgress) -> str:
     if not progress.committed:
         return "starting processes"
     if not progress.seconds_left:

@@ -30,7 +30,7 @@ from reliamq.database.native import NativePool
 from reliamq.settings import masked
 from reliamq.spi import ConfigurationError
 
-__all__ = ["Progress", "Result", "prepare", "run"]
+__all__ = ["ProofProgress", "Result", "prepare", "run"]
 
 POLL_SECONDS = 0.05
 MIN_KILLS = 5
@@ -44,7 +44,7 @@ MAX_PENDING_WHILE_MOVING = 30
 
 
 @dataclass(frozen=True, slots=True)
-class Progress:
+class ProofProgress:
     """The counters of a run in progress.
 
     Attributes:
@@ -157,7 +157,7 @@ async def _check_driver(connection: ConnectionClass, database: str, dialect: str
         await pool.check_options()
 
 
-def run(plan: Plan, pool: ProcessPool, brokers: BrokerKiller, show: Callable[[Progress], None]) -> Result:
+def run(plan: Plan, pool: ProcessPool, brokers: BrokerKiller, show: Callable[[ProofProgress], None]) -> Result:
     """Execute a run, after `prepare`. On Ctrl-C or SIGTERM, the result covers the run so far.
 
     Args:
@@ -206,7 +206,7 @@ class _Proof:
         brokers: BrokerKiller,
         mover: Mover,
         traffic: Traffic,
-        show: Callable[[Progress], None],
+        show: Callable[[ProofProgress], None],
     ) -> None:
         self._plan = plan
         self._pool = pool
@@ -277,7 +277,7 @@ class _Proof:
         self._traffic.poll()
 
         events = self._traffic.ledger.events
-        progress = Progress(
+        progress = ProofProgress(
             phase=phase,
             seconds_left=None if self._mover.is_active else self._seconds_left(),
             committed=len(events["committed"]),

@@ -4,7 +4,7 @@ Services have no common database, so they coordinate through each broker's metad
 cutover is for a whole topic, and not for one outbox. Otherwise a service that had switched could overtake the message
 to which it is responding, which another service had sent to the old broker. These are its steps:
 
-1. Wait until the presences show that every service and group can follow.
+1. Wait until the registrations show that every service and group can follow.
 2. Rehearse: wait for the messages that are pending now. That sets the time limit of the hold.
 3. Write the route `announced`, and wait for the publishers' long leases to expire.
 4. Write `holding`, and wait for their short leases to expire.

@@ -16,9 +16,9 @@ import anyio
 
 from reliamq.brokers.routes import Broker
 from reliamq.deployment.migration.cutover import Cutover
-from reliamq.deployment.migration.homing import assign_home, find_home
 from reliamq.deployment.migration.leftovers import describe_pending, move_dead_letters
 from reliamq.deployment.migration.readiness import Readiness
+from reliamq.deployment.migration.routing import assign_active_broker, find_active_broker
 from reliamq.deployment.registry.entries import LEADER, Leader, Phase
 from reliamq.deployment.registry.sessions import Session
 from reliamq.runtime.errors import summarize_error
@@ -90,7 +90,7 @@ class Coordinator:
 
         readiness = Readiness(await target.refresh(), await source.refresh(), target.identity)
         for topic in sorted(self._usage.topics):
-            await assign_home(target, source, topic)
+            await assign_active_broker(target, source, topic)
 
             route = source.route_of(topic)
             is_idle = route is not None and route.phase == Phase.OPEN and topic not in self._attempts
@@ -129,7 +129,7 @@ class Coordinator:
             return ROUND_SECONDS
 
         watchers = [self._target, self._source]
-        moved = [topic for topic in sorted(self._usage.topics) if find_home(watchers, topic) is self._target]
+        moved = [topic for topic in sorted(self._usage.topics) if find_active_broker(watchers, topic) is self._target]
         if time.monotonic() < self._drained_at + DRAINED_SECONDS:
             moved = [topic for topic in moved if not self._is_drained(topic)]
         else:

@@ -10,8 +10,8 @@ from typing import cast
 
 from reliamq.brokers.routes import Broker
 from reliamq.deployment.migration.barrier import Barrier
-from reliamq.deployment.migration.homing import assign_home
 from reliamq.deployment.migration.readiness import Readiness
+from reliamq.deployment.migration.routing import assign_active_broker
 from reliamq.deployment.registry.entries import Phase
 from reliamq.deployment.registry.watcher import Watcher
 from reliamq.spi import ListsGroups
@@ -71,7 +71,7 @@ class Cutover:
             hold_seconds=0.0,
         )
         if await barrier.advance(closed):
-            await assign_home(target, self._source, topic)
+            await assign_active_broker(target, self._source, topic)
             seconds = time.monotonic() - started
             logger.info("topic '%s' is now published to %s, after a hold of %.1f s", topic, target.backend.url, seconds)
 

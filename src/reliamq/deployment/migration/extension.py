@@ -15,8 +15,8 @@ from reliamq.brokers import Brokers, brokers_of
 from reliamq.deployment.migration.backend import MigratingBackend
 from reliamq.deployment.migration.coordinator import Coordinator
 from reliamq.deployment.migration.gate import open_gate, open_migrating_gate
-from reliamq.deployment.migration.homing import require_distinct
 from reliamq.deployment.migration.progress import read_progress
+from reliamq.deployment.migration.routing import require_distinct
 from reliamq.deployment.migration.supervision import Supervisor
 from reliamq.deployment.registry.entries import Service
 from reliamq.deployment.registry.service import identify_service

@@ -4,7 +4,7 @@ A publisher may rely on a route that it has read for the length of a lease. It c
 
 - Before a send, because the topic may have moved, and the message would overtake its predecessors on the new broker.
 - After a send, because the message may have been stored after the topic was drained. It then counts as in doubt, and is
-  sent again to the topic's new home.
+  sent again to the topic's new active broker.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ import anyio
 from reliamq.brokers.routes import Broker
 from reliamq.brokers.splitting import send_in_parts
 from reliamq.deployment.migration.endpoint import Endpoint, open_endpoint
-from reliamq.deployment.migration.homing import assign_home, find_home
+from reliamq.deployment.migration.routing import assign_active_broker, find_active_broker
 from reliamq.deployment.registry.entries import Phase, Role, Route
 from reliamq.deployment.registry.sessions import Session
 from reliamq.deployment.registry.watcher import Watcher
@@ -113,11 +113,11 @@ class Gate:
     # --- before the send -------------------------------------------------------------------------------------------
 
     def _is_current(self, topic: str) -> bool:
-        home = find_home(self._watchers, topic)
-        return home is not None and home.is_current(topic) and (home.route_of(topic) or NO_ROUTE).accepts
+        active = find_active_broker(self._watchers, topic)
+        return active is not None and active.is_current(topic) and (active.route_of(topic) or NO_ROUTE).accepts
 
     async def _catch_up(self, topics: Sequence[str], deadline: float) -> Mapping[str, Exception]:
-        """Read the routes of these topics again, and return the error for each topic whose home is still unknown."""
+        """Reread the routes of these topics, and return the error for each topic that still has no active broker."""
         self._session.start()
         for endpoint in self._endpoints.values():
             endpoint.start()
@@ -125,38 +125,40 @@ class Gate:
         errors: dict[str, Exception] = {}
 
         with anyio.move_on_after(deadline - time.monotonic()):
-            homes = {find_home(self._watchers, topic) for topic in topics}
-            await _refresh([watcher for watcher in self._watchers if watcher in homes or None in homes])
+            candidates = {find_active_broker(self._watchers, topic) for topic in topics}
+            await _refresh([watcher for watcher in self._watchers if watcher in candidates or None in candidates])
 
             for topic in topics:
-                if find_home(self._watchers, topic) is None and not any(watcher.error for watcher in self._watchers):
+                if find_active_broker(self._watchers, topic) is None and not any(
+                    watcher.error for watcher in self._watchers
+                ):
                     try:
                         await _refresh(self._watchers)
-                        await assign_home(self._watchers[0], self._watchers[1], topic)
+                        await assign_active_broker(self._watchers[0], self._watchers[1], topic)
                     except ReliamqError as error:
                         errors[topic] = error
         return errors
 
     def _hold_back(self, topic: str, error: Exception | None) -> _Permit | _Refusal:
         """Return why a topic's messages cannot be sent now, or else the permit to send them."""
-        home = find_home(self._watchers, topic)
-        if home is None:
-            return self._refuse_without_home(topic, error)
+        active = find_active_broker(self._watchers, topic)
+        if active is None:
+            return self._refuse_unrouted(topic, error)
 
-        route = home.route_of(topic) or NO_ROUTE
-        lease_end = home.lease_end(topic)
+        route = active.route_of(topic) or NO_ROUTE
+        lease_end = active.lease_end(topic)
         if route.phase == Phase.CLOSED:
             return _Refusal(Rejection, describe_moved(topic, route))
-        if not route.accepts and home.error is None:
+        if not route.accepts and active.error is None:
             return _Refusal(HeldBack, HELD.format(topic))
         if route.accepts and time.monotonic() < lease_end:
-            return _Permit(self._endpoints[home], route.epoch, lease_end)
+            return _Permit(self._endpoints[active], route.epoch, lease_end)
 
-        if home.error is None and route.is_changing:  # the read was slower than the short lease
+        if active.error is None and route.is_changing:  # the read was slower than the short lease
             return _Refusal(HeldBack, HELD.format(topic))
-        return _unreadable(home)
+        return _unreadable(active)
 
-    def _refuse_without_home(self, topic: str, error: Exception | None) -> _Refusal:
+    def _refuse_unrouted(self, topic: str, error: Exception | None) -> _Refusal:
         if error is not None:
             return _Refusal(Rejection, f"cannot find the broker of topic '{topic}': {summarize_error(error)}", error)
 
@@ -258,7 +260,7 @@ def _reject(message: Message, refusal: _Refusal) -> Rejection:
 
 
 def describe_moved(topic: str, route: Route) -> str:
-    """Return the error for a process whose settings lack the home of a topic."""
+    """Return the error for a process whose settings lack the active broker of a topic."""
     return (
         f"topic '{topic}' is published on {route.successor_url} because of a broker migration, and this process does "
         "not use that broker; set broker and previous_broker as in the other services. If that broker is gone for "

@@ -9,9 +9,9 @@ from typing import cast
 
 from reliamq.deployment.migration.backlog import describe_lag, read_lag
 from reliamq.deployment.migration.gate import describe_moved
-from reliamq.deployment.migration.homing import require_distinct
 from reliamq.deployment.migration.leftovers import describe_pending, find_dead_letters
 from reliamq.deployment.migration.readiness import Readiness
+from reliamq.deployment.migration.routing import require_distinct
 from reliamq.deployment.registry.entries import Phase, Role, Route
 from reliamq.deployment.registry.snapshot import Snapshot, read_snapshot
 from reliamq.monitoring.migration import MigrationStatus, TopicMigration
@@ -45,7 +45,7 @@ async def _read(target: Backend, source: Backend, own_topics: Collection[str]) -
     topics = sorted(own_topics or old.routes)
 
     # Reading an identity may store it, so that waits until a process has started with these settings
-    if not new.presences and not new.routes:
+    if not new.registrations and not new.routes:
         waiting = dict.fromkeys(topics, TopicMigration("waiting", [NO_COORDINATOR]))
         return MigrationStatus(target.url, source.url, waiting, [] if topics else [NO_COORDINATOR])
 
@@ -54,7 +54,7 @@ async def _read(target: Backend, source: Backend, own_topics: Collection[str]) -
     require_distinct(target_identity, source_identity)
 
     listings = await cast("ListsGroups", source).list_groups(topics)
-    moved = {topic: listings[topic] for topic in topics if _is_home(new, topic) and not _is_home(old, topic)}
+    moved = {topic: listings[topic] for topic in topics if _is_active(new, topic) and not _is_active(old, topic)}
     staying = {topic: listings[topic] for topic in topics if topic not in moved}
     readiness = Readiness(new, old, target_identity)
 
@@ -63,7 +63,7 @@ async def _read(target: Backend, source: Backend, own_topics: Collection[str]) -
     return MigrationStatus(target.url, source.url, ordered, notes=list(readiness.notes(topics)))
 
 
-def _is_home(snapshot: Snapshot, topic: str) -> bool:
+def _is_active(snapshot: Snapshot, topic: str) -> bool:
     route = snapshot.route_of(topic)
     return route is not None and route.phase != Phase.CLOSED
 
@@ -119,4 +119,6 @@ async def _read_moved(
 
 
 def _is_coordinated(new: Snapshot, topic: str) -> bool:
-    return any(presence.role == Role.TARGET and topic in presence.topics for presence in new.live_presences())
+    return any(
+        registration.role == Role.TARGET and topic in registration.topics for registration in new.live_registrations()
+    )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 
-from reliamq.deployment.registry.entries import Presence, Role
+from reliamq.deployment.registry.entries import Registration, Role
 from reliamq.deployment.registry.snapshot import LIVE_SECONDS, Snapshot
 from reliamq.spi import GroupListing
 
@@ -28,12 +28,14 @@ class Readiness:
 
     def of_services(self, topic: str) -> list[str]:
         """Name each running service that uses a topic, and could not follow it to the new broker."""
-        presences = (presence for presence in self.source.live_presences() if topic in presence.topics)
-        return list(dict.fromkeys(filter(None, map(self._find_problem, presences))))
+        registrations = (
+            registration for registration in self.source.live_registrations() if topic in registration.topics
+        )
+        return list(dict.fromkeys(filter(None, map(self._find_problem, registrations))))
 
     def of_groups(self, topic: str, listing: GroupListing) -> list[str]:
         """Name each group on the previous broker that would not get a topic's messages from the new one."""
-        served = {group for presence in self.target.live_presences() for group in presence.groups}
+        served = {group for registration in self.target.live_registrations() for group in registration.groups}
         reasons = [self._describe_group(topic, name) for name in sorted(listing.names) if (topic, name) not in served]
 
         if listing.incomplete_reason is not None:
@@ -42,34 +44,36 @@ class Readiness:
 
     def notes(self, topics: Collection[str]) -> Iterator[str]:
         """Name the services that were last seen with only the previous broker, and do not delay these topics."""
-        latest: dict[str, tuple[float, Presence]] = {}
-        for entry in sorted(self.source.presences.values(), key=lambda entry: entry.written_at):
+        latest: dict[str, tuple[float, Registration]] = {}
+        for entry in sorted(self.source.registrations.values(), key=lambda entry: entry.written_at):
             latest[entry.value.service] = (self.source.age_of(entry), entry.value)
 
-        moved = {presence.service for presence in self.target.live_presences()}
-        for name, (age, presence) in sorted(latest.items()):
-            if presence.role != Role.ONLY or name in moved:
+        moved = {registration.service for registration in self.target.live_registrations()}
+        for name, (age, registration) in sorted(latest.items()):
+            if registration.role != Role.ONLY or name in moved:
                 continue
             if age >= LIVE_SECONDS:
                 yield f"service '{name}' is not running, and was last seen with only the previous broker"
-            elif not set(topics).intersection(presence.topics):
+            elif not set(topics).intersection(registration.topics):
                 yield f"service '{name}' still uses only the previous broker, for other topics"
 
-    def _find_problem(self, presence: Presence) -> str | None:
-        service = f"in the last {LIVE_SECONDS:.0f} s, service '{presence.service}'"
-        if presence.role == Role.ONLY:
+    def _find_problem(self, registration: Registration) -> str | None:
+        service = f"in the last {LIVE_SECONDS:.0f} s, service '{registration.service}'"
+        if registration.role == Role.ONLY:
             return f"{service} ran with only the previous broker; deploy it with both settings"
-        if presence.role == Role.TARGET:
+        if registration.role == Role.TARGET:
             return f"{service} ran with the two URLs exchanged; use the same settings in all services"
-        if not presence.partner:
+        if not registration.partner:
             return f"{service} ran without having reached the new broker"
-        if presence.partner != self.target_identity:
+        if registration.partner != self.target_identity:
             return f"{service} ran with another new broker; use the same settings in all services"
         return None
 
     def _describe_group(self, topic: str, group: str) -> str:
-        presences = (entry.value for entry in self.source.presences.values())
-        services = sorted({presence.service for presence in presences if (topic, group) in presence.groups})
+        registrations = (entry.value for entry in self.source.registrations.values())
+        services = sorted(
+            {registration.service for registration in registrations if (topic, group) in registration.groups}
+        )
         owner = "".join(f" of service '{name}'" for name in services[:1])
         return (
             f"group '{group}'{owner} has no worker on the new broker; start one with both settings, or remove a "

@@ -89,7 +89,10 @@ async def resize_topic(backend: Backend, topic: str, count: int, seconds: float,
 async def _finish_other_change(watcher: Watcher, topic: str) -> None:
     """Complete or cancel what an interrupted command has left behind."""
     snapshot = await watcher.refresh()
-    if any(presence.role != Role.ONLY and topic in presence.topics for presence in snapshot.live_presences()):
+    if any(
+        registration.role != Role.ONLY and topic in registration.topics
+        for registration in snapshot.live_registrations()
+    ):
         raise ConfigurationError(MIGRATING.format(topic))
 
     entry = snapshot.routes.get(topic)

@@ -8,9 +8,9 @@ from enum import StrEnum
 from hashlib import blake2b
 from typing import Any, Self
 
-__all__ = ["LEADER", "PRESENCE", "ROUTE", "Leader", "Phase", "Presence", "Role", "Route", "Service"]
+__all__ = ["LEADER", "REGISTRATION", "ROUTE", "Leader", "Phase", "Registration", "Role", "Route", "Service"]
 
-PRESENCE = "presence/"
+REGISTRATION = "presence/"
 ROUTE = "route/"
 LEADER = "leader/"
 
@@ -56,7 +56,7 @@ class Role(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Presence(_Stored):
+class Registration(_Stored):
     """Says that processes with this configuration use the broker. They rewrite it as a heartbeat.
 
     Attributes:
@@ -78,7 +78,7 @@ class Presence(_Stored):
     @property
     def name(self) -> str:
         """The name of the entry. Processes with the same configuration share it."""
-        return PRESENCE + blake2b(self.encode(0), digest_size=12).hexdigest()
+        return REGISTRATION + blake2b(self.encode(0), digest_size=12).hexdigest()
 
     @property
     def owner(self) -> Service:

@@ -1,4 +1,4 @@
-"""Keeps the presence of a process in a broker's metadata, and deletes obsolete entries."""
+"""Keeps the registration of a process in a broker's metadata, and deletes obsolete entries."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
 
-from reliamq.deployment.registry.entries import LEADER, PRESENCE, Presence, Service
+from reliamq.deployment.registry.entries import LEADER, REGISTRATION, Registration, Service
 from reliamq.deployment.registry.snapshot import HEARTBEAT_SECONDS, Snapshot
 from reliamq.deployment.registry.watcher import Watcher
 from reliamq.runtime.errors import summarize_error
@@ -20,7 +20,7 @@ logger = logging.getLogger("reliamq.deployment")
 TICK_SECONDS = 1.0
 DENIED_SECONDS = 60.0
 REPLACED_SECONDS = 600.0
-"""A process deletes the presences of its own service that are older than this."""
+"""A process deletes the registrations of its own service that are older than this."""
 RETIRED_SECONDS = 7 * 86_400.0
 """It deletes those of other services after this long."""
 
@@ -41,7 +41,7 @@ class Usage:
 
 
 class Heartbeat:
-    """Writes a presence whenever no other process with the same configuration has done so recently.
+    """Writes a registration whenever no other process with the same configuration has done so recently.
 
     Args:
         watcher: The broker.
@@ -74,21 +74,21 @@ class Heartbeat:
         if state == self._done:
             return
 
-        presence = await self._describe()
-        stored = snapshot.presences.get(presence.name.removeprefix(PRESENCE))
+        registration = await self._describe()
+        stored = snapshot.registrations.get(registration.name.removeprefix(REGISTRATION))
         is_due = stored is None or snapshot.age_of(stored) >= HEARTBEAT_SECONDS
-        if is_due and await watcher.write(presence.name, presence, 0 if stored is None else stored.revision):
-            for name in _obsolete(snapshot, presence):
+        if is_due and await watcher.write(registration.name, registration, 0 if stored is None else stored.revision):
+            for name in _obsolete(snapshot, registration):
                 await watcher.delete(name)
 
         self._done = state
 
-    async def _describe(self) -> Presence:
+    async def _describe(self) -> Registration:
         service = await self._identify()
         topics = tuple(sorted(self._usage.topics))
         groups = tuple(sorted(+self._usage.groups))
         partner = "" if self._partner is None else self._partner.identity
-        return Presence(service.name, service.database_id, self._watcher.role, partner, topics, groups)
+        return Registration(service.name, service.database_id, self._watcher.role, partner, topics, groups)
 
     def _report(self, error: Exception) -> float | None:
         if isinstance(error, BrokerUnavailable) or self._watcher.error is not None:  # the watcher reports these
@@ -99,11 +99,11 @@ class Heartbeat:
         return DENIED_SECONDS if isinstance(error, ConfigurationError) else None
 
 
-def _obsolete(snapshot: Snapshot, own: Presence) -> Iterator[str]:
-    for key, entry in snapshot.presences.items():
+def _obsolete(snapshot: Snapshot, own: Registration) -> Iterator[str]:
+    for key, entry in snapshot.registrations.items():
         limit = REPLACED_SECONDS if entry.value.owner == own.owner else RETIRED_SECONDS
         if snapshot.age_of(entry) > limit and entry.value != own:
-            yield PRESENCE + key
+            yield REGISTRATION + key
 
     for key, leader in snapshot.leaders.items():
         if snapshot.age_of(leader) > REPLACED_SECONDS:

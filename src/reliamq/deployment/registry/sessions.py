@@ -29,7 +29,7 @@ Identify = Callable[[], Awaitable[Service]]
 IDENTITY_SECONDS = 60.0
 IDENTITY_RETRY_SECONDS = 2.0
 FIRST_IDENTITY_SECONDS = 3.0
-"""The first heartbeat waits this long for the other broker's identity, because a presence without it delays a move."""
+"""The first heartbeat waits this long for the other broker's identity. A registration without it delays a move."""
 
 
 def has_metadata(backend: Backend) -> bool:
@@ -45,11 +45,11 @@ class Session:
 
     Args:
         backend: The broker.
-        identify: Returns the service. Without it, the process has no presence.
+        identify: Returns the service. Without it, the process has no registration.
 
     Attributes:
         watchers: The watcher of `broker`, and during a migration then that of `previous_broker`.
-        usage: What the presence says.
+        usage: What the registration says.
     """
 
     def __init__(self, backend: Backend, identify: Identify | None) -> None:
@@ -108,7 +108,7 @@ def _retry_identity(error: Exception) -> float:
 
 @asynccontextmanager
 async def open_session(backend: Backend) -> AsyncIterator[Session]:
-    """Open a session without a presence, for a command."""
+    """Open a session without a registration, for a command."""
     session = Session(backend, None)
     try:
         session.start()

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Generic, TypeVar
 
-from reliamq.deployment.registry.entries import LEADER, PRESENCE, ROUTE, Leader, Presence, Route
+from reliamq.deployment.registry.entries import LEADER, REGISTRATION, ROUTE, Leader, Registration, Route
 from reliamq.spi import KeepsMetadata, MetadataEntry
 
 __all__ = ["HEARTBEAT_SECONDS", "LIVE_SECONDS", "Observed", "Snapshot", "parse", "read_snapshot"]
@@ -18,12 +18,12 @@ __all__ = ["HEARTBEAT_SECONDS", "LIVE_SECONDS", "Observed", "Snapshot", "parse",
 logger = logging.getLogger("reliamq.deployment")
 
 T = TypeVar("T")
-E = TypeVar("E", Presence, Route, Leader)
+E = TypeVar("E", Registration, Route, Leader)
 
 HEARTBEAT_SECONDS = 7.0
-"""A presence is rewritten when it is older than this."""
+"""A registration is rewritten when it is older than this."""
 LIVE_SECONDS = 20.0
-"""A presence that is older than this has no running process."""
+"""A registration that is older than this has no running process."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,13 +53,13 @@ class Snapshot:
 
     Attributes:
         read_at: When the read began, on the monotonic clock.
-        presences: The presences, by entry name.
+        registrations: The registrations, by entry name.
         routes: The routes, by topic.
         leaders: The leaders, by service.
     """
 
     read_at: float
-    presences: Mapping[str, Observed[Presence]] = field(default_factory=dict)
+    registrations: Mapping[str, Observed[Registration]] = field(default_factory=dict)
     routes: Mapping[str, Observed[Route]] = field(default_factory=dict)
     leaders: Mapping[str, Observed[Leader]] = field(default_factory=dict)
 
@@ -67,9 +67,9 @@ class Snapshot:
         """Return how many seconds old an entry was when it was read."""
         return max(0.0, self.read_at - entry.written_at)
 
-    def live_presences(self) -> Iterator[Presence]:
-        """Yield the presences of running processes."""
-        return (entry.value for entry in self.presences.values() if self.age_of(entry) < LIVE_SECONDS)
+    def live_registrations(self) -> Iterator[Registration]:
+        """Yield the registrations of running processes."""
+        return (entry.value for entry in self.registrations.values() if self.age_of(entry) < LIVE_SECONDS)
 
     def route_of(self, topic: str) -> Route | None:
         entry = self.routes.get(topic)
@@ -88,7 +88,7 @@ def parse(entries: Mapping[str, MetadataEntry], read_at: float, previous: Snapsh
     earlier = previous or Snapshot(-math.inf)
     return Snapshot(
         read_at,
-        _parse_kind(Presence, PRESENCE, entries, earlier.presences, earlier.read_at),
+        _parse_kind(Registration, REGISTRATION, entries, earlier.registrations, earlier.read_at),
         _parse_kind(Route, ROUTE, entries, earlier.routes, earlier.read_at),
         _parse_kind(Leader, LEADER, entries, earlier.leaders, earlier.read_at),
     )

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any, TypeVar, cast
 
-from reliamq.deployment.registry.entries import ROUTE, Leader, Presence, Role, Route
+from reliamq.deployment.registry.entries import ROUTE, Leader, Registration, Role, Route
 from reliamq.deployment.registry.snapshot import Snapshot, parse
 from reliamq.runtime.backoff import RetryDelay
 from reliamq.runtime.errors import summarize_error
@@ -66,7 +66,7 @@ class Watcher:
         self.error: Exception | None = None
         self.identity = ""
         self._requests = asyncio.Queue[_Request]()
-        self._excused_until = -math.inf
+        self._fail_open_until = -math.inf
         self._has_warned = False
         self._failed_at: dict[str, float] = {}
         self._failure_log = OutageLog(logger)
@@ -82,7 +82,7 @@ class Watcher:
         read_at = -math.inf if self.snapshot is None else self.snapshot.read_at
         if route is not None and route.is_changing:
             return read_at + SHORT_LEASE_SECONDS
-        return max(read_at + LONG_LEASE_SECONDS, self._excused_until)
+        return max(read_at + LONG_LEASE_SECONDS, self._fail_open_until)
 
     def is_current(self, topic: str) -> bool:
         """Return whether enough of a topic's lease is left for an ordinary send."""
@@ -100,7 +100,7 @@ class Watcher:
                 started = time.monotonic()
                 self.snapshot = parse(await metadata.read(), started, self.snapshot)
                 self.error = None
-                self._excused_until = -math.inf
+                self._fail_open_until = -math.inf
             return self.snapshot
 
         try:
@@ -108,10 +108,10 @@ class Watcher:
         except Exception as error:
             self.error = error
             if isinstance(error, ConfigurationError):
-                self._excuse(error)
+                self._fail_open(error)
             raise
 
-    async def write(self, name: str, entry: Presence | Route | Leader, revision: int) -> bool:
+    async def write(self, name: str, entry: Registration | Route | Leader, revision: int) -> bool:
         """Store an entry if it still has this revision, and return whether it had. Raises its errors."""
         try:
             is_written = await self._request(
@@ -227,9 +227,9 @@ class Watcher:
         if self.role is not Role.ONLY:
             self._failure_log.warning("waiting for %s: %s", self.backend.url, summarize_error(error))
         elif await self._responds() and (error := await self._try_refresh()) is not None and await self._responds():
-            self._excuse(error)
+            self._fail_open(error)
         else:
-            self._excused_until = -math.inf
+            self._fail_open_until = -math.inf
         return error is None
 
     async def _try_refresh(self) -> Exception | None:
@@ -248,12 +248,12 @@ class Watcher:
             logger.debug("probing %s failed: %r", self.backend.url, error)
             return False
 
-    def _excuse(self, error: Exception) -> None:
+    def _fail_open(self, error: Exception) -> None:
         """Let an application that is not migrating publish to a broker of which only the metadata is unavailable."""
         if self.role is not Role.ONLY:
             return
 
-        self._excused_until = time.monotonic() + 4 * LONG_LEASE_SECONDS
+        self._fail_open_until = time.monotonic() + 4 * LONG_LEASE_SECONDS
         if not self._has_warned:
             self._has_warned = True
             logger.warning(UNREADABLE, self.backend.url, summarize_error(error))

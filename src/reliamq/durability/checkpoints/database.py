@@ -16,13 +16,14 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from reliamq.database import READING, lacks_table, now_seconds, permanent_errors
 from reliamq.database.restores import require_restored
-from reliamq.durability.checkpoints.state import DatabaseState, GroupKey, RecordedLoss
+from reliamq.durability.checkpoints.state import DatabaseState, RecordedLoss
 from reliamq.idempotency.tables import lock, placed
 from reliamq.idempotency.versions import retry_on_conflict
 from reliamq.outbox.transaction_settings import set_idle_timeout
 from reliamq.parts.data_loss import DatabaseLoss
 from reliamq.settings import TableSettings
 from reliamq.spi import ConfigurationError
+from reliamq.topics.groups import GroupKey
 
 __all__ = ["DatabaseCheckpoints"]
 

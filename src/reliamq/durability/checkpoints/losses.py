@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from reliamq.durability.checkpoints.state import DatabaseState, GroupKey, is_outbox
+from reliamq.durability.checkpoints.state import DatabaseState, is_outbox
 from reliamq.parts.data_loss import DatabaseLoss
+from reliamq.topics.groups import GroupKey
 
 __all__ = ["describe_gap", "find_database_loss", "subject_of"]
 

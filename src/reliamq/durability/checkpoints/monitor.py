@@ -12,13 +12,14 @@ from math import inf
 from typing import TYPE_CHECKING
 
 from reliamq.durability.checkpoints.losses import describe_gap, find_database_loss, subject_of
-from reliamq.durability.checkpoints.state import DatabaseState, GroupKey
+from reliamq.durability.checkpoints.state import DatabaseState
 from reliamq.durability.reporting import DatabaseLossReporter
 from reliamq.parts.data_loss import DatabaseLoss, report_data_loss
 from reliamq.runtime.backoff import RetryDelay
 from reliamq.runtime.tasks import background_tasks
 from reliamq.spi import BrokerUnavailable, Checkpoints, KeepsCheckpoints
 from reliamq.telemetry.health import ComponentHealth
+from reliamq.topics.groups import GroupKey
 
 if TYPE_CHECKING:  # it loads SQLAlchemy
     from reliamq.durability.checkpoints.database import DatabaseCheckpoints

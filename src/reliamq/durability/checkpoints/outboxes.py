@@ -10,9 +10,10 @@ from collections.abc import Awaitable, Callable
 
 from reliamq.durability.checkpoints.database import DatabaseCheckpoints
 from reliamq.durability.checkpoints.losses import find_database_loss
-from reliamq.durability.checkpoints.state import OUTBOX_GROUP, DatabaseState, GroupKey
+from reliamq.durability.checkpoints.state import OUTBOX_GROUP, DatabaseState
 from reliamq.durability.reporting import LossReporters
 from reliamq.parts.data_loss import DatabaseLoss
+from reliamq.topics.groups import GroupKey
 
 __all__ = ["OutboxCheckpoints"]
 

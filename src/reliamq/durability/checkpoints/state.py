@@ -3,10 +3,10 @@
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-__all__ = ["OUTBOX_GROUP", "DatabaseState", "GroupKey", "RecordedLoss", "is_outbox"]
+from reliamq.topics.groups import GroupKey
 
-GroupKey = tuple[str, str]
-"""A topic and a consumer group."""
+__all__ = ["OUTBOX_GROUP", "DatabaseState", "RecordedLoss", "is_outbox"]
+
 OUTBOX_GROUP = "reliamq-outbox-"
 """The prefix of the names that take the place of a group in the checkpoints of relays."""
 

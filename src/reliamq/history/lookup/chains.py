@@ -7,9 +7,9 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime
 
-from reliamq.history.decision import may_be_same_type
 from reliamq.history.lookup.records import Criteria, Record
 from reliamq.history.results import GroupOutcome, MessageHistory
+from reliamq.history.tracking.decision import may_be_same_type
 
 __all__ = ["Chains", "as_trees"]
 

@@ -7,9 +7,9 @@ from collections.abc import Collection, Sequence
 from reliamq.history.context import HistoryContext
 from reliamq.history.lookup.database import DatabaseSearch
 from reliamq.history.lookup.records import Criteria, Record
-from reliamq.history.remote.protocol import MAX_ROWS, FoundMessage, SearchQuery, SearchResult
 from reliamq.history.results import MessageHistory, MessageState
-from reliamq.history.sources import RemoteSource, Source
+from reliamq.history.storage.remote.protocol import MAX_ROWS, FoundMessage, SearchQuery, SearchResult
+from reliamq.history.storage.sources import RemoteSource, Source
 
 __all__ = ["DashboardSearch", "Search", "answer_search"]
 

@@ -10,15 +10,15 @@ from sqlalchemy import Connection, RowMapping, Select, Table, and_, func, inspec
 
 from reliamq.database import permanent_errors
 from reliamq.history.context import HistoryContext
-from reliamq.history.indexes import missing_indexes
 from reliamq.history.lookup.outbox import combine, outbox_queries, outbox_record
 from reliamq.history.lookup.records import Criteria, Record, consumer_record, time_of
-from reliamq.history.sources import Source
-from reliamq.history.tables import WHOLE_GROUP, history_tables, stored_key
+from reliamq.history.storage.indexes import missing_indexes
+from reliamq.history.storage.sources import Source
 from reliamq.idempotency.tables import lease, placed, processed
 from reliamq.outbox.table import outbox_tables
 from reliamq.parts.paging import pages_of
 from reliamq.spi import NotPermitted
+from reliamq.stores.history_tables import WHOLE_GROUP, history_tables, stored_key
 from reliamq.topics import Plain
 
 __all__ = ["DatabaseSearch"]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from reliamq.history.lookup.dashboard import Search
-from reliamq.history.sources import RemoteSource, Source
+from reliamq.history.storage.sources import RemoteSource, Source
 from reliamq.runtime.text import describe_duration
 from reliamq.settings import Settings
 

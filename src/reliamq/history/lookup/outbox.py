@@ -13,7 +13,7 @@ from sqlalchemy import ColumnElement, RowMapping, Select, Table, and_, literal_c
 from reliamq.database import MYSQL
 from reliamq.history.lookup.records import Criteria, Record, time_of
 from reliamq.history.results import MessageHistory, MessageState
-from reliamq.history.sources import Source
+from reliamq.history.storage.sources import Source
 from reliamq.outbox.due import WAS_DUE_HEADER
 from reliamq.outbox.table import CORRELATED, INDEXED_KEY, MAX_INDEXED_KEY_BYTES
 from reliamq.parts.paging import pages_of

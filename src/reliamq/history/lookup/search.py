@@ -15,9 +15,9 @@ from reliamq.history.lookup.database import DatabaseSearch
 from reliamq.history.lookup.dead_letters import MAX_DEAD_LETTERS, DeadLetterSearch
 from reliamq.history.lookup.notes import describe_limits, describe_search, name_of
 from reliamq.history.lookup.records import Criteria, Record
-from reliamq.history.outcomes import SentMessage, Tracker, open_tracker
 from reliamq.history.results import GroupOutcome, History, MessageState
-from reliamq.history.sources import RemoteSource, Source
+from reliamq.history.storage.sources import RemoteSource, Source
+from reliamq.history.tracking.tracker import SentMessage, Tracker, open_tracker
 from reliamq.runtime.errors import summarize_error
 from reliamq.spi import ReliamqError
 from reliamq.spi.arguments import check_whole_number, need

@@ -12,9 +12,9 @@ from reliamq.consuming.observer import FinishedAttempt
 from reliamq.history.recording.buffer import EventBuffer
 from reliamq.history.recording.descriptions import GroupDescriptions
 from reliamq.history.recording.events import EventRecord
-from reliamq.history.tables import Event, Evidence
 from reliamq.spi import Message, Undecodable, return_topic
 from reliamq.stores import Databases
+from reliamq.stores.history_tables import Event, Evidence
 from reliamq.topics import Topic
 
 __all__ = ["AttemptRecorder"]

@@ -13,14 +13,14 @@ import anyio
 
 from reliamq.database import is_about_values
 from reliamq.history.recording.events import EventRecord, add_events
-from reliamq.history.sources import prepared_source
-from reliamq.history.tables import is_unusable
+from reliamq.history.storage.sources import prepared_source
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.outage_log import OutageLog
 from reliamq.runtime.polling import poll
 from reliamq.runtime.tasks import background_tasks
 from reliamq.spi import ConfigurationError
 from reliamq.stores import Databases
+from reliamq.stores.history_tables import is_unusable
 
 __all__ = ["EventBuffer"]
 

@@ -10,20 +10,20 @@ from typing import Any
 
 from reliamq.handlers import Handler
 from reliamq.history.recording.events import operator_event_retention
-from reliamq.history.tables import WHOLE_GROUP, Evidence
 from reliamq.settings import Settings
+from reliamq.stores.history_tables import WHOLE_GROUP, Evidence
 from reliamq.topics import Topic
+from reliamq.topics.groups import GroupKey
 
-__all__ = ["Description", "GroupDescriptions", "GroupKey", "describe_groups"]
+__all__ = ["Description", "GroupDescriptions", "describe_groups"]
 
-GroupKey = tuple[str, str]  # topic, group
 
 _DICT_ANNOTATION = re.compile(r"(<class '|typing\.)?[Dd]ict\b[^|]*")
 
 
 @dataclass(frozen=True, slots=True)
 class Description:
-    """The columns of a row that come from the application. See `reliamq.history.tables.HistoryTables`."""
+    """The columns of a row that come from the application. See `reliamq.stores.history_tables.HistoryTables`."""
 
     evidence: str
     evidence_seconds: float

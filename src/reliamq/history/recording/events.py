@@ -12,12 +12,12 @@ from typing import Any
 from sqlalchemy import delete, insert, select
 
 from reliamq.database import now_seconds, permanent_errors
-from reliamq.history.sources import Source
-from reliamq.history.tables import Event, history_tables, stored_key
+from reliamq.history.storage.sources import Source
 from reliamq.idempotency.versions import retry_on_conflict
 from reliamq.settings import Settings
 from reliamq.spi import Message
 from reliamq.spi.messages import MAX_ID_CHARACTERS
+from reliamq.stores.history_tables import Event, history_tables, stored_key
 from reliamq.telemetry.errors import storable
 
 __all__ = ["EventRecord", "add_events", "delete_expired_events", "operator_event_retention"]

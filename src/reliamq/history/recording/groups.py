@@ -1,4 +1,4 @@
-"""Keeps `reliamq_history_group` current. `reliamq.history.tables.HistoryTables` defines the meaning of its rows."""
+"""Keeps `reliamq_history_group` current. `HistoryTables` defines the meaning of its rows."""
 
 from __future__ import annotations
 
@@ -14,25 +14,26 @@ from sqlalchemy.ext.asyncio import AsyncConnection
 
 from reliamq.database import now_seconds, permanent_errors
 from reliamq.database.restores import require_restored
-from reliamq.history.recording.descriptions import Description, GroupKey
-from reliamq.history.sources import Source
-from reliamq.history.tables import (
+from reliamq.history.recording.descriptions import Description
+from reliamq.history.storage.sources import Source
+from reliamq.idempotency.versions import is_conflict, retry_if
+from reliamq.stores.history_tables import (
+    DISCOVERED_SECONDS,
     FORMER_WINDOW,
     REFRESH_SECONDS,
     RETIREMENT,
-    SIGHTING_SECONDS,
     WHOLE_GROUP,
     Evidence,
     history_tables,
 )
-from reliamq.idempotency.versions import is_conflict, retry_if
+from reliamq.topics.groups import GroupKey
 
 __all__ = ["DeclaredGroup", "record_groups", "sighted_group"]
 
 REFRESH_AFTER_SECONDS = REFRESH_SECONDS / 2
 ABANDONED_AFTER_SECONDS = 86_400.0
 """A group whose workers have been gone for this long has moved, if the application now only declares it."""
-SIGHTING = Description(Evidence.ELSEWHERE, SIGHTING_SECONDS, 0.0)
+DISCOVERED = Description(Evidence.ELSEWHERE, DISCOVERED_SECONDS, 0.0)
 
 StoredRows = Mapping[str, Row[Any]]  # by message type
 
@@ -56,7 +57,7 @@ class DeclaredGroup:
 
 def sighted_group(topic: str, name: str) -> DeclaredGroup:
     """Describe a group that the broker has just listed. It is recorded only if it has no rows yet."""
-    return DeclaredGroup((topic, name), {WHOLE_GROUP: SIGHTING}, time.monotonic(), is_running=False)
+    return DeclaredGroup((topic, name), {WHOLE_GROUP: DISCOVERED}, time.monotonic(), is_running=False)
 
 
 async def record_groups(source: Source, groups: Sequence[DeclaredGroup]) -> None:
@@ -103,7 +104,7 @@ def _is_outdated(group: DeclaredGroup, stored: StoredRows) -> bool:
 
     if (whole := stored.get(WHOLE_GROUP)) is None:
         return True
-    if group.rows[WHOLE_GROUP] is SIGHTING:
+    if group.rows[WHOLE_GROUP] is DISCOVERED:
         return False
 
     age: float = abs(whole.now - whole.last_seen_at)  # the clock may have stepped back

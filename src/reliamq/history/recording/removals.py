@@ -13,11 +13,11 @@ from sqlalchemy.exc import DBAPIError
 
 from reliamq.database import permanent_errors
 from reliamq.history.recording.events import EventRecord, add_events, operator_event_retention
-from reliamq.history.sources import Source, prepared_source
-from reliamq.history.tables import FEATURE, WHOLE_GROUP, Event, history_tables, is_unusable
+from reliamq.history.storage.sources import Source, prepared_source
 from reliamq.runtime.errors import summarize_error
 from reliamq.spi import DeadLetterRecord, NotPermitted, StoreUnavailable
 from reliamq.stores import Databases
+from reliamq.stores.history_tables import FEATURE, WHOLE_GROUP, Event, history_tables, is_unusable
 from reliamq.stores.optional_tables import log_unavailable
 
 __all__ = ["RemovalRecorder"]

@@ -1,6 +1,6 @@
-"""Records why the follow-up messages of an application may repeat after a restore. `history.repeats` reads that.
+"""Records why the follow-up messages of an application may repeat after a restore.
 
-Each fact is a notice that is inserted once and never changed, so its time says since when the fact holds.
+Each risk is a `Notice` that is inserted once and never changed, so its time says since when the risk exists.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from sqlalchemy.exc import DBAPIError, IntegrityError
 from reliamq.database import now_seconds, permanent_errors
 from reliamq.database.restores import require_restored
 from reliamq.handlers import Handler
-from reliamq.history.sources import Source
-from reliamq.history.store import NOTICE_PREFIX
-from reliamq.history.tables import WHOLE_GROUP, history_tables, is_unusable
+from reliamq.history.storage.sources import Source
+from reliamq.history.storage.store import NOTICE_PREFIX
 from reliamq.idempotency.versions import is_conflict, retry_if
 from reliamq.runtime.errors import summarize_error
 from reliamq.spi import NotPermitted
+from reliamq.stores.history_tables import WHOLE_GROUP, history_tables, is_unusable
 from reliamq.topics.derived_ids import RepeatRisk, risks_of
 
 __all__ = ["DERIVES_IDS", "REPEATS", "UPGRADED", "describe_risks", "record_risks"]

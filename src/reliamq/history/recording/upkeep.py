@@ -20,17 +20,18 @@ from reliamq.brokers import Brokers
 from reliamq.brokers.groups import list_groups
 from reliamq.database import lacks_table
 from reliamq.handlers import Handler
-from reliamq.history.recording.descriptions import GroupDescriptions, GroupKey
+from reliamq.history.recording.descriptions import GroupDescriptions
 from reliamq.history.recording.events import delete_expired_events
 from reliamq.history.recording.groups import DeclaredGroup, record_groups, sighted_group
 from reliamq.history.recording.risks import describe_risks, record_risks
-from reliamq.history.sources import Source, prepared_source
-from reliamq.history.tables import FEATURE, is_unusable
+from reliamq.history.storage.sources import Source, prepared_source
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.polling import poll
 from reliamq.runtime.tasks import background_tasks
 from reliamq.stores import Databases
+from reliamq.stores.history_tables import FEATURE, is_unusable
 from reliamq.stores.optional_tables import log_unavailable
+from reliamq.topics.groups import GroupKey
 
 __all__ = ["Upkeep"]
 

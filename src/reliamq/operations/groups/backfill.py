@@ -9,13 +9,13 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, closing
 from dataclasses import dataclass, field, replace
 
-from reliamq.history.decision import Sending
-from reliamq.history.groups import Group
-from reliamq.history.outcomes import Kind, Tracker, open_tracker
-from reliamq.history.replay.backfill import choose_for_backfill
-from reliamq.history.replay.choice import Choice
-from reliamq.history.replay.throttle import open_throttle
-from reliamq.history.spool import Spool
+from reliamq.history.resending.backfill import choose_for_backfill
+from reliamq.history.resending.choice import Choice
+from reliamq.history.resending.throttle import open_throttle
+from reliamq.history.tracking.decision import Sending
+from reliamq.history.tracking.groups import Group
+from reliamq.history.tracking.spool import Spool
+from reliamq.history.tracking.tracker import Kind, Tracker, open_tracker
 from reliamq.operations.groups.inventory import Inventory
 from reliamq.operations.groups.past_messages import PastMessages, read_log, read_outboxes
 from reliamq.operations.groups.spool import MessageList, open_spool

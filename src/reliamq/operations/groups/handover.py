@@ -19,11 +19,11 @@ from typing import Any, ClassVar, Literal
 
 from reliamq.brokers.publishing import open_publisher
 from reliamq.handlers import Handler
-from reliamq.history.evidence import summarize_events
-from reliamq.history.groups import Group
-from reliamq.history.outcomes import Kind, Tracker, open_tracker
+from reliamq.history.tracking.groups import Group
+from reliamq.history.tracking.reader import summarize_events
+from reliamq.history.tracking.tracker import Kind, Tracker, open_tracker
 from reliamq.operations.groups.inventory import Inventory, read_dead_letters
-from reliamq.operations.groups.journal import Progress, Step, read_progress, write_progress
+from reliamq.operations.groups.journal import RenameProgress, Step, read_progress, write_progress
 from reliamq.operations.groups.pending import CatchUp, Pending, scan_pending
 from reliamq.operations.groups.records import GroupRecords, LeaseCopier
 from reliamq.operations.groups.spool import IdSet, open_spool
@@ -106,7 +106,7 @@ class Handover(ABC):
             for handler in context.inventory.app.handlers
             if handler.topic.name == topic and handler.group in (context.old, context.new)
         ]
-        self.progress = Progress(topic, context.old, context.new)
+        self.progress = RenameProgress(topic, context.old, context.new)
         self.old_status: GroupStatus | None = None
         self.new_status: GroupStatus | None = None
 
@@ -127,7 +127,7 @@ class Handover(ABC):
         self.old_status = by_group.get(context.old)
         self.new_status = by_group.get(context.new)
 
-        self.progress = Progress(self.topic, context.old, context.new)
+        self.progress = RenameProgress(self.topic, context.old, context.new)
         for stored in (await read_progress(self._metadata)).values():
             if stored.topic != self.topic or {stored.old, stored.new}.isdisjoint({context.old, context.new}):
                 continue

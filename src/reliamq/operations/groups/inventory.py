@@ -9,7 +9,7 @@ from dataclasses import replace
 from reliamq.app import Reliamq
 from reliamq.brokers import brokers_of, is_external, open_group_reader, with_external_topics
 from reliamq.brokers.composite import CompositeBackend, members_of
-from reliamq.deployment.registry.entries import Presence
+from reliamq.deployment.registry.entries import Registration
 from reliamq.deployment.registry.snapshot import LIVE_SECONDS, read_snapshot
 from reliamq.parts.paging import scan_of
 from reliamq.spi import (
@@ -25,7 +25,7 @@ from reliamq.spi import (
     return_topic,
 )
 
-__all__ = ["Inventory", "delete_group", "read_dead_letters", "read_presences"]
+__all__ = ["Inventory", "delete_group", "read_dead_letters", "read_registrations"]
 
 
 class Inventory:
@@ -105,8 +105,12 @@ class Inventory:
 
         # A broker may not notice a paused consumer, or one that has not answered in time
         is_uncertain = is_paused or (backend.capabilities.networked and "members" in status.estimates)
-        presences = await read_presences(backend) if is_uncertain else ()
-        if services := {presence.service for presence in presences if (status.topic, status.group) in presence.groups}:
+        registrations = await read_registrations(backend) if is_uncertain else ()
+        if services := {
+            registration.service
+            for registration in registrations
+            if (status.topic, status.group) in registration.groups
+        }:
             return (
                 f"{subject} has workers in {', '.join(sorted(services))} (a stopped one counts for {LIVE_SECONDS:g} s)"
             )
@@ -121,10 +125,10 @@ def _add_returned(status: GroupStatus, returned: GroupStatus | None) -> GroupSta
     )
 
 
-async def read_presences(backend: Backend) -> Sequence[Presence]:
-    """Return the presences of the processes that are using a broker."""
+async def read_registrations(backend: Backend) -> Sequence[Registration]:
+    """Return the registrations of the processes that are using a broker."""
     members = [member for member in members_of(backend) if isinstance(member, KeepsMetadata)]
-    return [presence for member in members for presence in (await read_snapshot(member)).live_presences()]
+    return [registration for member in members for registration in (await read_snapshot(member)).live_registrations()]
 
 
 async def read_dead_letters(backend: Backend, topic: str, group: str) -> Sequence[DeadLetterRecord]:

@@ -11,7 +11,7 @@ from hashlib import blake2b
 from reliamq.brokers.composite import members_of
 from reliamq.spi import Backend, ConfigurationError, KeepsMetadata
 
-__all__ = ["Progress", "Step", "discard_progress", "find_renames", "read_progress", "write_progress"]
+__all__ = ["RenameProgress", "Step", "discard_progress", "find_renames", "read_progress", "write_progress"]
 
 PREFIX = "rename/"
 
@@ -32,7 +32,7 @@ class Step(IntEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Progress:
+class RenameProgress:
     """The state of a rename on one topic.
 
     Attributes:
@@ -59,19 +59,19 @@ class Progress:
         return PREFIX + blake2b(f"{self.topic}/{self.old}".encode(), digest_size=12).hexdigest()
 
 
-async def read_progress(backend: KeepsMetadata) -> Mapping[str, Progress]:
-    """Return the unfinished renames on a broker, by `Progress.name`."""
+async def read_progress(backend: KeepsMetadata) -> Mapping[str, RenameProgress]:
+    """Return the unfinished renames on a broker, by `RenameProgress.name`."""
     async with backend.metadata() as metadata:
         entries = await metadata.read()
 
     return {
-        name: Progress(**{**json.loads(entry.value), "revision": entry.revision})
+        name: RenameProgress(**{**json.loads(entry.value), "revision": entry.revision})
         for name, entry in entries.items()
         if name.startswith(PREFIX)
     }
 
 
-async def write_progress(backend: KeepsMetadata, progress: Progress) -> Progress:
+async def write_progress(backend: KeepsMetadata, progress: RenameProgress) -> RenameProgress:
     """Store the progress, and return it with its new revision.
 
     Raises:
@@ -89,7 +89,7 @@ async def write_progress(backend: KeepsMetadata, progress: Progress) -> Progress
     return replace(progress, revision=entry.revision)
 
 
-async def find_renames(backend: Backend, topic: str, group: str) -> Sequence[Progress]:
+async def find_renames(backend: Backend, topic: str, group: str) -> Sequence[RenameProgress]:
     """Return the unfinished renames from or to a group."""
     return [
         progress
@@ -100,7 +100,7 @@ async def find_renames(backend: Backend, topic: str, group: str) -> Sequence[Pro
     ]
 
 
-async def discard_progress(backend: Backend, progress: Progress) -> None:
+async def discard_progress(backend: Backend, progress: RenameProgress) -> None:
     """Delete the entry of a rename."""
     for member in members_of(backend):
         if isinstance(member, KeepsMetadata):

@@ -6,13 +6,13 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from reliamq.brokers.groups import BACKFILL_PREFIX, LEFT_BY_BACKFILL, list_broker_groups
-from reliamq.deployment.registry.entries import Presence
-from reliamq.history.evidence import DATABASE_ERRORS, GroupRow
-from reliamq.history.outcomes import open_tracker
-from reliamq.history.tables import WHOLE_GROUP, Evidence
-from reliamq.operations.groups.inventory import Inventory, read_presences
+from reliamq.deployment.registry.entries import Registration
+from reliamq.history.tracking.reader import DATABASE_ERRORS, GroupRow
+from reliamq.history.tracking.tracker import open_tracker
+from reliamq.operations.groups.inventory import Inventory, read_registrations
 from reliamq.runtime.errors import summarize_error
 from reliamq.spi import Backend, GroupStatus, ReliamqError
+from reliamq.stores.history_tables import WHOLE_GROUP, Evidence
 
 __all__ = ["GroupEntry", "GroupList", "Records", "list_all_groups", "read_records"]
 
@@ -109,9 +109,9 @@ async def _list_broker(
 ) -> None:
     listings = await list_broker_groups(backend, topics)
     problem = None
-    presences: Sequence[Presence] = ()
+    registrations: Sequence[Registration] = ()
     try:
-        presences = await read_presences(backend)
+        registrations = await read_registrations(backend)
     except (ReliamqError, OSError) as error:
         result.incomplete.append(f"cannot read which services are running: {summarize_error(error)}")
 
@@ -130,7 +130,7 @@ async def _list_broker(
             result.incomplete.append(problem)
 
         for name in names:
-            running = {presence.service for presence in presences if (topic, name) in presence.groups}
+            running = {registration.service for registration in registrations if (topic, name) in registration.groups}
             is_missing = problem is None and name not in statuses
             result.groups.append(_entry(inventory, (topic, name), statuses.get(name), running, records, is_missing))
 

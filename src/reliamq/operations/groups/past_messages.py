@@ -12,8 +12,8 @@ from hashlib import blake2b
 from sqlalchemy import literal, select
 
 from reliamq.brokers.groups import BACKFILL_PREFIX, list_broker_groups
-from reliamq.history.sent_rows import read_outbox_state, read_sent_rows
-from reliamq.history.sources import Source, Sources
+from reliamq.history.storage.sources import Source, Sources
+from reliamq.history.tracking.sent_rows import read_outbox_state, read_sent_rows
 from reliamq.operations.groups.inventory import Inventory, delete_group
 from reliamq.operations.groups.spool import MessageList
 from reliamq.operations.groups.transfer import drain

@@ -14,12 +14,12 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.app import Reliamq, databases_of
 from reliamq.database import READING, has_table, now_seconds, open_engine, permanent_errors
-from reliamq.history.tables import RETIREMENT, WHOLE_GROUP, Evidence, history_tables
 from reliamq.idempotency.tables import lease, placed, processed
 from reliamq.idempotency.versions import is_conflict, retry_if
 from reliamq.outbox.table import outbox_tables
 from reliamq.settings import TableSettings
 from reliamq.spi import IdempotencyStore, LeaseGrant, ProcessedId, StoreUnavailable
+from reliamq.stores.history_tables import RETIREMENT, WHOLE_GROUP, Evidence, history_tables
 from reliamq.stores.leases import open_lease_store
 
 __all__ = ["GroupRecords", "LeaseCopier", "open_lease_copier", "open_records"]

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from reliamq.deployment.memory import forget_group
+from reliamq.deployment.state import forget_group
 from reliamq.operations.groups import pauses
 from reliamq.operations.groups.inventory import Inventory, delete_group, read_dead_letters
-from reliamq.operations.groups.journal import Progress, Step, discard_progress, find_renames
+from reliamq.operations.groups.journal import RenameProgress, Step, discard_progress, find_renames
 from reliamq.operations.groups.listing import read_records
 from reliamq.parts.paging import remove_from
 from reliamq.spi import Backend, ConfigurationError, DeadLetterRecord, GroupStatus
@@ -25,7 +25,7 @@ class Remains:
     backend: Backend
     status: GroupStatus | None
     dead_letters: Sequence[DeadLetterRecord]
-    renames: Sequence[Progress]
+    renames: Sequence[RenameProgress]
 
 
 class Removal:

@@ -15,7 +15,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
 
-from reliamq.deployment.memory import forget_group
+from reliamq.deployment.state import forget_group
 from reliamq.handlers import Handler, IdempotencyKey
 from reliamq.handlers.handler import call_of
 from reliamq.operations.groups import pauses

@@ -8,7 +8,7 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from reliamq.app import Reliamq, databases_of
 from reliamq.brokers import brokers_of
-from reliamq.history.outcomes import open_tracker
+from reliamq.history.tracking.tracker import open_tracker
 from reliamq.monitoring.status import open_outbox_reader
 from reliamq.operations.declaration import find_missing_tables
 from reliamq.parts.rules import Audit, Rule, names_of

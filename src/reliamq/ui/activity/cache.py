@@ -8,11 +8,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from reliamq.app import Reliamq, databases_of
-from reliamq.history.sources import open_sources
+from reliamq.history.storage.sources import open_sources
 from reliamq.telemetry import otel
+from reliamq.topics.groups import GroupKey
 from reliamq.ui.activity import notes
 from reliamq.ui.activity.latency import Latency, measure_latency
-from reliamq.ui.activity.records import GroupKey, Records, find_records
+from reliamq.ui.activity.records import Records, find_records
 from reliamq.ui.activity.throughput import RowCounter, Throughput
 from reliamq.ui.activity.totals import Totals, sum_totals
 from reliamq.ui.background import BackgroundTasks, describe_cause, with_timeout

@@ -12,10 +12,11 @@ from datetime import datetime
 from sqlalchemy import select
 
 from reliamq.database import now_seconds
-from reliamq.history.indexes import missing_indexes
+from reliamq.history.storage.indexes import missing_indexes
 from reliamq.outbox.due import WAS_DUE_HEADER
 from reliamq.outbox.table import outbox_tables
-from reliamq.ui.activity.records import GroupKey, Records, RecordTable
+from reliamq.topics.groups import GroupKey
+from reliamq.ui.activity.records import Records, RecordTable
 from reliamq.ui.activity.throughput import WINDOW_SECONDS
 
 __all__ = ["Latency", "measure_latency"]

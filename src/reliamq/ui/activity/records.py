@@ -12,16 +12,15 @@ import anyio
 from sqlalchemy import ColumnElement, Connection, Row, Subquery, Table, case, literal_column, select, true
 
 from reliamq.database import has_table
-from reliamq.history.sources import RemoteSource, Source, Sources
-from reliamq.history.tables import WHOLE_GROUP, Event, Evidence, history_tables
+from reliamq.history.storage.sources import RemoteSource, Source, Sources
 from reliamq.idempotency.tables import lease, placed, processed
 from reliamq.outbox.table import outbox_tables
+from reliamq.stores.history_tables import WHOLE_GROUP, Event, Evidence, history_tables
+from reliamq.topics.groups import GroupKey
 from reliamq.ui.background import describe_cause
 
-__all__ = ["GroupKey", "RecordTable", "Records", "describe_source", "find_records"]
+__all__ = ["RecordTable", "Records", "describe_source", "find_records"]
 
-GroupKey = tuple[str, str]
-"""A topic and a group. For sent messages, the group is empty."""
 
 SOURCE_TIMEOUT_SECONDS = 10.0
 KINDS_OF_EVIDENCE = (Evidence.INBOX, Evidence.LEASE, Evidence.NONE)
@@ -34,7 +33,8 @@ class RecordTable:
     Attributes:
         time: An indexed column, which less `offset` is the time at which the message was sent or handled.
         retention: How long rows are kept, in seconds.
-        groups: The groups whose handled messages it has, or None if it has sent messages.
+        groups: The groups whose handled messages it has, or None if it has sent messages, whose `GroupKey` has an
+            empty group.
         is_counted: Excludes rows that mean something else, such as leases that are still held.
         counts_failures: Whether the counted rows are the failed attempts of `groups` instead.
     """

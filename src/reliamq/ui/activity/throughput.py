@@ -12,7 +12,8 @@ from datetime import UTC, datetime
 from sqlalchemy import Executable, Integer, cast, func, literal_column, select
 
 from reliamq.database import now_seconds
-from reliamq.ui.activity.records import GroupKey, RecordTable
+from reliamq.topics.groups import GroupKey
+from reliamq.ui.activity.records import RecordTable
 
 __all__ = ["WINDOW_SECONDS", "RowCounter", "Throughput"]
 

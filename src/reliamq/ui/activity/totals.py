@@ -6,8 +6,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from reliamq.app import Reliamq
+from reliamq.topics.groups import GroupKey
 from reliamq.ui.activity import notes
-from reliamq.ui.activity.records import GroupKey, Records, RecordTable
+from reliamq.ui.activity.records import Records, RecordTable
 from reliamq.ui.activity.throughput import RowCounter, Throughput
 
 __all__ = ["Totals", "sum_totals"]

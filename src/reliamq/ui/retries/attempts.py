@@ -7,10 +7,10 @@ from collections.abc import Sequence
 from sqlalchemy import select
 
 from reliamq.database import has_table, now_seconds
-from reliamq.history.sources import RemoteSource, Source
-from reliamq.history.sql_store import SqlStore
-from reliamq.history.store import StoredEvent
-from reliamq.history.tables import Event, history_tables
+from reliamq.history.storage.sources import RemoteSource, Source
+from reliamq.history.storage.sql_store import SqlStore
+from reliamq.history.storage.store import StoredEvent
+from reliamq.stores.history_tables import Event, history_tables
 from reliamq.ui.retries.results import MAX_MESSAGES
 
 __all__ = ["find_scheduled_ids", "read_last_failures"]
@@ -42,7 +42,7 @@ async def read_last_failures(
     if isinstance(source, Source):
         events = await SqlStore(source).events(topic, group, ids, MAX_EVENTS)
     else:
-        from reliamq.history.remote.http_store import HttpStore  # it needs httpx, which is optional
+        from reliamq.history.storage.remote.http_store import HttpStore  # it needs httpx, which is optional
 
         events = await HttpStore(source.client, source.tenant).events(topic, group, ids)
 

@@ -1,0 +1,43 @@
+"""Finds the topics that do not have the number of partitions that the application asks for."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from reliamq.deployment.state.layout import Layout
+from reliamq.spi import AddsPartitions, Finding, NotPermitted, TopicSpec
+
+__all__ = ["find_ignored_partitions"]
+
+SETTING_NAMES = {"partitions", "shares"}
+
+
+async def find_ignored_partitions(layout: Layout) -> Sequence[Finding]:
+    """Return the backends' findings about partitions. Only a topic whose number differs is audited."""
+    findings: list[Finding] = []
+    for broker in layout.brokers:
+        member = broker.members[0]
+        configured = _configured_partitions(member)
+        specs = [spec for spec in broker.specs if spec.foreign is None and (spec.partitions or configured)]
+        if not specs or not isinstance(member, AddsPartitions):
+            continue
+
+        if too_few := await _may_have_too_few(member, specs, configured):
+            async with broker.members[0].storage() as storage:
+                findings += [finding for finding in await storage.audit(too_few) if "repartition" in finding.fix]
+    return findings
+
+
+async def _may_have_too_few(broker: AddsPartitions, specs: Sequence[TopicSpec], configured: int) -> Sequence[TopicSpec]:
+    try:
+        counts = await broker.count_partitions([spec.name for spec in specs])
+    except NotPermitted:  # the user may not see another service's group, but the audit checks its own
+        return specs
+    return [spec for spec in specs if 0 < counts.get(spec.name, 0) < (spec.partitions or configured)]
+
+
+def _configured_partitions(backend: object) -> int:
+    """Return a backend's setting `partitions` if the user has set it, or else 0."""
+    settings = getattr(backend, "settings", None)
+    names = SETTING_NAMES.intersection(getattr(settings, "model_fields_set", ()))
+    return max((getattr(settings, name) for name in names), default=0)

@@ -1,0 +1,33 @@
+"""Reads which processes are running, in all services."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+
+from reliamq.deployment.registry.entries import Registration
+from reliamq.deployment.registry.snapshot import Snapshot, read_snapshot
+from reliamq.deployment.state.layout import ConfiguredBroker
+from reliamq.runtime.errors import summarize_error
+from reliamq.spi import KeepsMetadata, ReliamqError
+
+__all__ = ["read_registrations", "read_snapshots"]
+
+logger = logging.getLogger("reliamq.deployment")
+
+
+async def read_snapshots(broker: ConfiguredBroker) -> Sequence[Snapshot]:
+    """Return the registry of a broker, or both during a migration. An unreadable one is skipped."""
+    snapshots = []
+    for member in broker.members:
+        if isinstance(member, KeepsMetadata):
+            try:
+                snapshots.append(await read_snapshot(member))
+            except ReliamqError as error:  # the heartbeat reports a missing permission
+                logger.debug("cannot read the metadata of %s: %s", member.url, summarize_error(error))
+    return snapshots
+
+
+async def read_registrations(broker: ConfiguredBroker) -> Sequence[Registration]:
+    """Return the registrations of the processes that run now, or did so a few seconds ago."""
+    return [registration for snapshot in await read_snapshots(broker) for registration in snapshot.live_registrations()]

@@ -1,0 +1,186 @@
+"""Finds the groups whose workers use different databases, as when two environments share a broker."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
+from math import inf
+
+from reliamq.brokers import open_group_reader
+from reliamq.deployment.registry.entries import Registration
+from reliamq.deployment.registry.service import identify_service, share_origin
+from reliamq.deployment.registry.snapshot import HEARTBEAT_SECONDS, Observed
+from reliamq.deployment.state.checks.registrations import read_registrations, read_snapshots
+from reliamq.deployment.state.layout import ConfiguredBroker, Layout
+from reliamq.durability.checkpoints.state import is_outbox
+from reliamq.runtime.errors import summarize_error
+from reliamq.spi import Finding, Severity, return_topic
+from reliamq.topics.groups import GroupKey
+
+__all__ = ["SharingDetector", "find_shared_groups"]
+
+logger = logging.getLogger("reliamq.deployment")
+
+RENEWAL_SECONDS = HEARTBEAT_SECONDS + 5.0
+"""A running process has renewed its registration after this long."""
+POLL_SECONDS = 1.0
+VERDICT_SECONDS = 30.0
+"""A group that was found to be shared is not checked again for this long."""
+RECENT_SECONDS = 90.0
+"""A worker that has stopped longer ago does not explain a checkpoint, because those are compared more often."""
+REMINDER_SECONDS = 3600.0
+
+COPIED_OUTBOX = (
+    "a copy of this database (service '%s') uses the same broker, so consumers get the messages of both; give each "
+    "environment its own broker"
+)
+
+
+async def find_shared_groups(layout: Layout) -> Sequence[Finding]:
+    """Return a finding for each group with handlers that a worker with another database is running now."""
+    findings: list[Finding] = []
+    for broker in layout.brokers:
+        groups = {key for key in layout.handled if any(spec.name == key[0] for spec in broker.specs)}
+        registrations = await read_registrations(broker) if groups else []
+        if registrations := [
+            found for found in registrations if found.database_id and not groups.isdisjoint(found.groups)
+        ]:
+            own_id = (await identify_service(layout.app, may_write=False)).database_id
+            findings += await _confirm_with_members(layout, broker, groups, registrations, own_id)
+    return findings
+
+
+async def _confirm_with_members(
+    layout: Layout,
+    broker: ConfiguredBroker,
+    groups: Collection[GroupKey],
+    registrations: Sequence[Registration],
+    own_id: str,
+) -> Sequence[Finding]:
+    """A registration outlasts its process, so each database must also have a consumer."""
+    if not own_id:  # the application has never started, or its database is down
+        own_id = registrations[0].database_id
+    if all(registration.database_id == own_id for registration in registrations):
+        return []
+
+    specs = [spec for spec in broker.specs if any(topic == spec.name for topic, _ in groups)]
+    async with open_group_reader(broker.backend, specs) as read:
+        statuses = await read() or ()
+
+    findings = []
+    for status in statuses:
+        key = (status.topic, status.group)
+        running = [registration for registration in registrations if key in registration.groups and key in groups]
+        others = [registration for registration in running if registration.database_id != own_id]
+        if others and len(status.members) >= len({registration.database_id for registration in running}):
+            findings.append(_describe(layout, key, others))
+    return findings
+
+
+def _describe(layout: Layout, group: GroupKey, others: Sequence[Registration]) -> Finding:
+    topic, name = group
+    services = ", ".join(sorted({f"'{registration.service}'" for registration in others}))
+    count = len({registration.database_id for registration in others}) + 1
+    finding = Finding(
+        Severity.RISKS,
+        f"group '{name}' of topic '{topic}'",
+        "the number of databases",
+        str(count),
+        "1",
+        f"Workers with another database (service {services}) run the same group, so each database gets only part of "
+        "the messages.",
+        "Give each environment its own broker, and each service its own group names; then recover the messages that "
+        "the other workers took, with 'reliamq reconcile --repair --since all' in each publisher",
+    )
+
+    handlers = [handler for handler in layout.app.get_handlers() if (handler.topic.name, handler.group) == group]
+    is_stateless = all(handler.effects == "repeatable" for handler in handlers)  # each host may have its own file
+    return replace(finding, severity=Severity.NOTE) if is_stateless else finding
+
+
+class SharingDetector:
+    """Logs that a worker shares a group with another database, and keeps that from being reported as a restore."""
+
+    def __init__(self, layout: Layout, groups: Collection[GroupKey]) -> None:
+        self._layout = layout
+        self._groups = groups
+        self._started_at = time.monotonic()
+        self._database_id = ""
+        self._shared_at: dict[GroupKey, float] = {}
+        self._logged_at: dict[GroupKey, float] = {}
+
+    async def check(self) -> None:
+        """Log the shared groups. This takes a few seconds if another database's worker has just stopped."""
+        await self._find_shared(self._groups)
+
+    async def is_shared(self, group: GroupKey) -> bool:
+        """Return whether a process with another database has been writing a checkpoint. This raises no error."""
+        topic, name = group
+        key = (topic.removeprefix(return_topic("")), name)
+        if time.monotonic() < self._shared_at.get(key, -inf) + VERDICT_SECONDS:
+            return True
+
+        try:
+            return key in await self._find_shared([key])
+        except Exception as error:  # in doubt, a loss is reported
+            logger.debug("cannot check whether a group is shared: %s", summarize_error(error))
+            return False
+
+    async def _find_shared(self, groups: Collection[GroupKey]) -> Collection[GroupKey]:
+        own_id = (await identify_service(self._layout.app)).database_id
+        self._database_id = self._database_id or own_id
+        if not own_id or own_id != self._database_id:  # the database was replaced while this process was running
+            return ()
+
+        deadline = time.monotonic() + RENEWAL_SECONDS
+        while True:
+            conflicts = await self._read_conflicts(groups)
+            shared = {
+                group
+                for group, entries in conflicts.items()
+                if any(entry.written_at > max(self._started_at, time.monotonic() - RECENT_SECONDS) for entry in entries)
+            }
+            for group in shared:
+                self._record(group, [entry.value for entry in conflicts[group]])
+
+            now = time.monotonic()
+            undecided = [entry for group in conflicts.keys() - shared for entry in conflicts[group]]
+            if now > deadline or all(now - entry.written_at > RENEWAL_SECONDS for entry in undecided):
+                return shared
+            await asyncio.sleep(POLL_SECONDS)
+
+    async def _read_conflicts(
+        self, groups: Collection[GroupKey]
+    ) -> Mapping[GroupKey, Sequence[Observed[Registration]]]:
+        """Return the registrations with another database for each group, however old they are."""
+        conflicts: dict[GroupKey, Sequence[Observed[Registration]]] = {}
+        for broker in self._layout.brokers:
+            topics = {spec.name for spec in broker.specs}
+            if its_groups := [group for group in groups if group[0] in topics]:
+                entries = [entry for found in await read_snapshots(broker) for entry in found.registrations.values()]
+                for group in its_groups:
+                    conflicts[group] = [entry for entry in entries if self._is_conflicting(entry.value, group)]
+        return conflicts
+
+    def _is_conflicting(self, registration: Registration, group: GroupKey) -> bool:
+        if registration.database_id in ("", self._database_id):
+            return False
+        if is_outbox(group):  # the relay of a copy of the database writes the same checkpoint
+            return share_origin(registration.database_id, self._database_id)
+        return group in registration.groups
+
+    def _record(self, group: GroupKey, others: Sequence[Registration]) -> None:
+        now = time.monotonic()
+        self._shared_at[group] = now
+        if now < self._logged_at.get(group, -inf) + REMINDER_SECONDS:
+            return
+
+        self._logged_at[group] = now
+        if is_outbox(group):
+            logger.error(COPIED_OUTBOX, others[0].service)
+        else:
+            finding = _describe(self._layout, group, others)
+            logger.log(logging.INFO if finding.severity is Severity.NOTE else logging.ERROR, "%s", finding)

@@ -1,0 +1,78 @@
+"""Runs the read-only checks, for the status, the audit and the dashboard."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+
+from reliamq.deployment.state.checks.former_brokers import describe_former_broker, find_former_brokers
+from reliamq.deployment.state.checks.former_names import find_former_names
+from reliamq.deployment.state.checks.moved_topics import find_moved_topics
+from reliamq.deployment.state.checks.partitions import find_ignored_partitions
+from reliamq.deployment.state.checks.sharing import find_shared_groups
+from reliamq.deployment.state.checks.starts import describe_ignored_start, find_ignored_starts
+from reliamq.deployment.state.layout import Layout
+from reliamq.deployment.state.records import DeploymentState
+from reliamq.runtime.errors import summarize_error
+from reliamq.spi import Finding, Severity
+from reliamq.stores import Databases
+
+__all__ = ["run_checks"]
+
+TIMEOUT_SECONDS = 60.0
+
+Check = Callable[[], Awaitable[Sequence[Finding]]]
+
+
+async def run_checks(layout: Layout, databases: Databases, *, with_partitions: bool) -> Sequence[Finding]:
+    """Return all findings. A check that fails becomes a finding too.
+
+    Args:
+        layout: The application.
+        databases: Its databases.
+        with_partitions: Whether to include the findings about partitions, which the audit of a broker has already.
+    """
+    state = DeploymentState()
+
+    async def read_state() -> Sequence[Finding]:
+        nonlocal state
+        from reliamq.deployment.state.storage import DeploymentStore
+
+        state = await DeploymentStore(databases).read()
+        return []
+
+    async def check_brokers() -> Sequence[Finding]:
+        former = await find_former_brokers(layout, state)
+        return [describe_former_broker(broker) for broker in former if not broker.is_drained]
+
+    async def check_names() -> Sequence[Finding]:
+        return (await find_former_names(layout, state, databases, time.time())).findings
+
+    async def check_starts() -> Sequence[Finding]:
+        return [describe_ignored_start(group) for group in await find_ignored_starts(layout)]
+
+    checks: dict[str, Check] = {}
+    if databases.has_outbox:
+        checks = {"earlier deployments": read_state, "former brokers": check_brokers, "former names": check_names}
+    if databases.settings.database is not None:
+        checks["shared groups"] = lambda: find_shared_groups(layout)
+    checks["moved topics"] = lambda: find_moved_topics(layout)
+    checks["start positions"] = check_starts
+    if with_partitions:
+        checks["partitions"] = lambda: find_ignored_partitions(layout)
+
+    return await _run_in_order(checks)
+
+
+async def _run_in_order(checks: Mapping[str, Check]) -> Sequence[Finding]:
+    findings: list[Finding] = []
+    for name, check in checks.items():
+        try:
+            async with asyncio.timeout(TIMEOUT_SECONDS):
+                findings += await check()
+        except Exception as error:  # the rest of the status does not depend on these checks
+            why = f"It failed: {summarize_error(error)}."
+            fix = "Check again when the server is available."
+            findings.append(Finding(Severity.UNSEEN, name, "the check", "incomplete", "complete", why, fix))
+    return findings

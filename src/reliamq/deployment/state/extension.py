@@ -1,0 +1,204 @@
+"""Connects the deployment state to the application."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager
+from dataclasses import replace
+from math import inf
+from weakref import WeakKeyDictionary
+
+from reliamq.brokers import Brokers, TopicPublisher
+from reliamq.brokers.groups import list_groups
+from reliamq.brokers.single import SingleBroker
+from reliamq.deployment.state.checks.renames import RenamedSaga, check_for_renames
+from reliamq.deployment.state.checks.sharing import SharingDetector
+from reliamq.deployment.state.checks.starts import describe_ignored_start, groups_from_latest, record_start_positions
+from reliamq.deployment.state.checks.suite import run_checks
+from reliamq.deployment.state.layout import ConfiguredBroker, Layout
+from reliamq.deployment.state.monitor import StateMonitor
+from reliamq.deployment.state.records import DeploymentState
+from reliamq.deployment.state.relaying import RestoringPublisher
+from reliamq.extensions import AppContext, Extension, WorkerContext
+from reliamq.monitoring import Status
+from reliamq.runtime.errors import summarize_error
+from reliamq.runtime.polling import poll
+from reliamq.runtime.tasks import background_tasks
+from reliamq.settings import Settings
+from reliamq.settings.brokers import DEFAULT_BROKER
+from reliamq.spi import BrokerUnavailable, Finding, GroupListing, Publisher
+from reliamq.stores import Databases
+from reliamq.telemetry import otel
+
+__all__ = ["DeploymentStateExtension"]
+
+logger = logging.getLogger("reliamq.deployment")
+
+CHECK_TIMEOUT_SECONDS = 15.0
+SHARING_SECONDS = 60.0
+FIRST_SHARING_SECONDS = 2.0
+"""A process that has just started has more urgent work."""
+FINDINGS_CACHE_SECONDS = 10.0
+"""How long a reader of the status reuses its findings."""
+
+
+class DeploymentStateExtension(Extension):
+    """Remembers what an application has deployed, and reports what a change has left behind."""
+
+    def __init__(self, app: AppContext) -> None:
+        self._app = app
+        self._monitor: StateMonitor | None = None
+        self._cached_findings = WeakKeyDictionary[Databases, tuple[float, Sequence[Finding]]]()
+
+    # --- opening ---------------------------------------------------------------------------------------------------
+
+    def check_settings(self, settings: Settings) -> None:
+        self._monitor = None  # a failed startup may have left one
+
+    def _open_monitor(self, layout: Layout) -> StateMonitor | None:
+        if self._monitor is None and layout.brokers and self._app.create_databases().has_outbox:
+            self._monitor = StateMonitor(layout)
+        return self._monitor
+
+    @asynccontextmanager
+    async def declaring(self, broker: str) -> AsyncIterator[None]:
+        layout = Layout(self._app)
+        configured = next((entry for entry in layout.brokers if (entry.name or DEFAULT_BROKER) == broker), None)
+        if configured is None:
+            yield
+            return
+
+        before = await list_groups(
+            SingleBroker(configured.members[0]), {topic for topic, _ in groups_from_latest(configured)}
+        )
+        yield
+
+        state = DeploymentState()
+        if configured.specs and (monitor := self._open_monitor(layout)) is not None:
+            await monitor.recorder.load()
+            state = monitor.recorder.state
+            await monitor.add_broker(configured)
+        if before:
+            await self._report_starts(configured, state, before)
+
+    async def _report_starts(
+        self, broker: ConfiguredBroker, state: DeploymentState, before: Mapping[str, GroupListing]
+    ) -> None:
+        try:
+            async with asyncio.timeout(CHECK_TIMEOUT_SECONDS):
+                ignored = await record_start_positions(broker, state, before)
+        except Exception as error:  # the check must not prevent the start
+            logger.info("cannot check whether start= has taken effect: %s", summarize_error(error))
+        else:
+            for group in ignored:
+                logger.warning("%s", describe_ignored_start(group))
+
+    @asynccontextmanager
+    async def wrap_publisher(self, publisher: TopicPublisher) -> AsyncIterator[TopicPublisher]:
+        try:
+            async with AsyncExitStack() as stack:
+                if self._app.topics and (monitor := self._open_monitor(Layout(self._app))) is not None:
+                    await stack.enter_async_context(monitor.running())
+                yield publisher
+        finally:
+            self._monitor = None
+
+    async def opened(self, brokers: Brokers, databases: Databases) -> None:
+        if self._monitor is not None:
+            await self._monitor.start()
+
+    # --- relays and workers ----------------------------------------------------------------------------------------
+
+    @asynccontextmanager
+    async def wrap_relay_publisher(self, publisher: Publisher, *, waits: bool) -> AsyncIterator[Publisher]:
+        layout = Layout(self._app)
+        if not layout.brokers or not self._app.create_databases().has_outbox:
+            yield publisher
+            return
+
+        async with AsyncExitStack() as stack:
+            monitor = self._monitor
+            brokers: Sequence[ConfiguredBroker] = layout.brokers
+            if monitor is None or not monitor.has_started:
+                monitor = StateMonitor(layout)
+                with otel.quiet():
+                    brokers = await self._start_without_application(monitor, layout)
+                await stack.enter_async_context(monitor.running())
+
+            yield await stack.enter_async_context(aclosing(RestoringPublisher(publisher, monitor.recorder, brokers)))
+
+    async def _start_without_application(self, monitor: StateMonitor, layout: Layout) -> Sequence[ConfiguredBroker]:
+        """Do for a relay what `async with app` has not done, because the application is closed or has no topics."""
+        recorder = monitor.recorder
+        await recorder.load()
+
+        brokers = (
+            layout.brokers if layout.specs else [recorder.with_remembered_topics(broker) for broker in layout.brokers]
+        )
+        for broker in brokers:
+            try:
+                await monitor.add_broker(broker)
+            except BrokerUnavailable as error:  # the first batch fails too, and the next one checks again
+                logger.debug("cannot declare the remembered groups: %s", error)
+
+        await monitor.start()
+        return brokers
+
+    @asynccontextmanager
+    async def running(self, worker: WorkerContext) -> AsyncIterator[None]:
+        monitor = self._monitor
+        if monitor is None:
+            yield
+            return
+
+        layout = Layout(self._app)
+        if layout.to_record().sagas:
+            await self._refuse_renamed_sagas(layout, monitor.recorder.state, worker.databases)
+        monitor.recorder.add_worker(worker.groups)
+        monitor.wake()
+
+        if worker.settings.database is None:
+            yield
+            return
+
+        def log_error(error: Exception) -> None:
+            logger.debug("cannot check whether a group is shared: %s", summarize_error(error))
+
+        detector = SharingDetector(layout, list(worker.groups))
+        checking = poll(detector.check, SHARING_SECONDS, log_error, initial_delay=FIRST_SHARING_SECONDS)
+        with worker.losses.explained_by(detector.is_shared):
+            async with background_tasks(checking, name="reliamq shared groups"):
+                yield
+
+    async def _refuse_renamed_sagas(self, layout: Layout, state: DeploymentState, databases: Databases) -> None:
+        try:
+            await check_for_renames(layout, state, databases, time.time())
+        except RenamedSaga:
+            raise
+        except Exception as error:  # the check reads a server only if a new saga may have replaced another
+            raise RenamedSaga(
+                f"cannot check whether a new saga is a renamed one, so start again: {summarize_error(error)}"
+            ) from error
+
+    # --- monitoring ------------------------------------------------------------------------------------------------
+
+    async def status(self, status: Status, databases: Databases) -> Status:
+        checked_at, findings = self._cached_findings.get(databases, (-inf, ()))
+        if time.monotonic() >= checked_at + FINDINGS_CACHE_SECONDS:
+            layout = Layout(self._app)
+            layout.brokers = [broker for broker in layout.brokers if (broker.name or DEFAULT_BROKER) not in status.away]
+            findings = tuple(await run_checks(layout, databases, with_partitions=True)) if layout.brokers else ()
+            self._cached_findings[databases] = (time.monotonic(), findings)
+
+        return replace(status, findings=(*status.findings, *findings))
+
+    async def audit(self, settings: Settings) -> Sequence[Finding]:
+        layout = Layout(self._app)
+        if not layout.brokers or not layout.specs:  # without the application, every name would look like a former one
+            return ()
+
+        async with self._app.create_databases() as databases:
+            return await run_checks(layout, databases, with_partitions=False)

@@ -1,0 +1,126 @@
+"""Runs continuous reconciliation in the background. A lock in each outbox's database admits one process at a time."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, closing
+from datetime import timedelta
+from functools import partial
+
+from reliamq.brokers.groups import describe_unchecked
+from reliamq.history.context import HistoryContext
+from reliamq.history.reconciliation.continuous.coverage import observe_groups
+from reliamq.history.reconciliation.continuous.rounds import Round
+from reliamq.history.reconciliation.continuous.storage import Stored, load_progress, store_progress
+from reliamq.history.reconciliation.continuous.unknown_log import UnknownLog
+from reliamq.history.reconciliation.reconciler import Reconciler
+from reliamq.history.tracking.observation import BACKGROUND_SCAN_SECONDS
+from reliamq.history.tracking.spool import Spool
+from reliamq.history.tracking.tracker import Tracker, open_tracker
+from reliamq.idempotency import SqlLock
+from reliamq.runtime.errors import summarize_error
+from reliamq.runtime.outage_log import OutageLog
+from reliamq.runtime.polling import poll
+from reliamq.runtime.tasks import background_tasks
+from reliamq.stores.history_tables import is_unusable
+
+__all__ = ["reconciling"]
+
+logger = logging.getLogger("reliamq.history")
+
+LOCK_NAME = "reliamq-reconciliation"
+LOCK_LEASE = timedelta(seconds=30)
+PAUSE_FACTOR = 10
+"""After reading a long backlog, a process pauses this many times as long, so that its workers can catch up."""
+MAX_PAUSE_SECONDS = 180.0
+SECONDS_PER_TENANT = 1.0
+"""Stretches the profile's interval, so that the rounds of many idle tenants take only a few percent of a core."""
+DUE_FRACTION = 0.9
+"""A round is due slightly early, so that the process that ran the last one does not miss its next turn."""
+
+
+def reconciling(context: HistoryContext) -> AbstractAsyncContextManager[None]:
+    """Take part in continuous reconciliation during the block. The application must be open. Errors are logged."""
+    runner = _Runner(context)
+    polling = poll(runner.check_all, context.settings.reconcile.every.total_seconds(), runner.log_error)
+    return background_tasks(polling, name="reliamq reconciliation")
+
+
+class _Runner:
+    def __init__(self, context: HistoryContext) -> None:
+        self._context = context
+        self._interval = context.settings.reconcile.every.total_seconds()
+        self._unknown_log = UnknownLog()
+        self._outage_log = OutageLog(logger)
+        self._unchecked_log = OutageLog(logger)
+
+    async def check_all(self) -> float:
+        """Run a round for each outbox that is due, close the connections, and return the seconds to pause."""
+        with closing(Spool()) as spool:
+            async with open_tracker(self._context, spool) as tracker:
+                tracker.observer.scan_limit = BACKGROUND_SCAN_SECONDS
+                create_reconciler = partial(Reconciler, self._context, tracker, spool, skips_external=True)
+                tenants = await tracker.sources.tenants()
+                self._interval = self._interval_for(len(tenants))
+                for tenant in tenants:
+                    try:
+                        await self._check(tenant, tracker, create_reconciler)
+                    except Exception as error:  # one tenant's failure must not affect the others
+                        self.log_error(error, tenant)
+
+                if tracker.gaps:
+                    self._outage_log.warning("reconciliation is incomplete: %s", "; ".join(tracker.gaps))
+
+        pause = min(PAUSE_FACTOR * tracker.observer.scanned_seconds, MAX_PAUSE_SECONDS)
+        return max(self._interval, pause)
+
+    def _interval_for(self, outboxes: int) -> float:
+        settings = self._context.settings.reconcile
+        if "every" in settings.model_fields_set:
+            return settings.every.total_seconds()
+        return max(settings.every.total_seconds(), min(SECONDS_PER_TENANT * outboxes, MAX_PAUSE_SECONDS))
+
+    def log_error(self, error: Exception, tenant: str | None = None) -> None:
+        """Log why a round has failed."""
+        subject = "" if tenant is None else f" tenant '{tenant}'"
+        fix = "add the history tables with a migration, and grant access" if is_unusable(error) else "retrying later"
+        self._outage_log.warning("cannot reconcile%s; %s: %s", subject, fix, summarize_error(error))
+
+    async def _check(self, tenant: str | None, tracker: Tracker, create_reconciler: Callable[[], Reconciler]) -> None:
+        source = await tracker.sources.own(tenant)
+        if not self._is_due(await load_progress(source)):
+            return
+
+        async with AsyncExitStack() as stack:
+            lock = SqlLock(source.engine, tables=source.tables).hold(LOCK_NAME, lease=LOCK_LEASE, wait=timedelta(0))
+            try:
+                await stack.enter_async_context(lock)
+            except TimeoutError:  # another process is running this round
+                return
+
+            stored = await load_progress(source)
+            if self._is_due(stored):
+                current = Round(
+                    self._context.settings,
+                    source,
+                    tracker,
+                    create_reconciler,
+                    stored.progress,
+                    stored.now,
+                    self._unknown_log,
+                )
+                await current.run(has_new_consumers=await observe_groups(self._context, tracker, source, stored.now))
+                coverage = await current.coverage()
+                is_complete = current.restores.is_settled and not tracker.problems
+                await store_progress(source, current.progress, coverage, is_complete=is_complete)
+
+                if current.progress.unknown and coverage.unchecked:
+                    self._unchecked_log.warning("not checked: %s", "; ".join(describe_unchecked(coverage.unchecked)))
+
+    def _is_due(self, stored: Stored) -> bool:
+        if stored.checked_at is None:
+            return True
+
+        age = abs(stored.now - stored.checked_at)  # the clock may have stepped back
+        return age >= DUE_FRACTION * self._interval

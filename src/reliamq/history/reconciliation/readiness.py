@@ -1,0 +1,134 @@
+"""Reports, before any loss, the settings with which a loss could not be repaired."""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import AsyncIterator, Iterator, Sequence
+from datetime import timedelta
+
+from sqlalchemy import select
+
+from reliamq.history.context import HistoryContext
+from reliamq.history.storage.sources import require_file
+from reliamq.history.tracking.groups import PROOFS
+from reliamq.history.tracking.reader import DATABASE_ERRORS, ServiceReader
+from reliamq.history.tracking.tracker import Tracker, open_tracker
+from reliamq.outbox.table import outbox_tables
+from reliamq.runtime.errors import summarize_error
+from reliamq.runtime.text import describe_duration
+from reliamq.settings.durations import as_setting
+from reliamq.spi import WORKER_NUMBER, Finding, Severity
+from reliamq.stores.history_tables import WHOLE_GROUP
+
+__all__ = ["audit_recovery", "warn_at_startup"]
+
+logger = logging.getLogger("reliamq.recovery")
+
+NOT_KEPT = Finding(
+    Severity.RISKS,
+    "recovery",
+    "outbox.keep",
+    "0",
+    "more than 0",
+    "Sent messages are not kept, so a loss in a restore or a failover of the broker or a database cannot be repaired.",
+    'Set profile = "production" here, and in each service whose messages this application consumes.',
+    "O7",
+)
+ONLY_CONSUMES = Finding(
+    Severity.UNSEEN,
+    "recovery",
+    "outbox.keep of the publishers",
+    "unknown",
+    "more than 0",
+    "This application has handled messages, but its outbox has kept none. Only their publisher can repair a loss.",
+    'In each publisher, use outbox.add, set profile = "production", and list this application in the setting services.',
+    "O7",
+)
+
+
+async def warn_at_startup(context: HistoryContext) -> None:
+    """Log the risks of an application that has a database. An explicit `outbox.keep = 0` accepts its risk."""
+    settings = context.settings
+    if os.environ.get(WORKER_NUMBER, "0") != "0" or not context.backend.capabilities.shared_between_processes:
+        return
+
+    if not settings.outbox.keep and "keep" not in settings.outbox.model_fields_set:
+        logger.warning("%s %s To accept the risk, set outbox.keep = 0.", NOT_KEPT.why, NOT_KEPT.fix)
+    elif settings.outbox.keep and settings.services:
+        for finding in await audit_recovery(context):
+            # A service that cannot be read may just be starting too
+            logger.log(logging.WARNING if finding.severity is Severity.RISKS else logging.DEBUG, "%s", finding)
+
+
+async def audit_recovery(context: HistoryContext) -> Sequence[Finding]:
+    """Return the findings for an application that has a database. None of them fails an audit."""
+    if not context.settings.outbox.keep:
+        return [NOT_KEPT]
+
+    try:
+        async with open_tracker(context) as tracker:
+            return [finding async for finding in _audit_databases(context, tracker)]
+    except DATABASE_ERRORS as error:
+        return [_unseen(summarize_error(error))] if context.settings.services else []  # the database has its own audit
+
+
+async def _audit_databases(context: HistoryContext, tracker: Tracker) -> AsyncIterator[Finding]:
+    for tenant in (await tracker.sources.tenants())[:1]:  # all tenants have the same settings
+        source = await tracker.sources.own(tenant)
+        require_file(source.engine.url)
+        own, *services = await tracker.readers(tenant)
+
+        for service in services:
+            for finding in _audit_service(context, service):
+                yield finding
+
+        if await _has_processed_any(context, own):
+            async with source.reading.connect() as connection:
+                position = await connection.scalar(select(outbox_tables(source.tables).sent.c.position).limit(1))
+            if position is None:
+                yield ONLY_CONSUMES
+
+
+async def _has_processed_any(context: HistoryContext, reader: ServiceReader) -> bool:
+    for handler in context.handlers:
+        if await reader.has_processed_any(handler.topic.name, handler.group, handler.message_type):
+            return True
+    return False
+
+
+def _audit_service(context: HistoryContext, service: ServiceReader) -> Iterator[Finding]:
+    if service.problem is not None or not service.groups:
+        yield _unseen(service.problem or f"{service.name} has not recorded its groups")
+        return
+
+    seen_at = {(row.topic, row.group): row.last_seen_at for row in service.groups if row.message_type == WHOLE_GROUP}
+    current = [row for row in service.groups if row.last_seen_at == seen_at.get((row.topic, row.group))]
+    windows = [row.evidence_seconds for row in current if row.topic in context.topics and row.evidence in PROOFS]
+
+    keep = context.settings.outbox.keep
+    if windows and (window := timedelta(seconds=min(windows))) < keep:
+        advised = as_setting(keep + context.settings.worker.replay_horizon + timedelta(days=1))
+        yield Finding(
+            Severity.RISKS,
+            f"service '{service.source.service}'",
+            "worker.processed_window",
+            describe_duration(window),
+            f"more than this application's outbox.keep of {describe_duration(keep)}",
+            "Its inbox forgets messages that are still kept here, so a loss of the older ones cannot be repaired.",
+            f"Set worker.processed_window = {advised} in that service, or reduce outbox.keep.",
+            "I5",
+        )
+
+
+def _unseen(reason: str) -> Finding:
+    return Finding(
+        Severity.UNSEEN,
+        "recovery",
+        "worker.processed_window of the listed services",
+        f"unknown ({reason})",
+        "more than outbox.keep",
+        "A loss cannot be repaired while the records of a listed service cannot be read.",
+        "Audit again when the services have started.",
+        "I5",
+    )

@@ -1,0 +1,405 @@
+"""Compares the sent rows of a time range with what each consumer group has done with their messages.
+
+Memory does not grow with the range: rows are read in pages, and dead letters and missing messages are spooled.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager, closing
+from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
+from itertools import islice
+from typing import NamedTuple
+
+from reliamq.brokers.groups import UncheckedGroup
+from reliamq.history.context import HistoryContext
+from reliamq.history.reconciliation.unlisted import UnlistedMessages
+from reliamq.history.resending.commands import ReplayCommand
+from reliamq.history.resending.repair import Repair
+from reliamq.history.resending.repeats import describe_repeats
+from reliamq.history.results import GroupState, GroupTotals, Reconciliation
+from reliamq.history.tracking.decision import MARGIN_SECONDS, MISSING, UNLISTED_RETRIES, Verdict
+from reliamq.history.tracking.groups import NO_EVENT
+from reliamq.history.tracking.reader import DATABASE_ERRORS, ServiceReader
+from reliamq.history.tracking.sent_rows import SentRow, by_kind, read_outbox_state, read_sent_rows, sendings_of
+from reliamq.history.tracking.spool import Spool
+from reliamq.history.tracking.tracker import NO_GROUP, Tracker, open_tracker
+from reliamq.runtime.errors import summarize_error
+from reliamq.spi import ConfigurationError
+from reliamq.spi.arguments import check_time, need
+
+__all__ = ["Moment", "Reconciler", "open_reconciler", "reconcile"]
+
+logger = logging.getLogger("reliamq.history")
+
+Moment = datetime | timedelta
+"""A point in time, or how long ago it was by the clock of the outbox's database."""
+
+MAX_LISTED_IDS = 1000
+"""The length of `GroupTotals.missing_ids`."""
+EARLY_EVENT_SECONDS = 5.0
+"""A fast handler can record its event this long before the relay records the sent row."""
+NOT_KEPT = (
+    "sent rows are not kept, so there is nothing to reconcile; set outbox.keep, such as '1d', to keep the rows that "
+    "are sent from then on"
+)
+
+
+class _Key(NamedTuple):
+    tenant: str | None
+    topic: str
+    group: str
+
+
+@dataclass(slots=True)
+class _Counts:
+    """The running totals of a group. `missing_list` is the number of its list in the spool."""
+
+    service: str | None
+    missing_list: int
+    replay: ReplayCommand
+    unlisted: UnlistedMessages
+    states: Counter[GroupState] = field(default_factory=Counter)
+    unknown_reasons: dict[str, None] = field(default_factory=dict)
+    repaired: int = 0
+
+
+class Reconciler:
+    """One reconciliation: call `check` for each range, optionally `repair`, and then `result`.
+
+    Create it with `open_reconciler`. A relay commits a sent row a moment after its `sent_at`. So a caller that checks
+    consecutive ranges must end each one some seconds in the past.
+
+    Attributes:
+        open_since: For each tenant that was checked, the Unix time from which its range must be checked again: the
+            `sent_at` of the oldest message that is pending, missing, or unknown for a temporary reason. If a database
+            could not be read, it is the start of the range, or 0 if even that is unknown. A tenant without such a
+            message has no entry. A single outbox has the key None.
+        on_progress: Is called often, with a description of the progress.
+        presumes_loss: Whether a message counts as missing if it is either that or a retry that the broker cannot list.
+    """
+
+    def __init__(
+        self, context: HistoryContext, tracker: Tracker, spool: Spool, *, skips_external: bool = False
+    ) -> None:
+        self.open_since: dict[str | None, float] = {}
+        self.on_progress: Callable[[str], None] = lambda _: None
+        self.presumes_loss = False
+        self._context = context
+        self._tracker = tracker
+        self._spool = spool
+        self._skips_external = skips_external
+
+        self._counts: dict[_Key, _Counts] = {}
+        self._topics_with_rows: set[str] = set()
+        self._unchecked: dict[UncheckedGroup, None] = {}
+        self._notes: dict[str, None] = {}
+        self._has_failed = False
+        self._checked_rows = 0
+        self._since = math.inf
+        self._until = -math.inf
+        self._kept_since = -math.inf
+        self._oldest_omitted = math.inf
+
+    # --- checking --------------------------------------------------------------------------------------------------
+
+    async def check(self, since: Moment, until: Moment | None = None, tenant: str | None = None) -> None:
+        """Check the messages that were sent at or after `since`, and before `until` or now.
+
+        Args:
+            since: The start of the range.
+            until: The end of the range.
+            tenant: The only tenant to check. By default all are, and the error of one becomes a note.
+
+        Raises:
+            ConfigurationError: An argument is invalid, or sent rows are not kept.
+            OSError: The database is unreachable. This may also be a SQLAlchemy error.
+        """
+        _check_range(since, until)
+        if not self._context.settings.outbox.keep:
+            raise ConfigurationError(NOT_KEPT)
+
+        is_every_tenant = self._context.databases().has_tenants and tenant is None
+        if not is_every_tenant:
+            await self._tracker.sources.own(tenant)  # raises if there is no such outbox
+
+        for name in await self._tracker.sources.tenants() if is_every_tenant else [tenant]:
+            try:
+                await self._check_outbox(name, since, until)
+            except DATABASE_ERRORS as error:
+                if not is_every_tenant:
+                    raise
+                self._has_failed = True
+                self._note(f"tenant '{name}' was not checked completely: {summarize_error(error)}")
+                self.open_since[name] = since.timestamp() if isinstance(since, datetime) else 0.0
+
+    async def _check_outbox(self, tenant: str | None, since: Moment, until: Moment | None) -> None:
+        readers = await self._tracker.readers(tenant)
+        source = await self._tracker.sources.own(tenant)
+        now, was_replayed, oldest = await read_outbox_state(source)
+        start = _as_unix_time(since, now)
+        end = now if until is None else min(now, _as_unix_time(until, now))
+        self._kept_since = max(self._kept_since, now - self._context.settings.outbox.keep.total_seconds())
+        self._since = min(self._since, start)
+        self._until = max(self._until, end, start)
+        if oldest is not None and oldest < start:
+            self._oldest_omitted = min(self._oldest_omitted, oldest)
+
+        async for rows in read_sent_rows(source, start, end, with_creation_time=was_replayed):
+            await self._check_page(readers[0], rows)
+            self._checked_rows += len(rows)
+            if rows:
+                reached = datetime.fromtimestamp(rows[-1].sent_at, UTC).isoformat(timespec="seconds")
+                self.on_progress(f"checked {self._checked_rows} rows, up to those sent at {reached}")
+
+        # An unreadable service may have groups that are not declared here
+        if any(reader.problem is not None for reader in readers):
+            self.open_since[tenant] = start
+
+    async def _check_page(self, outbox: ServiceReader, rows: Sequence[SentRow]) -> None:
+        tenant = outbox.source.tenant
+        for kind, its_rows in by_kind(rows, tenant).items():
+            topic = kind.topic
+            if self._skips_external and self._context.is_external(topic):  # no check can ever decide its messages
+                continue
+
+            self._topics_with_rows.add(topic)
+            (await self._tracker.deploys(tenant)).note_sent(topic, its_rows[-1].sent_at)
+            sendings = sendings_of(its_rows, tenant, outbox.offset)
+
+            groups = await self._tracker.groups(tenant, topic)
+            if not groups and self._context.is_external(topic):
+                self._note(f"topic '{topic}' is external, and other programs' consumers cannot be checked")
+            elif not groups:  # a broker confirms a message only for a topic that has a group
+                key = self._key_of(tenant, topic, "", None)
+                self._count(key, its_rows, [NO_GROUP] * len(its_rows))
+                for row in its_rows:
+                    self._counts[key].replay.include(row.sent_at, may_repeat=True)
+
+            for group in groups:
+                counted, verdicts = self._without_expired(its_rows, await self._tracker.verdicts(group, kind, sendings))
+                if self.presumes_loss:
+                    verdicts = [MISSING if verdict is UNLISTED_RETRIES else verdict for verdict in verdicts]
+                if counted:
+                    key = self._key_of(tenant, topic, group.name, group.service)
+                    self._count(key, counted, verdicts)
+                    expectation = await self._tracker.expectation_of(group, kind)
+                    self._counts[key].replay.include_unknown(counted, verdicts, expectation, outbox.offset)
+
+            self._unchecked |= dict.fromkeys(await self._tracker.unchecked(tenant, topic))
+
+    def _without_expired(
+        self, rows: Sequence[SentRow], verdicts: Sequence[Verdict]
+    ) -> tuple[Sequence[SentRow], Sequence[Verdict]]:
+        """Leave out expired rows without an event. Events are kept as long as rows, and either can be deleted first."""
+        limit = self._kept_since + EARLY_EVENT_SECONDS
+        kept = [index for index, row in enumerate(rows) if row.sent_at >= limit or verdicts[index] is not NO_EVENT]
+        return [rows[index] for index in kept], [verdicts[index] for index in kept]
+
+    def _key_of(self, tenant: str | None, topic: str, group: str, service: str | None) -> _Key:
+        """Return the key of a group's totals, and create them if they are new."""
+        key = _Key(tenant, topic, group)
+        if key not in self._counts:
+            replay = ReplayCommand(tenant, topic, "" if self._context.is_external(topic) else group)
+            self._counts[key] = _Counts(service, self._spool.new_list(), replay, UnlistedMessages(self._spool))
+        return key
+
+    def _count(self, key: _Key, rows: Sequence[SentRow], verdicts: Sequence[Verdict]) -> None:
+        counts = self._counts[key]
+        counts.states.update(verdict.state for verdict in verdicts)
+
+        reasons = [verdict.detail for verdict in verdicts if verdict.state is GroupState.UNKNOWN]
+        counts.unknown_reasons.update(dict.fromkeys(reasons))
+
+        still_open = [(row, verdict) for row, verdict in zip(rows, verdicts, strict=True) if verdict.is_open]
+        if still_open:
+            oldest, _ = still_open[0]
+            self.open_since[key.tenant] = min(self.open_since.get(key.tenant, math.inf), oldest.sent_at)
+
+            missing = [
+                (row.position, row.message_id) for row, verdict in still_open if verdict.state is GroupState.MISSING
+            ]
+            self._spool.add_missing(counts.missing_list, missing)
+
+            counts.unlisted.add(rows, verdicts)
+
+    def explain_range(self) -> None:
+        """Add notes about the messages that the checked range cannot include."""
+        if math.isfinite(self._oldest_omitted):
+            oldest = datetime.fromtimestamp(self._oldest_omitted, UTC).isoformat(timespec="seconds")
+            self._note(
+                f"older kept rows, back to {oldest}, are outside the range and were not checked; a loss can affect "
+                "messages of any age, so use '--since all' after one"
+            )
+
+        if self._since < self._kept_since - MARGIN_SECONDS:
+            kept_since = datetime.fromtimestamp(self._kept_since, UTC).isoformat(timespec="seconds")
+            self._note(f"rows sent before {kept_since} may have expired; raise outbox.keep to keep them longer")
+
+        if idle := sorted(self._context.topics.keys() - self._topics_with_rows):
+            self._note(
+                f"this application's outbox has sent nothing in the range to: {', '.join(idle)}. Messages from "
+                "topic.publish are never checked, and those of another service are checked by reconciling that service"
+            )
+
+    # --- repairing -------------------------------------------------------------------------------------------------
+
+    @property
+    def missing(self) -> int:
+        """The number of missing messages whose ids the checks have found in all groups."""
+        return sum(counts.states[GroupState.MISSING] for counts in self._counts.values())
+
+    async def note_repeats(self) -> Sequence[str]:
+        """Add a note for each reason why a repair may repeat an effect, and return the new notes."""
+        known = len(self._notes)
+
+        for key, counts in self._counts.items():
+            if counts.states[GroupState.MISSING]:
+                outbox, *_ = await self._tracker.readers(key.tenant)
+                groups = {group.name: group for group in await self._tracker.groups(key.tenant, key.topic)}
+                for warning in await describe_repeats(groups[key.group], self.open_since[key.tenant] - outbox.offset):
+                    self._note(warning)
+
+        return list(self._notes)[known:]
+
+    async def repair(self) -> None:
+        """Republish each missing message to the group that misses it. The application is opened if that is needed.
+
+        An error ends the repair of its group, and becomes a note. Errors while the application opens are raised.
+        """
+        if not self.missing:
+            return
+
+        for warning in await self.note_repeats():
+            logger.warning("%s", warning)
+
+        async with self._context.opened():
+            for key, counts in self._counts.items():
+                if counts.states[GroupState.MISSING]:
+                    await self._repair_group(key, counts)
+
+    async def _repair_group(self, key: _Key, counts: _Counts) -> None:
+        repair = Repair(self._context, await self._tracker.sources.own(key.tenant), key.group)
+        subject = f"topic '{key.topic}', group '{key.group}'"
+
+        try:
+            for page in self._spool.missing(counts.missing_list):
+                await repair.republish(page)
+                self.on_progress(f"{subject}: sent {repair.republished} of {counts.states[GroupState.MISSING]}")
+        except DATABASE_ERRORS as error:  # they include the errors of publishing
+            self._note(f"{subject}: the repair has stopped; run it again after fixing this: {summarize_error(error)}")
+        finally:
+            counts.repaired = repair.republished
+
+        if repair.vanished:
+            self._note(f"{subject}: the sent rows of {repair.vanished} messages have expired or are being replayed")
+        if repair.recording_error is not None:
+            self._note(f"{subject}: the repair was not recorded: {summarize_error(repair.recording_error)}")
+
+    # --- results ---------------------------------------------------------------------------------------------------
+
+    def result(self) -> Reconciliation:
+        """Return the totals of all checks and repairs so far."""
+        keys = sorted(self._counts, key=lambda key: (key.tenant or "", key.topic, key.group))
+        notes = [*self._tracker.notes, *self._notes, *self._describe_losses_without_ids(keys)]
+
+        now = datetime.now(UTC).timestamp()  # for an application without any tenant
+        since, until = (self._since, self._until) if math.isfinite(self._since) else (now, now)
+        return Reconciliation(
+            datetime.fromtimestamp(since, UTC),
+            datetime.fromtimestamp(until, UTC),
+            [self._totals(key) for key in keys],
+            notes,
+            is_complete=not (self._has_failed or self._tracker.problems),
+            unchecked=tuple(self._unchecked),
+        )
+
+    def missing_ids(self, totals: GroupTotals) -> Iterator[str]:
+        """Yield the ids of all messages that a group in the result misses, as the outbox has them, in its order."""
+        return self._missing_ids(_Key(totals.tenant, totals.topic, totals.group))
+
+    def _missing_ids(self, key: _Key) -> Iterator[str]:
+        for page in self._spool.missing(self._counts[key].missing_list):
+            yield from (message_id for _, message_id in page)
+
+    def _totals(self, key: _Key) -> GroupTotals:
+        counts = self._counts[key]
+        states = counts.states
+        lost = self._lost_without_ids(key)
+        return GroupTotals(
+            key.topic,
+            key.group,
+            counts.service,
+            key.tenant,
+            sent=states.total(),
+            handled=states[GroupState.HANDLED],
+            skipped=states[GroupState.SKIPPED],
+            dead=states[GroupState.DEAD],
+            dropped=states[GroupState.DROPPED],
+            pending=states[GroupState.PENDING] + states[GroupState.RETRYING],
+            missing=states[GroupState.MISSING] + lost,
+            unknown=states[GroupState.UNKNOWN] - lost,
+            repaired=counts.repaired,
+            missing_ids=tuple(islice(self._missing_ids(key), MAX_LISTED_IDS)),
+            unknown_reasons=tuple(counts.unknown_reasons),
+            replay_command=None if self._tracker.problems else counts.replay.text(),
+        )
+
+    @property
+    def unlisted(self) -> int:
+        """How many of the unknown messages may just be in a backlog that the broker cannot list, which is normal."""
+        return sum(counts.unlisted.count - self._lost_without_ids(key) for key, counts in self._counts.items())
+
+    def _lost_without_ids(self, key: _Key) -> int:
+        return self._counts[key].unlisted.lost(self._tracker.observer.max_unlisted(key.topic, key.group))
+
+    def _describe_losses_without_ids(self, keys: Sequence[_Key]) -> Iterator[str]:
+        for key in keys:
+            if lost := self._lost_without_ids(key):
+                yield (
+                    f"topic '{key.topic}', group '{key.group}': at least {lost} messages are missing, because more are "
+                    "unhandled than the backlog holds; they can be listed and repaired when the group has caught up"
+                )
+
+    def _note(self, text: str) -> None:
+        self._notes[text] = None
+
+
+def _check_range(since: Moment, until: Moment | None) -> None:
+    for name, moment in {"since": since, **({} if until is None else {"until": until})}.items():
+        if isinstance(moment, datetime):
+            need(moment.tzinfo is not None, name, "a datetime with a time zone", moment)
+        else:
+            check_time(name, moment)
+
+    now = datetime.now(UTC).timestamp()
+    if until is not None and _as_unix_time(until, now) < _as_unix_time(since, now):
+        raise ConfigurationError("the range is empty, because 'until' is earlier than 'since'")
+
+
+def _as_unix_time(moment: Moment, now: float) -> float:
+    return max(0.0, moment.timestamp() if isinstance(moment, datetime) else now - moment.total_seconds())
+
+
+@asynccontextmanager
+async def open_reconciler(context: HistoryContext) -> AsyncIterator[Reconciler]:
+    """Yield a new reconciliation, which connects on first use."""
+    with closing(Spool()) as spool:
+        async with open_tracker(context, spool) as tracker:
+            yield Reconciler(context, tracker, spool)
+
+
+async def reconcile(
+    context: HistoryContext, *, since: Moment, until: Moment | None, tenant: str | None, repair: bool
+) -> Reconciliation:
+    """See `reliamq.Reliamq.reconcile`."""
+    async with open_reconciler(context) as reconciler:
+        await reconciler.check(since, until, tenant)
+        reconciler.explain_range()
+        if repair:
+            await reconciler.repair()
+        return reconciler.result()

@@ -1,0 +1,1 @@
+"""Deletes expired sent rows, except those that a repair may still need."""

@@ -1,0 +1,144 @@
+"""Deletes the sent rows that are older than `outbox.keep`, except those that a repair may still need (O7).
+
+`reliamq.history.retention.holds` finds these. It stores no state, and does not need `reconcile.every`.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import AbstractAsyncContextManager, closing
+from dataclasses import dataclass, field
+
+from sqlalchemy.ext.asyncio import AsyncEngine
+
+from reliamq.history.context import HistoryContext
+from reliamq.history.retention.holds import Hold, HoldFinder, Need
+from reliamq.history.tracking.observation import BACKGROUND_SCAN_SECONDS
+from reliamq.history.tracking.sent_rows import SentRow, read_sent_rows
+from reliamq.history.tracking.spool import Spool
+from reliamq.history.tracking.tracker import PAGE, Tracker, open_tracker
+from reliamq.outbox.sent import SentRows
+from reliamq.outbox.table import outbox_tables
+from reliamq.runtime.errors import summarize_error
+from reliamq.runtime.log_throttle import LogThrottle
+from reliamq.runtime.polling import poll
+from reliamq.runtime.tasks import background_tasks
+from reliamq.spi import NotPermitted
+
+__all__ = ["expiring_sent_rows"]
+
+logger = logging.getLogger("reliamq.outbox")
+
+MIN_INTERVAL_SECONDS = 1.0
+MAX_INTERVAL_SECONDS = 60.0
+PASSES_PER_KEEP = 6
+PAUSE_FACTOR = 20
+"""Each pass checks the held rows again. The pause after it is at least this many times as long as that took."""
+WARNING_INTERVAL_SECONDS = 600.0
+MIN_DOUBT_SECONDS = 3600.0
+"""A shorter outage never ends a hold, because the rows may have been certainly pending just before it."""
+
+
+def expiring_sent_rows(context: HistoryContext) -> AbstractAsyncContextManager[None]:
+    """Delete the expired sent rows of every outbox during the block. Errors are logged."""
+    expiry = _Expiry(context)
+    return background_tasks(poll(expiry.run_pass, expiry.interval, expiry.log_error), name="reliamq sent rows")
+
+
+@dataclass(slots=True)
+class _Totals:
+    """What one pass has done in all outboxes. `reasons` counts the held rows by reason."""
+
+    checked: int = 0
+    held: int = 0
+    reasons: Counter[Hold] = field(default_factory=Counter)
+
+
+class _Expiry:
+    def __init__(self, context: HistoryContext) -> None:
+        self._context = context
+        self._keep = context.settings.outbox.keep
+        self._doubtful_since: dict[str, float] = {}  # by subject, on the monotonic clock
+        self._throttle = LogThrottle(WARNING_INTERVAL_SECONDS)
+        self.interval = min(
+            max(self._keep.total_seconds() / PASSES_PER_KEEP, MIN_INTERVAL_SECONDS), MAX_INTERVAL_SECONDS
+        )
+
+    async def run_pass(self) -> float:
+        """Check every expired row once, and return the seconds until the next pass."""
+        started_at = time.monotonic()
+        totals = _Totals()
+
+        with closing(Spool()) as spool:
+            async with open_tracker(self._context, spool) as tracker:
+                tracker.observer.scan_limit = BACKGROUND_SCAN_SECONDS
+                for tenant in await tracker.sources.tenants():
+                    try:
+                        await self._expire(tracker, tenant, totals)
+                    except Exception as error:  # one tenant's failure must not affect the others
+                        self.log_error(error, tenant)
+
+        for hold, count in totals.reasons.items():
+            if count and hold.need is not Need.AFTER_RESTORE:
+                text = f"{hold.subject}: {count} sent rows are held beyond outbox.keep, and take disk space"
+                self._warn(f"{text}, because their messages {hold.reason}", key=hold)
+
+        doubtful = {hold.subject for hold in totals.reasons if hold.need is Need.POSSIBLE}
+        self._doubtful_since = {subject: self._doubtful_since.get(subject, started_at) for subject in doubtful}
+
+        repeated_seconds = (time.monotonic() - started_at) * totals.held / max(totals.checked, PAGE)
+        return max(self.interval, PAUSE_FACTOR * max(repeated_seconds, tracker.observer.scanned_seconds))
+
+    def log_error(self, error: Exception, tenant: str | None = None) -> None:
+        """Log why a pass has failed."""
+        prefix = "" if tenant is None else f"tenant '{tenant}': "
+        self._warn(f"{prefix}cannot delete expired sent rows; will retry: {summarize_error(error)}")
+
+    def _warn(self, text: str, *, key: Hold | None = None) -> None:
+        if self._throttle.admit(key or text):
+            logger.warning("%s", text)
+
+    def _sent_rows(self, engine: AsyncEngine) -> SentRows:
+        if engine.dialect.name != "sqlite":  # at a stricter level, deletions would make relays fail or wait
+            engine = engine.execution_options(isolation_level="READ COMMITTED")
+        return SentRows(engine, outbox_tables(self._context.settings.tables), self._keep)
+
+    async def _expire(self, tracker: Tracker, tenant: str | None, totals: _Totals) -> None:
+        source = await tracker.sources.own(tenant)
+        table = self._sent_rows(source.engine)
+        if (cutoff := await table.expired_before()) is None:
+            return
+
+        finder = HoldFinder(self._context, tracker, self._warn)
+        async for rows in read_sent_rows(source, 0.0, cutoff, with_creation_time=False):
+            try:
+                holds = await finder.find(rows, tenant, cutoff)
+            except NotPermitted as error:  # the user of a relay needs no access to the inbox
+                self._warn(f"sent rows expire even if their messages are pending: {summarize_error(error)}")
+                holds = {}
+
+            held: set[int] = set()
+            for hold, candidates in holds.items():
+                positions = [row.position for row in self._within_limit(hold, candidates, cutoff)]
+                held.update(positions)
+                totals.reasons[hold] += len(positions)
+
+            await table.delete_expired([row.position for row in rows if row.position not in held])
+            totals.checked += len(rows)
+            totals.held += len(held)
+
+    def _within_limit(self, hold: Hold, rows: Sequence[SentRow], cutoff: float) -> Sequence[SentRow]:
+        """Return the rows that a hold may keep. A lasting doubt keeps none that is older than the inbox window."""
+        now = time.monotonic()
+        if hold.need is not Need.POSSIBLE or now - self._doubtful_since.get(hold.subject, now) < MIN_DOUBT_SECONDS:
+            return rows
+
+        limit = cutoff - (self._context.settings.worker.processed_window - self._keep).total_seconds()
+        recent = [row for row in rows if row.sent_at >= limit]
+        if len(recent) < len(rows):
+            text = f"{hold.subject}: sent rows that are older than worker.processed_window are no longer held"
+            self._warn(f"{text}, although their messages {hold.reason}")
+        return recent

@@ -1,0 +1,114 @@
+"""Reads the records of a service from its database. Every query of a large table uses an index."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import fields
+from typing import Any
+
+from sqlalchemy import ARRAY, ColumnElement, Select, String, Table, any_, bindparam, func, select
+from sqlalchemy.exc import DBAPIError
+
+from reliamq.database import lacks_table, now_seconds, permanent_errors
+from reliamq.database.restores import require_restored
+from reliamq.history.storage.sources import Source
+from reliamq.history.storage.store import MAX_NOTICES, NOTICE_PREFIX, Notice, StoredEvent, StoredGroup
+from reliamq.idempotency.tables import lease, placed, processed
+from reliamq.outbox.table import outbox_tables
+from reliamq.spi import NotPermitted
+from reliamq.stores.history_tables import Evidence, history_tables, is_unusable
+
+__all__ = ["SqlStore"]
+
+
+class SqlStore:
+    """An `RecordStore` that queries the tables."""
+
+    def __init__(self, source: Source) -> None:
+        self.missing_tables: set[str] = set()
+        self._engine = source.reading
+        self._sent = outbox_tables(source.tables).sent
+        self._history = history_tables(source.tables)
+        self._tables = {Evidence.INBOX: placed(processed, source.tables), Evidence.LEASE: placed(lease, source.tables)}
+
+    async def now(self) -> float:
+        [(now,)] = await self._read(select(now_seconds()))
+        return float(now)
+
+    async def groups(self) -> Sequence[StoredGroup]:
+        rows = await self._read(select(self._history.group), self._sent, *self._tables.values())
+        await self._read(select(self._history.event.c.position).limit(1))  # shows whether the table exists
+        return [StoredGroup(*row) for row in rows]
+
+    async def processed(
+        self, evidence: Evidence, topic: str, group: str, message_type: str, ids: Sequence[str]
+    ) -> Mapping[str, float] | None:
+        table = self._tables[evidence]
+        query = self._select_processed(table, topic, group, message_type).where(self._among(table, ids))
+        rows = await self._read(query)
+        return None if table.name in self.missing_tables else dict(rows)
+
+    async def has_processed_any(self, topic: str, group: str, message_type: str) -> bool:
+        for table in self._tables.values():
+            query = self._select_processed(table, topic, group, message_type)
+            if await self._read(query.order_by(table.c.message_id).limit(1)):  # the order selects the primary key
+                return True
+        return False
+
+    def _select_processed(self, table: Table, topic: str, group: str, message_type: str) -> Select[Any]:
+        query = select(table.c.message_id, table.c.expires_at)
+        query = query.filter_by(topic=topic, group_name=group, message_type=message_type)
+        return query.where(table.c.done) if "done" in table.c else query
+
+    async def events(
+        self, topic: str, group: str, ids: Sequence[str], limit: int | None = None
+    ) -> Sequence[StoredEvent]:
+        table = self._history.event
+        columns = [table.c[field.name] for field in fields(StoredEvent)]
+        query = select(*columns).filter_by(topic=topic, group_name=group).where(self._among(table, ids))
+        if limit is not None:
+            query = query.order_by(table.c.happened_at.desc()).limit(limit)
+        return [StoredEvent(*row) for row in await self._read(query)]
+
+    async def notices(self, prefix: str) -> Sequence[Notice] | None:
+        row = self._history.progress.c
+        start = NOTICE_PREFIX + prefix
+        has_prefix = func.substr(row.name, 1, len(start)) == start  # LIKE ignores case on SQLite; the table is small
+        query = select(row.name, row.state, row.checked_at).where(has_prefix).order_by(row.checked_at.desc(), row.name)
+
+        try:
+            return [Notice._make(found) for found in await self._execute(query.limit(MAX_NOTICES))]
+        except (DBAPIError, NotPermitted) as error:
+            if not is_unusable(error):
+                raise
+            return None
+
+    def _among(self, table: Table, ids: Sequence[str]) -> ColumnElement[bool]:
+        if self._engine.dialect.name == "postgresql":  # one array, because drivers are slow to parse many parameters
+            return table.c.message_id == any_(bindparam("ids", ids, ARRAY(String)))
+        return table.c.message_id.in_(ids)
+
+    async def _read(self, query: Select[Any], *related: Table) -> Sequence[Any]:
+        tables = {table.name for table in _tables_of(query)}
+        if tables & self.missing_tables:
+            return []
+
+        try:
+            return await self._execute(query, *related)
+        except DBAPIError as error:
+            if not any(lacks_table(error, table) for table in tables):
+                raise
+            self.missing_tables |= tables
+            return []
+
+    async def _execute(self, query: Select[Any], *related: Table) -> Sequence[Any]:
+        """Return the rows of a query, unless its table or a related one is being restored."""
+        with permanent_errors(self._engine.url):
+            async with self._engine.connect() as connection:
+                rows = (await connection.execute(query)).all()
+                await connection.run_sync(require_restored, *_tables_of(query), *related)
+        return rows
+
+
+def _tables_of(query: Select[Any]) -> Sequence[Table]:
+    return [table for table in query.columns_clause_froms if isinstance(table, Table)]

@@ -1,0 +1,1 @@
+"""Determines the state of a message in each consumer group, from the databases and the broker."""
