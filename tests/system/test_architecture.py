@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from reliamq import Reliamq
 from tests import ROOT
 
 LINT = Path(sys.executable).parent / "lint-imports"
@@ -98,6 +99,14 @@ def test_no_production_module_inspects_its_caller_or_rebuilds_a_function() -> No
 
     assert modules_matching(callers) == {"reliamq/testing/crashing/watching.py"}  # it finds a handler's crash points
     assert modules_matching(bytecode) == {"reliamq/telemetry/stripped_errors.py"}  # it keeps bodies out of tracebacks
+
+
+def test_only_the_app_package_uses_private_attributes_of_an_application() -> None:
+    names = "|".join(name for name in dir(Reliamq()) if re.match("_[a-z]", name))
+    users = modules_matching(rf"\.(?<!\bself\.)(?<!super\(\)\.)({names})\b")
+
+    assert "reliamq/app/internals.py" in users
+    assert {path for path in users if not path.startswith("reliamq/app/")} == set(), "use reliamq.app.Internals"
 
 
 def loaded_by(statement: str, modules: tuple[str, ...]) -> list[str]:

@@ -11,6 +11,7 @@ from reliamq.app.guards import (
     MAX_IDLE_TIMEOUT as MAX_IDLE_TIMEOUT,
     THREAD_IDLE_MARGIN as THREAD_IDLE_MARGIN,
 )
+from reliamq.app.internals import Internals as Internals
 from reliamq.app.lifecycle import (
     broker_optional as broker_optional,
     databases_of as databases_of,

@@ -27,7 +27,6 @@ from reliamq.app.relay import run_relays
 from reliamq.app.worker import Worker
 from reliamq.brokers import brokers_of
 from reliamq.consuming import DeadLetterDesk
-from reliamq.consuming.dead_letters import AfterDrop, BeforeRemoval, RepeatCheck
 from reliamq.durability.reporting import LossReporters
 from reliamq.extensions import Extension
 from reliamq.handlers.connections import ASYNC_CONNECTIONS, require_connection_name
@@ -116,6 +115,7 @@ class Reliamq(Lifecycle):
         )
         self._health = HealthMonitor(self._poll_gauges)
         self._loss_reporters = LossReporters()
+        self._web_lifespans: list[Any] = []
 
     def __repr__(self) -> str:
         return f"<Reliamq on {self._environment} with topics {', '.join(self.topics) or '(none)'}>"
@@ -316,27 +316,23 @@ class Reliamq(Lifecycle):
     @asynccontextmanager
     async def dead_letters(self) -> AsyncIterator[DeadLetterDesk]:
         """Open the dead-letter queue, to list, replay or drop messages. Replaying needs an open application."""
-        async with self.backend.dead_letters() as dead_letters, self._recording_removals() as before_removal:
+        history = self._dead_letter_history()
+        async with self.backend.dead_letters() as dead_letters, history.recording_removals() as before_removal:
             yield DeadLetterDesk(
                 dead_letters,
                 self._publish_stored,
                 before_removal,
                 self._recipients,
-                self._repeat_check(),
-                self._after_drop(),
+                history.find_repeats,
+                history.suppress_copies,
             )
 
     def _recipients(self) -> Recipients:
         return Recipients(self.backend, self.topics, self.specs(), self.handlers)
 
-    def _repeat_check(self) -> RepeatCheck:
-        return self._features.history.find_repeats
-
-    def _after_drop(self) -> AfterDrop:
-        return self._features.history.suppress_copies
-
-    def _recording_removals(self) -> AbstractAsyncContextManager[BeforeRemoval]:
-        return self._features.history.recording_removals()
+    def _dead_letter_history(self) -> HistoryExtension:
+        """Return the history that checks and records the replays and drops of dead letters."""
+        return self._features.history
 
     # --- history ---------------------------------------------------------------------------------------------------
 

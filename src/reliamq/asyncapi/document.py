@@ -8,7 +8,7 @@ from typing import Any
 from urllib.parse import quote
 from zlib import crc32
 
-from reliamq.app import Reliamq
+from reliamq.app import Internals, Reliamq
 from reliamq.asyncapi.schemas import Model, generate_schemas
 from reliamq.spi.messages import JSON
 from reliamq.topics import Plain, Topic
@@ -34,7 +34,7 @@ def document_of(app: Reliamq, *, title: str, version: str = "1") -> Json:
         title: The application's title, for the `info` section.
         version: The application's version, for the `info` section.
     """
-    topics = [app.topics[name] for name in sorted(app.topics.keys() - app._features.internal_topics())]
+    topics = [app.topics[name] for name in Internals(app).user_topics]
     json_models = {
         declared.model: declared.json.writes_aliases
         for topic in topics

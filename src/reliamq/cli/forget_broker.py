@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from reliamq.app import Reliamq
+from reliamq.app import Internals, Reliamq
 from reliamq.brokers import brokers_of
 from reliamq.cli.application import load_shared_app
 from reliamq.cli.arguments import Target, Yes
@@ -46,7 +46,7 @@ async def _forget(app: Reliamq, *, dry_run: bool) -> list[str]:
     """Forget the former brokers, and return a line for each finding."""
     lines = [
         f"{url} may have unfinished messages"
-        for url in await forget_former_brokers(app._features._app, dry_run=dry_run)
+        for url in await forget_former_brokers(Internals(app).context, dry_run=dry_run)
     ]
 
     for backend, specs in brokers_of(app.backend).split(app.specs()).values():

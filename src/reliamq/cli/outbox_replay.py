@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from reliamq.app import Reliamq
+from reliamq.app import Internals, Reliamq
 from reliamq.cli.application import check_topic, load_shared_app
 from reliamq.cli.arguments import AllowRepeats, App, TenantName, Yes
 from reliamq.cli.progress import progress_printer
@@ -55,7 +55,7 @@ def replay(
         _print_window(application, window, topic)
 
         request = ReplayRequest(window, topic, group, allow_repeats)
-        async with open_replay(application._features.history.snapshot(), tenant, request) as outbox_replay:
+        async with open_replay(Internals(application).history.snapshot(), tenant, request) as outbox_replay:
             outbox_replay.on_progress = progress_printer()
             await outbox_replay.plan()
             _print_plan(outbox_replay, allow_repeats)

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from reliamq.app import Internals
 from reliamq.brokers.groups import describe_unchecked
 from reliamq.cli.application import load_shared_app
 from reliamq.cli.arguments import Json, Target, Yes
@@ -63,7 +64,7 @@ def reconcile(
     app = load_shared_app(target)
 
     async def run() -> Reconciliation:
-        async with open_reconciler(app._features.history.snapshot()) as reconciler:
+        async with open_reconciler(Internals(app).history.snapshot()) as reconciler:
             reconciler.on_progress = progress_printer()
             await reconciler.check(start, end, tenant)
             reconciler.explain_range()

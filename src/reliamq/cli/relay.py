@@ -10,7 +10,7 @@ from functools import partial
 
 import anyio
 
-from reliamq.app import Reliamq
+from reliamq.app import Internals, Reliamq
 from reliamq.cli.application import load_shared_app, log_to_stderr
 from reliamq.cli.arguments import HealthFile, HealthPort, LogFormatOption, LogLevelOption, MetricsPort, Target
 from reliamq.cli.errors import describe_transient_error
@@ -41,7 +41,7 @@ def relay(
     If the broker or the database is unreachable, the relay retries with exponential backoff.
     """
     app = load_shared_app(target)
-    app._is_relay_only = True
+    Internals(app).set_relay_only()
     log_to_stderr(target, log_level, log_format)
     if app.settings.brokers and not app.topics:
         fail(f"there are several brokers, but {target} declares no topics to route the rows by; include its topics")

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from reliamq.app import Internals
 from reliamq.cli.arguments import HealthFile, HealthPort, LogFormatOption, LogLevelOption, MetricsPort, Target
 
 if TYPE_CHECKING:
@@ -82,7 +83,7 @@ def _check_selection(app: Reliamq, groups: list[str], topics: list[str]) -> None
     from reliamq.spi import ConfigurationError
 
     try:
-        app._registry.select(groups, topics)
+        Internals(app).check_selection(groups, topics)
     except ConfigurationError as error:
         fail(str(error))
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
 import typer
 
-from reliamq.app import Reliamq, databases_of
+from reliamq.app import Internals, Reliamq, databases_of
 from reliamq.cli.application import load_app
 from reliamq.cli.arguments import Json, Target, command_group
 from reliamq.cli.runner import run_async
@@ -106,7 +106,7 @@ def show(
 
 def _select_sagas(app: Reliamq, name: str | None) -> Sequence[Saga[Any]]:
     """Return the named saga, or all. Exit with code 2 if there is none."""
-    sagas = app._features.sagas
+    sagas = Internals(app).sagas
     if not sagas:
         fail("the application has no sagas; add one with app.include_saga(…)")
     if name is not None and name not in sagas:

@@ -18,7 +18,7 @@ from functools import partial
 import anyio
 import typer
 
-from reliamq.app import Reliamq
+from reliamq.app import Internals, Reliamq
 from reliamq.cli.application import load_shared_app, log_to_stderr
 from reliamq.cli.arguments import LogFormatOption, LogLevelOption
 from reliamq.cli.orphan_guard import OrphanGuard
@@ -80,7 +80,7 @@ def main(
     if relay:
         from reliamq.cli.relay import relay_health, run_relay  # loads SQLAlchemy, which a worker may not need
 
-        app._is_relay_only = True
+        Internals(app).set_relay_only()
         service = partial(run_relay, app)
         health = partial(relay_health, app)
         role = "relay"

@@ -4,18 +4,17 @@ from __future__ import annotations
 
 import json
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Any, Generic, TypeVar
 
 import anyio
 
-from reliamq.app import Reliamq
+from reliamq.app import Internals, Reliamq
 from reliamq.app.recipients import Recipients
 from reliamq.cli.errors import describe_error
-from reliamq.consuming.dead_letters import AfterDrop, BeforeRemoval, RepeatCheck
 from reliamq.django.project import app
+from reliamq.history.extension import HistoryExtension
 from reliamq.operations.failures import DeadLetterQueue, ParkedMessages
 from reliamq.parts.identity import qualified_id
 from reliamq.settings import HistorySettings, ReconcileSettings
@@ -150,11 +149,5 @@ class _RequestApp(Reliamq):
     def specs(self) -> Sequence[TopicSpec]:
         return app.specs()
 
-    def _repeat_check(self) -> RepeatCheck:
-        return app._repeat_check()
-
-    def _after_drop(self) -> AfterDrop:
-        return app._after_drop()
-
-    def _recording_removals(self) -> AbstractAsyncContextManager[BeforeRemoval]:
-        return app._recording_removals()
+    def _dead_letter_history(self) -> HistoryExtension:
+        return Internals(app).history

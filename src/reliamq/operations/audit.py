@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from sqlalchemy.ext.asyncio import AsyncEngine
 
-from reliamq.app import Reliamq, databases_of
+from reliamq.app import Internals, Reliamq, databases_of
 from reliamq.brokers import brokers_of
 from reliamq.database import open_engine
 from reliamq.durability.audit import audit_database, audit_durability
@@ -30,7 +30,7 @@ async def audit_all(app: Reliamq) -> Sequence[Finding]:
         findings += audit_settings(app, findings)
 
     findings += await audit_databases(app)
-    for extension in app._features.extensions:
+    for extension in Internals(app).extensions:
         findings += await extension.audit(app.settings)
 
     return findings
@@ -66,7 +66,7 @@ async def _audit_engine(engine: AsyncEngine, app: Reliamq) -> Sequence[Finding]:
     if app.settings.profile == "production":
         findings += await audit_server(engine, app.settings)
 
-    for extension in app._features.extensions:
+    for extension in Internals(app).extensions:
         findings += await extension.audit_database(engine)
 
     return findings

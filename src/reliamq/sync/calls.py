@@ -12,7 +12,7 @@ from contextlib import AbstractContextManager, contextmanager
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
-from reliamq.app import Reliamq, native_sync_transaction, sync_transaction
+from reliamq.app import Internals, Reliamq, native_sync_transaction, sync_transaction
 from reliamq.handlers.connections import require_connection_name
 from reliamq.runtime.unprotected import (
     SECOND_TRANSACTION,
@@ -128,7 +128,7 @@ def load_schemas(app: Reliamq) -> None:
 
     # In a thread, because an ASGI server may import the application while its event loop runs
     with ThreadPoolExecutor(max_workers=1) as executor:
-        executor.submit(lambda: asyncio.run(app._load_schema_ids())).result()
+        executor.submit(lambda: asyncio.run(Internals(app).load_schema_ids())).result()
 
 
 def close() -> None:

@@ -11,7 +11,7 @@ from contextlib import AsyncExitStack, aclosing
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from reliamq.app import Reliamq, Sessions, databases_of, sessions_of
+from reliamq.app import Internals, Reliamq, Sessions, databases_of, sessions_of
 from reliamq.runtime.errors import summarize_error
 from reliamq.settings import masked
 from reliamq.spi import BrokerUnavailable
@@ -92,7 +92,7 @@ class Resources:
         """Return sessions that work without an open application, and therefore without a broker."""
         async with self._sessions_lock:
             if app not in self._sessions:
-                await app._load_schema_ids()
+                await Internals(app).load_schema_ids()
                 if app.tenants is None:  # a tenant's tables are created with its first transaction
                     await app.create_tables()
                 sessions = aclosing(Sessions(databases_of(app)))

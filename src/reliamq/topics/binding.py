@@ -12,7 +12,7 @@ from reliamq.runtime.clock import Clock
 from reliamq.settings import Settings
 from reliamq.settings.brokers import DEFAULT_BROKER
 from reliamq.spi import ConfigurationError, KnowsLimits
-from reliamq.topics.namespaces import SINGLE_NAMESPACE, Namespaces
+from reliamq.topics.namespaces import Namespaces
 
 __all__ = ["TopicBinding", "configured_limits"]
 
@@ -33,9 +33,9 @@ class TopicBinding:
 
     read_settings: Callable[[], Settings]
     clock: Clock
-    namespaces: Namespaces = SINGLE_NAMESPACE
-    get_backend: Callable[[], object] | None = None
-    is_relay_only: Callable[[], bool] = bool
+    namespaces: Namespaces
+    get_backend: Callable[[], object]
+    is_relay_only: Callable[[], bool]
 
     @cached_property
     def settings(self) -> Settings:
@@ -43,7 +43,7 @@ class TopicBinding:
 
     @cached_property
     def limits(self) -> KnowsLimits | None:
-        return None if self.get_backend is None else _limits_of(self.get_backend)
+        return _limits_of(self.get_backend)
 
 
 @cache

@@ -8,7 +8,7 @@ import anyio
 from pydantic import ConfigDict, Field
 from starlette.exceptions import HTTPException
 
-from reliamq.app import Reliamq, databases_of
+from reliamq.app import Internals, Reliamq, databases_of
 from reliamq.database.restores import RestoreInProgress
 from reliamq.history.lookup.dashboard import answer_search
 from reliamq.history.storage.remote.protocol import (
@@ -90,4 +90,4 @@ class EvidenceServer:
             case NoticesQuery():
                 return await store.notices(query.prefix)
             case SearchQuery():
-                return await answer_search(self._app._features.history.snapshot(), source, query)
+                return await answer_search(Internals(self._app).history.snapshot(), source, query)

@@ -13,7 +13,7 @@ from typing import Any
 
 import anyio
 
-from reliamq.app import Reliamq, databases_of
+from reliamq.app import Internals, Reliamq, databases_of
 from reliamq.brokers import brokers_of
 from reliamq.brokers.groups import UncheckedGroup, find_other_groups
 from reliamq.deployment.migration.extension import MigrationExtension
@@ -337,7 +337,7 @@ async def _read_deployment(app: Reliamq) -> Status:
     """Return a status that has only the fields `findings` and `migration`."""
     status = Status(None, (), None)
     async with databases_of(app) as databases:
-        for extension in app._features.extensions:
+        for extension in Internals(app).extensions:
             if isinstance(extension, DeploymentStateExtension | MigrationExtension):
                 status = await extension.status(status, databases)
     return status

@@ -9,7 +9,7 @@ from pydantic import Field
 from sqlalchemy.ext.asyncio import AsyncEngine
 from starlette.exceptions import HTTPException
 
-from reliamq.app import Reliamq, databases_of
+from reliamq.app import Internals, Reliamq, databases_of
 from reliamq.monitoring import SagaStatus
 from reliamq.sagas.queries import (
     InstanceRow,
@@ -101,7 +101,7 @@ class OpenSagaInstances:
 
 async def list_sagas(app: Reliamq) -> SagaList:
     """Return every saga with its number of open instances."""
-    sagas = app._features.sagas
+    sagas = Internals(app).sagas
     if not sagas:
         return SagaList([], [])
 
@@ -161,10 +161,10 @@ async def show_instance(app: Reliamq, params: InstanceParams, user: User) -> Sag
 
 async def find_instances(app: Reliamq, instance_id: str, tenant: str) -> tuple[list[SagaInstanceSummary], list[str]]:
     """Return the instances of all sagas with this id, and an error message for each database that is unavailable."""
-    if not app._features.sagas:
+    if not Internals(app).sagas:
         return [], []
 
-    queries = SagaQueries(app._features.sagas.values(), app.settings.tables)
+    queries = SagaQueries(Internals(app).sagas.values(), app.settings.tables)
     tenants = await select_tenants(app, tenant)
     by_tenant, troubles = await read_databases(
         app, tenants, lambda engine, _: queries.find(engine, instance_id), SUBJECT
@@ -173,9 +173,9 @@ async def find_instances(app: Reliamq, instance_id: str, tenant: str) -> tuple[l
 
 
 def _queries_for(app: Reliamq, name: str) -> SagaQueries:
-    if name not in app._features.sagas:
+    if name not in Internals(app).sagas:
         raise HTTPException(404, f"The application has no saga '{name}'.")
-    return SagaQueries([app._features.sagas[name]], app.settings.tables)
+    return SagaQueries([Internals(app).sagas[name]], app.settings.tables)
 
 
 def _parse_position(text: str) -> Position:

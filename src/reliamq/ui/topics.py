@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pydantic import Field
 from starlette.exceptions import HTTPException
 
-from reliamq.app import Reliamq
+from reliamq.app import Internals, Reliamq
 from reliamq.brokers.groups import UncheckedGroup
 from reliamq.topics import type_name
 from reliamq.ui.activity import Activity, ActivityCache, Latency, Throughput
@@ -126,7 +126,7 @@ class TopicViews:
 
         rows = [
             TopicRow(name, self._types(name), activity.sent(name).per_second, _groups_of(overview.groups, name))
-            for name in sorted(self._app.topics.keys() - self._app._features.internal_topics())
+            for name in Internals(self._app).user_topics
         ]
         return TopicList(rows, overview.troubles + activity.troubles, overview.unchecked)
 

@@ -16,13 +16,11 @@ from starlette.applications import Starlette
 from starlette.datastructures import State
 from starlette.types import Lifespan, Receive, Scope, Send
 
-from reliamq.app import Reliamq
+from reliamq.app import Internals, Reliamq
 from reliamq.web.lifespan import LifespanRunner
 
 __all__ = ["StarletteLifespan"]
 
-LIFESPANS_ATTRIBUTE = "_starlette_lifespans"
-"""The attribute of a `Reliamq` that lists the lifespans of all web applications to which it is attached."""
 
 _starting: ContextVar[tuple[StarletteLifespan, ...]] = ContextVar("starting lifespans", default=())
 
@@ -36,7 +34,7 @@ class StarletteLifespan:
         self._wrapped = api.router.lifespan_context
         self._wrapper: object = None
         self._state: State | None = None  # set while a server runs the lifespan
-        self._attached: list[StarletteLifespan] = vars(app).setdefault(LIFESPANS_ATTRIBUTE, [])
+        self._attached: list[StarletteLifespan] = Internals(app).web_lifespans
 
     def install(self) -> None:
         """Wrap the lifespan now, after each `include_router`, and when a server starts.

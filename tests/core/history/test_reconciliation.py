@@ -13,6 +13,7 @@ import pytest
 from sqlalchemy import Engine, event
 
 from reliamq import Batch, CloudEvents, ConfigurationError, GroupSpec, Reliamq, Settings, Tenant, outbox
+from reliamq.app import Internals
 from reliamq.history.results import GroupState
 from reliamq.history.tracking import sent_rows
 from reliamq.history.tracking.backlog import BacklogReader
@@ -613,7 +614,7 @@ async def test_a_lookup_gets_the_details_of_each_state(tmp_path: Path) -> None:
         SentMessage("orders", "direct", "Order", None, None),
         SentMessage("orders", "lost", "Order", None, sent_at, only_group="mail"),
     ]
-    async with open_tracker(shop.app._features.history.snapshot()) as tracker:
+    async with open_tracker(Internals(shop.app).history.snapshot()) as tracker:
         outcomes = [outcome for (outcome,) in await tracker.outcomes(messages)]
 
     handled, dead, _, retrying, direct, _ = outcomes

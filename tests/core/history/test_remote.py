@@ -16,6 +16,7 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, RedirectResponse, Response
 
 from reliamq import ConfigurationError, Settings, Tenant
+from reliamq.app import Internals
 from reliamq.history.storage.remote import client
 from reliamq.history.tracking.tracker import open_tracker
 from reliamq.settings import UiSettings
@@ -115,7 +116,7 @@ async def test_long_ids_and_many_events_are_read_in_smaller_batches(tmp_path: Pa
 
     async with service_settings(billing.app) as settings:
         shop = shop_with(tmp_path, settings)
-        async with open_tracker(shop.app._features.history.snapshot()) as tracker:
+        async with open_tracker(Internals(shop.app).history.snapshot()) as tracker:
             _, reader = await tracker.readers(None)
             assert [row.event for row in await reader.events("orders", "billing", ids)] == ["of the future"] * 6000
             assert await reader.notices("a_") == [("notice/a_/1", "x", 1)]

@@ -14,6 +14,7 @@ from typing import Any
 import anyio
 import pytest
 
+from reliamq.app import Internals
 from reliamq.history.reconciliation.continuous import rounds
 from reliamq.history.reconciliation.continuous.runner import _Runner
 from reliamq.history.reconciliation.reconciler import Reconciler
@@ -56,7 +57,7 @@ class Scene:
         await self.billing.work()
 
     async def round(self) -> Any:
-        await _Runner(self.checker.app._features.history.snapshot()).check_all()
+        await _Runner(Internals(self.checker.app).history.snapshot()).check_all()
         return await self.checker.app.reconciliation_status()
 
     async def verify(self) -> None:

@@ -11,6 +11,7 @@ from pydantic import BaseModel
 from sqlalchemy import insert
 
 from reliamq import Reliamq, Saga, SagaContext, Settings, Tenant, outbox
+from reliamq.app import Internals
 from reliamq.sagas.tables import saga_tables
 from tests.support.waiting import eventually
 
@@ -69,7 +70,7 @@ def create_app(
 
 async def check_out(app: Reliamq, *, unpaid: Sequence[str], paid: Sequence[str], tenant: str | None = None) -> None:
     """Run the saga with a worker and a relay, for one order after another."""
-    checkout = app._features.sagas["checkout"]
+    checkout = Internals(app).sagas["checkout"]
 
     async def deliver(topic: str, model: OrderPlaced | Paid, message_id: str) -> None:
         async with app.transaction(tenant=tenant) as session:

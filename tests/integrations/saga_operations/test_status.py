@@ -8,7 +8,7 @@ import pytest
 from sqlalchemy import event, insert, make_url
 
 from reliamq import Reliamq, Settings, Tenant
-from reliamq.app import databases_of
+from reliamq.app import Internals, databases_of
 from reliamq.monitoring import SagaStatus
 from reliamq.runtime.tasks import background_tasks
 from reliamq.sagas.queries import Position, SagaQueries
@@ -87,7 +87,7 @@ async def test_a_broken_tenant_is_reported_and_does_not_hide_the_others(
 @pytest.mark.full
 async def test_counts_and_pages_read_the_index_of_open_instances(app: Reliamq) -> None:
     table = saga_tables(app.settings.tables).instance
-    queries = SagaQueries(app._features.sagas.values(), app.settings.tables)
+    queries = SagaQueries(Internals(app).sagas.values(), app.settings.tables)
     rows = [row(f"done-{number}", number, completed_at=number) for number in range(3000)]
     await app.create_tables()
 

@@ -14,7 +14,7 @@ from typing import Annotated
 import anyio
 import typer
 
-from reliamq.app import Reliamq, databases_of
+from reliamq.app import Internals, Reliamq, databases_of
 from reliamq.brokers import brokers_of
 from reliamq.cli.application import load_app, log_to_stderr
 from reliamq.cli.arguments import LogLevelOption
@@ -66,7 +66,7 @@ def main(
     for handler in logging.getLogger().handlers:
         if type(handler) is logging.StreamHandler:  # the terminal; log files stay complete
             handler.addFilter(_adds_information)
-    app._add_extension(MessageLog(app))
+    Internals(app).add_extension(MessageLog(app))
 
     serving: AbstractAsyncContextManager[None] = nullcontext()
     uses_password = False

@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, closing
 from dataclasses import dataclass, field, replace
 
+from reliamq.app import Internals
 from reliamq.history.resending.backfill import choose_for_backfill
 from reliamq.history.resending.choice import Choice
 from reliamq.history.resending.throttle import open_throttle
@@ -78,7 +79,7 @@ class Backfill:
         self.plans: list[TopicPlan] = []
         self.sent = 0
         self._inventory = inventory
-        self._context = inventory.app._features.history.snapshot()
+        self._context = Internals(inventory.app).history.snapshot()
         self._request = request
         self._tracker = tracker
         self._spool = spool
@@ -230,5 +231,5 @@ async def open_backfill(
 ) -> AsyncIterator[Backfill]:
     """Yield a new backfill, which connects on first use."""
     with closing(open_spool()) as spool, closing(Spool()) as observations:
-        async with open_tracker(inventory.app._features.history.snapshot(), observations) as tracker:
+        async with open_tracker(Internals(inventory.app).history.snapshot(), observations) as tracker:
             yield Backfill(inventory, request, tracker, spool, on_progress)

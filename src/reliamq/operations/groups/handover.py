@@ -17,6 +17,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, ClassVar, Literal
 
+from reliamq.app import Internals
 from reliamq.brokers.publishing import open_publisher
 from reliamq.handlers import Handler
 from reliamq.history.tracking.groups import Group
@@ -364,7 +365,7 @@ class QueueHandover(Handover):
         dead = {
             identity_of(record.message) for record in await read_dead_letters(self.backend, self.topic, context.old)
         }
-        async with open_tracker(context.inventory.app._features.history.snapshot()) as tracker:
+        async with open_tracker(Internals(context.inventory.app).history.snapshot()) as tracker:
 
             async def find_settled(deliveries: Sequence[Delivery]) -> Collection[int]:
                 messages = [delivery.message for delivery in deliveries]
@@ -388,7 +389,7 @@ class QueueHandover(Handover):
     async def _find_recorded(self, tracker: Tracker, messages: Sequence[Message]) -> Collection[int]:
         """Return the indexes of the messages that the old group has handled, or whose dead letters were dropped."""
         context = self._context
-        history = context.inventory.app._features.history.snapshot()
+        history = Internals(context.inventory.app).history.snapshot()
         databases = history.databases()
         tenants = {None, *await tracker.sources.tenants()}
 

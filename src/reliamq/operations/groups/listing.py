@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
+from reliamq.app import Internals
 from reliamq.brokers.groups import BACKFILL_PREFIX, LEFT_BY_BACKFILL, list_broker_groups
 from reliamq.deployment.registry.entries import Registration
 from reliamq.history.tracking.reader import DATABASE_ERRORS, GroupRow
@@ -68,7 +69,7 @@ class Records:
 async def read_records(inventory: Inventory) -> Records:
     """Read the groups that the application and the services in its settings have recorded."""
     records = Records()
-    async with open_tracker(inventory.app._features.history.snapshot()) as tracker:
+    async with open_tracker(Internals(inventory.app).history.snapshot()) as tracker:
         for tenant in await tracker.sources.tenants() or [None]:
             try:
                 readers = await tracker.readers(tenant)

@@ -12,7 +12,7 @@ from sqlalchemy import Connection, Executable, Table, and_, delete, insert, insp
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import AsyncEngine
 
-from reliamq.app import Reliamq, databases_of
+from reliamq.app import Internals, Reliamq, databases_of
 from reliamq.database import READING, has_table, now_seconds, open_engine, permanent_errors
 from reliamq.idempotency.tables import lease, placed, processed
 from reliamq.idempotency.versions import is_conflict, retry_if
@@ -236,8 +236,8 @@ class LeaseCopier:
 async def open_lease_copier(app: Reliamq, old: str, new: str) -> AsyncIterator[LeaseCopier]:
     """Yield a copier for the store in `lease_store=` or in the setting `leases`."""
     keep = app.settings.worker.processed_window
-    if app._lease_store is not None:
-        yield LeaseCopier(app._lease_store, old, new, keep)
+    if (store := Internals(app).lease_store) is not None:
+        yield LeaseCopier(store, old, new, keep)
         return
 
     async with open_lease_store(app.settings) as store:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from reliamq.app import Internals
 from reliamq.deployment.state import forget_group
 from reliamq.operations.groups import pauses
 from reliamq.operations.groups.inventory import Inventory, delete_group, read_dead_letters
@@ -122,7 +123,7 @@ class Removal:
             for rename in remains.renames:
                 await pauses.release(app.settings, rename.old if group == rename.new else rename.new)
                 await discard_progress(remains.backend, rename)
-            await forget_group(app._features._app, remains.topic, group)
+            await forget_group(Internals(app).context, remains.topic, group)
 
             if remains.dead_letters and not keep_dead_letters:
                 async with remains.backend.dead_letters() as store:

@@ -15,6 +15,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
 
+from reliamq.app import Internals
 from reliamq.deployment.state import forget_group
 from reliamq.handlers import Handler, IdempotencyKey
 from reliamq.handlers.handler import call_of
@@ -144,7 +145,7 @@ class Rename:
                     f"{subject} has its leases outside the database, where they cannot be listed. Only those of the "
                     "messages on the broker are copied, so an older message takes effect again if it is published again"
                 )
-            if handler.effects == "transaction" and not self._app._features._app.has_inbox:
+            if handler.effects == "transaction" and not Internals(self._app).context.has_inbox:
                 risks.append(f"{subject} has its processed ids in the guard of transactions=; copy them yourself")
         return list(dict.fromkeys(risks))  # a handler of a union is listed once for each type
 
@@ -243,7 +244,7 @@ class Rename:
             await handover.advance(Step.FORWARDED)
         if handover.progress.step:
             await delete_group(handover.backend, topic, context.old)
-        await forget_group(self._app._features._app, topic, context.old)
+        await forget_group(Internals(self._app).context, topic, context.old)
         return True
 
     async def _move_dead_letters(self, handover: Handover) -> None:
@@ -295,7 +296,7 @@ def _find_handlers(inventory: Inventory, old: str, new: str) -> Sequence[Handler
         raise ConfigurationError(f"the old and the new name are both '{old}'")
 
     app = inventory.app
-    if {old, new} & {SAGA_PREFIX + name for name in app._features.sagas}:
+    if {old, new} & {SAGA_PREFIX + name for name in Internals(app).sagas}:
         raise NotSupported(SAGA)
 
     handlers = [handler for handler in app.handlers if handler.group in (old, new)]
@@ -309,7 +310,7 @@ def _find_handlers(inventory: Inventory, old: str, new: str) -> Sequence[Handler
             f"the application has handlers in both '{old}' and '{new}', but groups cannot be merged; "
             "choose an unused name"
         )
-    if any(handler.topic.name in app._registry.schedules for handler in handlers):
+    if any(handler.topic.name in app.schedules for handler in handlers):
         raise NotSupported(
             "a schedule cannot be renamed. Deploy the new name between two runs, and then remove the old group"
         )
@@ -327,7 +328,7 @@ async def open_rename(
     """
     app = inventory.app
     handlers = _find_handlers(inventory, old, new)
-    has_lease_server = app._lease_store is not None or app.settings.leases is not None
+    has_lease_server = Internals(app).lease_store is not None or app.settings.leases is not None
 
     async with AsyncExitStack() as stack:
         records = await stack.enter_async_context(open_records(app))

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from sqlalchemy.exc import SQLAlchemyError
 
-from reliamq.app import Reliamq, databases_of
+from reliamq.app import Internals, Reliamq, databases_of
 from reliamq.brokers import brokers_of
 from reliamq.history.tracking.tracker import open_tracker
 from reliamq.monitoring.status import open_outbox_reader
@@ -98,7 +98,7 @@ async def _check_relays(audit: Audit, app: Reliamq) -> None:
 
 
 async def _check_services(audit: Audit, app: Reliamq) -> None:
-    context = app._features.history.snapshot()
+    context = Internals(app).history.snapshot()
     topics = [topic for topic in context.topics if not context.is_external(topic)]
 
     async with open_tracker(context) as tracker:

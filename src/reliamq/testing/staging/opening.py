@@ -15,7 +15,7 @@ from typing import Any, TypedDict, Unpack
 import pytest
 from sqlalchemy import MetaData
 
-from reliamq.app import Reliamq, databases_of
+from reliamq.app import Internals, Reliamq, databases_of
 from reliamq.backends import open_backend
 from reliamq.settings import ObjectStoreSettings, OutboxSettings, ReconcileSettings, Settings
 from reliamq.spi import Durability, Publisher, StoreUnavailable
@@ -216,6 +216,4 @@ class Plan:
         return TenantOutboxes(sandbox, databases, await self._open_publisher(stack), clock)
 
     async def _open_publisher(self, stack: AsyncExitStack) -> Publisher:
-        """Open the relay's publisher, which reports to the application's metrics and listeners."""
-        publisher = await stack.enter_async_context(self.app._open_publisher(self.app.backend))
-        return await stack.enter_async_context(self.app._features.wrap_relay_publisher(publisher, waits=True))
+        return await stack.enter_async_context(Internals(self.app).open_relay_publisher())

@@ -10,7 +10,7 @@ import anyio
 import pytest
 
 from reliamq import Reliamq, Settings, Tenant
-from reliamq.app import broker_optional
+from reliamq.app import Internals, broker_optional
 from tests.core.checkpoints.conftest import BROKERS, restorable_params
 from tests.core.deployment.state.support import Order, Service, broker_in, logged
 from tests.support.broker_app import Broker
@@ -83,7 +83,7 @@ async def test_a_forgotten_broker_is_no_longer_reported_and_its_groups_are_still
 
     await deploy_both(tmp_path)
     shop = Service(tmp_path, handles=["mail"], broker=broker_in(tmp_path, "new"))
-    context = shop.app._features._app
+    context = Internals(shop.app).context
 
     assert len(await forget_former_brokers(context, dry_run=True)) == 1
     assert await shop.audit("former broker")
@@ -137,7 +137,7 @@ async def test_a_group_that_another_service_has_removed_from_the_new_broker_does
     billing = Service(tmp_path, "billing", broker=new)
     await billing.start()
     await billing.app.backend.delete_group("orders", "billing")
-    await forget_group(billing.app._features._app, "orders", "billing")
+    await forget_group(Internals(billing.app).context, "orders", "billing")
 
     shop = Service(tmp_path, handles=["mail"], broker=new)
     await shop.start()

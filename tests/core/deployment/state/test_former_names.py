@@ -9,6 +9,7 @@ import anyio
 import pytest
 
 from reliamq import ConfigurationError, GroupSpec
+from reliamq.app import Internals
 from tests.core.deployment.state.support import POISON, Order, Service, broker_in, logged
 from tests.support.outbox import running
 from tests.support.tenants import sql
@@ -97,7 +98,7 @@ async def test_a_forgotten_group_is_neither_reported_nor_expected_by_any_service
     await shop.app.backend.delete_group("orders", "mail")
     assert "mail" in {group.group for group in (await shop.app.reconcile()).groups}
 
-    await forget_group({"shop": shop, "mailer": mailer}[remover].app._features._app, "orders", "mail")
+    await forget_group(Internals({"shop": shop, "mailer": mailer}[remover].app).context, "orders", "mail")
     assert await reports_of(shop, caplog) == []
     assert await reports_of(mailer, caplog) == []
     assert {group.group for group in (await shop.app.reconcile()).groups} == {"billing"}

@@ -1,0 +1,86 @@
+"""The parts of an application that reliamq's own commands and integrations need, and that are not public.
+
+No module outside this package uses a private attribute of `Reliamq`, except its subclasses through `self`. Features are
+in a lower layer, and get a `reliamq.extensions.AppContext` instead.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
+from contextlib import asynccontextmanager
+from typing import TYPE_CHECKING, Any
+
+from reliamq.app.application import Reliamq
+from reliamq.extensions import AppContext, Extension
+from reliamq.history.extension import HistoryExtension
+from reliamq.spi import IdempotencyStore, Publisher
+
+if TYPE_CHECKING:  # it is imported when an application first uses it
+    from reliamq.sagas import Saga
+
+__all__ = ["Internals"]
+
+
+class Internals:
+    """A view of an application, without state of its own: `Internals(app).sagas`."""
+
+    def __init__(self, app: Reliamq) -> None:
+        self._app = app
+
+    @property
+    def context(self) -> AppContext:
+        """The application as its features see it."""
+        return self._app._features._app
+
+    @property
+    def extensions(self) -> Sequence[Extension]:
+        return self._app._features.extensions
+
+    @property
+    def history(self) -> HistoryExtension:
+        return self._app._features.history
+
+    @property
+    def sagas(self) -> Mapping[str, Saga[Any]]:
+        return self._app._features.sagas
+
+    @property
+    def user_topics(self) -> Sequence[str]:
+        """The sorted names of the topics, without those that features have added for their own use."""
+        return sorted(self._app.topics.keys() - self._app._features.internal_topics())
+
+    @property
+    def lease_store(self) -> IdempotencyStore | None:
+        """The argument `lease_store`."""
+        return self._app._lease_store
+
+    @property
+    def web_lifespans(self) -> list[Any]:
+        """The list to which `reliamq.web` adds the lifespan of each attached web application."""
+        return self._app._web_lifespans
+
+    def add_extension(self, extension: Extension) -> None:
+        """Add an extension. Raises ConfigurationError if the application is open."""
+        self._app._add_extension(extension)
+
+    def check_selection(self, groups: Collection[str], topics: Collection[str]) -> None:
+        """Raise ConfigurationError if a group or a topic selects no handler, as `Reliamq.run_worker` would."""
+        self._app._registry.select(groups, topics)
+
+    def set_relay_only(self) -> None:
+        """Declare, before opening, that this process neither creates nor decodes messages, and so needs no schemas."""
+        self._app._is_relay_only = True
+
+    async def load_schema_ids(self) -> None:
+        """Look up the schema ids for publishing, without opening the application."""
+        await self._app._load_schema_ids()
+
+    @asynccontextmanager
+    async def open_relay_publisher(self) -> AsyncIterator[Publisher]:
+        """Open the publisher for the test harness's relay, which reports to the metrics and the listeners."""
+        app = self._app
+        async with (
+            app._open_publisher(app.backend) as publisher,
+            app._features.wrap_relay_publisher(publisher, waits=True) as wrapped,
+        ):
+            yield wrapped
