@@ -9,15 +9,15 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from reliamq.durability.checkpoints import CheckpointMonitor
-from reliamq.durability.checkpoints.state import RecordedLoss
 from reliamq.durability.reporting import LossReporters
 from reliamq.runtime.errors import summarize_database_error, summarize_error
 from reliamq.spi import ConfigurationError
 from reliamq.stores import Databases
+from reliamq.stores.lock_table.checkpoint_state import RecordedLoss
 from reliamq.topics.groups import GroupKey
 
 if TYPE_CHECKING:  # it loads SQLAlchemy
-    from reliamq.durability.checkpoints.database import DatabaseCheckpoints
+    from reliamq.stores.lock_table.checkpoints import DatabaseCheckpoints
 
 __all__ = ["LossUndecided", "RecentLosses", "checkpoints_in"]
 
@@ -90,6 +90,6 @@ class RecentLosses:
 
 async def checkpoints_in(databases: Databases, tenant: str | None) -> DatabaseCheckpoints:
     """Return the checkpoints next to one outbox."""
-    from reliamq.durability.checkpoints.database import DatabaseCheckpoints
+    from reliamq.stores.lock_table.checkpoints import DatabaseCheckpoints
 
     return DatabaseCheckpoints(await databases.engine(tenant), databases.settings.tables)

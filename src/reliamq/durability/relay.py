@@ -7,7 +7,6 @@ in the database, so that the relays of one outbox share it, and other services o
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import AsyncIterator, Collection, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
@@ -19,23 +18,21 @@ from reliamq.brokers import Brokers
 from reliamq.brokers.composite import members_of
 from reliamq.database import open_engine
 from reliamq.durability.checkpoints import CheckpointMonitor
-from reliamq.durability.checkpoints.database import DatabaseCheckpoints
 from reliamq.durability.checkpoints.monitor import BUSY_INTERVAL_SECONDS, IDLE_WRITE_SECONDS, SHUTDOWN_SECONDS
 from reliamq.durability.checkpoints.outboxes import OutboxCheckpoints
-from reliamq.durability.checkpoints.state import OUTBOX_GROUP
 from reliamq.durability.recent_losses import checkpoints_in
-from reliamq.durability.reporting import LossReporters
+from reliamq.durability.reporting import DetectorFailures, LossReporters
 from reliamq.runtime.backoff import RetryDelay
-from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.polling import poll
 from reliamq.runtime.tasks import background_tasks
 from reliamq.spi import KeepsCheckpoints, Message
 from reliamq.stores import Databases
+from reliamq.stores.lock_table.checkpoint_state import outbox_group
+from reliamq.stores.lock_table.checkpoints import DatabaseCheckpoints
 from reliamq.telemetry.health import ComponentHealth
 
 __all__ = ["RelayCheckpoints"]
 
-logger = logging.getLogger("reliamq.checkpoints")
 
 OUTBOXES_PER_ROUND = 5
 """Limits the load that many busy tenants cause. The others wait for a later round."""
@@ -61,7 +58,7 @@ class RelayCheckpoints:
         self._activity = ComponentHealth("the relay")
         self._monitors: list[CheckpointMonitor] = []
         self._active_outboxes: dict[str | None, None] = {}  # the longest waiting first
-        self._failing: set[str | None] = set()
+        self._failures = DetectorFailures()
 
     def record(self, messages: Sequence[Message]) -> None:
         """Note that the relay has sent a batch, all of which comes from one outbox."""
@@ -102,7 +99,7 @@ class RelayCheckpoints:
 
     async def _run_monitors(self, engine: AsyncEngine) -> None:
         tables = self._databases.settings.tables
-        name = f"{OUTBOX_GROUP}{await self._wait_for_outbox_id(DatabaseCheckpoints(engine, tables)):x}"
+        name = outbox_group(f"{await self._wait_for_outbox_id(DatabaseCheckpoints(engine, tables)):x}")
 
         members = [(backend, member) for backend in self._brokers.backends() for member in members_of(backend)]
         for backend, broker in members:
@@ -121,7 +118,7 @@ class RelayCheckpoints:
             try:
                 return await database.outbox_id()
             except Exception as error:
-                self._warn_once(None, error)
+                self._failures.add(_action(None), error)
                 await asyncio.sleep(IDLE_WRITE_SECONDS if database.is_permanent(error) else delay.longer())
 
     async def _advance(self, outboxes: OutboxCheckpoints) -> None:
@@ -136,13 +133,11 @@ class RelayCheckpoints:
                 self._active_outboxes[tenant] = None  # for the final round
                 raise
             except Exception as error:  # the next batch from this outbox tries again
-                self._warn_once(tenant, error)
+                self._failures.add(_action(tenant), error)
             else:
-                self._failing.discard(tenant)
+                self._failures.discard(_action(tenant))
 
-    def _warn_once(self, tenant: str | None, error: Exception) -> None:
-        if tenant not in self._failing:
-            self._failing.add(tenant)
-            outbox = "the outbox" if tenant is None else f"tenant '{tenant}'"
-            text = "cannot keep the checkpoints of %s in the database, so a restore may go unnoticed: %s"
-            logger.warning(text, outbox, summarize_error(error))
+
+def _action(tenant: str | None) -> str:
+    outbox = "the outbox" if tenant is None else f"tenant '{tenant}'"
+    return f"keep the checkpoints of {outbox} in the database"

@@ -1,17 +1,20 @@
-"""Reports each loss of the application's database once, however many groups and detectors notice it."""
+"""Reports each loss of a database once, however many detectors notice it, and warns if a detector cannot work."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
 import time
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from functools import partial
 from math import inf
 
 from reliamq.parts.data_loss import REPORT_INTERVAL_SECONDS, DatabaseLoss, report_database_loss
+from reliamq.runtime.errors import summarize_error
+from reliamq.topics.groups import GroupKey
 
-__all__ = ["DatabaseLossReporter", "LossReporters"]
+__all__ = ["DatabaseLossReporter", "DetectorFailures", "LossReporters"]
 
 logger = logging.getLogger("reliamq.checkpoints")
 
@@ -27,14 +30,14 @@ class DatabaseLossReporter:
     """
 
     def __init__(self, tenant: str | None = None) -> None:
-        self.explanations: list[Callable[[tuple[str, str]], Awaitable[bool]]] = []
+        self.explanations: list[Callable[[GroupKey], Awaitable[bool]]] = []
         self._tenant = tenant
         self._noticed_at = -inf
         self._logged_at = -inf
         self._pending: Callable[[], None] | None = None
         self._timer: asyncio.TimerHandle | None = None
 
-    async def is_shared(self, group: tuple[str, str]) -> bool:
+    async def is_shared(self, group: GroupKey) -> bool:
         """Return whether a database is behind a group's checkpoint without having lost data."""
         return bool(self.explanations) and await self.explanations[-1](group)
 
@@ -80,3 +83,25 @@ class LossReporters:
         """Log the delayed reports now."""
         for reporter in self._by_tenant.values():
             reporter.flush()
+
+
+class DetectorFailures:
+    """The actions of a detector that are failing. Each is logged as a warning once, until it has succeeded again.
+
+    Args:
+        tolerated: How many consecutive failures cause no warning, because a reconnect usually ends them.
+    """
+
+    def __init__(self, *, tolerated: int = 0) -> None:
+        self._tolerated = tolerated
+        self.counts = Counter[str]()
+
+    def add(self, action: str, error: Exception) -> None:
+        """Log that an action has failed."""
+        level = logging.WARNING if self.counts[action] == self._tolerated else logging.DEBUG
+        logger.log(level, "cannot %s, so a restore may go unnoticed: %s", action, summarize_error(error))
+        self.counts[action] += 1
+
+    def discard(self, action: str) -> None:
+        """Note that an action has succeeded."""
+        self.counts.pop(action, None)

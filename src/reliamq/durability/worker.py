@@ -2,20 +2,15 @@
 
 from __future__ import annotations
 
-import asyncio
-import logging
 from collections.abc import AsyncIterator, Collection, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
-from functools import partial
 
 from reliamq.brokers import Brokers
 from reliamq.brokers.composite import members_of
 from reliamq.durability.checkpoints import CheckpointMonitor
-from reliamq.durability.recent_losses import RecentLosses, checkpoints_in
+from reliamq.durability.commits import CommitVerifier
+from reliamq.durability.recent_losses import RecentLosses
 from reliamq.durability.reporting import LossReporters
-from reliamq.parts.data_loss import DatabaseLoss
-from reliamq.runtime.errors import summarize_error
-from reliamq.runtime.polling import poll
 from reliamq.runtime.tasks import background_tasks
 from reliamq.settings import Settings
 from reliamq.spi import Backend, EffectGuard, KeepsCheckpoints
@@ -24,12 +19,6 @@ from reliamq.telemetry.health import ComponentHealth
 from reliamq.topics.groups import GroupKey
 
 __all__ = ["monitoring_checkpoints"]
-
-logger = logging.getLogger("reliamq.checkpoints")
-
-
-VERIFY_INTERVAL_SECONDS = 1.0
-VERIFY_TIMEOUT_SECONDS = 10.0
 
 
 @asynccontextmanager
@@ -74,7 +63,7 @@ async def monitoring_checkpoints(
             database = None
             if settings.database is not None:
                 from reliamq.database import open_engine
-                from reliamq.durability.checkpoints.database import DatabaseCheckpoints  # it loads SQLAlchemy
+                from reliamq.stores.lock_table.checkpoints import DatabaseCheckpoints  # it loads SQLAlchemy
 
                 engine = await stack.enter_async_context(open_engine(settings.database))
                 database = DatabaseCheckpoints(engine, settings.tables, broker.url)
@@ -85,34 +74,7 @@ async def monitoring_checkpoints(
             await stack.enter_async_context(monitor.running())
 
         if durable_brokers and transactions is not None:
-            verify = partial(_verify_commits, databases, transactions, reporters)
-            verifying = poll(verify, VERIFY_INTERVAL_SECONDS, initial_delay=VERIFY_INTERVAL_SECONDS)
-            await stack.enter_async_context(background_tasks(verifying, name="reliamq commits"))
+            verifier = CommitVerifier(databases, transactions, reporters)
+            await stack.enter_async_context(background_tasks(verifier.run(), name="reliamq commits"))
 
         yield
-
-
-async def _verify_commits(databases: Databases, guard: EffectGuard, reporters: LossReporters) -> None:
-    # One tenant at a time, so that handlers lose at most one connection
-    for tenant, inbox in databases.inbox_guards(guard).items():
-        commits = inbox.commits
-        if commits is None or not commits.is_due:
-            continue
-
-        try:
-            async with asyncio.timeout(VERIFY_TIMEOUT_SECONDS):
-                loss = await commits.verify()
-        except Exception as error:  # the handlers already log an outage, and the next round tries again
-            logger.debug("cannot verify the latest commits: %r", error)
-            continue
-
-        if loss is not None:
-            reporters.of(tenant).report(loss)
-            await _record_loss(databases, tenant, loss)
-
-
-async def _record_loss(databases: Databases, tenant: str | None, loss: DatabaseLoss) -> None:
-    try:
-        await (await checkpoints_in(databases, tenant)).record_loss(loss)
-    except Exception as error:
-        logger.warning("cannot record the loss, so saga timeouts may not be held back: %s", summarize_error(error))

@@ -75,7 +75,7 @@ lock = Table(
     Column("until", Double, nullable=False),
     **BY_BYTES,
 )
-"""The distributed locks (I4), and under names that begin with `reliamq-`, pauses, checkpoints and rate limits."""
+"""The distributed locks (I4), pauses, checkpoints and rate limits; see `reliamq.stores.lock_table`."""
 
 
 @cache

@@ -70,7 +70,7 @@ async def open_locks(settings: Settings) -> AsyncIterator[DistributedLock | None
         from reliamq.database import open_engine
         from reliamq.database.idle_transactions import end_idle_transactions
         from reliamq.database.planner import always_use_indexes
-        from reliamq.idempotency import SqlLock
+        from reliamq.stores.lock_table.locks import SqlLock
 
         async with open_engine(settings.database) as engine:
             end_idle_transactions(engine)

@@ -21,7 +21,7 @@ from reliamq.spi.arguments import need
 from reliamq.stores.contract import require_database
 
 if TYPE_CHECKING:  # it loads SQLAlchemy
-    from reliamq.stores.pause_rows import SqlPauses
+    from reliamq.stores.lock_table.pauses import SqlPauses
 
 __all__ = ["Paused", "Pauses", "open_pauses", "polling_pauses"]
 
@@ -39,7 +39,7 @@ async def open_pauses(settings: Settings) -> AsyncIterator[SqlPauses]:
     url = require_database(settings, "pausing a group")
 
     from reliamq.database import open_engine
-    from reliamq.stores.pause_rows import SqlPauses
+    from reliamq.stores.lock_table.pauses import SqlPauses
 
     # A separate engine, because handlers' transactions may hold every connection of theirs
     async with open_engine(url) as engine:

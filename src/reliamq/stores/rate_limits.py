@@ -32,7 +32,7 @@ async def open_rate_limit_store(
 
     from reliamq.database import open_engine
     from reliamq.database.idle_transactions import end_idle_transactions
-    from reliamq.stores.rate_rows import SqlRateLimitStore
+    from reliamq.stores.lock_table.rate_limits import SqlRateLimitStore
 
     # A separate engine, because handlers' transactions may hold every connection of theirs
     async with open_engine(require_database(settings, "a rate limit")) as engine:

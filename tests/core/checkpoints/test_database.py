@@ -295,3 +295,18 @@ async def test_a_restore_of_a_tenants_database_is_reported_with_the_tenant(embed
         await sql(tenant.database, "DELETE FROM bookings", "DELETE FROM reliamq_processed")
 
         assert "tenant 'north'" in await wait_for_loss_report(caplog, "database")
+
+
+@pytest.mark.full
+async def test_a_worker_warns_if_it_cannot_verify_its_commits(embedded, tmp_path, caplog):
+    url = f"sqlite:///{tmp_path}/app.db"
+    ledger = Ledger(embedded.url, url)
+
+    async with ledger.running():
+        await ledger.publish([1])
+        await ledger.wait_until_booked(1)
+        await sql(url, "ALTER TABLE reliamq_processed RENAME TO renamed")
+
+        await eventually(lambda: "cannot verify the latest commits" in caplog.text)
+
+    assert loss_reports(caplog, "database") == []

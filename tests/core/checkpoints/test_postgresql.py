@@ -7,9 +7,9 @@ import pytest
 
 from reliamq.backends import open_backend
 from reliamq.database import open_engine
-from reliamq.durability.checkpoints.database import DatabaseCheckpoints
 from reliamq.settings import TableSettings
 from reliamq.spi import BrokerUnavailable, Durability
+from reliamq.stores.lock_table.checkpoints import DatabaseCheckpoints
 from reliamq.testing.harness import Stage
 from tests.core.checkpoints.ledger import Ledger, wait_for_loss_report
 from tests.support.servers.pgbouncer import run_pgbouncer

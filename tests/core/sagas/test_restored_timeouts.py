@@ -98,7 +98,7 @@ async def test_overdue_timeouts_wait_for_the_repair_but_not_forever(is_restarted
 async def test_a_timeout_that_is_set_between_a_restore_and_its_detection_is_not_held_back(
     tmp_path, monkeypatch, caplog
 ):
-    monkeypatch.setattr("reliamq.durability.checkpoints.database.CLOCK_MARGIN_SECONDS", 0.0)
+    monkeypatch.setattr("reliamq.stores.lock_table.checkpoints.CLOCK_MARGIN_SECONDS", 0.0)
     database = restorable_database(tmp_path)
     service = create_service(tmp_path, database.url)
     await service.start()

@@ -84,7 +84,7 @@ def _database_name(settings: Settings) -> str:
 async def _read_database_id(engine: AsyncEngine, settings: Settings, may_write: bool) -> str:
     """Combine a random number, which a copy of the database shares, with the location, which it rarely does."""
     from reliamq.database.sqlite import missing_file
-    from reliamq.durability.checkpoints.database import DatabaseCheckpoints
+    from reliamq.stores.lock_table.checkpoints import DatabaseCheckpoints
 
     if missing_file(engine):  # a connection would create it
         return ""

@@ -7,10 +7,10 @@ from copy import deepcopy
 from dataclasses import dataclass, replace
 from datetime import timedelta
 
+from reliamq.brokers.verification import required_durability
 from reliamq.deployment.state.layout import ConfiguredBroker
 from reliamq.deployment.state.observation import BY_URL, Observation, is_same_broker
 from reliamq.deployment.state.records import AppRecord, DeploymentState, GroupRecord, TopicRecord
-from reliamq.durability.verification import required_durability
 from reliamq.settings import Settings
 from reliamq.spi import TopicSpec
 from reliamq.topics.groups import GroupKey

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from reliamq.durability.checkpoints.state import DatabaseState, is_outbox
 from reliamq.parts.data_loss import DatabaseLoss
+from reliamq.stores.lock_table.checkpoint_state import DatabaseState, is_outbox
 from reliamq.topics.groups import GroupKey
 
 __all__ = ["describe_gap", "find_database_loss", "subject_of"]

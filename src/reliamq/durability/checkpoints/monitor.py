@@ -12,17 +12,18 @@ from math import inf
 from typing import TYPE_CHECKING
 
 from reliamq.durability.checkpoints.losses import describe_gap, find_database_loss, subject_of
-from reliamq.durability.checkpoints.state import DatabaseState
-from reliamq.durability.reporting import DatabaseLossReporter
+from reliamq.durability.reporting import DatabaseLossReporter, DetectorFailures
 from reliamq.parts.data_loss import DatabaseLoss, report_data_loss
 from reliamq.runtime.backoff import RetryDelay
+from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.tasks import background_tasks
 from reliamq.spi import BrokerUnavailable, Checkpoints, KeepsCheckpoints
+from reliamq.stores.lock_table.checkpoint_state import DatabaseState
 from reliamq.telemetry.health import ComponentHealth
 from reliamq.topics.groups import GroupKey
 
 if TYPE_CHECKING:  # it loads SQLAlchemy
-    from reliamq.durability.checkpoints.database import DatabaseCheckpoints
+    from reliamq.stores.lock_table.checkpoints import DatabaseCheckpoints
 
 __all__ = ["CheckpointMonitor"]
 
@@ -34,6 +35,9 @@ IDLE_READ_SECONDS = 15.0
 IDLE_WRITE_SECONDS = 60.0
 POLL_SECONDS = 0.2
 SHUTDOWN_SECONDS = 2.0
+
+KEEP_ON_BROKER = "keep checkpoints on the broker"
+KEEP_IN_DATABASE = "keep checkpoints in the database"
 
 
 class CheckpointMonitor:
@@ -75,7 +79,8 @@ class CheckpointMonitor:
         self._has_read_broker = False
         self._lacks_database = False
         self._read_all_at = -inf
-        self._failing: set[str] = set()
+        self._failures = DetectorFailures()
+        self._outages = DetectorFailures(tolerated=2)
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
@@ -87,11 +92,11 @@ class CheckpointMonitor:
     @property
     def is_working(self) -> bool:
         """Whether checkpoints are kept in both the database and the broker."""
-        return self._has_reserved and not self._failing
+        return self._has_reserved and not self._failures.counts
 
     async def may_have_unrecorded_loss(self) -> bool:
         """Return whether the database is behind, or has not been compared with the broker yet. Raises its errors."""
-        if self._database is None or self._lacks_database or "broker" in self._failing:
+        if self._database is None or self._lacks_database or KEEP_ON_BROKER in self._failures.counts:
             return False
         if not self._has_read_broker:
             return True
@@ -106,7 +111,7 @@ class CheckpointMonitor:
                 async with asyncio.timeout(SHUTDOWN_SECONDS):
                     await self._check(self._broker)
             except Exception as error:  # the previous checkpoint stays valid
-                logger.debug("cannot write the last checkpoint: %r", error)
+                logger.info("cannot write the last checkpoint: %s", summarize_error(error))
 
     async def run(self) -> None:
         """Monitor until cancelled."""
@@ -120,10 +125,10 @@ class CheckpointMonitor:
                         else:
                             await asyncio.sleep(backoff.longer())
                         await self._wait_for_activity()
-            except BrokerUnavailable as error:  # the consumers already log the outage
-                logger.debug("cannot reach the checkpoints on the broker: %s", error)
+            except BrokerUnavailable as error:
+                self._outages.add(KEEP_ON_BROKER, error)
             except Exception as error:
-                self._warn_once("broker", "cannot keep checkpoints on the broker, so a restore may go unnoticed", error)
+                self._failures.add(KEEP_ON_BROKER, error)
                 await asyncio.sleep(IDLE_WRITE_SECONDS)
             finally:
                 self._broker = None
@@ -170,7 +175,8 @@ class CheckpointMonitor:
         self._activity = activity
         if reads_all:
             self._read_all_at = started
-        self._failing.discard("broker")
+        self._failures.discard(KEEP_ON_BROKER)
+        self._outages.discard(KEEP_ON_BROKER)
         return True
 
     def _record_stored(self, group: GroupKey, value: int) -> None:
@@ -224,7 +230,7 @@ class CheckpointMonitor:
             except Exception as error:  # an older value detects less, but raises no false alarm
                 self._database_failed(database, error)
             else:
-                self._failing.discard("database")
+                self._failures.discard(KEEP_IN_DATABASE)
 
         return True
 
@@ -293,13 +299,7 @@ class CheckpointMonitor:
 
     def _database_failed(self, database: DatabaseCheckpoints, error: Exception) -> bool:
         """Log a failure, and return whether this worker has to keep checkpoints without the database."""
-        problem = "cannot keep checkpoints in the database, so a restore may go unnoticed"
-        self._warn_once("database", problem, error)
+        self._failures.add(KEEP_IN_DATABASE, error)
 
         # While a dump is being restored, a database that has worked before may lack its tables too
         return not self._has_reserved and database.is_permanent(error)
-
-    def _warn_once(self, store: str, problem: str, error: Exception) -> None:
-        if store not in self._failing:
-            self._failing.add(store)
-            logger.warning("%s: %s: %s", problem, type(error).__name__, str(error).partition("\n")[0])

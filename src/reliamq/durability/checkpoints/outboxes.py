@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
-from reliamq.durability.checkpoints.database import DatabaseCheckpoints
 from reliamq.durability.checkpoints.losses import find_database_loss
-from reliamq.durability.checkpoints.state import OUTBOX_GROUP, DatabaseState
 from reliamq.durability.reporting import LossReporters
 from reliamq.parts.data_loss import DatabaseLoss
+from reliamq.stores.lock_table.checkpoint_state import DatabaseState, outbox_group
+from reliamq.stores.lock_table.checkpoints import DatabaseCheckpoints
 from reliamq.topics.groups import GroupKey
 
 __all__ = ["OutboxCheckpoints"]
@@ -71,4 +71,4 @@ class OutboxCheckpoints:
 
 
 def _group_of(tenant: str | None) -> GroupKey:
-    return "", f"{OUTBOX_GROUP}{tenant or ''}"
+    return "", outbox_group(tenant or "")

@@ -13,12 +13,12 @@ from reliamq.brokers.composite import CompositeBackend, Source
 from reliamq.brokers.multi import common_capabilities
 from reliamq.brokers.routes import Broker, DurabilityCheck
 from reliamq.brokers.subscription import open_deferred_subscription
+from reliamq.brokers.verification import required_durability, verify_durability
 from reliamq.deployment.migration.backend.combining import CombinedStatus, combine, combine_groups, combine_pending
 from reliamq.deployment.migration.backend.dead_letters import open_dead_letters
 from reliamq.deployment.migration.backend.storage import MigratingStorage
 from reliamq.deployment.migration.gate import open_migrating_gate
 from reliamq.deployment.registry.sessions import has_metadata, open_session
-from reliamq.durability.verification import required_durability, verify_durability
 from reliamq.parts.pending import NewListing, TopicGroup
 from reliamq.runtime.masking import Masked, masked
 from reliamq.settings import Settings

@@ -7,12 +7,12 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from reliamq.brokers import open_group_reader
+from reliamq.brokers.verification import required_durability
 from reliamq.deployment.registry.entries import Registration
 from reliamq.deployment.registry.service import identify_service
 from reliamq.deployment.state.checks.registrations import read_registrations
 from reliamq.deployment.state.layout import ConfiguredBroker, Layout
 from reliamq.deployment.state.records import SAGA_PREFIX, DeploymentState
-from reliamq.durability.verification import required_durability
 from reliamq.spi import Finding, GroupSpec, GroupStatus, Severity, TopicSpec, return_topic
 from reliamq.stores import Databases
 from reliamq.topics.groups import GroupKey

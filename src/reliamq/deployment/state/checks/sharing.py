@@ -15,9 +15,9 @@ from reliamq.deployment.registry.service import identify_service, share_origin
 from reliamq.deployment.registry.snapshot import HEARTBEAT_SECONDS, Observed
 from reliamq.deployment.state.checks.registrations import read_registrations, read_snapshots
 from reliamq.deployment.state.layout import ConfiguredBroker, Layout
-from reliamq.durability.checkpoints.state import is_outbox
 from reliamq.runtime.errors import summarize_error
 from reliamq.spi import Finding, Severity, return_topic
+from reliamq.stores.lock_table.checkpoint_state import is_outbox
 from reliamq.topics.groups import GroupKey
 
 __all__ = ["SharingDetector", "find_shared_groups"]

@@ -18,18 +18,17 @@ from reliamq.history.reconciliation.reconciler import Reconciler
 from reliamq.history.tracking.observation import BACKGROUND_SCAN_SECONDS
 from reliamq.history.tracking.spool import Spool
 from reliamq.history.tracking.tracker import Tracker, open_tracker
-from reliamq.idempotency import SqlLock
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.outage_log import OutageLog
 from reliamq.runtime.polling import poll
 from reliamq.runtime.tasks import background_tasks
 from reliamq.stores.history_tables import is_unusable
+from reliamq.stores.lock_table.locks import RECONCILIATION_LOCK, SqlLock
 
 __all__ = ["reconciling"]
 
 logger = logging.getLogger("reliamq.history")
 
-LOCK_NAME = "reliamq-reconciliation"
 LOCK_LEASE = timedelta(seconds=30)
 PAUSE_FACTOR = 10
 """After reading a long backlog, a process pauses this many times as long, so that its workers can catch up."""
@@ -93,7 +92,9 @@ class _Runner:
             return
 
         async with AsyncExitStack() as stack:
-            lock = SqlLock(source.engine, tables=source.tables).hold(LOCK_NAME, lease=LOCK_LEASE, wait=timedelta(0))
+            lock = SqlLock(source.engine, tables=source.tables).hold(
+                RECONCILIATION_LOCK, lease=LOCK_LEASE, wait=timedelta(0)
+            )
             try:
                 await stack.enter_async_context(lock)
             except TimeoutError:  # another process is running this round

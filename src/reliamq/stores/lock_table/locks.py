@@ -14,24 +14,23 @@ import uuid
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from datetime import timedelta
+from functools import partial
 from math import inf
 from typing import Any
 
 import anyio
-from sqlalchemy import and_, bindparam, delete, insert, select, update
-from sqlalchemy.exc import IntegrityError
-from sqlalchemy.ext.asyncio import AsyncEngine
+from sqlalchemy import and_, bindparam, delete, select, update
+from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
-from reliamq.database import READING, now_seconds
-from reliamq.database.restores import require_restored
-from reliamq.idempotency.tables import lock, next_token, placed
-from reliamq.idempotency.versions import retry_on_conflict
+from reliamq.database import now_seconds
+from reliamq.idempotency.tables import next_token
 from reliamq.parts.holding import held
 from reliamq.runtime.errors import summarize_error
 from reliamq.settings import DEFAULT_TABLES, TableSettings
 from reliamq.spi import FencingToken
+from reliamq.stores.lock_table.access import LockTable
 
-__all__ = ["SqlLock"]
+__all__ = ["RECONCILIATION_LOCK", "SqlLock"]
 
 logger = logging.getLogger("reliamq.locks")
 
@@ -39,6 +38,7 @@ KEEP_SECONDS = 7 * 86_400
 """How long the row of an unused lock is kept. It must exceed any difference between the machines' clocks."""
 RESERVED_PREFIX = "reliamq-"
 """Rows with such a name hold pauses, checkpoints and rate limits, and their `until` is no expiry."""
+RECONCILIATION_LOCK = "reliamq-reconciliation"
 PRUNE_ROWS = 100
 PRUNE_INTERVAL_SECONDS = 3600.0
 PRUNE_TIMEOUT_SECONDS = 5.0
@@ -46,7 +46,7 @@ CLOCK_STEP_SECONDS = 2.0
 """A lock that expires this much later than its holder's lease allows is shortened: the clock has stepped back."""
 
 
-class SqlLock:
+class SqlLock(LockTable):
     """Stores distributed locks in a SQL database. They expire by the database's clock.
 
     Args:
@@ -55,8 +55,7 @@ class SqlLock:
     """
 
     def __init__(self, engine: AsyncEngine, *, tables: TableSettings = DEFAULT_TABLES) -> None:
-        self._engine = engine
-        self._table = placed(lock, tables)
+        super().__init__(engine, tables)
         self._prune_at = -inf
 
     @asynccontextmanager
@@ -83,7 +82,7 @@ class SqlLock:
         cutoff = now_seconds() - KEEP_SECONDS
         is_unused = and_(row.until < cutoff, row.token < cutoff * 1000, ~row.name.startswith(RESERVED_PREFIX))
 
-        async with self._engine.execution_options(**{READING: True}).connect() as connection:
+        async with self._reading.connect() as connection:
             names = sorted(await connection.scalars(select(row.name).where(is_unused).limit(PRUNE_ROWS)))
 
         if names:
@@ -95,49 +94,43 @@ class SqlLock:
 
     async def take(self, name: str, lease: float) -> int | None:
         """See `reliamq.parts.holding.LockSteps`."""
-        return await retry_on_conflict(lambda: self._take(name, lease))
+        return await self._transact(partial(self._take, name, lease))
 
-    async def _take(self, name: str, lease: float) -> int | None:
+    async def _take(self, name: str, lease: float, connection: AsyncConnection) -> int | None:
         table = self._table
         values = {"owner": f"{uuid.uuid4().hex}/{lease!r}", "until": now_seconds() + lease}
 
-        try:
-            async with self._engine.begin() as connection:
-                left = (table.c.until - now_seconds()).label("left")
-                query = select(table.c.token, table.c.owner, left).where(table.c.name == name)
-                row = (await connection.execute(query.with_for_update())).one_or_none()
-                if row is None:
-                    await connection.run_sync(require_restored, table)
-                    token = next_token()
-                    await connection.execute(insert(table).values(name=name, token=token, **values))
-                    return token
+        left = (table.c.until - now_seconds()).label("left")
+        query = select(table.c.token, table.c.owner, left).where(table.c.name == name)
+        row = (await connection.execute(query.with_for_update())).one_or_none()
+        if row is None:
+            token = next_token()
+            await self._insert(connection, {"name": name, "token": token, **values})
+            return token
 
-                owners_lease = _lease_of(row.owner)
-                if row.left > owners_lease + CLOCK_STEP_SECONDS:
-                    until = now_seconds() + owners_lease
-                    await connection.execute(update(table).where(table.c.name == name).values(until=until))
-                if row.left > 0:
-                    return None
-
-                token = next_token(row.token)
-                await connection.execute(update(table).where(table.c.name == name).values(token=token, **values))
-                return token
-        except IntegrityError:  # another process has just created the row, and holds the lock
+        owners_lease = _lease_of(row.owner)
+        if row.left > owners_lease + CLOCK_STEP_SECONDS:
+            until = now_seconds() + owners_lease
+            await connection.execute(update(table).where(table.c.name == name).values(until=until))
+        if row.left > 0:
             return None
+
+        token = next_token(row.token)
+        await connection.execute(update(table).where(table.c.name == name).values(token=token, **values))
+        return token
 
     async def renew(self, token: FencingToken, lease: float) -> bool:
         """See `reliamq.parts.holding.LockSteps`."""
-        return await self._change(token, until=now_seconds() + lease)
+        return await self._update_held(token, until=now_seconds() + lease)
 
     async def give_back(self, token: FencingToken) -> None:
         """See `reliamq.parts.holding.LockSteps`."""
-        await self._change(token, owner=None, until=0.0)
+        await self._update_held(token, owner=None, until=0.0)
 
-    async def _change(self, token: FencingToken, **values: Any) -> bool:
+    async def _update_held(self, token: FencingToken, **values: Any) -> bool:
         table = self._table
         is_held = and_(table.c.name == token.name, table.c.token == token.value)
-        async with self._engine.begin() as connection:
-            return bool((await connection.execute(update(table).where(is_held).values(**values))).rowcount)
+        return await self._change(update(table).where(is_held).values(**values))
 
 
 def _lease_of(owner: str | None) -> float:

@@ -5,10 +5,14 @@ from dataclasses import dataclass
 
 from reliamq.topics.groups import GroupKey
 
-__all__ = ["OUTBOX_GROUP", "DatabaseState", "RecordedLoss", "is_outbox"]
+__all__ = ["DatabaseState", "RecordedLoss", "is_outbox", "outbox_group"]
 
 OUTBOX_GROUP = "reliamq-outbox-"
-"""The prefix of the names that take the place of a group in the checkpoints of relays."""
+
+
+def outbox_group(outbox: str) -> str:
+    """Return the name that takes the place of a group in the checkpoints of an outbox."""
+    return OUTBOX_GROUP + outbox
 
 
 def is_outbox(group: GroupKey) -> bool:

@@ -8,21 +8,18 @@ import secrets
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from hashlib import sha256
-from typing import Any, TypeVar
+from typing import TypeVar
 
-from sqlalchemy import case, insert, select, update
-from sqlalchemy.exc import IntegrityError
+from sqlalchemy import case, select, update
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
-from reliamq.database import READING, lacks_table, now_seconds, permanent_errors
-from reliamq.database.restores import require_restored
-from reliamq.durability.checkpoints.state import DatabaseState, RecordedLoss
-from reliamq.idempotency.tables import lock, placed
-from reliamq.idempotency.versions import retry_on_conflict
+from reliamq.database import now_seconds, permanent_errors
 from reliamq.outbox.transaction_settings import set_idle_timeout
 from reliamq.parts.data_loss import DatabaseLoss
 from reliamq.settings import TableSettings
 from reliamq.spi import ConfigurationError
+from reliamq.stores.lock_table.access import LockTable
+from reliamq.stores.lock_table.checkpoint_state import DatabaseState, RecordedLoss
 from reliamq.topics.groups import GroupKey
 
 __all__ = ["DatabaseCheckpoints"]
@@ -38,7 +35,7 @@ CLOCK_MARGIN_SECONDS = 2.0
 TIMEOUT_SECONDS = 10.0
 
 
-class DatabaseCheckpoints:
+class DatabaseCheckpoints(LockTable):
     """Stores the checkpoints of one broker. Its methods raise database errors and TimeoutError.
 
     The column `until` of a reserved checkpoint holds its lead; see `DatabaseState`.
@@ -47,9 +44,7 @@ class DatabaseCheckpoints:
     def __init__(self, engine: AsyncEngine, tables: TableSettings, broker_url: str = "") -> None:
         if engine.dialect.name != "sqlite":  # at a stricter level, concurrent workers would fail or deadlock
             engine = engine.execution_options(isolation_level="READ COMMITTED")
-        self._engine = engine
-        self._reading = engine.execution_options(**{READING: True})
-        self._table = placed(lock, tables)
+        super().__init__(engine, tables)
         self._broker_url = broker_url
 
     async def read(self, groups: Sequence[GroupKey]) -> DatabaseState:
@@ -84,7 +79,7 @@ class DatabaseCheckpoints:
             stored: int | None = await connection.scalar(select(self._table.c.token).filter_by(name=OUTBOX_ID))
             if stored is None:
                 stored = secrets.randbits(62)
-                await self._insert(connection, [{"name": OUTBOX_ID, "token": stored, "until": 0}])
+                await self._insert(connection, {"name": OUTBOX_ID, "token": stored, "until": 0})
             return stored
 
         return await self._write(read_or_insert)
@@ -110,20 +105,16 @@ class DatabaseCheckpoints:
 
     def is_permanent(self, error: Exception) -> bool:
         """Return whether an error means that the table or a permission is missing."""
-        return isinstance(error, ConfigurationError) or lacks_table(error, self._table.name)
+        return isinstance(error, ConfigurationError) or self._is_missing(error)
 
     async def _write(self, change: Callable[[AsyncConnection], Awaitable[T]]) -> T:
-        async def attempt() -> T:
-            async with self._engine.begin() as connection:
-                await set_idle_timeout(connection)
-                return await change(connection)
+        async def with_idle_timeout(connection: AsyncConnection) -> T:
+            await set_idle_timeout(connection)
+            return await change(connection)
 
         with permanent_errors(self._engine.url):
             async with asyncio.timeout(TIMEOUT_SECONDS):
-                try:
-                    return await retry_on_conflict(attempt)
-                except IntegrityError:  # another process has just inserted the same row
-                    return await retry_on_conflict(attempt)
+                return await self._transact(with_idle_timeout)
 
     async def _reserve(
         self,
@@ -156,17 +147,13 @@ class DatabaseCheckpoints:
         names += [self._confirmed_name(group) for group in groups if group not in state.confirmed]
         if names:
             rows = [{"name": name, "token": 0, "until": 0} for name in sorted(names)]
-            await self._insert(connection, rows)
+            await self._insert(connection, *rows)
 
     async def _record_loss(self, loss: DatabaseLoss, connection: AsyncConnection) -> None:
         now = float((await connection.execute(select(now_seconds()))).scalar_one())
         values = {"token": int(now * 1000), "until": max(0.0, loss.age_seconds - CLOCK_MARGIN_SECONDS)}
         if not (await connection.execute(update(self._table).filter_by(name=LAST_LOSS).values(values))).rowcount:
-            await self._insert(connection, [{"name": LAST_LOSS, **values}])
-
-    async def _insert(self, connection: AsyncConnection, rows: Sequence[Mapping[str, Any]]) -> None:
-        await connection.run_sync(require_restored, self._table)  # the row could collide with one from a dump
-        await connection.execute(insert(self._table), rows)
+            await self._insert(connection, {"name": LAST_LOSS, **values})
 
     async def _read(self, connection: AsyncConnection, groups: Sequence[GroupKey], *, locks: bool) -> DatabaseState:
         table = self._table

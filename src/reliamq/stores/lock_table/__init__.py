@@ -1,0 +1,16 @@
+"""The store of `reliamq_lock`. No other package has SQL for this table, or knows the names of its rows.
+
+Released versions read each kind of row from this table, so the meaning of a column depends on the row:
+
+| Module | `name` | `token` | `owner` | `until` |
+| --- | --- | --- | --- | --- |
+| `locks` | a user's, or `reliamq-reconciliation` | the fencing token | the holder, and its lease | the expiry |
+| `pauses` | `reliamq-pause/GROUP` | 0 | the operator | the start of the pause |
+| `rate_limits` | `reliamq-rate/GROUP/DIGEST` | 0 | | the end of the reserved calls |
+| `checkpoints` | `reliamq-checkpoint/DIGEST` | a reserved checkpoint | | its lead on the clock |
+| | `reliamq-checkpoint/DIGEST` | a confirmed checkpoint | | 0 |
+| | `reliamq-checkpoint/outbox-id` | a random number | | 0 |
+| | `reliamq-checkpoint/last-loss` | when a loss was noticed | | the least age of the surviving state |
+
+All of them go through `access`. Every module except `checkpoint_state` loads SQLAlchemy.
+"""
