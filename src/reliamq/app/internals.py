@@ -13,9 +13,12 @@ from typing import TYPE_CHECKING, Any
 from reliamq.app.application import Reliamq
 from reliamq.extensions import AppContext, Extension
 from reliamq.history.extension import HistoryExtension
+from reliamq.settings import TableSettings
 from reliamq.spi import IdempotencyStore, Publisher
 
-if TYPE_CHECKING:  # it is imported when an application first uses it
+if TYPE_CHECKING:  # an application imports them on first use
+    from sqlalchemy import Table
+
     from reliamq.sagas import Saga
 
 __all__ = ["Internals"]
@@ -58,6 +61,10 @@ class Internals:
     def web_lifespans(self) -> list[Any]:
         """The list to which `reliamq.web` adds the lifespan of each attached web application."""
         return self._app._web_lifespans
+
+    def feature_tables(self, settings: TableSettings) -> Sequence[Table]:
+        """Return the tables of the features that the application uses."""
+        return self._app._features.tables(settings)
 
     def add_extension(self, extension: Extension) -> None:
         """Add an extension. Raises ConfigurationError if the application is open."""

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from sqlalchemy import Connection, Table, inspect
 from sqlalchemy.ext.asyncio import AsyncEngine
 
-from reliamq.app import Reliamq, databases_of
+from reliamq.app import Internals, Reliamq, databases_of
 from reliamq.brokers import brokers_of, open_group_reader
 from reliamq.brokers.composite import members_of
 from reliamq.brokers.verification import label_findings, required_durability
@@ -146,7 +146,7 @@ async def find_missing_tables(app: Reliamq) -> Sequence[Resource]:
             *outbox.optional,
             *kept,
             *shared,
-            *app._features.tables(settings.tables),
+            *Internals(app).feature_tables(settings.tables),
         ]
 
         tenants = await databases.tenant_names()
