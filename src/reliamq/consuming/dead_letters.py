@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequen
 from contextlib import aclosing
 from functools import partial
 
-from reliamq.consuming.replay import BeforeRemoval, Publish, RecipientCheck, Replay, group_by_key
+from reliamq.consuming.replay import BeforeRemoval, Publish, RecipientCheck, Replay
 from reliamq.parts.identity import identity_of
 from reliamq.parts.paging import remove_from, scan_of, unheard
 from reliamq.parts.pause import LimitedRetries
@@ -137,7 +137,7 @@ class DeadLetterDesk:
         accepted = [record for index, record in enumerate(records) if index not in problems]
 
         replay = Replay(self._dead_letters, self._publish, self._before_removal, _running_total(progress), to_group)
-        await replay.run(group_by_key(accepted) if together else [accepted])
+        await replay.run(accepted, together=together)
 
         if problems:
             first = min(problems)

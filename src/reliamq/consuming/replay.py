@@ -3,31 +3,23 @@
 from __future__ import annotations
 
 import asyncio
-import itertools
 import logging
 import time
-from collections.abc import Awaitable, Callable, Hashable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Sequence
 from dataclasses import replace
 from typing import Protocol
 
 from reliamq.parts.paging import remove_from
 from reliamq.parts.pause import LimitedRetries
 from reliamq.parts.replays import with_replay_header, without_replay_header
+from reliamq.runtime.errors import summarize_error
+from reliamq.runtime.ordered_sender import ordering_key, send_in_order
 from reliamq.runtime.tasks import end_tasks, run_shielded
 from reliamq.spi import Confirmation, DeadLetterRecord, DeadLetters, InvalidMessage, Message, TooLarge, return_topic
 
-__all__ = [
-    "EXTERNAL_HEADER",
-    "BeforeRemoval",
-    "Publish",
-    "RecipientCheck",
-    "Replay",
-    "describe_missing_handler",
-    "group_by_key",
-]
+__all__ = ["EXTERNAL_HEADER", "BeforeRemoval", "Publish", "RecipientCheck", "Replay", "describe_missing_handler"]
 
 logger = logging.getLogger("reliamq.consuming")
-MAX_CONCURRENT_REPLAYS = 500
 MIN_REMOVAL_INTERVAL_SECONDS = 1.0
 """A replay collects confirmations for at least this long before it removes their dead letters."""
 REMOVAL_ATTEMPTS = 8
@@ -55,7 +47,7 @@ class RecipientCheck(Protocol):
 
 
 class Replay:
-    """Publishes messages from many tasks, and meanwhile removes the dead letters of the confirmed ones."""
+    """Publishes messages, and meanwhile removes the dead letters of the confirmed ones."""
 
     def __init__(
         self,
@@ -73,43 +65,29 @@ class Replay:
 
         self._confirmed: list[DeadLetterRecord] = []  # and not yet removed
         self._recorded = 0  # how many of those were passed to `before_removal`
-        self._failure: Exception | None = None
         self._removal_interval = MIN_REMOVAL_INTERVAL_SECONDS
         self._may_send = asyncio.Event()
         self._may_send.set()
 
-    async def run(self, chains: Sequence[Sequence[DeadLetterRecord]]) -> None:
-        """Send the messages of each chain sequentially, and different chains concurrently."""
-        remaining = iter(chains)
-        senders = {asyncio.create_task(self._send(remaining)) for _ in chains[:MAX_CONCURRENT_REPLAYS]}
+    async def run(self, records: Sequence[DeadLetterRecord], *, together: bool) -> None:
+        """Send the messages in order. With `together`, different keys are sent concurrently."""
 
+        def key(record: DeadLetterRecord) -> Hashable | None:
+            return ordering_key(record.message) if together else "all"
+
+        sending = asyncio.create_task(send_in_order(self._send, records, key=key, may_send=self._may_send))
         try:
-            while senders:
-                _, senders = await asyncio.wait(senders, timeout=self._removal_interval)
+            while not sending.done() or self._confirmed:
+                await asyncio.wait([sending], timeout=self._removal_interval)
                 retries = LimitedRetries(REMOVAL_ATTEMPTS, "cannot remove replayed dead letters", logger)
                 await retries.run(self._remove_confirmed)
         except BaseException:
-            await run_shielded(self._abort(senders))
+            await run_shielded(self._abort(sending))
             raise
 
-        if self._failure is not None:
-            raise self._failure
+        await sending
 
-    async def _send(self, chains: Iterator[Sequence[DeadLetterRecord]]) -> None:
-        """Send one chain after another, until none is left or any sender has failed."""
-        try:
-            for record in itertools.chain.from_iterable(chains):
-                await self._may_send.wait()
-                if self._failure is not None:
-                    return
-
-                await self._publish_record(record)
-                self._confirmed.append(record)
-                self._progress(1)
-        except Exception as error:  # `run` raises it once the other senders have their outcomes
-            self._failure = self._failure or error
-
-    async def _publish_record(self, record: DeadLetterRecord) -> None:
+    async def _send(self, record: DeadLetterRecord) -> None:
         group = self._to_group or record.group
         message = _message_to_replay(record, group)
         try:
@@ -117,6 +95,9 @@ class Replay:
         except (TooLarge, InvalidMessage):  # a message at the size limit must still be replayable
             await self._publish(message)
             logger.warning(NO_ROOM, message.id, group)
+
+        self._confirmed.append(record)
+        self._progress(1)
 
     async def _record_removals(self, records: Sequence[DeadLetterRecord]) -> None:
         """Record a replay to another group as a drop too, or reconciliation would miss it in the original group."""
@@ -147,8 +128,11 @@ class Replay:
             self._recorded = 0
             self._may_send.set()
 
-    async def _abort(self, senders: set[asyncio.Task[None]]) -> None:
-        await end_tasks(senders)
+    async def _abort(self, sending: asyncio.Task[None]) -> None:
+        await end_tasks([sending])
+        if not sending.cancelled() and (failure := sending.exception()) is not None:
+            logger.warning("the interrupted replay has also failed to send a message: %s", summarize_error(failure))
+
         try:
             async with asyncio.timeout(FINAL_REMOVAL_TIMEOUT_SECONDS):
                 await self._remove_confirmed()
@@ -161,15 +145,6 @@ def describe_missing_handler(group: str, message_type: str) -> str:
         f"group '{group}' has no handler for type '{message_type}'; "
         "add one, replay to another group with --to-group, or drop the dead letter"
     )
-
-
-def group_by_key(records: Sequence[DeadLetterRecord]) -> Sequence[Sequence[DeadLetterRecord]]:
-    """Return one ordered chain of dead letters for each key, and one for each message without a key."""
-    chains: dict[Hashable, list[DeadLetterRecord]] = {}
-    for index, record in enumerate(records):
-        message = record.message
-        chains.setdefault(index if message.key is None else (message.topic, message.key), []).append(record)
-    return list(chains.values())
 
 
 def _message_to_replay(record: DeadLetterRecord, group: str) -> Message:

@@ -138,7 +138,7 @@ async def test_without_a_log_the_old_workers_must_finish_the_backlog(tmp_path: P
 
 STEPS: list[tuple[Any, str]] = [
     (handover, "write_progress"),
-    (handover, "publish_in_order"),
+    (handover, "send_in_order"),
     (records, "_write"),
     (rename, "remove_from"),
     (rename, "delete_group"),

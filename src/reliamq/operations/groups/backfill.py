@@ -20,7 +20,7 @@ from reliamq.history.tracking.tracker import Kind, Tracker, open_tracker
 from reliamq.operations.groups.inventory import Inventory
 from reliamq.operations.groups.past_messages import PastMessages, read_log, read_outboxes
 from reliamq.operations.groups.spool import MessageList, open_spool
-from reliamq.operations.groups.transfer import publish_in_order
+from reliamq.runtime.ordered_sender import ordering_key, send_in_order
 from reliamq.spi import Backend, ConfigurationError, Message
 from reliamq.spi.arguments import check_name
 
@@ -221,7 +221,7 @@ class Backfill:
             for page in plan.to_send.pages():
                 if self.sent:
                     await throttle.wait(show_progress)
-                await publish_in_order(publish, [message for message, _ in page])
+                await send_in_order(publish, [message for message, _ in page], key=ordering_key)
                 show_progress()
 
 

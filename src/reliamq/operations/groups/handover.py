@@ -28,9 +28,10 @@ from reliamq.operations.groups.journal import RenameProgress, Step, read_progres
 from reliamq.operations.groups.pending import CatchUp, Pending, scan_pending
 from reliamq.operations.groups.records import GroupRecords, LeaseCopier
 from reliamq.operations.groups.spool import IdSet, open_spool
-from reliamq.operations.groups.transfer import Skipper, drain, publish_in_order
+from reliamq.operations.groups.transfer import Skipper, drain
 from reliamq.parts.identity import identity_of
 from reliamq.parts.replays import with_replay_header, without_replay_header
+from reliamq.runtime.ordered_sender import ordering_key, send_in_order
 from reliamq.spi import (
     Backend,
     ConfigurationError,
@@ -182,7 +183,7 @@ class Handover(ABC):
             nonlocal forwarded
             own = [delivery for delivery in deliveries if delivery.message.only_group in (None, context.old)]
             messages = [self._readdress(delivery.message) for delivery in own if is_needed(delivery)]
-            await publish_in_order(partial(publisher.publish, deadline=DEFAULT_DEADLINE), messages)
+            await send_in_order(partial(publisher.publish, deadline=DEFAULT_DEADLINE), messages, key=ordering_key)
 
             forwarded += len(messages)
             context.on_progress(f"topic '{self.topic}': forwarded {forwarded} replays and retries")

@@ -1,17 +1,17 @@
-"""Consumes and republishes the messages of a group without running its handlers."""
+"""Consumes the messages of a group without running its handlers."""
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Collection, Hashable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from datetime import UTC, datetime, timedelta
 
 from reliamq.operations.groups.pending import CatchUp
-from reliamq.runtime.tasks import end_tasks, run_concurrently, run_shielded
+from reliamq.runtime.tasks import end_tasks, run_shielded
 from reliamq.spi import Ack, Backend, BrokerUnavailable, Delivery, Message, Release, Retry, Settlement, Subscription
 
-__all__ = ["Skipper", "Stalled", "drain", "publish_in_order"]
+__all__ = ["Skipper", "Stalled", "drain"]
 
 LEASE = timedelta(seconds=30)
 BATCH = 500
@@ -26,19 +26,6 @@ POSTPONEMENT = timedelta(seconds=60)
 
 class Stalled(BrokerUnavailable):
     """The broker has stopped delivering the messages that a command waits for."""
-
-
-async def publish_in_order(publish: Callable[[Message], Awaitable[object]], messages: Sequence[Message]) -> None:
-    """Publish different keys concurrently. No message is sent before the earlier ones of its key are confirmed."""
-    chains: dict[Hashable, list[Message]] = {}
-    for index, message in enumerate(messages):
-        chains.setdefault(index if message.key is None else message.key, []).append(message)
-
-    async def send(chain: Sequence[Message]) -> None:
-        for message in chain:
-            await publish(message)
-
-    await run_concurrently(map(send, chains.values()))
 
 
 async def drain(
