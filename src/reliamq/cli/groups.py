@@ -242,18 +242,13 @@ def backfill(
 
 def _print_backfill(filling: Backfill, allow_repeats: bool) -> None:
     for plan in filling.plans:
-        terms = [f"{len(plan.to_send)} to send"]
-        if plan.doubtful:
-            terms.append(f"of which {plan.doubtful} may repeat" if allow_repeats else f"{plan.doubtful} held back")
-        terms += [f"{count} {state}" for state, count in sorted(plan.omitted.items())]
-
-        for line in plan.past.describe_coverage():
+        for line in filling.past[plan.topic].describe_coverage():
             _echo(line)
-        _echo(f"topic '{plan.past.topic}': {', '.join(terms)}")
+        _echo(f"topic '{plan.topic}': {plan.describe()}")
 
         if plan.doubtful and not allow_repeats:
             print_notice(
-                f"topic '{plan.past.topic}': {plan.doubtful} messages could take effect twice "
+                f"topic '{plan.topic}': {plan.doubtful} messages could take effect twice "
                 f"({'; '.join(plan.reasons)}). To send them anyway, pass --allow-repeats; --until limits the range"
             )
 

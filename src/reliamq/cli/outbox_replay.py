@@ -58,7 +58,7 @@ def replay(
         async with open_replay(Internals(application).history.snapshot(), tenant, request) as outbox_replay:
             outbox_replay.on_progress = progress_printer()
             await outbox_replay.plan()
-            _print_plan(outbox_replay, allow_repeats)
+            _print_plan(outbox_replay)
 
             if dry_run:
                 typer.echo(f"{outbox_replay.rows} would be replayed")
@@ -89,13 +89,9 @@ async def _send(outbox_replay: OutboxReplay, yes: bool) -> None:
             print_notice(note)
 
 
-def _print_plan(outbox_replay: OutboxReplay, allow_repeats: bool) -> None:
+def _print_plan(outbox_replay: OutboxReplay) -> None:
     for plan in outbox_replay.plans:
-        terms = [f"{plan.to_send} to send"]
-        if plan.doubtful:
-            terms.append(f"of which {plan.doubtful} may repeat" if allow_repeats else f"{plan.doubtful} held back")
-        terms += [f"{count} {state}" for state, count in sorted(plan.omitted.items())]
-        print_notice(f"{plan.subject}: {', '.join(terms)}")
+        print_notice(f"{plan.subject}: {plan.describe()}")
 
     for note in outbox_replay.notes:
         print_notice(note)

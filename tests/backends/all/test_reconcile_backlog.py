@@ -8,7 +8,7 @@ import pytest
 
 from reliamq.backends import open_backend
 from reliamq.brokers import brokers_of
-from reliamq.history.tracking.backlog import Backlog, open_backlog
+from reliamq.brokers.backlog import Backlog, BacklogReader
 from reliamq.parts import pending
 from reliamq.parts.shares import LONG
 from reliamq.spi import Ack, Foreign, GroupStatus, Retry
@@ -35,8 +35,8 @@ def stage(request, tmp_path):
 
 async def read(stage, group="g", *, backend=None, specs=None):
     specs = [stage.spec(group)] if specs is None else specs
-    async with open_backlog(brokers_of(backend or stage.backend), specs) as reader:
-        return (await reader.read([(stage.topic, group)]))[stage.topic, group]
+    reader = BacklogReader(brokers_of(backend or stage.backend), specs)
+    return (await reader.read([(stage.topic, group)]))[stage.topic, group]
 
 
 async def wait_for_backlog(stage, condition, group="g"):

@@ -18,12 +18,12 @@ import pytest
 from sqlalchemy.ext.asyncio import AsyncSession
 
 from reliamq import ConfigurationError, Reliamq, Settings, Tenant, outbox
+from reliamq.brokers.backlog import BacklogReader
 from reliamq.history.reconciliation.continuous import rounds
 from reliamq.history.reconciliation.continuous.progress import MAX_SEGMENTS, ReconciliationProgress, Segment
 from reliamq.history.reconciliation.reconciler import Reconciler
 from reliamq.history.results import ReconciliationStatus
 from reliamq.history.tracking import observation, tracker
-from reliamq.history.tracking.backlog import BacklogReader
 from reliamq.runtime.tasks import background_tasks
 from reliamq.telemetry import names
 from reliamq.telemetry.registry import metrics_registry

@@ -10,8 +10,8 @@ from random import Random
 
 import pytest
 
+from reliamq.brokers.backlog import Backlog
 from reliamq.history.results import GroupState
-from reliamq.history.tracking.backlog import Backlog
 from reliamq.history.tracking.decision import (
     MISSING,
     PENDING_OR_LOST,

@@ -14,9 +14,9 @@ from sqlalchemy import Engine, event
 
 from reliamq import Batch, CloudEvents, ConfigurationError, GroupSpec, Reliamq, Settings, Tenant, outbox
 from reliamq.app import Internals
+from reliamq.brokers.backlog import BacklogReader
 from reliamq.history.results import GroupState
 from reliamq.history.tracking import sent_rows
-from reliamq.history.tracking.backlog import BacklogReader
 from reliamq.history.tracking.tracker import SentMessage, open_tracker
 from reliamq.testing import run
 from tests.core.history.reconciling import Order, Refund, Service, counts_of, reasons_of, totals_of

@@ -15,11 +15,11 @@ import anyio
 import pytest
 
 from reliamq.app import Internals
+from reliamq.brokers.backlog import BacklogReader
 from reliamq.history.reconciliation.continuous import rounds
 from reliamq.history.reconciliation.continuous.runner import _Runner
 from reliamq.history.reconciliation.reconciler import Reconciler
 from reliamq.history.results import ReconciliationStatus
-from reliamq.history.tracking.backlog import BacklogReader
 from tests.core.history.reconciling import Refund, Service, counts_of, reasons_of
 from tests.support.dashboards import service_settings
 from tests.support.databases import MYSQL, database_url

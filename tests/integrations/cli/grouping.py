@@ -20,7 +20,7 @@ from tests.core.history.reconciling import Service
 async def reliamq(app: Reliamq | Service, line: str, *, input: str | None = None, code: int | None = 0) -> Result:
     """Run a command line, and check its exit code unless `code` is None. The application must not be open."""
     name, *arguments = line.split()
-    position = 1 if name == "groups" else 0
+    position = 1 if name in ("groups", "outbox") else 0
     arguments.insert(position, "shop:app")
 
     def invoke() -> Result:

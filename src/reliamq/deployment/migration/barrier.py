@@ -19,7 +19,8 @@ from typing import cast
 
 import anyio
 
-from reliamq.deployment.migration.backlog import list_ordered, read_lag
+from reliamq.brokers.backlog import read_lag
+from reliamq.deployment.migration.backlog import list_ordered
 from reliamq.deployment.registry.entries import Phase, Route
 from reliamq.deployment.registry.snapshot import Observed
 from reliamq.deployment.registry.watcher import LONG_LEASE_SECONDS, SHORT_LEASE_SECONDS, Watcher

@@ -9,7 +9,7 @@ from contextlib import aclosing
 from dataclasses import replace
 from datetime import timedelta
 
-from reliamq.deployment.migration.backlog import list_pending
+from reliamq.brokers.backlog import list_pending
 from reliamq.parts.paging import pages_of, remove_from, scan_of
 from reliamq.runtime.outage_log import OutageLog
 from reliamq.spi import Backend, Confirmation, DeadLetterRecord, DeadLetters, GroupListing, PendingListing

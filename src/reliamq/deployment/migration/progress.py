@@ -7,7 +7,8 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from typing import cast
 
-from reliamq.deployment.migration.backlog import describe_lag, read_lag
+from reliamq.brokers.backlog import read_lag
+from reliamq.deployment.migration.backlog import describe_lag
 from reliamq.deployment.migration.gate import describe_moved
 from reliamq.deployment.migration.leftovers import describe_pending, find_dead_letters
 from reliamq.deployment.migration.readiness import Readiness

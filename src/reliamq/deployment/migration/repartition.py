@@ -11,8 +11,9 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import cast
 
+from reliamq.brokers.backlog import read_lag
 from reliamq.brokers.composite import CompositeBackend
-from reliamq.deployment.migration.backlog import describe_lag, read_lag
+from reliamq.deployment.migration.backlog import describe_lag
 from reliamq.deployment.migration.barrier import Barrier, reopened
 from reliamq.deployment.migration.gate import describe_moved
 from reliamq.deployment.registry.entries import Phase, Role, Route

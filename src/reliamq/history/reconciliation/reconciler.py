@@ -19,14 +19,14 @@ from reliamq.brokers.groups import UncheckedGroup
 from reliamq.history.context import HistoryContext
 from reliamq.history.reconciliation.unlisted import UnlistedMessages
 from reliamq.history.resending.commands import ReplayCommand
-from reliamq.history.resending.repair import Repair
 from reliamq.history.resending.repeats import describe_repeats
+from reliamq.history.resending.resender import OutboxResender
 from reliamq.history.results import GroupState, GroupTotals, Reconciliation
 from reliamq.history.tracking.decision import MARGIN_SECONDS, MISSING, UNLISTED_RETRIES, Verdict
 from reliamq.history.tracking.groups import NO_EVENT
 from reliamq.history.tracking.reader import DATABASE_ERRORS, ServiceReader
 from reliamq.history.tracking.sent_rows import SentRow, by_kind, read_outbox_state, read_sent_rows, sendings_of
-from reliamq.history.tracking.spool import Spool
+from reliamq.history.tracking.spool import ReferenceList, Spool
 from reliamq.history.tracking.tracker import NO_GROUP, Tracker, open_tracker
 from reliamq.runtime.errors import summarize_error
 from reliamq.spi import ConfigurationError
@@ -57,10 +57,10 @@ class _Key(NamedTuple):
 
 @dataclass(slots=True)
 class _Counts:
-    """The running totals of a group. `missing_list` is the number of its list in the spool."""
+    """The running totals of a group."""
 
     service: str | None
-    missing_list: int
+    missing: ReferenceList
     replay: ReplayCommand
     unlisted: UnlistedMessages
     states: Counter[GroupState] = field(default_factory=Counter)
@@ -205,7 +205,7 @@ class Reconciler:
         key = _Key(tenant, topic, group)
         if key not in self._counts:
             replay = ReplayCommand(tenant, topic, "" if self._context.is_external(topic) else group)
-            self._counts[key] = _Counts(service, self._spool.new_list(), replay, UnlistedMessages(self._spool))
+            self._counts[key] = _Counts(service, ReferenceList(self._spool), replay, UnlistedMessages(self._spool))
         return key
 
     def _count(self, key: _Key, rows: Sequence[SentRow], verdicts: Sequence[Verdict]) -> None:
@@ -220,11 +220,7 @@ class Reconciler:
             oldest, _ = still_open[0]
             self.open_since[key.tenant] = min(self.open_since.get(key.tenant, math.inf), oldest.sent_at)
 
-            missing = [
-                (row.position, row.message_id) for row, verdict in still_open if verdict.state is GroupState.MISSING
-            ]
-            self._spool.add_missing(counts.missing_list, missing)
-
+            counts.missing.extend(row.reference for row, verdict in still_open if verdict.state is GroupState.MISSING)
             counts.unlisted.add(rows, verdicts)
 
     def explain_range(self) -> None:
@@ -283,22 +279,23 @@ class Reconciler:
                     await self._repair_group(key, counts)
 
     async def _repair_group(self, key: _Key, counts: _Counts) -> None:
-        repair = Repair(self._context, await self._tracker.sources.own(key.tenant), key.group)
+        resender = OutboxResender(self._context, await self._tracker.sources.own(key.tenant), key.topic, key.group)
         subject = f"topic '{key.topic}', group '{key.group}'"
 
+        def show_progress() -> None:
+            self.on_progress(f"{subject}: sent {resender.sent} of {counts.states[GroupState.MISSING]}")
+
         try:
-            for page in self._spool.missing(counts.missing_list):
-                await repair.republish(page)
-                self.on_progress(f"{subject}: sent {repair.republished} of {counts.states[GroupState.MISSING]}")
+            await resender.run(counts.missing, show_progress, is_throttled=False)
         except DATABASE_ERRORS as error:  # they include the errors of publishing
             self._note(f"{subject}: the repair has stopped; run it again after fixing this: {summarize_error(error)}")
         finally:
-            counts.repaired = repair.republished
+            counts.repaired = resender.sent
 
-        if repair.vanished:
-            self._note(f"{subject}: the sent rows of {repair.vanished} messages have expired or are being replayed")
-        if repair.recording_error is not None:
-            self._note(f"{subject}: the repair was not recorded: {summarize_error(repair.recording_error)}")
+        if resender.vanished:
+            self._note(f"{subject}: the sent rows of {resender.vanished} messages have expired or are being replayed")
+        if resender.recording_error is not None:
+            self._note(f"{subject}: the repair was not recorded: {summarize_error(resender.recording_error)}")
 
     # --- results ---------------------------------------------------------------------------------------------------
 
@@ -323,7 +320,7 @@ class Reconciler:
         return self._missing_ids(_Key(totals.tenant, totals.topic, totals.group))
 
     def _missing_ids(self, key: _Key) -> Iterator[str]:
-        for page in self._spool.missing(self._counts[key].missing_list):
+        for page in self._counts[key].missing.pages():
             yield from (message_id for _, message_id in page)
 
     def _totals(self, key: _Key) -> GroupTotals:

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 from reliamq.history.tracking.decision import PENDING_OR_LOST, Verdict
 from reliamq.history.tracking.sent_rows import SentRow
-from reliamq.history.tracking.spool import Spool
+from reliamq.history.tracking.spool import IdSet, Spool
 
 __all__ = ["UnlistedMessages"]
 
@@ -23,16 +23,15 @@ class UnlistedMessages:
 
     def __init__(self, spool: Spool) -> None:
         self.count = 0
-        self._spool = spool
-        self._list = spool.new_list()  # of distinct ids, because one copy in the backlog accounts for all rows of an id
+        self._ids = IdSet(spool)  # a set, because one copy in the backlog accounts for all rows of an id
 
     def add(self, rows: Sequence[SentRow], verdicts: Sequence[Verdict]) -> None:
         """Add those of the rows whose verdict is unlisted."""
         for row, verdict in zip(rows, verdicts, strict=True):
             self.count += verdict.is_unlisted
             if verdict is PENDING_OR_LOST:
-                self._spool.add_pending(self._list, row.message_id)
+                self._ids.add(row.message_id)
 
     def lost(self, max_unlisted: int | None) -> int:
         """Return how many are certainly lost, given the most that the backlog can hold."""
-        return 0 if max_unlisted is None else max(0, self._spool.count_pending(self._list) - max_unlisted)
+        return 0 if max_unlisted is None else max(0, len(self._ids) - max_unlisted)

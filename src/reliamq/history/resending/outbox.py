@@ -7,66 +7,32 @@ harmless, and otherwise if the operator accepts repeats. The rows stay where the
 from __future__ import annotations
 
 import math
-import time
-from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, closing
-from dataclasses import dataclass, field
 
 from reliamq.history.context import HistoryContext
-from reliamq.history.resending.choice import Choice, choose, tolerates_broadcast
 from reliamq.history.resending.commands import ReplayCommand
-from reliamq.history.resending.repair import Repair
+from reliamq.history.resending.planner import Plan, collect_facts
+from reliamq.history.resending.policies import Choice, Decision, choose_for_replay, tolerates_broadcast
 from reliamq.history.resending.repeats import describe_repeats
-from reliamq.history.resending.throttle import open_throttle
-from reliamq.history.results import GroupState
+from reliamq.history.resending.resender import OutboxResender
 from reliamq.history.tracking.decision import Sending
 from reliamq.history.tracking.groups import Group
 from reliamq.history.tracking.reader import DATABASE_ERRORS
-from reliamq.history.tracking.sent_rows import SentRow, read_outbox_state, read_sent_rows, sendings_of
-from reliamq.history.tracking.spool import Spool
+from reliamq.history.tracking.sent_rows import SentRow, by_kind, read_outbox_state, read_sent_rows, sendings_of
+from reliamq.history.tracking.spool import ReferenceList, Spool
 from reliamq.history.tracking.tracker import NO_GROUP, Kind, Tracker, open_tracker
 from reliamq.outbox.sent import ReplayRequest
 from reliamq.runtime.errors import summarize_error
 from reliamq.spi import ConfigurationError
 
-__all__ = ["GroupPlan", "OutboxReplay", "open_replay"]
+__all__ = ["OutboxReplay", "open_replay"]
 
 EXTERNAL = "the topic is external, so every consumer receives the messages again, and none can be checked"
 UNLISTED = (
     "the replay covers the known groups ({}), which is enough if there are no others; name any other with --topic and "
     "--group, because the broker cannot list them: {}"
 )
-
-
-@dataclass(slots=True)
-class GroupPlan:
-    """What a replay does for one group.
-
-    Attributes:
-        topic: The name of the topic.
-        group: The name of the group. If it is empty, the messages go to all groups.
-        spool_list: The number of the list with the messages to send.
-        confirmation: The command that sends the messages which may repeat.
-        to_send: The number of messages to send.
-        omitted: The number of messages that the group does not need, by state.
-        doubtful: The number of messages that may repeat. They are held back, unless the request allows repeats.
-        reasons: Why they may repeat.
-    """
-
-    topic: str
-    group: str
-    spool_list: int
-    confirmation: ReplayCommand
-    to_send: int = 0
-    omitted: Counter[GroupState] = field(default_factory=Counter)
-    doubtful: int = 0
-    reasons: dict[str, None] = field(default_factory=dict)
-
-    @property
-    def subject(self) -> str:
-        """The topic and the group, for messages."""
-        return f"topic '{self.topic}', " + (f"group '{self.group}'" if self.group else "all groups")
 
 
 class OutboxReplay:
@@ -90,21 +56,22 @@ class OutboxReplay:
         self._tenant = tenant
         self._request = request
 
-        self._plans: dict[tuple[str, str], GroupPlan] = {}
+        self._plans: dict[tuple[str, str], Plan] = {}
+        self._confirmations: dict[tuple[str, str], ReplayCommand] = {}  # they send the messages that may repeat
         self._notes: dict[str, None] = {}
         self._described: set[Group] = set()
-        self._planned_list = spool.new_list()
-        self._sent_list = spool.new_list()
+        self._planned_rows = ReferenceList(spool)
+        self._sent_rows = ReferenceList(spool)
 
     @property
-    def plans(self) -> Sequence[GroupPlan]:
+    def plans(self) -> Sequence[Plan]:
         """The plan of each group, ordered by topic and group."""
         return [self._plans[key] for key in sorted(self._plans)]
 
     @property
     def rows(self) -> int:
         """The number of rows that are to be sent to at least one group."""
-        return self._spool.count_missing(self._planned_list)
+        return len(self._planned_rows)
 
     @property
     def notes(self) -> Sequence[str]:
@@ -123,7 +90,7 @@ class OutboxReplay:
             f"{plan.subject}: {plan.doubtful} messages are held back, because they could take effect twice or undo a "
             f"drop ({'; '.join(plan.reasons)}).{advice} To send them anyway, run: {spell(command)}"
             for plan in self.plans
-            if not self._request.allow_repeats and (command := plan.confirmation.text())
+            if not self._request.allow_repeats and (command := self._confirmations[plan.topic, plan.group].text())
         ]
 
     # --- planning --------------------------------------------------------------------------------------------------
@@ -147,12 +114,8 @@ class OutboxReplay:
 
         checked = 0
         async for page in read_sent_rows(source, window.since.timestamp(), end, with_creation_time=was_replayed):
-            rows_by_kind = defaultdict[Kind, list[SentRow]](list)
-            for row in page:
-                if self._request.topic in (None, row.topic):
-                    rows_by_kind[Kind(row.topic, row.type, self._tenant, row.only_group, service=None)].append(row)
-
-            for kind, rows in rows_by_kind.items():
+            requested = [row for row in page if self._request.topic in (None, row.topic)]
+            for kind, rows in by_kind(requested, self._tenant).items():
                 await self._plan_kind(kind, rows, sendings_of(rows, self._tenant, offset))
                 checked += len(rows)
             self.on_progress(f"checked {checked} of {max(checked, window.rows)} rows")
@@ -192,9 +155,7 @@ class OutboxReplay:
         groups = await self._groups_of(kind.topic)
         reason = await self._reason_to_broadcast(kind, groups)
         if reason is not None:
-            plan = self._plan_of(kind.topic, "")
-            plan.reasons[reason] = None
-            self._add_doubtful(plan, rows)
+            self._add(self._plan_of(kind.topic, ""), rows, [(Choice.HOLD, reason)] * len(rows))
 
         for group in groups:
             if reason is not None and self._request.allow_repeats:  # it gets the copies that go to all groups
@@ -214,26 +175,14 @@ class OutboxReplay:
 
     async def _plan_group(self, group: Group, kind: Kind, rows: Sequence[SentRow], sendings: Sequence[Sending]) -> None:
         plan = self._plan_of(kind.topic, group.name)
-        verdicts = await self._tracker.verdicts(group, kind, sendings)
-        expectation = await self._tracker.expectation_of(group, kind)
-        is_complete = self.is_complete
-        now = time.monotonic()
+        decisions = []
+        for facts in await collect_facts(self._tracker, group, kind, sendings):
+            choice, reason = choose_for_replay(facts, allow_repeats=plan.allow_repeats)
+            decisions.append((choice, reason))
+            if choice is Choice.OMIT:
+                self.can_broadcast &= tolerates_broadcast(facts)
 
-        chosen = defaultdict[Choice, list[SentRow]](list)
-        for row, sending, verdict in zip(rows, sendings, verdicts, strict=True):
-            choice = choose(
-                verdict, sending, expectation, now, is_complete=is_complete, allow_repeats=self._request.allow_repeats
-            )
-            chosen[choice].append(row)
-            if choice is Choice.HOLD:
-                plan.reasons[verdict.detail] = None
-            elif choice is Choice.OMIT:
-                plan.omitted[verdict.state] += 1
-                self.can_broadcast &= is_complete and tolerates_broadcast(verdict, sending, expectation, now)
-
-        self._add(plan, chosen[Choice.SEND])
-        self._add_doubtful(plan, chosen[Choice.HOLD])
-
+        self._add(plan, rows, decisions)
         if plan.to_send:
             await self._note_repeats(group, sendings)
 
@@ -242,26 +191,19 @@ class OutboxReplay:
             self._described.add(group)
             self._notes |= dict.fromkeys(await describe_repeats(group, sendings[0].earliest))
 
-    def _plan_of(self, topic: str, group: str) -> GroupPlan:
+    def _plan_of(self, topic: str, group: str) -> Plan:
         if (topic, group) not in self._plans:
-            confirmation = ReplayCommand(self._tenant, topic, group)
-            self._plans[topic, group] = GroupPlan(topic, group, self._spool.new_list(), confirmation)
+            self._plans[topic, group] = Plan(topic, group, self._request.allow_repeats, ReferenceList(self._spool))
+            self._confirmations[topic, group] = ReplayCommand(self._tenant, topic, group)
         return self._plans[topic, group]
 
-    def _add(self, plan: GroupPlan, rows: Sequence[SentRow]) -> None:
-        plan.to_send += len(rows)
-        for number in (plan.spool_list, self._planned_list):
-            self._spool.add_missing(number, [(row.position, row.message_id) for row in rows])
+    def _add(self, plan: Plan, rows: Sequence[SentRow], decisions: Sequence[Decision]) -> None:
+        self._planned_rows.extend(plan.add([row.reference for row in rows], decisions))
 
-    def _add_doubtful(self, plan: GroupPlan, rows: Sequence[SentRow]) -> None:
-        plan.doubtful += len(rows)
-        for row in rows:
-            plan.confirmation.include(row.sent_at, may_repeat=True)
-
-        if self._request.allow_repeats:
-            self._add(plan, rows)
-        if rows:
-            self.can_broadcast = False
+        for row, (choice, _) in zip(rows, decisions, strict=True):
+            if choice is Choice.HOLD:
+                self._confirmations[plan.topic, plan.group].include(row.sent_at, may_repeat=True)
+                self.can_broadcast = False
 
     # --- sending ---------------------------------------------------------------------------------------------------
 
@@ -274,33 +216,28 @@ class OutboxReplay:
             async with self._context.opened():
                 for plan in plans:
                     await self._send_to_group(plan)
-        return self._spool.count_missing(self._sent_list)
+        return len(self._sent_rows)
 
-    async def _send_to_group(self, plan: GroupPlan) -> None:
-        repair = Repair(self._context, await self._tracker.sources.own(self._tenant), plan.group)
+    async def _send_to_group(self, plan: Plan) -> None:
+        source = await self._tracker.sources.own(self._tenant)
+        resender = OutboxResender(self._context, source, plan.topic, plan.group, self._sent_rows)
 
         def show_progress() -> None:
-            self.on_progress(f"{plan.subject}: sent {repair.republished} of {plan.to_send}")
+            self.on_progress(f"{plan.subject}: sent {resender.sent} of {len(plan.to_send)}")
 
         try:
-            async with open_throttle(self._context, plan.topic, plan.group) as throttle:
-                for page in self._spool.missing(plan.spool_list):
-                    if repair.republished:
-                        await throttle.wait(show_progress)
-                    self._spool.add_missing(self._sent_list, await repair.republish(page))
-                    show_progress()
+            await resender.run(plan.to_send, show_progress, is_throttled=True)
         except DATABASE_ERRORS as error:  # they include the errors of publishing
             self.failures.append(
-                f"{plan.subject}: the replay has stopped after {repair.republished} of {plan.to_send} messages; run it "
+                f"{plan.subject}: the replay has stopped after {resender.sent} of {len(plan.to_send)} messages; run it "
                 f"again after fixing this: {summarize_error(error)}"
             )
 
-        if repair.vanished:
-            self.failures.append(f"{plan.subject}: {repair.vanished} rows have expired meanwhile; raise outbox.keep")
-        if repair.recording_error is not None:
-            self._notes[f"{plan.subject}: the replay was not recorded: {summarize_error(repair.recording_error)}"] = (
-                None
-            )
+        if resender.vanished:
+            self.failures.append(f"{plan.subject}: {resender.vanished} rows have expired meanwhile; raise outbox.keep")
+        if resender.recording_error is not None:
+            note = f"{plan.subject}: the replay was not recorded: {summarize_error(resender.recording_error)}"
+            self._notes[note] = None
 
 
 @asynccontextmanager

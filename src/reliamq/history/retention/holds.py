@@ -7,10 +7,10 @@ from collections.abc import Callable, Mapping, Sequence
 from enum import Enum, auto
 from typing import NamedTuple
 
+from reliamq.brokers.backlog import Unsupported
 from reliamq.brokers.groups import Unavailable
 from reliamq.history.context import HistoryContext
 from reliamq.history.results import GroupState
-from reliamq.history.tracking.backlog import Unsupported
 from reliamq.history.tracking.decision import EXPIRED, MAYBE_PENDING, Sending, Verdict, unknown
 from reliamq.history.tracking.groups import Group
 from reliamq.history.tracking.sent_rows import SentRow, by_kind, sendings_of

@@ -13,8 +13,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from reliamq.brokers.backlog import Backlog
 from reliamq.history.results import FailedAttempt, GroupState
-from reliamq.history.tracking.backlog import Backlog
 
 __all__ = [
     "EXPIRED",

@@ -10,13 +10,12 @@ import time
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, replace
-from functools import partial
 
+from reliamq.brokers.backlog import Backlog, BacklogReader, Collect, Unsupported
 from reliamq.history.context import HistoryContext
 from reliamq.history.results import GroupState
-from reliamq.history.tracking.backlog import Backlog, BacklogReader, Collect, Unsupported
 from reliamq.history.tracking.decision import Verdict, may_be_same_type
-from reliamq.history.tracking.spool import Spool
+from reliamq.history.tracking.spool import DeadLetterIndex, IdSet, Spool
 from reliamq.parts.paging import scan_of
 from reliamq.runtime.errors import summarize_error
 from reliamq.spi import BrokerUnavailable, ConfigurationError, DeadLetterRecord, ReliamqError
@@ -49,6 +48,25 @@ class Observation:
     dead: Mapping[str, Verdict]
 
 
+class _SpooledIds:
+    """The parts of an observation that can be too large for memory: the dead letters, and a long backlog."""
+
+    def __init__(self, spool: Spool) -> None:
+        self.dead = DeadLetterIndex(spool)
+        self._pending = IdSet(spool)
+        self._retrying = IdSet(spool)
+
+    def add_pending(self, message_id: str, is_retrying: bool) -> None:
+        self._pending.add(message_id)
+        if is_retrying:
+            self._retrying.add(message_id)
+
+    def find_pending(self, ids: Sequence[str]) -> Mapping[str, bool]:
+        """Return those of `ids` that are pending, and whether each is being retried."""
+        retrying = self._retrying.intersection(ids) if self._retrying else ()
+        return {message_id: message_id in retrying for message_id in self._pending.intersection(ids)}
+
+
 class Observer:
     """Observes groups. With a spool, it asks the broker once for each group and round, and reuses the answer.
 
@@ -68,7 +86,7 @@ class Observer:
         self._spool = spool
         self._outages: dict[str, str] = {}  # by the broker's URL
         self._unlisted: set[tuple[str, str]] = set()
-        self._spooled: dict[tuple[str, str, int], tuple[Observation, int]] = {}
+        self._spooled: dict[tuple[str, str, int], tuple[Observation, _SpooledIds]] = {}
 
     def is_unlisted(self, topic: str, group: str) -> bool:
         """Return whether the broker could not list a group's backlog when it was observed."""
@@ -107,28 +125,27 @@ class Observer:
             self._spooled[key] = await self._observe_group(topic, group, self._spool)
             self._listed_seconds += self.working_time() - started_at
 
-        observation, number = self._spooled[key]
-        found = self._spool.find_dead(number, message_type, ids)
+        observation, spooled = self._spooled[key]
+        found = spooled.dead.find(message_type, ids)
         return replace(
             observation,
-            backlog=_with_scanned(observation.backlog, self._spool.find_pending(number, ids)),
+            backlog=_with_scanned(observation.backlog, spooled.find_pending(ids)),
             dead={id_: Verdict(GroupState.DEAD, died_at) for id_, died_at in found.items()},
         )
 
-    async def _observe_group(self, topic: str, group: str, spool: Spool) -> tuple[Observation, int]:
-        """Return the observation, and the number of the lists with the group's dead letters and its long backlog."""
-        number = spool.new_list()
+    async def _observe_group(self, topic: str, group: str, spool: Spool) -> tuple[Observation, _SpooledIds]:
+        spooled = _SpooledIds(spool)
         started_at = time.monotonic()
-        backlog = await self._read_backlog(topic, group, partial(spool.add_pending, number))
+        backlog = await self._read_backlog(topic, group, spooled.add_pending)
 
         try:
             async with aclosing(self._dead_letters(topic, group, None)) as pages:
                 async for page in pages:
-                    spool.add_dead(number, page)
+                    spooled.dead.extend(page)
         except (ReliamqError, OSError) as error:
             backlog = self._without_dead_letters(backlog, topic, error)
 
-        return Observation(started_at, time.monotonic(), backlog, {}), number
+        return Observation(started_at, time.monotonic(), backlog, {}), spooled
 
     async def _observe_messages(self, topic: str, group: str, message_type: str, ids: Sequence[str]) -> Observation:
         wanted = set(ids)

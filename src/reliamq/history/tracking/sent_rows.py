@@ -1,4 +1,4 @@
-"""Reads the sent rows of an outbox in pages, without their bodies."""
+"""Reads the sent rows of an outbox in pages, and the messages of selected rows."""
 
 from __future__ import annotations
 
@@ -7,17 +7,20 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from datetime import datetime, timedelta
 from typing import NamedTuple
 
-from sqlalchemy import func, null, or_, select
+from sqlalchemy import func, literal, null, or_, select
 
 from reliamq.database import now_seconds
 from reliamq.history.storage.sources import Source
 from reliamq.history.tracking.decision import Sending
+from reliamq.history.tracking.spool import Reference, split_by_size
 from reliamq.history.tracking.tracker import PAGE, Kind
+from reliamq.outbox.claims.rows import COLUMNS, outbox_row
 from reliamq.outbox.sent import SentRows
 from reliamq.outbox.table import outbox_tables
-from reliamq.topics.tenant import id_of_tenant
+from reliamq.spi import Message
+from reliamq.topics.tenant import id_of_tenant, of_tenant
 
-__all__ = ["SentRow", "by_kind", "read_outbox_state", "read_sent_rows", "sendings_of"]
+__all__ = ["SentRow", "by_kind", "load_sent_messages", "read_outbox_state", "read_sent_rows", "sendings_of"]
 
 
 class SentRow(NamedTuple):
@@ -30,6 +33,10 @@ class SentRow(NamedTuple):
     only_group: str | None
     sent_at: float
     time: str | None
+
+    @property
+    def reference(self) -> Reference:
+        return self.position, self.message_id
 
 
 async def read_outbox_state(source: Source) -> tuple[float, bool, float | None]:
@@ -67,6 +74,28 @@ async def read_sent_rows(
         last = rows[-1]
         is_later = or_(sent.sent_at > last.sent_at, sent.position > last.position)
         page = query.where(sent.sent_at >= last.sent_at, is_later)
+
+
+async def load_sent_messages(source: Source, references: Sequence[Reference]) -> AsyncIterator[Mapping[int, Message]]:
+    """Yield the messages of the rows that still exist, by position, in ordered batches of a limited size."""
+    sent = outbox_tables(source.tables).sent.c
+    columns = [literal(0) if name == "attempts" else sent[name] for name in COLUMNS]
+    ids = dict(references)
+
+    query = select(sent.position, func.length(sent.body).label("size")).where(sent.position.in_(ids))
+    async with source.reading.connect() as connection:
+        sizes = {row.position: row.size for row in await connection.execute(query)}
+
+    for positions in split_by_size(sorted(sizes), lambda position: sizes[position]):
+        page = select(*columns).where(sent.position.in_(positions)).order_by(sent.position)
+        async with source.reading.connect() as connection:
+            rows = map(outbox_row, await connection.execute(page))
+
+        yield {
+            row.position: row.message if source.tenant is None else of_tenant(source.tenant, row.message)
+            for row in rows
+            if row.message.id == ids[row.position]  # a restored database may have reused the position
+        }
 
 
 def by_kind(rows: Sequence[SentRow], tenant: str | None) -> Mapping[Kind, Sequence[SentRow]]:

@@ -1,97 +1,213 @@
-"""Holds lists that can have millions of entries in a temporary file, so that memory stays flat."""
+"""Holds collections that can have millions of entries in a temporary file, so that memory stays flat."""
 
 from __future__ import annotations
 
+import json
 import sqlite3
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
+from datetime import datetime
+from itertools import count
+from typing import NamedTuple, TypeVar
 
-from reliamq.spi import DeadLetterRecord
+from reliamq.parts.paging import pages_of
+from reliamq.spi import CLAIM_BYTES, DeadLetterRecord, Message
 
-__all__ = ["Spool"]
+__all__ = [
+    "DeadLetterIndex",
+    "IdSet",
+    "MessageList",
+    "Reference",
+    "ReferenceList",
+    "Spool",
+    "SpooledMessage",
+    "split_by_size",
+]
+
+T = TypeVar("T")
 
 PAGE = 500
+SCHEMA = """
+    PRAGMA temp_store = FILE;
+    PRAGMA journal_mode = OFF;
+    CREATE TABLE member (list, id, PRIMARY KEY (list, id)) WITHOUT ROWID;
+    CREATE TABLE dead (list, id, type, died_at, PRIMARY KEY (list, id, type)) WITHOUT ROWID;
+    CREATE TABLE reference (list, position, id, PRIMARY KEY (list, position)) WITHOUT ROWID;
+    CREATE TABLE message (
+        list, type, id, position, at, attributes, key, body, UNIQUE (list, position), UNIQUE (list, type, id)
+    );
+"""
+JSON_ATTRIBUTES = ("topic", "id", "type", "source", "content_type", "sequence", "only_group")
+
+Reference = tuple[int, str]
+"""The position of a message in an outbox or in a `MessageList`, and the id that it has there."""
 
 
 class Spool:
-    """Numbered lists of dead letters, of pending messages and of missing messages.
+    """A private SQLite database, which creates its file only when it outgrows its cache of 2 MB.
 
-    They are in a private SQLite database, which creates its file only when it outgrows its cache of 2 MB, and deletes
-    the file when it is closed. Each call takes at most milliseconds, so it runs in the event loop.
+    Reading or writing a page takes at most milliseconds, so it runs in the event loop.
     """
 
     def __init__(self) -> None:
-        self._connection = sqlite3.connect("")
-        self._connection.executescript(
-            """
-            PRAGMA temp_store = FILE;
-            PRAGMA journal_mode = OFF;
-            CREATE TABLE dead (list, id, type, died_at, PRIMARY KEY (list, id, type)) WITHOUT ROWID;
-            CREATE TABLE pending (list, id, is_retrying, PRIMARY KEY (list, id, is_retrying)) WITHOUT ROWID;
-            CREATE TABLE missing (list, position, id, PRIMARY KEY (list, position)) WITHOUT ROWID;
-            """
-        )
-        self._lists = 0
+        self.connection = sqlite3.connect("")
+        self.connection.executescript(SCHEMA)
+        self.list_numbers = count()
 
     def close(self) -> None:
-        """Delete all lists."""
-        self._connection.close()
+        """Delete all collections, and the file."""
+        self.connection.close()
 
-    def new_list(self) -> int:
-        """Return the number of an empty list."""
-        self._lists += 1
-        return self._lists
 
-    def add_dead(self, number: int, letters: Iterable[DeadLetterRecord]) -> None:
-        """Add the ids and types of dead letters, with the Unix times at which they died."""
+class _Collection:
+    """The rows with one list number in one of the spool's tables."""
+
+    def __init__(self, spool: Spool) -> None:
+        self._spool = spool
+        self._connection = spool.connection
+        self._list = next(spool.list_numbers)
+
+
+class _CountedCollection(_Collection):
+    _length = 0
+
+    def __len__(self) -> int:
+        return self._length
+
+
+class IdSet(_CountedCollection):
+    """A set of message ids."""
+
+    def __contains__(self, message_id: str) -> bool:
+        return bool(self.intersection([message_id]))
+
+    def __sub__(self, other: IdSet) -> IdSet:
+        difference = IdSet(self._spool)
+        difference._length = self._connection.execute(
+            "INSERT INTO member SELECT ?, id FROM member AS own WHERE list = ? "
+            "AND NOT EXISTS (SELECT 1 FROM member WHERE list = ? AND id = own.id)",
+            (difference._list, self._list, other._list),
+        ).rowcount
+        return difference
+
+    def add(self, message_id: str) -> None:
+        row = (self._list, _encode(message_id))
+        self._length += self._connection.execute("INSERT OR IGNORE INTO member VALUES (?, ?)", row).rowcount
+
+    def discard(self, message_id: str) -> None:
+        row = (self._list, _encode(message_id))
+        self._length -= self._connection.execute("DELETE FROM member WHERE list = ? AND id = ?", row).rowcount
+
+    def intersection(self, ids: Sequence[str]) -> set[str]:
+        query = f"SELECT id FROM member WHERE list = ? AND id IN ({_placeholders(ids)})"  # noqa: S608
+        found = self._connection.execute(query, (self._list, *map(_encode, ids)))
+        return {_decode(message_id) for (message_id,) in found}
+
+    def pages(self) -> Iterator[Sequence[str]]:
+        query = "SELECT id FROM member WHERE list = ? AND id > ? ORDER BY id LIMIT ?"
+        after = b""
+        while rows := self._connection.execute(query, (self._list, after, PAGE)).fetchall():
+            yield [_decode(message_id) for (message_id,) in rows]
+            (after,) = rows[-1]
+
+
+class DeadLetterIndex(_Collection):
+    """The ids and types of dead letters, with the Unix times at which they died."""
+
+    def extend(self, records: Iterable[DeadLetterRecord]) -> None:
         rows = [
-            (number, _encode(letter.message.id), _encode(letter.message.type), letter.died_at.timestamp())
-            for letter in letters
+            (self._list, _encode(record.message.id), _encode(record.message.type), record.died_at.timestamp())
+            for record in records
         ]
-        with self._connection:
-            self._connection.executemany("INSERT OR REPLACE INTO dead VALUES (?, ?, ?, ?)", rows)
+        self._connection.executemany("INSERT OR REPLACE INTO dead VALUES (?, ?, ?, ?)", rows)
 
-    def find_dead(self, number: int, message_type: str, ids: Sequence[str]) -> Mapping[str, float]:
-        """Return those of `ids` that have a dead letter of this type or of none, with the Unix times of failure."""
-        placeholders = ", ".join("?" * len(ids))
-        query = f"SELECT id, died_at FROM dead WHERE list = ? AND type IN (?, x'') AND id IN ({placeholders})"  # noqa: S608
-        found = self._connection.execute(query, (number, _encode(message_type), *map(_encode, ids)))
-        return {message_id.decode(): died_at for message_id, died_at in found}
+    def find(self, message_type: str, ids: Sequence[str]) -> Mapping[str, float]:
+        """Return those of `ids` that have a dead letter of this type or of none, with their times."""
+        query = f"SELECT id, died_at FROM dead WHERE list = ? AND type IN (?, x'') AND id IN ({_placeholders(ids)})"  # noqa: S608
+        found = self._connection.execute(query, (self._list, _encode(message_type), *map(_encode, ids)))
+        return {_decode(message_id): died_at for message_id, died_at in found}
 
-    def add_pending(self, number: int, message_id: str, is_retrying: bool = False) -> None:
-        """Add the id of a message that is or may be pending."""
-        row = (number, _encode(message_id), is_retrying)
-        self._connection.execute("INSERT OR IGNORE INTO pending VALUES (?, ?, ?)", row)
 
-    def find_pending(self, number: int, ids: Sequence[str]) -> Mapping[str, bool]:
-        """Return those of `ids` that are in a list of pending messages, and whether each is being retried."""
-        placeholders = ", ".join("?" * len(ids))
-        query = f"SELECT id, max(is_retrying) FROM pending WHERE list = ? AND id IN ({placeholders}) GROUP BY id"  # noqa: S608
-        found = self._connection.execute(query, (number, *map(_encode, ids)))
-        return {message_id.decode(): bool(is_retrying) for message_id, is_retrying in found}
+class ReferenceList(_CountedCollection):
+    """References with distinct positions. They can be added in any order, and are read in the order of positions."""
 
-    def count_pending(self, number: int) -> int:
-        """Return the length of a list of pending messages."""
-        return int(self._connection.execute("SELECT count(*) FROM pending WHERE list = ?", (number,)).fetchone()[0])
+    def extend(self, references: Iterable[Reference]) -> None:
+        rows = [(self._list, position, _encode(message_id)) for position, message_id in references]
+        self._length += self._connection.executemany("INSERT OR IGNORE INTO reference VALUES (?, ?, ?)", rows).rowcount
 
-    def add_missing(self, number: int, messages: Iterable[tuple[int, str]]) -> None:
-        """Add the outbox positions and the ids of missing messages."""
-        rows = [(number, position, message_id) for position, message_id in messages]
-        with self._connection:
-            self._connection.executemany("INSERT OR REPLACE INTO missing VALUES (?, ?, ?)", rows)
-
-    def count_missing(self, number: int) -> int:
-        """Return the length of a list of missing messages."""
-        (count,) = self._connection.execute("SELECT count(*) FROM missing WHERE list = ?", (number,)).fetchone()
-        return int(count)
-
-    def missing(self, number: int) -> Iterator[Sequence[tuple[int, str]]]:
-        """Yield the positions and ids in a list of missing messages in pages, ordered by position."""
-        query = "SELECT position, id FROM missing WHERE list = ? AND position > ? ORDER BY position LIMIT ?"
+    def pages(self) -> Iterator[Sequence[Reference]]:
+        query = "SELECT position, id FROM reference WHERE list = ? AND position > ? ORDER BY position LIMIT ?"
         after = -1
-        while page := self._connection.execute(query, (number, after, PAGE)).fetchall():
-            yield page
-            after = page[-1][0]
+        while rows := self._connection.execute(query, (self._list, after, PAGE)).fetchall():
+            yield [(position, _decode(message_id)) for position, message_id in rows]
+            after, _ = rows[-1]
+
+
+class SpooledMessage(NamedTuple):
+    position: int
+    at: float
+    message: Message
+
+
+class MessageList(_CountedCollection):
+    """Messages with Unix times, in the order in which they were added. Later copies of a message are left out."""
+
+    def add(self, message: Message, at: float) -> None:
+        row = (self._list, _encode(message.type), _encode(message.id), len(self), at, *_encode_message(message))
+        statement = "INSERT OR IGNORE INTO message VALUES (?, ?, ?, ?, ?, ?, ?, ?)"
+        self._length += self._connection.execute(statement, row).rowcount
+
+    def pages(self) -> Iterator[Sequence[SpooledMessage]]:
+        for positions in pages_of(range(len(self)), PAGE):
+            yield from self._read(positions)
+
+    async def load(self, references: Sequence[Reference]) -> AsyncIterator[Mapping[int, Message]]:
+        """Yield these messages by position, in ordered batches of a limited size."""
+        for batch in self._read([position for position, _ in references]):
+            yield {entry.position: entry.message for entry in batch}
+
+    def _read(self, positions: Sequence[int]) -> Iterator[Sequence[SpooledMessage]]:
+        rows = self._connection.execute(
+            "SELECT position, at, attributes, key, body FROM message "  # noqa: S608
+            f"WHERE list = ? AND position IN ({_placeholders(positions)}) ORDER BY position",
+            (self._list, *positions),
+        )
+        entries = (SpooledMessage(position, at, _decode_message(*columns)) for position, at, *columns in rows)
+        return split_by_size(entries, lambda entry: entry.message.size)
+
+
+def split_by_size(items: Iterable[T], size_of: Callable[[T], int]) -> Iterator[Sequence[T]]:
+    """Yield the items in batches that exceed `CLAIM_BYTES` by at most one item."""
+    batch: list[T] = []
+    total = 0
+    for item in items:
+        batch.append(item)
+        total += size_of(item)
+        if total >= CLAIM_BYTES:
+            yield batch
+            batch = []
+            total = 0
+
+    if batch:
+        yield batch
+
+
+def _placeholders(values: Sequence[object]) -> str:
+    return ", ".join("?" * len(values))
 
 
 def _encode(text: str) -> bytes:
     return text.encode(errors="surrogatepass")  # the id of an external message may be any text
+
+
+def _decode(data: bytes) -> str:
+    return data.decode(errors="surrogatepass")
+
+
+def _encode_message(message: Message) -> tuple[str, bytes | None, bytes]:
+    attributes = {name: getattr(message, name) for name in JSON_ATTRIBUTES}
+    return json.dumps([attributes, message.time.isoformat(), dict(message.headers)]), message.key, message.body
+
+
+def _decode_message(text: str, key: bytes | None, body: bytes) -> Message:
+    attributes, time, headers = json.loads(text)
+    return Message(**attributes, time=datetime.fromisoformat(time), headers=headers, key=key, body=body)

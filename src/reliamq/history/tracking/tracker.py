@@ -15,12 +15,12 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import NamedTuple
 
+from reliamq.brokers.backlog import BacklogReader
 from reliamq.brokers.groups import UncheckedGroup, describe_unchecked, list_groups, unlisted_groups
 from reliamq.database import open_engine
 from reliamq.history.context import HistoryContext
 from reliamq.history.results import GroupOutcome, GroupState
 from reliamq.history.storage.sources import RemoteSource, Source, Sources, open_sources
-from reliamq.history.tracking.backlog import open_backlog
 from reliamq.history.tracking.decision import (
     MAYBE_PENDING,
     MISSING,
@@ -45,10 +45,11 @@ from reliamq.history.tracking.observation import Observation, Observer
 from reliamq.history.tracking.reader import EventRow, Inbox, ServiceReader, summarize_events
 from reliamq.history.tracking.reused_ids import SETTLE_SECONDS, ReusedIds
 from reliamq.history.tracking.spool import Spool
-from reliamq.spi import GroupListing
+from reliamq.spi import GroupListing, Message
+from reliamq.stores import Databases
 from reliamq.stores.history_tables import Event, Evidence
 
-__all__ = ["NO_GROUP", "OTHER_GROUP", "PAGE", "Kind", "SentMessage", "Tracker", "open_tracker"]
+__all__ = ["NO_GROUP", "OTHER_GROUP", "PAGE", "Kind", "SentMessage", "Tracker", "divide_by_kind", "open_tracker"]
 
 PAGE = 2000
 """The largest number of messages in one query."""
@@ -97,6 +98,15 @@ class Kind(NamedTuple):
     tenant: str | None
     only_group: str | None
     service: str | None
+
+
+def divide_by_kind(databases: Databases, messages: Sequence[Message]) -> Mapping[Kind, Sequence[int]]:
+    """Divide messages from a broker into those that can be checked together, whichever group they are addressed to."""
+    indexes = defaultdict[Kind, list[int]](list)
+    for index, message in enumerate(messages):
+        tenant = next(iter(databases.owners_of(message)), None)
+        indexes[Kind(message.topic, message.type, tenant, None, None)].append(index)
+    return indexes
 
 
 @dataclass(slots=True)
@@ -441,5 +451,5 @@ async def open_tracker(context: HistoryContext, spool: Spool | None = None) -> A
     async with AsyncExitStack() as stack:
         databases = await stack.enter_async_context(context.databases())
         sources = await stack.enter_async_context(open_sources(databases))
-        backlogs = await stack.enter_async_context(open_backlog(context.brokers, context.specs))
+        backlogs = BacklogReader(context.brokers, context.specs)
         yield Tracker(context, sources, Observer(context, backlogs, spool), stack)

@@ -2,29 +2,25 @@
 
 from __future__ import annotations
 
-import sqlite3
 import time
-from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, closing
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass
 
 from reliamq.app import Internals
-from reliamq.history.resending.backfill import choose_for_backfill
-from reliamq.history.resending.choice import Choice
-from reliamq.history.resending.throttle import open_throttle
+from reliamq.history.resending.planner import Plan, collect_facts
+from reliamq.history.resending.policies import Choice, Decision, choose_for_backfill
+from reliamq.history.resending.resender import Resender
 from reliamq.history.tracking.decision import Sending
 from reliamq.history.tracking.groups import Group
-from reliamq.history.tracking.spool import Spool
-from reliamq.history.tracking.tracker import Kind, Tracker, open_tracker
+from reliamq.history.tracking.spool import MessageList, ReferenceList, Spool, SpooledMessage
+from reliamq.history.tracking.tracker import Kind, Tracker, divide_by_kind, open_tracker
 from reliamq.operations.groups.inventory import Inventory
 from reliamq.operations.groups.past_messages import PastMessages, read_log, read_outboxes
-from reliamq.operations.groups.spool import MessageList, open_spool
-from reliamq.runtime.ordered_sender import ordering_key, send_in_order
-from reliamq.spi import Backend, ConfigurationError, Message
+from reliamq.spi import Backend, ConfigurationError
 from reliamq.spi.arguments import check_name
 
-__all__ = ["Backfill", "BackfillRequest", "TopicPlan", "open_backfill"]
+__all__ = ["Backfill", "BackfillRequest", "open_backfill"]
 
 UNKNOWN_TENANT = "they belong to a tenant that the application does not have"
 
@@ -41,31 +37,12 @@ class BackfillRequest:
     allow_repeats: bool
 
 
-@dataclass(slots=True)
-class TopicPlan:
-    """What a backfill does on one topic.
-
-    Attributes:
-        past: The messages in the range.
-        to_send: Those that the group gets.
-        omitted: The number of messages that it does not need, by state.
-        doubtful: The number of messages that it may have settled. They are sent only if the request allows repeats.
-        reasons: Why it may have.
-    """
-
-    past: PastMessages
-    to_send: MessageList
-    omitted: Counter[str] = field(default_factory=Counter)
-    doubtful: int = 0
-    reasons: dict[str, None] = field(default_factory=dict)
-
-
 class Backfill:
     """One backfill: call `plan`, and then `send`. Create it with `open_backfill`.
 
     Attributes:
         plans: The plan of each topic.
-        sent: How many messages the broker has confirmed.
+        past: The messages in the range, by topic.
     """
 
     def __init__(
@@ -73,17 +50,23 @@ class Backfill:
         inventory: Inventory,
         request: BackfillRequest,
         tracker: Tracker,
-        spool: sqlite3.Connection,
+        spool: Spool,
         on_progress: Callable[[str], None],
     ) -> None:
-        self.plans: list[TopicPlan] = []
-        self.sent = 0
+        self.plans: list[Plan] = []
+        self.past: dict[str, PastMessages] = {}
         self._inventory = inventory
         self._context = Internals(inventory.app).history.snapshot()
         self._request = request
         self._tracker = tracker
         self._spool = spool
         self._on_progress = on_progress
+        self._resenders: list[Resender] = []
+
+    @property
+    def sent(self) -> int:
+        """How many messages the broker has confirmed."""
+        return sum(resender.sent for resender in self._resenders)
 
     @property
     def problems(self) -> Sequence[str]:
@@ -107,9 +90,8 @@ class Backfill:
                 keep = self._context.settings.outbox.keep.total_seconds()
                 await read_outboxes(self._tracker.sources, past, keep, self._on_progress)
 
-            plan = TopicPlan(past, MessageList(self._spool))
-            await self._choose(plan)
-            self.plans.append(plan)
+            self.past[topic] = past
+            self.plans.append(await self._plan_topic(topic, past.messages))
 
     async def _find_topics(self) -> Sequence[tuple[str, Backend]]:
         inventory = self._inventory
@@ -143,58 +125,35 @@ class Backfill:
             "through its outbox, with the setting outbox.keep"
         )
 
-    async def _choose(self, plan: TopicPlan) -> None:
-        past = plan.past
+    async def _plan_topic(self, topic: str, messages: MessageList) -> Plan:
+        plan = Plan(topic, self._request.group, self._request.allow_repeats, ReferenceList(self._spool))
         databases = self._context.databases()
         tenants = {None, *await self._tracker.sources.tenants()}
         checked = 0
 
-        for page in past.messages.pages():
-            indexes_by_kind = defaultdict[Kind, list[int]](list)
-            for index, (message, _) in enumerate(page):
-                tenant = next(iter(databases.owners_of(message)), None)
-                indexes_by_kind[Kind(past.topic, message.type, tenant, None, None)].append(index)
-
-            chosen: list[int] = []
-            for kind, indexes in indexes_by_kind.items():
+        for page in messages.pages():
+            for kind, indexes in divide_by_kind(databases, [entry.message for entry in page]).items():
+                entries = [page[index] for index in indexes]
                 if kind.tenant in tenants:
-                    choices = await self._choose_kind(plan, kind, [page[index] for index in indexes])
+                    decisions = await self._choose(kind, entries)
                 else:
-                    choices = [Choice.HOLD] * len(indexes)
-                    plan.reasons[UNKNOWN_TENANT] = None
+                    decisions = [(Choice.HOLD, UNKNOWN_TENANT)] * len(entries)
+                plan.add([(entry.position, entry.message.id) for entry in entries], decisions)
 
-                plan.doubtful += choices.count(Choice.HOLD)
-                wanted = (Choice.SEND, Choice.HOLD) if self._request.allow_repeats else (Choice.SEND,)
-                chosen += [index for index, choice in zip(indexes, choices, strict=True) if choice in wanted]
-
-            plan.to_send.extend(page[index] for index in sorted(chosen))
             checked += len(page)
-            self._on_progress(f"topic '{past.topic}': checked {checked} of {len(past.messages)} messages")
+            self._on_progress(f"topic '{topic}': checked {checked} of {len(messages)} messages")
+        return plan
 
-    async def _choose_kind(self, plan: TopicPlan, kind: Kind, entries: Sequence[tuple[Message, float]]) -> list[Choice]:
+    async def _choose(self, kind: Kind, entries: Sequence[SpooledMessage]) -> Sequence[Decision]:
         tracker = self._tracker
         name = self._request.group
         known = [group for group in await tracker.groups(kind.tenant, kind.topic) if group.name == name]
         group = known[0] if known else Group(self._context, kind.topic, name, await tracker.readers(kind.tenant))
 
         offset = time.time() - time.monotonic()
-        sendings = [Sending(message.id, at - offset) for message, at in entries]
-        verdicts = await tracker.verdicts(group, kind, sendings)
-        expectation = await tracker.expectation_of(group, kind)
-        is_complete = not tracker.problems
-        now = time.monotonic()
-
-        choices = []
-        for sending, verdict in zip(sendings, verdicts, strict=True):
-            choice, reason = choose_for_backfill(
-                verdict, sending, group, kind.type, expectation, now, is_complete=is_complete
-            )
-            choices.append(choice)
-            if choice is Choice.OMIT:
-                plan.omitted[verdict.state] += 1
-            elif choice is Choice.HOLD:
-                plan.reasons[reason] = None
-        return choices
+        sendings = [Sending(entry.message.id, entry.at - offset) for entry in entries]
+        collected = await collect_facts(tracker, group, kind, sendings)
+        return [choose_for_backfill(facts, group, kind.type) for facts in collected]
 
     async def send(self) -> None:
         """Open the application, and publish what was planned, as fast as the group's workers consume it.
@@ -202,27 +161,18 @@ class Backfill:
         Raises:
             PublishError: The broker did not confirm a message. No later one with its key was sent.
         """
-        if plans := [plan for plan in self.plans if plan.to_send]:
-            async with self._context.opened():
-                for plan in plans:
-                    await self._send_topic(plan, sum(len(plan.to_send) for plan in plans))
-
-    async def _send_topic(self, plan: TopicPlan, total: int) -> None:
-        group = self._request.group
-
-        async def publish(message: Message) -> None:
-            await self._context.publish(replace(message, only_group=group))
-            self.sent += 1
+        total = sum(len(plan.to_send) for plan in self.plans)
+        if not total:
+            return
 
         def show_progress() -> None:
             self._on_progress(f"sent {self.sent} of {total} messages")
 
-        async with open_throttle(self._context, plan.past.topic, group) as throttle:
-            for page in plan.to_send.pages():
-                if self.sent:
-                    await throttle.wait(show_progress)
-                await send_in_order(publish, [message for message, _ in page], key=ordering_key)
-                show_progress()
+        async with self._context.opened():
+            for plan in self.plans:
+                resender = Resender(self._context, self.past[plan.topic].messages.load, plan.topic, plan.group)
+                self._resenders.append(resender)
+                await resender.run(plan.to_send, show_progress, is_throttled=True)
 
 
 @asynccontextmanager
@@ -230,6 +180,6 @@ async def open_backfill(
     inventory: Inventory, request: BackfillRequest, on_progress: Callable[[str], None]
 ) -> AsyncIterator[Backfill]:
     """Yield a new backfill, which connects on first use."""
-    with closing(open_spool()) as spool, closing(Spool()) as observations:
-        async with open_tracker(Internals(inventory.app).history.snapshot(), observations) as tracker:
+    with closing(Spool()) as spool:
+        async with open_tracker(Internals(inventory.app).history.snapshot(), spool) as tracker:
             yield Backfill(inventory, request, tracker, spool, on_progress)

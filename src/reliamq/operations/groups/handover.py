@@ -7,10 +7,8 @@ is out of order anyway is republished: replays, repairs and non-blocking retries
 
 from __future__ import annotations
 
-import sqlite3
 import time
 from abc import ABC, abstractmethod
-from collections import defaultdict
 from collections.abc import Callable, Collection, Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
@@ -22,12 +20,12 @@ from reliamq.brokers.publishing import open_publisher
 from reliamq.handlers import Handler
 from reliamq.history.tracking.groups import Group
 from reliamq.history.tracking.reader import summarize_events
-from reliamq.history.tracking.tracker import Kind, Tracker, open_tracker
+from reliamq.history.tracking.spool import IdSet, Spool
+from reliamq.history.tracking.tracker import Tracker, divide_by_kind, open_tracker
 from reliamq.operations.groups.inventory import Inventory, read_dead_letters
 from reliamq.operations.groups.journal import RenameProgress, Step, read_progress, write_progress
 from reliamq.operations.groups.pending import CatchUp, Pending, scan_pending
 from reliamq.operations.groups.records import GroupRecords, LeaseCopier
-from reliamq.operations.groups.spool import IdSet, open_spool
 from reliamq.operations.groups.transfer import Skipper, drain
 from reliamq.parts.identity import identity_of
 from reliamq.parts.replays import with_replay_header, without_replay_header
@@ -224,7 +222,7 @@ class LogHandover(Handover):
     async def _adopt(self) -> None:
         old = self._context.old
         new = self._context.new
-        with closing(open_spool()) as spool:
+        with closing(Spool()) as spool:
             pending = await self._scan(old, spool)
             lacking = pending.ids - (await self._scan(new, spool)).ids - pending.deferred
             if lacking:
@@ -250,7 +248,7 @@ class LogHandover(Handover):
     async def _skip_round(self, *, is_final: bool = False) -> bool:
         """Acknowledge the settled messages of one listing, and return whether there were any."""
         context = self._context
-        with closing(open_spool()) as spool:
+        with closing(Spool()) as spool:
             # In this order, a message that is published in between counts as pending
             received = await self._scan(context.new, spool)
             pending = await self._scan(context.old, spool)
@@ -303,7 +301,7 @@ class LogHandover(Handover):
                 self._context.on_progress(f"topic '{self.topic}': copying the leases of {len(ids)} messages")
 
     async def forward(self) -> int:
-        with closing(open_spool()) as spool:
+        with closing(Spool()) as spool:
             pending = await self._scan(self._context.old, spool)
             received = await self._scan(self._context.new, spool)
             self._check_retries(pending, received)
@@ -313,7 +311,7 @@ class LogHandover(Handover):
                 return 0
             return await self._forward(lambda delivery: delivery.message.id in lacking, pending.ids - received.ids)
 
-    async def _scan(self, group: str, spool: sqlite3.Connection) -> Pending:
+    async def _scan(self, group: str, spool: Spool) -> Pending:
         return await scan_pending(self.backend, self.topic, group, spool, self._context.on_progress)
 
 
@@ -391,17 +389,13 @@ class QueueHandover(Handover):
         """Return the indexes of the messages that the old group has handled, or whose dead letters were dropped."""
         context = self._context
         history = Internals(context.inventory.app).history.snapshot()
-        databases = history.databases()
         tenants = {None, *await tracker.sources.tenants()}
 
-        indexes_by_kind = defaultdict[Kind, list[int]](list)
-        for index, message in enumerate(messages):
-            tenant = next(iter(databases.owners_of(message)), None)
-            if tenant in tenants:
-                indexes_by_kind[Kind(self.topic, message.type, tenant, None, None)].append(index)
-
         recorded: set[int] = set()
-        for kind, indexes in indexes_by_kind.items():
+        for kind, indexes in divide_by_kind(history.databases(), messages).items():
+            if kind.tenant not in tenants:
+                continue
+
             ids = [messages[index].id for index in indexes]
             readers = await tracker.readers(kind.tenant)
             group = Group(history, self.topic, context.old, readers)

@@ -9,25 +9,17 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from hashlib import blake2b
 
-from sqlalchemy import literal, select
-
 from reliamq.brokers.groups import BACKFILL_PREFIX, list_broker_groups
-from reliamq.history.storage.sources import Source, Sources
-from reliamq.history.tracking.sent_rows import read_outbox_state, read_sent_rows
+from reliamq.history.storage.sources import Sources
+from reliamq.history.tracking.sent_rows import load_sent_messages, read_outbox_state, read_sent_rows
+from reliamq.history.tracking.spool import MessageList
 from reliamq.operations.groups.inventory import Inventory, delete_group
-from reliamq.operations.groups.spool import MessageList
 from reliamq.operations.groups.transfer import drain
-from reliamq.outbox.claims.rows import COLUMNS, outbox_row
 from reliamq.outbox.due import was_due_at
-from reliamq.outbox.table import outbox_tables
-from reliamq.parts.paging import pages_of
 from reliamq.runtime.tasks import run_shielded
 from reliamq.spi import Backend, ConfigurationError, Delivery, GroupSpec, Message
-from reliamq.topics.tenant import of_tenant
 
 __all__ = ["PastMessages", "read_log", "read_outboxes"]
-
-BODIES_PER_QUERY = 100
 
 
 @dataclass(slots=True)
@@ -75,10 +67,11 @@ async def read_log(
 
     async def collect(deliveries: Sequence[Delivery]) -> None:
         nonlocal count
-        entries = [(delivery.message, _time_of(delivery.message)) for delivery in deliveries]
-        entries = [(message, at) for message, at in entries if message.only_group is None]
-        past.oldest = min([past.oldest, *(at for _, at in entries)])
-        past.messages.extend((message, at) for message, at in entries if past.since <= at < past.until)
+        for message in (delivery.message for delivery in deliveries if delivery.message.only_group is None):
+            at = _time_of(message)
+            past.oldest = min(past.oldest, at)
+            if past.since <= at < past.until:
+                past.messages.add(message, at)
 
         count += len(deliveries)
         on_progress(f"topic '{topic}': read {count} messages, of which {len(past.messages)} are in the range")
@@ -124,30 +117,17 @@ async def read_outboxes(sources: Sources, past: PastMessages, keep: float, on_pr
             rows = [row for row in page if row.topic == past.topic and row.only_group in (None, past.group)]
             sent_at = {row.position: row.sent_at for row in rows}
 
-            for positions in pages_of(sorted(sent_at), BODIES_PER_QUERY):
-                # A replay renews `sent_at`, but not the inbox row that the first delivery has left
-                past.messages.extend(
-                    (message, min(sent_at[position], _time_of(message)) if was_replayed else sent_at[position])
-                    for position, message in await _load(source, positions)
-                )
+            async for batch in load_sent_messages(source, [row.reference for row in rows]):
+                for position, message in batch.items():
+                    # A replay renews `sent_at`, but not the inbox row that the first delivery has left
+                    at = min(sent_at[position], _time_of(message)) if was_replayed else sent_at[position]
+                    past.messages.add(message, at)
             on_progress(f"topic '{past.topic}': read {len(past.messages)} rows")
 
     past.source = "the outbox"
     past.limits.append("the outbox has neither direct publishes nor the messages of other services")
     if past.since < (complete_from := time.time() - keep):
         past.limits.append(f"rows sent before {_format(complete_from)} may have expired (outbox.keep)")
-
-
-async def _load(source: Source, positions: Sequence[int]) -> Sequence[tuple[int, Message]]:
-    sent = outbox_tables(source.tables).sent.c
-    columns = [literal(0) if name == "attempts" else sent[name] for name in COLUMNS]
-
-    async with source.reading.connect() as connection:
-        found = await connection.execute(select(*columns).where(sent.position.in_(positions)).order_by(sent.position))
-
-    rows = [outbox_row(row) for row in found]
-    tenant = source.tenant
-    return [(row.position, row.message if tenant is None else of_tenant(tenant, row.message)) for row in rows]
 
 
 def _time_of(message: Message) -> float:

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import math
-import sqlite3
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from reliamq.operations.groups.spool import IdSet
-from reliamq.spi import Backend, BrokerUnavailable, ListsPending, NotSupported, PendingListing, ScansPending
+from reliamq.brokers.backlog import list_pending
+from reliamq.history.tracking.spool import IdSet, Spool
+from reliamq.spi import Backend, BrokerUnavailable, NotSupported, PendingListing, ScansPending
 
 __all__ = ["CatchUp", "Pending", "scan_pending"]
 
@@ -43,7 +43,7 @@ class _SpooledListing(PendingListing):
 
 
 async def scan_pending(
-    backend: Backend, topic: str, group: str, spool: sqlite3.Connection, on_progress: Callable[[str], None]
+    backend: Backend, topic: str, group: str, spool: Spool, on_progress: Callable[[str], None]
 ) -> Pending:
     """Return every message that was confirmed before the call, and that the group has not finished after it.
 
@@ -57,7 +57,7 @@ async def scan_pending(
         on_progress(f"topic '{topic}': listed {count} pending messages of group '{group}'")
 
     pending = Pending(IdSet(spool), IdSet(spool))
-    listings = await backend.scan_pending([(topic, group)], lambda: _SpooledListing(pending, report))
+    listings = await list_pending(backend, [(topic, group)], lambda: _SpooledListing(pending, report), seconds=None)
 
     listing = listings.get((topic, group))
     if not isinstance(listing, PendingListing) or listing.unlisted or listing.unlisted_retries:
@@ -82,9 +82,6 @@ class CatchUp:
     """
 
     def __init__(self, backend: Backend, topic: str, group: str, *, ignores_retries: bool) -> None:
-        if not isinstance(backend, ListsPending):
-            raise NotSupported(f"backend '{backend.name}' does not list pending messages")
-
         self.obstacle = ""
         self.has_unlisted_retries = False
         self._backend = backend
@@ -95,7 +92,7 @@ class CatchUp:
 
     async def check(self) -> bool:
         """Return whether the messages of the first complete listing are finished."""
-        listing = (await self._backend.list_pending([self._key])).get(self._key, "the group does not exist")
+        listing = (await list_pending(self._backend, [self._key])).get(self._key, "the group does not exist")
         if not isinstance(listing, PendingListing):
             self.obstacle = listing
             return False

@@ -10,10 +10,10 @@ from starlette.exceptions import HTTPException
 
 from reliamq.app import Reliamq, databases_of
 from reliamq.brokers import brokers_of
+from reliamq.brokers.backlog import Backlog, BacklogReader
 from reliamq.history.lookup.records import time_of
 from reliamq.history.storage.sources import RemoteSource, Source, Sources, open_sources
 from reliamq.history.storage.store import StoredEvent
-from reliamq.history.tracking.backlog import Backlog, BacklogReader
 from reliamq.telemetry.errors import storable
 from reliamq.ui.activity.cache import row_limit
 from reliamq.ui.activity.records import describe_source

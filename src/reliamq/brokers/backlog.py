@@ -2,6 +2,9 @@
 
 A backend with `ListsPending` lists the ids of these messages. Any other reports at most its consumer lag, which proves
 that a message is gone only if the lag is zero.
+
+`list_pending` and `read_lag` ask one broker, and raise its errors. `BacklogReader` finds the broker of each topic, and
+returns errors as reasons, for callers that report what they could not check.
 """
 
 from __future__ import annotations
@@ -10,12 +13,12 @@ import asyncio
 import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
 
-from reliamq.brokers import Brokers, open_group_reader
-from reliamq.parts.pending import TopicGroup
+from reliamq.brokers.contract import Brokers
+from reliamq.brokers.status import open_group_reader
+from reliamq.parts.pending import NewListing, TopicGroup
 from reliamq.spi import (
     Backend,
     BrokerUnavailable,
@@ -23,16 +26,50 @@ from reliamq.spi import (
     GroupSpec,
     GroupStatus,
     ListsPending,
+    NotSupported,
     PendingListing,
     ScansPending,
     TopicSpec,
 )
 
-__all__ = ["Backlog", "BacklogReader", "Collect", "Unsupported", "open_backlog"]
+__all__ = ["Backlog", "BacklogReader", "Collect", "Unsupported", "list_pending", "read_lag"]
 
+LISTING_TIMEOUT_SECONDS = 60.0
 TIMEOUT_SECONDS = 20.0
 SECONDS_PER_GROUP = 2.0
-"""Each group adds this much to the timeout."""
+"""Each group adds this much to the `TIMEOUT_SECONDS` of a `BacklogReader`."""
+
+
+async def list_pending(
+    backend: Backend,
+    groups: Sequence[TopicGroup],
+    new_listing: NewListing | None = None,
+    *,
+    seconds: float | None = LISTING_TIMEOUT_SECONDS,
+) -> Mapping[TopicGroup, PendingListing | str]:
+    """See `reliamq.spi.ListsPending`. With `new_listing`, a broker that can scan also lists a long backlog."""
+    if not groups:
+        return {}
+
+    try:
+        async with asyncio.timeout(seconds):
+            if new_listing is not None and isinstance(backend, ScansPending):
+                return await backend.scan_pending(groups, new_listing)
+            if isinstance(backend, ListsPending):
+                return await backend.list_pending(groups)
+    except TimeoutError as error:
+        raise BrokerUnavailable(backend.url, "it did not list the pending messages in time") from error
+    raise NotSupported(f"backend '{backend.name}' does not list pending messages")
+
+
+async def read_lag(backend: Backend, groups: Mapping[str, Collection[str]]) -> Sequence[GroupStatus]:
+    """Return the status of these groups of each topic."""
+    specs = [TopicSpec(topic, tuple(map(GroupSpec, sorted(names)))) for topic, names in groups.items() if names]
+    if not specs:
+        return ()
+
+    async with open_group_reader(backend, specs) as read:
+        return await read() or ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,21 +163,21 @@ class BacklogReader:
     async def scan(self, topic: str, group: str, collect: Collect, seconds: float) -> Backlog | str:
         """Pass the ids in a backlog to `collect`. The result only counts what was not read within `seconds`."""
         backend = self._brokers.backend_for(topic)
-        return (await self._read_broker(backend, [(topic, group)], collect, seconds))[topic, group]
+        new_scan = partial(_Scan, collect, time.monotonic() + seconds)
+        return (await self._read_broker(backend, [(topic, group)], new_scan, seconds))[topic, group]
 
     async def _read_broker(
-        self, backend: Backend, groups: Sequence[TopicGroup], collect: Collect | None = None, scan_seconds: float = 0.0
+        self,
+        backend: Backend,
+        groups: Sequence[TopicGroup],
+        new_scan: NewListing | None = None,
+        scan_seconds: float = 0,
     ) -> Mapping[TopicGroup, Backlog | str]:
         seconds = TIMEOUT_SECONDS + SECONDS_PER_GROUP * len(groups) + scan_seconds
-        listings: Mapping[TopicGroup, PendingListing | str]
         try:
             async with asyncio.timeout(seconds):
-                if collect is not None and isinstance(backend, ScansPending):
-                    listings = await backend.scan_pending(
-                        groups, partial(_Scan, collect, time.monotonic() + scan_seconds)
-                    )
-                elif isinstance(backend, ListsPending):
-                    listings = await backend.list_pending(groups)
+                if isinstance(backend, ListsPending):
+                    listings = await list_pending(backend, groups, new_scan, seconds=None)
                 else:
                     listings = await self._count_pending(backend, groups)
         except TimeoutError:
@@ -196,8 +233,3 @@ def _backlog_of(listing: PendingListing) -> Backlog:
         unlisted_retries=listing.unlisted_retries,
         max_unlisted=listing.max_unlisted,
     )
-
-
-def open_backlog(brokers: Brokers, specs: Sequence[TopicSpec]) -> AbstractAsyncContextManager[BacklogReader]:
-    """Return a context with a reader, which connects only while it reads."""
-    return nullcontext(BacklogReader(brokers, specs))
