@@ -1,5 +1,7 @@
 """The application's databases, and its stores for leases, locks, pauses and rate limits.
 
+Three tables hold several kinds of rows. Each has one store: `lock_table`, `progress_table` and `group_table`.
+
 Importing this package does not load SQLAlchemy, so that an application without a database starts faster.
 """
 

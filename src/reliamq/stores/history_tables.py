@@ -8,7 +8,9 @@ from __future__ import annotations
 from enum import StrEnum
 from functools import cache
 from hashlib import blake2b
+from typing import Annotated, NamedTuple
 
+from pydantic import Field
 from sqlalchemy import BigInteger, Column, Double, Index, Integer, MetaData, String, Table, Text
 
 from reliamq.database import BY_BYTES, lacks_table, renamed
@@ -18,15 +20,12 @@ from reliamq.stores.optional_tables import OPTIONAL_FOR
 from reliamq.telemetry.errors import storable
 
 __all__ = [
-    "DISCOVERED_SECONDS",
     "FEATURE",
-    "FORMER_WINDOW",
-    "REFRESH_SECONDS",
-    "RETIREMENT",
-    "WHOLE_GROUP",
     "Event",
     "Evidence",
     "HistoryTables",
+    "Inbox",
+    "UnixTime",
     "history_tables",
     "is_unusable",
     "stored_key",
@@ -34,19 +33,9 @@ __all__ = [
 
 FEATURE = "message history"
 MAX_KEY_CHARACTERS = 255
-REFRESH_SECONDS = 600.0
-"""While a worker runs a group and can reach the database, the group's `last_seen_at` is never older than this."""
-DISCOVERED_SECONDS = 0.0
-"""The `evidence_seconds` of an `ELSEWHERE` row for a group that the application has only seen on the broker.
 
-Such a row is never refreshed. It keeps the group known after the broker has lost it.
-"""
-WHOLE_GROUP = ""
-"""The `message_type` of the row that describes a group itself, and not one of its handlers."""
-FORMER_WINDOW = "(former window) "
-"""The start of the `message_type` of a row that records a retention period which a deploy has raised."""
-RETIREMENT = "(retired)"
-"""The `message_type` of a row that says that the group was deleted on purpose at its `last_seen_at`."""
+UnixTime = Annotated[float, Field(ge=0, le=2.5e11)]
+"""A time that `datetime` can represent."""
 
 
 class Evidence(StrEnum):
@@ -64,6 +53,15 @@ class Evidence(StrEnum):
     proves nothing. An upcast of a current type avoids this if its return type is annotated as a `dict`."""
     ELSEWHERE = "elsewhere"
     """The application declares the group or has seen it on the broker, but does not run its handlers."""
+
+
+class Inbox(NamedTuple):
+    """The inbox rows or the completed leases of one handler."""
+
+    evidence: Evidence
+    topic: str
+    group: str
+    message_type: str
 
 
 class Event(StrEnum):
@@ -135,36 +133,11 @@ Table(
 class HistoryTables:
     """The history tables with the prefix and schema in `settings`.
 
-    `group` has a `WHOLE_GROUP` row for each group, and a row for each published type that the group handles, which
-    includes the types of upcasts. Any process adds a new group when it opens the application. After that, only the
-    group's workers change its rows, all at once. When the group is retired, a `RETIREMENT` row replaces them. The
-    columns mean:
-
-    - `evidence`: where the handler of the type leaves evidence. In a `WHOLE_GROUP` row, it is `ELSEWHERE` if the
-      application only declares the group, and otherwise `NONE`. The other rows of an `ELSEWHERE` group are obsolete.
-    - `evidence_seconds`: how long the handler's processed ids are retained, wherever they are, or 0 if it is
-      repeatable. In a `WHOLE_GROUP` row, how long drops and replays are.
-    - `history_seconds`: the application's `history.keep`.
-    - `first_seen_at`: when the first process with this group or handler had declared it on the broker. It never
-      changes. The group gets every message that is sent later. It may also have existed before, for example under an
-      older version of reliamq, so the row says nothing about older messages.
-    - `last_seen_at`: when the row was last refreshed; see `REFRESH_SECONDS`. All current rows of a group have the same
-      value. So a type whose value is less than that of the `WHOLE_GROUP` row has lost its handler, and the group may
-      have skipped any message that it had not reached by then. If the `WHOLE_GROUP` row itself is old, the group has
-      been removed or its workers are down. Relays also refresh an `ELSEWHERE` row.
-    - `changed_at`: None, or the time from which the row holds without interruption. Before it, the handler was removed
-      for a while, had other evidence, or retained it for a shorter time. For a message that was sent before this time,
-      the absence of evidence proves nothing.
-
-    Raising a retention period does not extend the records that exist. A `FORMER_WINDOW` row therefore says that the
-    group's records from before its `last_seen_at` may last only for its `evidence_seconds`. To an older version of
-    reliamq, it looks like a removed handler.
-
     Attributes:
         group: The consumer groups of the application, and the message types that each handles. It lets other services
-            interpret this database's inbox without importing the application.
+            interpret this database's inbox without importing the application. Use it through `group_table`.
         event: What has happened to single messages. Ids and keys are stored as the broker has them; see `stored_key`.
-        progress: The state of continuous reconciliation, and the remembered deployment, as JSON.
+        progress: Named JSON documents. Use it through `progress_table`.
     """
 
     def __init__(self, settings: TableSettings) -> None:

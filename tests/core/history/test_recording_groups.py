@@ -21,7 +21,8 @@ from reliamq.brokers.single import SingleBroker
 from reliamq.database import open_engine
 from reliamq.history.recording import upkeep
 from reliamq.settings import DEFAULT_TABLES, WorkerSettings
-from reliamq.stores.history_tables import WHOLE_GROUP, history_tables
+from reliamq.stores.group_table.rows import WHOLE_GROUP
+from reliamq.stores.history_tables import history_tables
 from reliamq.testing import run
 from tests.support.databases import MYSQL, database_url
 from tests.support.outbox import running

@@ -19,7 +19,7 @@ from reliamq.deployment.migration.cutover import Cutover
 from reliamq.deployment.migration.leftovers import describe_pending, move_dead_letters
 from reliamq.deployment.migration.readiness import Readiness
 from reliamq.deployment.migration.routing import assign_active_broker, find_active_broker
-from reliamq.deployment.registry.entries import LEADER, Leader, Phase
+from reliamq.deployment.registry.entries import Leader, Phase
 from reliamq.deployment.registry.sessions import Session
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.outage_log import OutageLog
@@ -119,7 +119,7 @@ class Coordinator:
             is_own = entry.value == self._leader
             if snapshot.age_of(entry) < (LEADER_RENEWAL_SECONDS if is_own else LEADER_SECONDS):
                 return is_own
-        return await target.write(LEADER + key, self._leader, 0 if entry is None else entry.revision)
+        return await target.write(Leader.name_for(key), self._leader, 0 if entry is None else entry.revision)
 
     # --- after the cutover -----------------------------------------------------------------------------------------
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from reliamq.deployment.registry.entries import Registration, Role
 from reliamq.deployment.registry.snapshot import LIVE_SECONDS, Snapshot
+from reliamq.group_catalog.queries import services_running
 from reliamq.spi import GroupListing
 
 __all__ = ["Readiness"]
@@ -71,9 +72,7 @@ class Readiness:
 
     def _describe_group(self, topic: str, group: str) -> str:
         registrations = (entry.value for entry in self.source.registrations.values())
-        services = sorted(
-            {registration.service for registration in registrations if (topic, group) in registration.groups}
-        )
+        services = services_running(registrations, (topic, group))
         owner = "".join(f" of service '{name}'" for name in services[:1])
         return (
             f"group '{group}'{owner} has no worker on the new broker; start one with both settings, or remove a "

@@ -6,17 +6,25 @@ import json
 from dataclasses import asdict, dataclass, fields
 from enum import StrEnum
 from hashlib import blake2b
-from typing import Any, Self
+from typing import Any, ClassVar, Self
 
-__all__ = ["LEADER", "REGISTRATION", "ROUTE", "Leader", "Phase", "Registration", "Role", "Route", "Service"]
-
-REGISTRATION = "presence/"
-ROUTE = "route/"
-LEADER = "leader/"
+__all__ = ["Leader", "Phase", "Registration", "Role", "Route", "Service"]
 
 
 @dataclass(frozen=True, slots=True)
 class _Stored:
+    _PREFIX: ClassVar[str]
+
+    @classmethod
+    def name_for(cls, key: str) -> str:
+        """Return the name of the entry with this key."""
+        return cls._PREFIX + key
+
+    @classmethod
+    def key_in(cls, name: str) -> str | None:
+        """Return the key in the name of an entry, or None if the entry is of another kind."""
+        return name.removeprefix(cls._PREFIX) if name.startswith(cls._PREFIX) else None
+
     def encode(self, written_at: float) -> bytes:
         """Return the stored form, with the Unix time of the write."""
         return json.dumps({**asdict(self), "written_at": written_at}, separators=(",", ":")).encode()
@@ -68,6 +76,8 @@ class Registration(_Stored):
         groups: The topic and name of each group whose handlers they run.
     """
 
+    _PREFIX = "presence/"
+
     service: str
     database_id: str
     role: str
@@ -76,9 +86,9 @@ class Registration(_Stored):
     groups: tuple[tuple[str, str], ...]
 
     @property
-    def name(self) -> str:
-        """The name of the entry. Processes with the same configuration share it."""
-        return REGISTRATION + blake2b(self.encode(0), digest_size=12).hexdigest()
+    def key(self) -> str:
+        """The key of the entry. Processes with the same configuration share it."""
+        return blake2b(self.encode(0), digest_size=12).hexdigest()
 
     @property
     def owner(self) -> Service:
@@ -114,6 +124,8 @@ class Route(_Stored):
         drained: The identities of former brokers that have nothing left of the topic.
     """
 
+    _PREFIX = "route/"
+
     phase: str = Phase.OPEN
     epoch: int = 0
     successor: str = ""
@@ -135,5 +147,7 @@ class Route(_Stored):
 @dataclass(frozen=True, slots=True)
 class Leader(_Stored):
     """Names the process that advances the migration for one service. It only prevents duplicate work."""
+
+    _PREFIX = "leader/"
 
     process: str

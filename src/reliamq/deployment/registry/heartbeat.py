@@ -6,7 +6,7 @@ import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
 
-from reliamq.deployment.registry.entries import LEADER, REGISTRATION, Registration, Service
+from reliamq.deployment.registry.entries import Leader, Registration, Service
 from reliamq.deployment.registry.snapshot import HEARTBEAT_SECONDS, Snapshot
 from reliamq.deployment.registry.watcher import Watcher
 from reliamq.runtime.errors import summarize_error
@@ -75,9 +75,10 @@ class Heartbeat:
             return
 
         registration = await self._describe()
-        stored = snapshot.registrations.get(registration.name.removeprefix(REGISTRATION))
+        stored = snapshot.registrations.get(registration.key)
         is_due = stored is None or snapshot.age_of(stored) >= HEARTBEAT_SECONDS
-        if is_due and await watcher.write(registration.name, registration, 0 if stored is None else stored.revision):
+        revision = 0 if stored is None else stored.revision
+        if is_due and await watcher.write(Registration.name_for(registration.key), registration, revision):
             for name in _obsolete(snapshot, registration):
                 await watcher.delete(name)
 
@@ -103,8 +104,8 @@ def _obsolete(snapshot: Snapshot, own: Registration) -> Iterator[str]:
     for key, entry in snapshot.registrations.items():
         limit = REPLACED_SECONDS if entry.value.owner == own.owner else RETIRED_SECONDS
         if snapshot.age_of(entry) > limit and entry.value != own:
-            yield REGISTRATION + key
+            yield Registration.name_for(key)
 
     for key, leader in snapshot.leaders.items():
         if snapshot.age_of(leader) > REPLACED_SECONDS:
-            yield LEADER + key
+            yield Leader.name_for(key)

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Generic, TypeVar
 
-from reliamq.deployment.registry.entries import LEADER, REGISTRATION, ROUTE, Leader, Registration, Route
+from reliamq.deployment.registry.entries import Leader, Registration, Route
 from reliamq.spi import KeepsMetadata, MetadataEntry
 
 __all__ = ["HEARTBEAT_SECONDS", "LIVE_SECONDS", "Observed", "Snapshot", "parse", "read_snapshot"]
@@ -53,7 +53,7 @@ class Snapshot:
 
     Attributes:
         read_at: When the read began, on the monotonic clock.
-        registrations: The registrations, by entry name.
+        registrations: The registrations, by `Registration.key`.
         routes: The routes, by topic.
         leaders: The leaders, by service.
     """
@@ -88,15 +88,14 @@ def parse(entries: Mapping[str, MetadataEntry], read_at: float, previous: Snapsh
     earlier = previous or Snapshot(-math.inf)
     return Snapshot(
         read_at,
-        _parse_kind(Registration, REGISTRATION, entries, earlier.registrations, earlier.read_at),
-        _parse_kind(Route, ROUTE, entries, earlier.routes, earlier.read_at),
-        _parse_kind(Leader, LEADER, entries, earlier.leaders, earlier.read_at),
+        _parse_kind(Registration, entries, earlier.registrations, earlier.read_at),
+        _parse_kind(Route, entries, earlier.routes, earlier.read_at),
+        _parse_kind(Leader, entries, earlier.leaders, earlier.read_at),
     )
 
 
 def _parse_kind(
     kind: type[E],
-    prefix: str,
     entries: Mapping[str, MetadataEntry],
     earlier: Mapping[str, Observed[E]],
     earlier_read_at: float,
@@ -105,10 +104,9 @@ def _parse_kind(
     parsed: dict[str, Observed[E]] = {}
 
     for name, stored in entries.items():
-        if not name.startswith(prefix):
+        if (key := kind.key_in(name)) is None:
             continue
 
-        key = name.removeprefix(prefix)
         known = earlier.get(key)
         if known is not None and known.stored == stored:
             parsed[key] = known

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any, TypeVar, cast
 
-from reliamq.deployment.registry.entries import ROUTE, Leader, Registration, Role, Route
+from reliamq.deployment.registry.entries import Leader, Registration, Role, Route
 from reliamq.deployment.registry.snapshot import Snapshot, parse
 from reliamq.runtime.backoff import RetryDelay
 from reliamq.runtime.errors import summarize_error
@@ -127,7 +127,7 @@ class Watcher:
 
     async def write_route(self, topic: str, route: Route, revision: int) -> bool:
         """Like `write`, and refresh the snapshot afterwards."""
-        is_written = await self.write(ROUTE + topic, route, revision)
+        is_written = await self.write(Route.name_for(topic), route, revision)
         await self.refresh()
         return is_written
 

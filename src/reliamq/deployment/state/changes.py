@@ -1,26 +1,24 @@
-"""Computes how the deployment state changes, and which groups a broker must get. Nothing here does I/O."""
+"""Computes how the deployment state changes. Nothing here does I/O."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from copy import deepcopy
 from dataclasses import dataclass, replace
 from datetime import timedelta
 
 from reliamq.brokers.verification import required_durability
 from reliamq.deployment.state.layout import ConfiguredBroker
-from reliamq.deployment.state.observation import BY_URL, Observation, is_same_broker
-from reliamq.deployment.state.records import AppRecord, DeploymentState, GroupRecord, TopicRecord
+from reliamq.group_catalog.observation import BY_URL, Observation, is_same_broker
 from reliamq.settings import Settings
 from reliamq.spi import TopicSpec
+from reliamq.stores.progress_table.deployment_state import AppRecord, DeploymentState, GroupRecord, TopicRecord
 from reliamq.topics.groups import GroupKey
 
 __all__ = [
     "FormerBroker",
     "drop_brokers",
     "drop_groups",
-    "find_deleted",
-    "find_lacking",
     "recognize",
     "record_broker",
     "record_deleted",
@@ -77,31 +75,6 @@ def remembered_specs(state: DeploymentState, broker: ConfiguredBroker, settings:
         for name, topic in state.topics.items()
         if topic.options and topic.broker_name == broker.name and not topic.is_external
     ]
-
-
-def find_deleted(state: DeploymentState, observations: Sequence[Observation]) -> set[GroupKey]:
-    """Return the groups that a broker has had and no longer has, although it has kept its data.
-
-    `state` must be older than the observations. Otherwise, a group that was just created would be included.
-    """
-    deleted = set()
-    for topic, name, group in _groups_of(state):
-        # A group from the records of an earlier version has no broker
-        former_identities = [seen for seen in observations if seen.identity in group.brokers or not group.brokers]
-        is_present = any(seen.has(topic, name) for seen in observations)
-        if not is_present and any(seen.lacks(topic, name) for seen in former_identities):
-            deleted.add((topic, name))
-    return deleted
-
-
-def find_lacking(state: DeploymentState, broker: ConfiguredBroker, seen: Observation) -> set[GroupKey]:
-    """Return the groups of the broker's topics that another broker has had, and that this one has never had."""
-    topics = {spec.name for spec in broker.specs if spec.foreign is None}
-    return {
-        (topic, name)
-        for topic, name, group in _groups_of(state)
-        if topic in topics and group.brokers and seen.identity not in group.brokers and not seen.has(topic, name)
-    }
 
 
 def record_broker(
@@ -202,9 +175,3 @@ def drop_brokers(state: DeploymentState, brokers: Iterable[FormerBroker]) -> Non
     for broker in brokers:
         for topic in broker.topics:
             state.topics[topic].brokers.pop(broker.identity, None)
-
-
-def _groups_of(state: DeploymentState) -> Iterator[tuple[str, str, GroupRecord]]:
-    for topic, record in state.topics.items():
-        for name, group in record.groups.items():
-            yield topic, name, group

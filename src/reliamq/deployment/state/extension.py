@@ -20,7 +20,6 @@ from reliamq.deployment.state.checks.starts import describe_ignored_start, group
 from reliamq.deployment.state.checks.suite import run_checks
 from reliamq.deployment.state.layout import ConfiguredBroker, Layout
 from reliamq.deployment.state.monitor import StateMonitor
-from reliamq.deployment.state.records import DeploymentState
 from reliamq.deployment.state.relaying import RestoringPublisher
 from reliamq.extensions import AppContext, Extension, WorkerContext
 from reliamq.monitoring import Status
@@ -31,6 +30,7 @@ from reliamq.settings import Settings
 from reliamq.settings.brokers import DEFAULT_BROKER
 from reliamq.spi import BrokerUnavailable, Finding, GroupListing, Publisher
 from reliamq.stores import Databases
+from reliamq.stores.progress_table.deployment_state import DeploymentState
 from reliamq.telemetry import otel
 
 __all__ = ["DeploymentStateExtension"]

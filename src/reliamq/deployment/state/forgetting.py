@@ -11,9 +11,9 @@ from reliamq.brokers import brokers_of
 from reliamq.brokers.composite import members_of
 from reliamq.deployment.state.changes import drop_brokers, drop_groups
 from reliamq.deployment.state.checks.former_brokers import find_former_brokers
-from reliamq.deployment.state.group_tags import change_tags
 from reliamq.deployment.state.layout import Layout
 from reliamq.extensions import AppContext
+from reliamq.group_catalog.tags import change_tags
 from reliamq.runtime.errors import summarize_error
 from reliamq.spi import Backend, ReliamqError
 
@@ -37,7 +37,7 @@ async def forget_group(app: AppContext, topic: str, group: str) -> None:
 
     async with app.create_databases() as databases:
         if databases.has_outbox:
-            from reliamq.deployment.state.storage import DeploymentStore
+            from reliamq.group_catalog.storage import DeploymentStore
 
             store = DeploymentStore(databases)
             if topic not in app.topics and (record := (await store.read()).topics.get(topic)):
@@ -76,7 +76,7 @@ async def forget_former_brokers(app: AppContext, *, dry_run: bool) -> Sequence[s
         if not databases.has_outbox:
             return []
 
-        from reliamq.deployment.state.storage import DeploymentStore
+        from reliamq.group_catalog.storage import DeploymentStore
 
         store = DeploymentStore(databases)
         former = await find_former_brokers(Layout(app), await store.read())

@@ -7,10 +7,10 @@ from dataclasses import dataclass
 
 from reliamq.brokers import brokers_of
 from reliamq.brokers.composite import members_of
-from reliamq.deployment.state.records import SAGA_PREFIX, AppRecord
 from reliamq.extensions import AppContext
 from reliamq.settings.brokers import DEFAULT_BROKER
 from reliamq.spi import Backend, ListsGroups, TopicSpec, return_topic
+from reliamq.stores.progress_table.deployment_state import SAGA_PREFIX, AppRecord
 
 __all__ = ["ConfiguredBroker", "Layout"]
 

@@ -14,15 +14,16 @@ import anyio
 
 from reliamq.deployment.state import changes
 from reliamq.deployment.state.layout import ConfiguredBroker, Layout
-from reliamq.deployment.state.observation import Observation, observe
-from reliamq.deployment.state.records import AppRecord, DeploymentState
-from reliamq.deployment.state.restoring import describe_groups, find_retired, restore_groups
+from reliamq.deployment.state.restoring import describe_groups, restore_groups
+from reliamq.group_catalog.observation import Observation, observe
+from reliamq.group_catalog.queries import find_deleted, find_lacking, find_retired
 from reliamq.runtime.errors import summarize_error
 from reliamq.spi import Backend, BrokerUnavailable, ConfigurationError
+from reliamq.stores.progress_table.deployment_state import AppRecord, DeploymentState
 from reliamq.topics.groups import GroupKey
 
 if TYPE_CHECKING:  # it loads SQLAlchemy
-    from reliamq.deployment.state.storage import DeploymentStore
+    from reliamq.group_catalog.storage import DeploymentStore
 
 __all__ = ["Recorder"]
 
@@ -96,10 +97,10 @@ class Recorder:
         observations = [changes.recognize(state, seen) for seen in found if seen is not None]
         is_complete = len(observations) == len(broker.members)
 
-        deleted = changes.find_deleted(state, observations)
+        deleted = find_deleted(state, observations)
         retired: set[GroupKey] = set()
         for index, seen in enumerate(observations):
-            lacking = changes.find_lacking(state, broker, seen) - deleted
+            lacking = find_lacking(state, broker.specs, seen) - deleted
             retired |= await find_retired(state, seen, deleted | lacking) - self.layout.declared
             if lacking := lacking - retired:
                 observations[index] = await self._restore(broker, seen, lacking)
@@ -161,7 +162,7 @@ class Recorder:
     @asynccontextmanager
     async def _open_store(self) -> AsyncIterator[DeploymentStore]:
         """Yield the store, and log an error of the block instead of raising it."""
-        from reliamq.deployment.state.storage import DeploymentStore
+        from reliamq.group_catalog.storage import DeploymentStore
 
         async with self.layout.app.create_databases() as databases:
             try:

@@ -10,8 +10,8 @@ from math import inf
 
 from reliamq.brokers.splitting import send_in_parts
 from reliamq.deployment.state.layout import ConfiguredBroker
-from reliamq.deployment.state.observation import identify
 from reliamq.deployment.state.recorder import Recorder
+from reliamq.group_catalog.observation import identify
 from reliamq.parts.data_loss import broker_losses
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.holds import HeldBack

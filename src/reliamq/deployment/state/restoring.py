@@ -6,34 +6,13 @@ import logging
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 
-from reliamq.deployment.state.group_tags import read_tags
-from reliamq.deployment.state.observation import Observation
-from reliamq.deployment.state.records import DeploymentState
-from reliamq.runtime.errors import summarize_error
-from reliamq.spi import GroupListing, GroupSpec, ReliamqError, TopicSpec
+from reliamq.group_catalog.observation import Observation
+from reliamq.spi import GroupListing, GroupSpec, TopicSpec
 from reliamq.topics.groups import GroupKey
 
-__all__ = ["describe_groups", "find_retired", "restore_groups"]
+__all__ = ["describe_groups", "restore_groups"]
 
 logger = logging.getLogger("reliamq.deployment")
-
-
-async def find_retired(state: DeploymentState, seen: Observation, groups: Collection[GroupKey]) -> set[GroupKey]:
-    """Return those of the groups that a command has deleted from a broker since they were recorded."""
-    if not groups:
-        return set()
-
-    try:
-        tags = await read_tags(seen.backend)
-    except ReliamqError as error:  # an unwanted group does less harm than a missing one
-        logger.debug("cannot read the retired groups from %s: %s", seen.url, summarize_error(error))
-        return set()
-
-    return {
-        (topic, name)
-        for topic, name in groups
-        if tags.of(topic).removed.get(name, 0.0) > state.topics[topic].groups[name].since
-    }
 
 
 async def restore_groups(seen: Observation, specs: Sequence[TopicSpec], groups: Collection[GroupKey]) -> Observation:

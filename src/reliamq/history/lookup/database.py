@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 from sqlalchemy import Connection, RowMapping, Select, Table, and_, func, inspect, or_, select
@@ -18,7 +19,8 @@ from reliamq.idempotency.tables import lease, placed, processed
 from reliamq.outbox.table import outbox_tables
 from reliamq.parts.paging import pages_of
 from reliamq.spi import NotPermitted
-from reliamq.stores.history_tables import WHOLE_GROUP, history_tables, stored_key
+from reliamq.stores.group_table.store import read_groups
+from reliamq.stores.history_tables import history_tables, stored_key
 from reliamq.topics import Plain
 
 __all__ = ["DatabaseSearch"]
@@ -98,30 +100,32 @@ class DatabaseSearch:
             if table.name in self._readable and missing_indexes(connection, outbox, table):
                 self.unindexed.append(table.name)
 
-        group = self._history.group
-        for row in self._read(connection, group, select(group.c.topic, group.c.group_name, group.c.message_type)):
-            self._groups[row["topic"]].add(row["group_name"])
-            if row["message_type"] != WHOLE_GROUP:
-                self._types[row["topic"]].add(row["message_type"])
+        if self._history.group.name in self._readable:
+            with self._unless_forbidden(connection, self._history.group):
+                for (topic, name), group in read_groups(connection, self.source.tables).by_key.items():
+                    self._groups[topic].add(name)
+                    self._types[topic].update(group.handlers)
 
-    def _read(
-        self, connection: Connection, table: Table, query: Select[Any], limit: int | None = None
-    ) -> Sequence[RowMapping]:
+    def _read(self, connection: Connection, table: Table, query: Select[Any], limit: int) -> Sequence[RowMapping]:
         """Return the rows of a query, or none if its table is missing or forbidden."""
-        if self._readable is None or table.name not in self._readable:
+        if self._readable is None or table.name not in self._readable or table.name in self.forbidden:
             return ()
 
+        rows: Sequence[RowMapping] = ()
+        with self._unless_forbidden(connection, table):
+            rows = connection.execute(query.limit(limit + 1)).mappings().all()
+
+        self.is_truncated |= len(rows) > limit
+        return rows[:limit]
+
+    @contextmanager
+    def _unless_forbidden(self, connection: Connection, table: Table) -> Iterator[None]:
         try:
             with permanent_errors(connection.engine.url):
-                rows = connection.execute(query if limit is None else query.limit(limit + 1)).mappings().all()
+                yield
         except NotPermitted:  # the grants may predate the table
             connection.rollback()
-            self._readable.remove(table.name)
             self.forbidden.append(table.name)
-            return ()
-
-        self.is_truncated |= limit is not None and len(rows) > limit
-        return rows[:limit]
 
     def _find_in_outbox(self, connection: Connection, criteria: Criteria, limit: int) -> Iterator[Record]:
         # In the order in which rows move, so that a row that moves meanwhile is still found

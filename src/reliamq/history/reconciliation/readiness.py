@@ -19,7 +19,6 @@ from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.text import describe_duration
 from reliamq.settings.durations import as_setting
 from reliamq.spi import WORKER_NUMBER, Finding, Severity
-from reliamq.stores.history_tables import WHOLE_GROUP
 
 __all__ = ["audit_recovery", "warn_at_startup"]
 
@@ -98,12 +97,11 @@ async def _has_processed_any(context: HistoryContext, reader: ServiceReader) -> 
 
 
 def _audit_service(context: HistoryContext, service: ServiceReader) -> Iterator[Finding]:
-    if service.problem is not None or not service.groups:
+    if service.problem is not None or not service.groups.rows:
         yield _unseen(service.problem or f"{service.name} has not recorded its groups")
         return
 
-    seen_at = {(row.topic, row.group): row.last_seen_at for row in service.groups if row.message_type == WHOLE_GROUP}
-    current = [row for row in service.groups if row.last_seen_at == seen_at.get((row.topic, row.group))]
+    current = service.groups.current_handlers
     windows = [row.evidence_seconds for row in current if row.topic in context.topics and row.evidence in PROOFS]
 
     keep = context.settings.outbox.keep

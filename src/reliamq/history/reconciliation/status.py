@@ -2,28 +2,22 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Collection, Sequence
 from datetime import UTC, datetime
 from functools import partial
 
-from sqlalchemy import select
-from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.brokers.groups import UncheckedGroup
-from reliamq.database import READING, lacks_table, permanent_errors
 from reliamq.history.results import ReconciliationStatus
 from reliamq.monitoring import DatabaseGauges, Gauge
 from reliamq.settings import TableSettings
 from reliamq.stores import Databases
-from reliamq.stores.history_tables import history_tables
+from reliamq.stores.progress_table.reconciliation import ReconciliationRows
 from reliamq.telemetry import names
 
-__all__ = ["STATUS_ROW", "read_status", "status_gauges"]
+__all__ = ["read_status", "status_gauges"]
 
-STATUS_ROW = "reconciliation/status"
-"""The row of `reliamq_history_progress` with the result. Version 0.2 writes only some of its fields."""
 METRICS = (names.MISSING, names.UNKNOWN, names.VERIFIED_UNTIL, names.LAST_CHECK)
 DELAY_FACTOR = 2
 NEVER_CHECKED: Sequence[Gauge] = [(names.LAST_CHECK, (), 0)]
@@ -50,30 +44,18 @@ def status_gauges(tables: TableSettings) -> DatabaseGauges:
 
 
 async def _read_one(tables: TableSettings, engine: AsyncEngine) -> ReconciliationStatus | None:
-    table = history_tables(tables).progress
-
-    try:
-        with permanent_errors(engine.url):
-            async with engine.execution_options(**{READING: True}).connect() as connection:
-                row = (await connection.execute(select(table).where(table.c.name == STATUS_ROW))).one_or_none()
-    except DBAPIError as error:
-        if lacks_table(error, table.name):
-            return None
-        raise
-
-    if row is None:
+    if (stored := await ReconciliationRows(engine, tables).read_status()) is None:
         return None
 
-    state = json.loads(row.state)
-    is_overstated = state["unknown"] and "is_complete" not in state  # version 0.2 counts unknown messages as verified
+    checked_at, status = stored
     return ReconciliationStatus(
-        checked_at=datetime.fromtimestamp(row.checked_at, UTC),
-        verified_until=None if is_overstated else datetime.fromtimestamp(state["verified_until"], UTC),
-        missing=state["missing"],
-        unknown=state["unknown"],
-        is_complete=state.get("is_complete", False),
-        topics=tuple(state.get("topics", ())),
-        unchecked=tuple(UncheckedGroup(**entry) for entry in state.get("unchecked", ())),
+        checked_at=datetime.fromtimestamp(checked_at, UTC),
+        verified_until=None if status.verified_until is None else datetime.fromtimestamp(status.verified_until, UTC),
+        missing=status.missing,
+        unknown=status.unknown,
+        is_complete=status.is_complete,
+        topics=tuple(status.topics),
+        unchecked=tuple(UncheckedGroup(**entry) for entry in status.unchecked),
     )
 
 

@@ -50,8 +50,8 @@ class AttemptRecorder:
         }
         self._with_evidence = {
             (topic, group, message_type)
-            for (topic, group), rows in groups.items()
-            for message_type, row in rows.items()
+            for (topic, group), description in groups.items()
+            for message_type, row in description.handlers.items()
             if row.evidence in (Evidence.INBOX, Evidence.LEASE)
         }
 

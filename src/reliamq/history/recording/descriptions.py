@@ -5,33 +5,23 @@ from __future__ import annotations
 import inspect
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
 from typing import Any
 
 from reliamq.handlers import Handler
 from reliamq.history.recording.events import operator_event_retention
 from reliamq.settings import Settings
-from reliamq.stores.history_tables import WHOLE_GROUP, Evidence
+from reliamq.stores.group_table.recording import Description, GroupDescription
+from reliamq.stores.history_tables import Evidence
 from reliamq.topics import Topic
 from reliamq.topics.groups import GroupKey
 
-__all__ = ["Description", "GroupDescriptions", "describe_groups"]
+__all__ = ["GroupDescriptions", "describe_groups"]
 
 
 _DICT_ANNOTATION = re.compile(r"(<class '|typing\.)?[Dd]ict\b[^|]*")
 
 
-@dataclass(frozen=True, slots=True)
-class Description:
-    """The columns of a row that come from the application. See `reliamq.stores.history_tables.HistoryTables`."""
-
-    evidence: str
-    evidence_seconds: float
-    history_seconds: float
-
-
-GroupDescriptions = Mapping[GroupKey, Mapping[str, Description]]
-"""The rows of each group, by message type. Every group has one for `WHOLE_GROUP`."""
+GroupDescriptions = Mapping[GroupKey, GroupDescription]
 
 
 def describe_groups(
@@ -65,17 +55,17 @@ def describe_groups(
         # The inbox may have the messages of an external topic under another id and type than the outbox
         by_type[handler.message_type] = evidence[handler.effects] if handler.topic.foreign is None else Evidence.NONE
 
-    groups: dict[GroupKey, Mapping[str, Description]] = {}
+    groups: dict[GroupKey, GroupDescription] = {}
     for topic in topics:
         for group in topic.groups:
-            groups[topic.name, group.name] = {WHOLE_GROUP: Description(Evidence.ELSEWHERE, event_seconds, 0.0)}
+            groups[topic.name, group.name] = GroupDescription({}, event_seconds, 0.0)
 
         for name, by_type in handled.get(topic.name, {}).items():
             rows = {
                 published: describe_type((topic.name, name), published, kind)
                 for published, kind in _with_upcasts(topic, by_type).items()
             }
-            groups[topic.name, name] = {WHOLE_GROUP: Description(Evidence.NONE, event_seconds, history_seconds), **rows}
+            groups[topic.name, name] = GroupDescription(rows, event_seconds, history_seconds)
 
     return groups
 

@@ -8,16 +8,13 @@ from collections.abc import Sequence
 from dataclasses import replace
 from datetime import timedelta
 
-from sqlalchemy import func, select
-from sqlalchemy.exc import DBAPIError
-
-from reliamq.database import permanent_errors
 from reliamq.history.recording.events import EventRecord, add_events, operator_event_retention
-from reliamq.history.storage.sources import Source, prepared_source
+from reliamq.history.storage.sources import prepared_source
 from reliamq.runtime.errors import summarize_error
-from reliamq.spi import DeadLetterRecord, NotPermitted, StoreUnavailable
+from reliamq.spi import DeadLetterRecord, StoreUnavailable
 from reliamq.stores import Databases
-from reliamq.stores.history_tables import FEATURE, WHOLE_GROUP, Event, history_tables, is_unusable
+from reliamq.stores.group_table.store import GroupTable
+from reliamq.stores.history_tables import FEATURE, Event, is_unusable
 from reliamq.stores.optional_tables import log_unavailable
 
 __all__ = ["RemovalRecorder"]
@@ -27,21 +24,6 @@ logger = logging.getLogger("reliamq.history")
 PAGE_SIZE = 2_000
 TIMEOUT_SECONDS = 10.0
 """For each page. It is shorter than the timeouts of the dashboard and the Django admin."""
-
-
-async def _recorded_retention(source: Source, topics: set[str]) -> timedelta:
-    """Return the retention that reconciliation relies on. The workers may have longer settings than this process."""
-    group = history_tables(source.tables).group.c
-    longest = select(func.max(group.evidence_seconds)).where(group.topic.in_(topics), group.message_type == WHOLE_GROUP)
-
-    try:
-        with permanent_errors(source.engine.url):
-            async with source.reading.connect() as connection:
-                return timedelta(seconds=float(await connection.scalar(longest) or 0))
-    except (DBAPIError, NotPermitted) as error:
-        if not is_unusable(error):
-            raise
-        return timedelta(0)
 
 
 class RemovalRecorder:
@@ -86,7 +68,9 @@ class RemovalRecorder:
             if tenant not in await self._databases.tenant_names():  # no reconciliation covers such a message
                 return
             source = await prepared_source(self._databases, tenant)
-            keep = max(self._keep, await _recorded_retention(source, {event.topic for event in events}))
+            # Reconciliation relies on the workers' retention, which may be longer than that of this process
+            seconds = await GroupTable(source.engine, source.tables).event_seconds({event.topic for event in events})
+            keep = max(self._keep, timedelta(seconds=seconds))
 
         try:
             for start in range(0, len(events), PAGE_SIZE):

@@ -22,13 +22,14 @@ from reliamq.database import lacks_table
 from reliamq.handlers import Handler
 from reliamq.history.recording.descriptions import GroupDescriptions
 from reliamq.history.recording.events import delete_expired_events
-from reliamq.history.recording.groups import DeclaredGroup, record_groups, sighted_group
 from reliamq.history.recording.risks import describe_risks, record_risks
 from reliamq.history.storage.sources import Source, prepared_source
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.polling import poll
 from reliamq.runtime.tasks import background_tasks
 from reliamq.stores import Databases
+from reliamq.stores.group_table.recording import DeclaredGroup, discovered_group
+from reliamq.stores.group_table.store import GroupTable
 from reliamq.stores.history_tables import FEATURE, is_unusable
 from reliamq.stores.optional_tables import log_unavailable
 from reliamq.topics.groups import GroupKey
@@ -123,7 +124,7 @@ class Upkeep:
         async def refresh() -> None:
             listings = await list_groups(self._brokers, topics)
             keys = [(topic, name) for topic, listing in listings.items() for name in listing.names]
-            self._sighted = [sighted_group(*key) for key in keys if key not in self._groups]
+            self._sighted = [discovered_group(*key) for key in keys if key not in self._groups]
 
         def log_error(error: Exception) -> None:
             logger.warning("cannot list the consumer groups; retrying later: %s", summarize_error(error))
@@ -131,8 +132,8 @@ class Upkeep:
         return background_tasks(poll(refresh, ROUND_SECONDS, log_error), name="reliamq group listing")
 
     async def _record(self, source: Source, groups: Sequence[DeclaredGroup]) -> None:
-        await record_risks(source, describe_risks(self._handlers))
-        await record_groups(source, groups)
+        await record_risks(source, self._handlers)
+        await GroupTable(source.engine, source.tables).record(groups)
 
     def _declared(self, running: Collection[GroupKey]) -> Sequence[DeclaredGroup]:
         return [

@@ -6,13 +6,12 @@ follow-ups. The warnings therefore cover all groups of the service.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping, Sequence
 
-from reliamq.history.recording.risks import DERIVES_IDS, REPEATS, UPGRADED
 from reliamq.history.tracking.groups import Group
 from reliamq.history.tracking.reader import ServiceReader
 from reliamq.runtime.text import visible
+from reliamq.stores.progress_table.notices import read_repeat_risks
 from reliamq.topics.derived_ids import RepeatRisk
 
 __all__ = ["describe_repeats"]
@@ -37,25 +36,17 @@ async def describe_repeats(group: Group, oldest_sent_at: float) -> Sequence[str]
     return [
         f"if the database of {reader.name} has lost data, an effect may repeat: {reason}"
         for reader in group.readers
-        if any((row.topic, row.group) == (group.topic, group.name) and row.message_type for row in reader.groups)
+        if reader.groups.of(group.topic, group.name).handlers
         for reason in await _read_reasons(reader, oldest_sent_at)
     ]
 
 
 async def _read_reasons(reader: ServiceReader, oldest_sent_at: float) -> Sequence[str]:
-    notices = {notice.name: notice for notice in await reader.notices(REPEATS)}
-    derives_ids = notices.pop(DERIVES_IDS, None)
-    reasons = sorted(_describe(notice.state) for notice in notices.values())
-    if derives_ids is None:
-        return [RANDOM_IDS, *reasons]
-
-    is_recent = oldest_sent_at < derives_ids.checked_at - reader.offset + ROLLOUT_SECONDS
-    return [RANDOM_IDS, *reasons] if derives_ids.state == UPGRADED and is_recent else reasons
+    recorded = await read_repeat_risks(reader.notices)
+    reasons = sorted(UNKNOWN_REASON if risk is None else _describe(*risk) for risk in recorded.risks)
+    may_have_random_ids = oldest_sent_at < recorded.random_ids_until - reader.offset + ROLLOUT_SECONDS
+    return [RANDOM_IDS, *reasons] if may_have_random_ids else reasons
 
 
-def _describe(state: str) -> str:
-    try:
-        fields = json.loads(state)
-        return f"group '{visible(fields['group'])}' {REASONS[fields['risk']]}"
-    except (ValueError, LookupError, TypeError):
-        return UNKNOWN_REASON
+def _describe(group: str, risk: RepeatRisk) -> str:
+    return f"group '{visible(group)}' {REASONS[risk]}"

@@ -6,17 +6,19 @@ from collections.abc import Mapping, Sequence
 from dataclasses import fields
 from typing import Any
 
-from sqlalchemy import ARRAY, ColumnElement, Select, String, Table, any_, bindparam, func, select
+from sqlalchemy import ARRAY, ColumnElement, Select, String, Table, any_, bindparam, select
 from sqlalchemy.exc import DBAPIError
 
 from reliamq.database import lacks_table, now_seconds, permanent_errors
 from reliamq.database.restores import require_restored
 from reliamq.history.storage.sources import Source
-from reliamq.history.storage.store import MAX_NOTICES, NOTICE_PREFIX, Notice, StoredEvent, StoredGroup
+from reliamq.history.storage.store import StoredEvent
 from reliamq.idempotency.tables import lease, placed, processed
 from reliamq.outbox.table import outbox_tables
-from reliamq.spi import NotPermitted
-from reliamq.stores.history_tables import Evidence, history_tables, is_unusable
+from reliamq.stores.group_table.rows import StoredGroup
+from reliamq.stores.group_table.store import GroupTable
+from reliamq.stores.history_tables import Evidence, history_tables
+from reliamq.stores.progress_table.notices import Notice, NoticeRows
 
 __all__ = ["SqlStore"]
 
@@ -27,6 +29,8 @@ class SqlStore:
     def __init__(self, source: Source) -> None:
         self.missing_tables: set[str] = set()
         self._engine = source.reading
+        self._groups = GroupTable(source.engine, source.tables)
+        self._notices = NoticeRows(source.engine, source.tables)
         self._sent = outbox_tables(source.tables).sent
         self._history = history_tables(source.tables)
         self._tables = {Evidence.INBOX: placed(processed, source.tables), Evidence.LEASE: placed(lease, source.tables)}
@@ -36,9 +40,12 @@ class SqlStore:
         return float(now)
 
     async def groups(self) -> Sequence[StoredGroup]:
-        rows = await self._read(select(self._history.group), self._sent, *self._tables.values())
+        rows = await self._groups.export(self._sent, *self._tables.values())
+        if rows is None:
+            self.missing_tables.add(self._history.group.name)
+
         await self._read(select(self._history.event.c.position).limit(1))  # shows whether the table exists
-        return [StoredGroup(*row) for row in rows]
+        return rows or []
 
     async def processed(
         self, evidence: Evidence, topic: str, group: str, message_type: str, ids: Sequence[str]
@@ -71,42 +78,32 @@ class SqlStore:
         return [StoredEvent(*row) for row in await self._read(query)]
 
     async def notices(self, prefix: str) -> Sequence[Notice] | None:
-        row = self._history.progress.c
-        start = NOTICE_PREFIX + prefix
-        has_prefix = func.substr(row.name, 1, len(start)) == start  # LIKE ignores case on SQLite; the table is small
-        query = select(row.name, row.state, row.checked_at).where(has_prefix).order_by(row.checked_at.desc(), row.name)
-
-        try:
-            return [Notice._make(found) for found in await self._execute(query.limit(MAX_NOTICES))]
-        except (DBAPIError, NotPermitted) as error:
-            if not is_unusable(error):
-                raise
-            return None
+        return await self._notices.read(prefix)
 
     def _among(self, table: Table, ids: Sequence[str]) -> ColumnElement[bool]:
         if self._engine.dialect.name == "postgresql":  # one array, because drivers are slow to parse many parameters
             return table.c.message_id == any_(bindparam("ids", ids, ARRAY(String)))
         return table.c.message_id.in_(ids)
 
-    async def _read(self, query: Select[Any], *related: Table) -> Sequence[Any]:
+    async def _read(self, query: Select[Any]) -> Sequence[Any]:
         tables = {table.name for table in _tables_of(query)}
         if tables & self.missing_tables:
             return []
 
         try:
-            return await self._execute(query, *related)
+            return await self._execute(query)
         except DBAPIError as error:
             if not any(lacks_table(error, table) for table in tables):
                 raise
             self.missing_tables |= tables
             return []
 
-    async def _execute(self, query: Select[Any], *related: Table) -> Sequence[Any]:
-        """Return the rows of a query, unless its table or a related one is being restored."""
+    async def _execute(self, query: Select[Any]) -> Sequence[Any]:
+        """Return the rows of a query, unless its table is being restored."""
         with permanent_errors(self._engine.url):
             async with self._engine.connect() as connection:
                 rows = (await connection.execute(query)).all()
-                await connection.run_sync(require_restored, *_tables_of(query), *related)
+                await connection.run_sync(require_restored, *_tables_of(query))
         return rows
 
 

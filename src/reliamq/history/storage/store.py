@@ -8,42 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Annotated, NamedTuple, Protocol
+from typing import Protocol
 
-from pydantic import Field, FiniteFloat
+from reliamq.stores.group_table.rows import StoredGroup
+from reliamq.stores.history_tables import Evidence, UnixTime
+from reliamq.stores.progress_table.notices import Notice
 
-from reliamq.stores.history_tables import Evidence
-
-__all__ = [
-    "MAX_NOTICES",
-    "NOTICE_PREFIX",
-    "Notice",
-    "RecordStore",
-    "StoredEvent",
-    "StoredGroup",
-    "UnixTime",
-]
-
-NOTICE_PREFIX = "notice/"
-MAX_NOTICES = 1000
-
-UnixTime = Annotated[float, Field(ge=0, le=2.5e11)]
-"""A time that `datetime` can represent."""
-
-
-@dataclass(frozen=True, slots=True)
-class StoredGroup:
-    """A row of `reliamq_history_group`."""
-
-    topic: str
-    group_name: str
-    message_type: str
-    evidence: str
-    evidence_seconds: FiniteFloat
-    history_seconds: FiniteFloat
-    first_seen_at: UnixTime
-    last_seen_at: UnixTime
-    changed_at: UnixTime | None
+__all__ = ["RecordStore", "StoredEvent"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,14 +28,6 @@ class StoredEvent:
     attempt: int | None
     retry_at: UnixTime | None
     detail: str | None
-
-
-class Notice(NamedTuple):
-    """A row of `reliamq_history_progress` that is meant for other services too. `name` starts with `notice/`."""
-
-    name: str
-    state: str
-    checked_at: UnixTime
 
 
 class RecordStore(Protocol):
@@ -96,4 +59,4 @@ class RecordStore(Protocol):
         """Return the events of these messages in a group."""
 
     async def notices(self, prefix: str) -> Sequence[Notice] | None:
-        """Return the newest `MAX_NOTICES` notices with this prefix, or None if their table is missing or forbidden."""
+        """Return the newest notices with this prefix, or None if their table is missing or forbidden."""

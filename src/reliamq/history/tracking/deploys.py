@@ -6,25 +6,19 @@ publisher can, because it has seen whether the handler existed before. Times are
 
 from __future__ import annotations
 
-import json
 import math
 from collections import defaultdict
-from collections.abc import Sequence
-from dataclasses import asdict, dataclass, field
+from collections.abc import Mapping, Sequence
 
-from sqlalchemy import select
-
-from reliamq.database import permanent_errors
+from reliamq.group_catalog.queries import receives_since
 from reliamq.history.results import GroupState
 from reliamq.history.storage.sources import Source
 from reliamq.history.tracking.decision import MARGIN_SECONDS, Sending, Verdict, skipped, unknown
 from reliamq.history.tracking.groups import HANDLER_REMOVED, NO_HANDLER, WITHOUT_RECORD, Group
-from reliamq.history.tracking.reader import DATABASE_ERRORS
-from reliamq.stores.history_tables import WHOLE_GROUP, history_tables, is_unusable
+from reliamq.stores.progress_table.reconciliation import ObservedGroup, ObservedTopic, ReconciliationRows
 
 __all__ = ["Deploys", "load_deploys"]
 
-ROW_PREFIX = "reconciliation/topic/"
 ROUNDING_SECONDS = 0.001
 """Exceeds the error of converting a time to a local one and back."""
 BEFORE_DEPLOY = skipped("the message is older than the deploy that added the group or its handler")
@@ -34,59 +28,20 @@ FORGOTTEN_HANDLER = unknown(
 NOT_RECEIVED = (GroupState.SKIPPED, GroupState.MISSING, GroupState.UNKNOWN)
 
 
-@dataclass(slots=True)
-class _GroupRecord:
-    """The observations of one group. The keys are message types, and `WHOLE_GROUP` for the group itself.
-
-    Attributes:
-        seen_at: When each was last seen in the records of its service.
-        added_at: When each was added, if an earlier round had seen that it did not exist.
-        received_since: When the oldest message was sent that a handler got although it was added later.
-    """
-
-    seen_at: dict[str, float] = field(default_factory=dict)
-    added_at: dict[str, float] = field(default_factory=dict)
-    received_since: dict[str, float] = field(default_factory=dict)
-
-
-@dataclass(slots=True)
-class _TopicRecord:
-    """The observations of one topic.
-
-    Attributes:
-        listed_at: When the broker last gave a complete list of its groups, or None.
-        sent_at: When its newest checked message was sent, or None.
-        groups: Its groups by name.
-    """
-
-    listed_at: float | None = None
-    sent_at: float | None = None
-    groups: dict[str, _GroupRecord] = field(default_factory=dict)
-
-
 class Deploys:
     """The observations of one outbox. Every check uses them, and only continuous reconciliation stores them.
 
     Args:
-        rows: The state of each row in `reliamq_history_progress`, by its name.
+        topics: The stored observations.
         offset: See `ServiceReader.offset`.
 
     Attributes:
         topics: The observations by topic.
     """
 
-    def __init__(self, rows: dict[str, str], offset: float) -> None:
+    def __init__(self, topics: Mapping[str, ObservedTopic], offset: float) -> None:
         self._offset = offset
-        self.topics = defaultdict[str, _TopicRecord](_TopicRecord)
-
-        for name, state in rows.items():
-            values = json.loads(state)
-            groups = {group: _GroupRecord(**fields) for group, fields in values["groups"].items()}
-            self.topics[name.removeprefix(ROW_PREFIX)] = _TopicRecord(values["listed_at"], values["sent_at"], groups)
-
-    def to_rows(self) -> dict[str, str]:
-        """Return the rows for the constructor."""
-        return {ROW_PREFIX + topic: json.dumps(asdict(record)) for topic, record in self.topics.items()}
+        self.topics = defaultdict(ObservedTopic, topics)
 
     def note_sent(self, topic: str, sent_at: float) -> None:
         """Record that the outbox has sent a message to a topic."""
@@ -107,15 +62,15 @@ class Deploys:
         has_news = False
 
         for group in groups:
-            absent_at: dict[str, float | None] = {}  # of whatever is new
+            absent_at: dict[str | None, float | None] = {}  # of whatever is new
             if group.name not in record.groups:
-                absent_at[WHOLE_GROUP] = record.listed_at
+                absent_at[None] = record.listed_at
 
-            known = record.groups.setdefault(group.name, _GroupRecord())
+            known = record.groups.setdefault(group.name, ObservedGroup())
             types = group.current_types
-            absent_at |= dict.fromkeys(types - known.seen_at.keys(), known.seen_at.get(WHOLE_GROUP))
+            absent_at |= dict.fromkeys(types - known.seen_at.keys(), known.seen_at.get(None))
             if types:
-                known.seen_at |= dict.fromkeys([WHOLE_GROUP, *types], now)
+                known.seen_at |= dict.fromkeys([None, *types], now)
 
             known.added_at |= {key: at + every + MARGIN_SECONDS for key, at in absent_at.items() if at is not None}
             for key, at in known.added_at.items():  # it never grows, as the time in restored records does
@@ -143,9 +98,7 @@ class Deploys:
             for index, sending in enumerate(sendings)
             if sending.sent_at is not None
         }
-        group_start = known.added_at.get(WHOLE_GROUP, -math.inf) - group.backfill_seconds
-        start = max(group_start, known.added_at.get(message_type, -math.inf))
-        start = min(start, known.received_since.get(message_type, math.inf))
+        start = receives_since(known, message_type, group.backfill_seconds)
         end = known.seen_at.get(message_type, math.inf) - MARGIN_SECONDS
 
         # A new handler also gets the backlog, and must account for it from then on
@@ -165,15 +118,4 @@ class Deploys:
 
 async def load_deploys(source: Source, offset: float) -> Deploys:
     """Read the observations of an outbox. Without the table or a permission, there are none. Raises other errors."""
-    table = history_tables(source.tables).progress
-    query = select(table.c.name, table.c.state).where(table.c.name.startswith(ROW_PREFIX))
-
-    try:
-        with permanent_errors(source.engine.url):
-            async with source.reading.connect() as connection:
-                rows = {row.name: row.state for row in await connection.execute(query)}
-    except DATABASE_ERRORS as error:
-        if not is_unusable(error):
-            raise
-        rows = {}
-    return Deploys(rows, offset)
+    return Deploys(await ReconciliationRows(source.engine, source.tables).read_observations(), offset)

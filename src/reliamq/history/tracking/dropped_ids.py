@@ -16,7 +16,7 @@ from hashlib import sha256
 
 from reliamq.history.context import HistoryContext
 from reliamq.history.storage.sources import Source, prepared_source
-from reliamq.history.tracking.reader import DATABASE_ERRORS, Inbox, ServiceReader
+from reliamq.history.tracking.reader import DATABASE_ERRORS, ServiceReader
 from reliamq.idempotency.statements import insert_id, row_of
 from reliamq.idempotency.tables import placed, processed
 from reliamq.idempotency.versions import retry_on_conflict
@@ -24,7 +24,7 @@ from reliamq.parts.identity import is_derived_id
 from reliamq.runtime.errors import summarize_error
 from reliamq.spi import DeadLetterRecord, ProcessedId
 from reliamq.stores import Databases
-from reliamq.stores.history_tables import Evidence
+from reliamq.stores.history_tables import Evidence, Inbox
 
 __all__ = ["find_dropped", "suppress_copies"]
 
@@ -64,10 +64,8 @@ async def _suppress(databases: Databases, tenant: str | None, inbox: Inbox, ids:
         reader = ServiceReader(source)
         await reader.load()
 
-    windows = {
-        Inbox(row.evidence, row.topic, row.group, row.message_type): row.evidence_seconds for row in reader.groups
-    }
-    if inbox not in windows:
+    handler = reader.groups.of(inbox.topic, inbox.group).handlers.get(inbox.message_type)
+    if handler is None or handler.evidence is not inbox.evidence:
         return False
 
     for start in range(0, len(ids), PAGE_SIZE):
@@ -75,7 +73,7 @@ async def _suppress(databases: Databases, tenant: str | None, inbox: Inbox, ids:
         async with asyncio.timeout(TIMEOUT_SECONDS):
             handled = await reader.processed(*inbox, page)
             if new := [message_id for message_id in page if message_id not in handled]:
-                await retry_on_conflict(partial(_insert, source, inbox, new, windows[inbox]))
+                await retry_on_conflict(partial(_insert, source, inbox, new, handler.evidence_seconds))
     return True
 
 

@@ -7,9 +7,10 @@ no process has recorded yet. All times are local; see `reliamq.history.tracking.
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
+from reliamq.group_catalog.queries import known_groups, recorded_since
 from reliamq.history.context import HistoryContext
 from reliamq.history.tracking.decision import (
     MARGIN_SECONDS,
@@ -21,8 +22,9 @@ from reliamq.history.tracking.decision import (
     skipped,
     unknown,
 )
-from reliamq.history.tracking.reader import GroupRow, ServiceReader
-from reliamq.stores.history_tables import DISCOVERED_SECONDS, REFRESH_SECONDS, WHOLE_GROUP, Evidence
+from reliamq.history.tracking.reader import ServiceReader
+from reliamq.stores.group_table.rows import REFRESH_SECONDS, GroupRow, RecordedGroup
+from reliamq.stores.history_tables import Evidence
 
 __all__ = ["ELSEWHERE", "HANDLER_REMOVED", "NO_EVENT", "NO_HANDLER", "WITHOUT_RECORD", "Group", "find_groups"]
 
@@ -74,16 +76,18 @@ class _Member:
         reader: The database.
         whole: The row of the group itself.
         handlers: The rows of its current and former handlers, by message type.
+        current_types: The types of its current handlers.
     """
 
     reader: ServiceReader
     whole: GroupRow
     handlers: Mapping[str, GroupRow]
+    current_types: Collection[str]
 
     @property
     def is_left_behind(self) -> bool:
         """Whether the service has kept running without the group, which may have moved to another service."""
-        return max(row.last_seen_at for row in self.reader.groups) > self.whole.last_seen_at + STALE_SECONDS
+        return max(row.last_seen_at for row in self.reader.groups.rows) > self.whole.last_seen_at + STALE_SECONDS
 
 
 class Group:
@@ -118,24 +122,20 @@ class Group:
         declared = () if self._spec is None else self._spec.groups
         self._declaration = next((group for group in declared if group.name == name), None)
 
-        self._all_rows: list[GroupRow] = []
-        self._members: list[_Member] = []
-        self._handlers_by_reader: dict[ServiceReader, Mapping[str, GroupRow]] = {}
-        for reader in readers:
-            rows = {row.message_type: row for row in reader.groups if row.topic == topic and row.group == name}
-            self._all_rows += rows.values()
-            whole = rows.pop(WHOLE_GROUP, None)
-            self._handlers_by_reader[reader] = rows
-            if whole is not None and whole.evidence is not Evidence.ELSEWHERE:
-                self._members.append(_Member(reader, whole, rows))
+        self._records = {reader: reader.groups.of(topic, name) for reader in readers}
+        self._members = [
+            _Member(reader, record.whole, record.handlers, record.current_handlers)
+            for reader, record in self._records.items()
+            if record.whole is not None and record.is_handled_here
+        ]
 
         latest = max(self._members, key=lambda member: member.whole.last_seen_at, default=None)
         self.service = None if latest is None or self._own_handlers else latest.reader.source.service
         self.readers = [reader for reader in readers if self._may_have_inbox(reader)]
-        self.windows = _windows_of(topic, name, readers)
+        self.windows = _windows_of(self._records.values())
 
     def _may_have_inbox(self, reader: ServiceReader) -> bool:
-        if self._handlers_by_reader[reader]:  # even if the group has moved on since
+        if self._records[reader].handlers:  # even if the group has moved on since
             return True
         if self._own_handlers:
             return reader.source.service is None
@@ -154,20 +154,15 @@ class Group:
     @property
     def current_types(self) -> set[str]:
         """The message types for which a service has recorded a handler, and not its removal."""
-        return {
-            message_type
-            for member in self._members
-            for message_type, row in member.handlers.items()
-            if row.last_seen_at >= member.whole.last_seen_at
-        }
+        return {message_type for member in self._members for message_type in member.current_types}
 
-    def first_seen_at(self, message_type: str) -> float:
-        """Return when any database first recorded a handler, or the group for `WHOLE_GROUP`. Infinite if none has."""
-        return min((row.first_seen_at for row in self._all_rows if row.message_type == message_type), default=math.inf)
+    def first_seen_at(self, message_type: str | None) -> float:
+        """Return when any database first recorded a handler, or the group for None. Infinite if none has."""
+        return recorded_since(self._records.values(), message_type)
 
     def retention_in(self, reader: ServiceReader) -> float | None:
         """Return for how many seconds a database keeps the group's processed ids, or None if that is unknown."""
-        if rows := [row for row in self._handlers_by_reader[reader].values() if row.evidence_seconds]:
+        if rows := [row for row in self._records[reader].handlers.values() if row.evidence_seconds]:
             return max(rows, key=lambda row: row.last_seen_at).evidence_seconds
 
         is_own = reader.source.service is None
@@ -222,7 +217,7 @@ class Group:
         has_proof = all(row.evidence in PROOFS for _, row in rows)
         has_events = all(row.history_seconds > 0 for _, row in rows)
 
-        is_removed = all(row.last_seen_at < member.whole.last_seen_at for member, row in rows)
+        is_removed = message_type not in self.current_types
         may_have_moved = not self._own_handlers and self._is_left_behind
         is_on_record = not (is_removed or may_have_moved or any(member.reader.missing_tables for member, _ in rows))
 
@@ -255,7 +250,7 @@ class Group:
 
         if self._runs_only_in(publisher) and self._declaration is not None:
             # The database that has the sent row was recording groups already, so it would have recorded this one
-            recording_since = min(row.first_seen_at for row in self._members[0].reader.groups)
+            recording_since = min(row.first_seen_at for row in self._members[0].reader.groups.rows)
             receives_since = group_since - self.backfill_seconds - MARGIN_SECONDS
             if recording_since < receives_since:
                 periods += [Period(recording_since, OLDER_THAN_GROUP), Period(receives_since, BEFORE_RECORDS)]
@@ -296,17 +291,14 @@ def _handler_since(rows: Sequence[tuple[_Member, GroupRow]]) -> float:
     return max(max(row.first_seen_at, row.changed_at) for _, row in rows)
 
 
-def _windows_of(topic: str, group: str, readers: Sequence[ServiceReader]) -> Sequence[Window]:
+def _windows_of(records: Iterable[RecordedGroup]) -> Sequence[Window]:
     """Return the limits from every service that knows the group, because each of them can drop a dead letter."""
-    rows = [row for reader in readers for row in reader.groups if row.message_type == WHOLE_GROUP]
-    rows += [row for reader in readers for row in reader.former_windows]
-    return [
-        Window(
-            math.inf if row.message_type == WHOLE_GROUP else row.last_seen_at + ROLLOUT_SECONDS, row.evidence_seconds
-        )
-        for row in rows
-        if (row.topic, row.group) == (topic, group) and not _is_only_discovered(row)
-    ]
+    windows = []
+    for record in records:
+        if record.whole is not None and not record.is_only_discovered:
+            windows.append(Window(math.inf, record.whole.evidence_seconds))
+        windows += [Window(ended_at + ROLLOUT_SECONDS, seconds) for seconds, ended_at in record.former_windows.items()]
+    return windows
 
 
 def _doubt_about_records(rows: Sequence[tuple[_Member, GroupRow]]) -> Verdict | None:
@@ -330,28 +322,6 @@ def find_groups(
 ) -> Sequence[Group]:
     """Return the groups of a topic that the broker has listed, the application declares, or a database has recorded."""
     spec = context.spec_of(topic)
-    names = {row.group for reader in readers for row in reader.groups if row.topic == topic and _applies(reader, row)}
-    names = {name for name in names if not _is_retired(topic, name, readers)}
-    names |= set(listed)
-    names |= set() if spec is None else {group.name for group in spec.groups}
-    return [Group(context, topic, name, readers) for name in sorted(names)]
-
-
-def _is_retired(topic: str, group: str, readers: Sequence[ServiceReader]) -> bool:
-    """Return whether a group was deleted on purpose, and no service has recorded it since."""
-    retirements = [row for reader in readers for row in reader.retirements if (row.topic, row.group) == (topic, group)]
-    if not retirements:
-        return False
-
-    retired_at = max(row.last_seen_at for row in retirements)
-    rows = [row for reader in readers for row in reader.groups if (row.topic, row.group) == (topic, group)]
-    return all(row.last_seen_at < retired_at for row in rows)
-
-
-def _applies(reader: ServiceReader, row: GroupRow) -> bool:
-    """Leave out what other services have only seen, so that a retired group need not be deleted in every database."""
-    return reader.source.service is None or not _is_only_discovered(row)
-
-
-def _is_only_discovered(row: GroupRow) -> bool:
-    return row.evidence is Evidence.ELSEWHERE and row.evidence_seconds == DISCOVERED_SECONDS
+    declared = [] if spec is None else [group.name for group in spec.groups]
+    recorded = [(reader.source.service, reader.groups) for reader in readers]
+    return [Group(context, topic, name, readers) for name in known_groups(topic, recorded, listed, declared)]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import astuple, dataclass
+from dataclasses import astuple
 from datetime import UTC, datetime
 from typing import NamedTuple, TypeVar
 
@@ -16,13 +16,15 @@ from reliamq.database.restores import RestoreInProgress
 from reliamq.history.results import FailedAttempt, GroupState
 from reliamq.history.storage.sources import RemoteSource, Source
 from reliamq.history.storage.sql_store import SqlStore
-from reliamq.history.storage.store import Notice, RecordStore, StoredEvent, StoredGroup
+from reliamq.history.storage.store import RecordStore, StoredEvent
 from reliamq.history.tracking.decision import MessageEvents, Verdict
 from reliamq.runtime.errors import summarize_error
 from reliamq.spi import ReliamqError
-from reliamq.stores.history_tables import FORMER_WINDOW, RETIREMENT, Event, Evidence
+from reliamq.stores.group_table.rows import RecordedGroups, StoredGroup
+from reliamq.stores.history_tables import Event, Evidence, Inbox
+from reliamq.stores.progress_table.notices import Notice
 
-__all__ = ["DATABASE_ERRORS", "EventRow", "GroupRow", "Inbox", "ServiceReader", "summarize_events"]
+__all__ = ["DATABASE_ERRORS", "EventRow", "ServiceReader", "summarize_events"]
 
 T = TypeVar("T")
 
@@ -30,21 +32,6 @@ DATABASE_ERRORS = (SQLAlchemyError, OSError, ReliamqError)
 CLOCK_SAMPLES = 3
 SERVICE_TIMEOUT_SECONDS = 30.0
 """Another service's database counts as unreachable if a query takes longer."""
-
-
-@dataclass(frozen=True, slots=True)
-class GroupRow:
-    """A row of `reliamq_history_group`, with local times. `changed_at` is -inf if the row has never changed."""
-
-    topic: str
-    group: str
-    message_type: str
-    evidence: Evidence
-    evidence_seconds: float
-    history_seconds: float
-    first_seen_at: float
-    last_seen_at: float
-    changed_at: float
 
 
 class EventRow(NamedTuple):
@@ -60,15 +47,6 @@ class EventRow(NamedTuple):
     offset: float
 
 
-class Inbox(NamedTuple):
-    """The inbox rows or the completed leases of one handler."""
-
-    evidence: Evidence
-    topic: str
-    group: str
-    message_type: str
-
-
 class ServiceReader:
     """Reads one set of reliamq's tables. A missing table counts as empty.
 
@@ -78,23 +56,17 @@ class ServiceReader:
     Attributes:
         source: The tables.
         offset: Subtract this from a time of the database to get a local time, which errs on the late side.
-        groups: The rows of `reliamq_history_group` that describe groups and handlers.
-        retirements: The rows that record the deletion of a group.
-        former_windows: Its other rows.
+        groups: The recorded groups, with local times.
         problem: Why the database cannot be read, or None.
         is_restoring: Whether the problem is an unfinished restore.
         on_processed: Called with each result of `processed` that is not empty.
-        lacks_notices: Whether a call of `notices` has returned nothing because they could not be read.
     """
 
     def __init__(self, source: Source | RemoteSource) -> None:
         self.source = source
         self.offset = 0.0
-        self.groups: Sequence[GroupRow] = ()
-        self.former_windows: Sequence[GroupRow] = ()
-        self.retirements: Sequence[GroupRow] = ()
+        self.groups = RecordedGroups()
         self.problem: str | None = None
-        self.lacks_notices = False
         self.is_restoring = False
         self.on_processed: Callable[[Inbox, Mapping[str, float]], None] | None = None
         self._store = _store_of(source)
@@ -114,28 +86,11 @@ class ServiceReader:
         """Read the clock and the groups."""
         self.offset = await self._read(self._measure_offset, 0.0)
         stored: Sequence[StoredGroup] = await self._read(self._store.groups, ())
-        rows = [self._group_row(row) for row in stored]
-        self.groups = [row for row in rows if not row.message_type.startswith((FORMER_WINDOW, RETIREMENT))]
-        self.retirements = [row for row in rows if row.message_type == RETIREMENT]
-        self.former_windows = [row for row in rows if row.message_type.startswith(FORMER_WINDOW)]
+        self.groups = RecordedGroups(stored, self.offset)
 
     async def _measure_offset(self) -> float:
         offsets = [await self._store.now() - time.monotonic() for _ in range(CLOCK_SAMPLES)]
         return max(offsets)  # the one with the least latency
-
-    def _group_row(self, row: StoredGroup) -> GroupRow:
-        is_known = row.evidence in list(Evidence)  # a newer version may have more kinds
-        return GroupRow(
-            row.topic,
-            row.group_name,
-            row.message_type,
-            Evidence(row.evidence) if is_known else Evidence.NONE,
-            row.evidence_seconds,
-            row.history_seconds,
-            row.first_seen_at - self.offset,
-            row.last_seen_at - self.offset,
-            -math.inf if row.changed_at is None else row.changed_at - self.offset,
-        )
 
     async def processed(
         self, evidence: Evidence, topic: str, group: str, message_type: str, ids: Sequence[str]
@@ -149,7 +104,7 @@ class ServiceReader:
 
     async def _read_processed(self, inbox: Inbox, ids: Sequence[str]) -> Mapping[str, float]:
         found = await self._store.processed(*inbox, ids)
-        if found is None and any(row.evidence is inbox.evidence for row in self.groups):
+        if found is None and any(row.evidence is inbox.evidence for row in self.groups.handlers):
             raise RestoreInProgress(
                 f"the {inbox.evidence} table has disappeared, as it does during a restore; wait until that ends, or "
                 "create the table"
@@ -166,10 +121,8 @@ class ServiceReader:
         return [EventRow._make((*astuple(record), self.offset)) for record in records]
 
     async def notices(self, prefix: str) -> Sequence[Notice]:
-        """Return the newest notices whose names start with `notice/` and `prefix`. Their times are the database's."""
-        notices = await self._read(lambda: self._store.notices(prefix), None)
-        self.lacks_notices |= notices is None
-        return notices or ()
+        """Return the newest notices with this prefix. Their times are the database's."""
+        return await self._read(lambda: self._store.notices(prefix), None) or ()
 
     async def _read(self, read: Callable[[], Awaitable[T]], nothing: T) -> T:
         if self.source.service is None:

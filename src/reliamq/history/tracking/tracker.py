@@ -42,12 +42,12 @@ from reliamq.history.tracking.deploys import Deploys, load_deploys
 from reliamq.history.tracking.dropped_ids import find_dropped
 from reliamq.history.tracking.groups import ELSEWHERE, Group, find_groups
 from reliamq.history.tracking.observation import Observation, Observer
-from reliamq.history.tracking.reader import EventRow, Inbox, ServiceReader, summarize_events
+from reliamq.history.tracking.reader import EventRow, ServiceReader, summarize_events
 from reliamq.history.tracking.reused_ids import SETTLE_SECONDS, ReusedIds
 from reliamq.history.tracking.spool import Spool
 from reliamq.spi import GroupListing, Message
 from reliamq.stores import Databases
-from reliamq.stores.history_tables import Event, Evidence
+from reliamq.stores.history_tables import Event, Evidence, Inbox
 
 __all__ = ["NO_GROUP", "OTHER_GROUP", "PAGE", "Kind", "SentMessage", "Tracker", "divide_by_kind", "open_tracker"]
 

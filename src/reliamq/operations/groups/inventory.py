@@ -11,6 +11,7 @@ from reliamq.brokers import brokers_of, is_external, open_group_reader, with_ext
 from reliamq.brokers.composite import CompositeBackend, members_of
 from reliamq.deployment.registry.entries import Registration
 from reliamq.deployment.registry.snapshot import LIVE_SECONDS, read_snapshot
+from reliamq.group_catalog.queries import services_running
 from reliamq.parts.paging import scan_of
 from reliamq.spi import (
     Backend,
@@ -106,14 +107,8 @@ class Inventory:
         # A broker may not notice a paused consumer, or one that has not answered in time
         is_uncertain = is_paused or (backend.capabilities.networked and "members" in status.estimates)
         registrations = await read_registrations(backend) if is_uncertain else ()
-        if services := {
-            registration.service
-            for registration in registrations
-            if (status.topic, status.group) in registration.groups
-        }:
-            return (
-                f"{subject} has workers in {', '.join(sorted(services))} (a stopped one counts for {LIVE_SECONDS:g} s)"
-            )
+        if services := services_running(registrations, (status.topic, status.group)):
+            return f"{subject} has workers in {', '.join(services)} (a stopped one counts for {LIVE_SECONDS:g} s)"
         return None
 
 

@@ -8,12 +8,12 @@ from dataclasses import dataclass, field
 from reliamq.app import Internals
 from reliamq.brokers.groups import BACKFILL_PREFIX, LEFT_BY_BACKFILL, list_broker_groups
 from reliamq.deployment.registry.entries import Registration
-from reliamq.history.tracking.reader import DATABASE_ERRORS, GroupRow
+from reliamq.group_catalog.queries import ServiceGroups, locally_recorded, services_running, services_with_handlers
+from reliamq.history.tracking.reader import DATABASE_ERRORS
 from reliamq.history.tracking.tracker import open_tracker
 from reliamq.operations.groups.inventory import Inventory, read_registrations
 from reliamq.runtime.errors import summarize_error
 from reliamq.spi import Backend, GroupStatus, ReliamqError
-from reliamq.stores.history_tables import WHOLE_GROUP, Evidence
 
 __all__ = ["GroupEntry", "GroupList", "Records", "list_all_groups", "read_records"]
 
@@ -44,26 +44,23 @@ class GroupList:
 
 @dataclass(slots=True)
 class Records:
-    """What the databases have recorded about groups, by topic and group.
+    """The groups that the databases have recorded, and why some databases could not be read."""
 
-    Attributes:
-        own: The groups in the application's own databases, and whether it has ever had their handlers.
-        services: The names in the setting `services` that have recorded handlers of each group.
-        problems: The databases that could not be read.
-    """
-
-    own: dict[tuple[str, str], bool] = field(default_factory=dict)
-    services: dict[tuple[str, str], set[str]] = field(default_factory=dict)
+    groups: list[ServiceGroups] = field(default_factory=list)
     problems: list[str] = field(default_factory=list)
 
-    def add(self, row: GroupRow, service: str | None) -> None:
-        """Take note of a row of `reliamq_history_group`."""
-        key = (row.topic, row.group)
-        has_handlers = row.message_type == WHOLE_GROUP and row.evidence is not Evidence.ELSEWHERE
-        if service is None:
-            self.own[key] = self.own.get(key, False) or has_handlers
-        elif has_handlers:
-            self.services.setdefault(key, set()).add(service)
+    @property
+    def own(self) -> Collection[tuple[str, str]]:
+        """The groups in the application's own databases."""
+        return locally_recorded(self.groups)
+
+    def other_services(self, key: tuple[str, str]) -> Sequence[str]:
+        """Return the names in the setting `services` that have recorded handlers of a group."""
+        return sorted(filter(None, services_with_handlers(self.groups, key)))
+
+    def has_run(self, key: tuple[str, str]) -> bool:
+        """Return whether the application has had the handlers of a group."""
+        return None in services_with_handlers(self.groups, key)
 
 
 async def read_records(inventory: Inventory) -> Records:
@@ -78,9 +75,7 @@ async def read_records(inventory: Inventory) -> Records:
                 records.problems.append(f"{owner} cannot be read: {summarize_error(error)}")
                 continue
 
-            for reader in readers:
-                for row in reader.groups:
-                    records.add(row, reader.source.service)
+            records.groups += [(reader.source.service, reader.groups) for reader in readers]
         records.problems += tracker.problems
     return records
 
@@ -131,7 +126,7 @@ async def _list_broker(
             result.incomplete.append(problem)
 
         for name in names:
-            running = {registration.service for registration in registrations if (topic, name) in registration.groups}
+            running = services_running(registrations, (topic, name))
             is_missing = problem is None and name not in statuses
             result.groups.append(_entry(inventory, (topic, name), statuses.get(name), running, records, is_missing))
 
@@ -140,13 +135,13 @@ def _entry(
     inventory: Inventory,
     key: tuple[str, str],
     status: GroupStatus | None,
-    running: Collection[str],
+    running: Sequence[str],
     records: Records,
     is_missing: bool,
 ) -> GroupEntry:
     topic, group = key
-    known = [THIS_APPLICATION] if inventory.runs(topic, group) else sorted(records.services.get(key, ()))
-    run_by = sorted(running) or known
+    known = [THIS_APPLICATION] if inventory.runs(topic, group) else records.other_services(key)
+    run_by = running or known
     is_idle = not run_by and status is not None and not status.members
 
     notes = []
@@ -157,7 +152,7 @@ def _entry(
     if group.startswith(BACKFILL_PREFIX):
         notes.append(LEFT_BY_BACKFILL)
     elif is_idle:
-        notes.append("retired: this application has run it" if records.own.get(key) else "no known service runs it")
+        notes.append("retired: this application has run it" if records.has_run(key) else "no known service runs it")
 
     return GroupEntry(
         topic,

@@ -19,7 +19,8 @@ from reliamq.idempotency.versions import is_conflict, retry_if
 from reliamq.outbox.table import outbox_tables
 from reliamq.settings import TableSettings
 from reliamq.spi import IdempotencyStore, LeaseGrant, ProcessedId, StoreUnavailable
-from reliamq.stores.history_tables import RETIREMENT, WHOLE_GROUP, Evidence, history_tables
+from reliamq.stores.group_table.store import GroupTable
+from reliamq.stores.history_tables import history_tables
 from reliamq.stores.leases import open_lease_store
 
 __all__ = ["GroupRecords", "LeaseCopier", "open_lease_copier", "open_records"]
@@ -60,33 +61,10 @@ class GroupRecords:
                     on_progress(f"topic '{topic}': copied {copied} processed ids")
 
     async def move_history(self, topic: str, old: str, new: str, *, has_all_records: bool) -> None:
-        """Give the new group the events of the old one, and its age, so that reconciliation covers older messages.
-
-        Args:
-            topic: The name of the topic.
-            old: The old name of the group.
-            new: Its new name.
-            has_all_records: Whether the processed ids outside the databases are known to the new group too.
-        """
-        tables = history_tables(self._tables)
-        group = tables.group
-        of_old = (group.c.topic == topic, group.c.group_name == old, group.c.message_type != RETIREMENT)
-        of_new = (group.c.topic == topic, group.c.group_name == new)
-        columns = [literal(new) if column is group.c.group_name else column for column in group.c]
-
-        statements: list[Executable] = [
-            delete(group).where(*of_new),
-            insert(group).from_select(list(group.c), select(*columns).where(*of_old)),
-        ]
-        if not has_all_records:
-            is_elsewhere = (group.c.message_type != WHOLE_GROUP, group.c.evidence == Evidence.NONE.value)
-            changed = update(group).where(*of_new, *is_elsewhere, group.c.evidence_seconds > 0)
-            statements.append(changed.values(changed_at=now_seconds()))
-
+        """Give the new group the events of the old one, and its age, so that reconciliation covers older messages."""
         for engine in self._engines:
-            if await _columns_of(engine, group) and await _read(engine, select(group.c.topic).where(*of_old)):
-                await _write(engine, *statements)
-            await _update_rows(engine, tables.event, "group_name", topic, old, new)
+            await GroupTable(engine, self._tables).copy(topic, old, new, has_all_records=has_all_records)
+            await _update_rows(engine, history_tables(self._tables).event, "group_name", topic, old, new)
 
     async def readdress_outbox(self, topic: str, old: str, new: str) -> None:
         """Address the pending, delayed and sent rows that are only for the old group to the new one."""

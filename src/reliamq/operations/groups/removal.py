@@ -80,7 +80,7 @@ class Removal:
             self.notes += [
                 f"service '{service}' has run group '{group}' on topic '{topic}', and creates it again if it still has "
                 "its handlers"
-                for service in sorted(records.services.get((topic, group), ()))
+                for service in records.other_services((topic, group))
             ]
 
     async def _inspect(self, backend: Backend, topic: str, is_paused: bool) -> Remains:

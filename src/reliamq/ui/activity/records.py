@@ -9,13 +9,15 @@ from dataclasses import dataclass, field
 from typing import Any
 
 import anyio
-from sqlalchemy import ColumnElement, Connection, Row, Subquery, Table, case, literal_column, select, true
+from sqlalchemy import ColumnElement, Connection, Subquery, Table, case, literal_column, select, true
 
 from reliamq.database import has_table
 from reliamq.history.storage.sources import RemoteSource, Source, Sources
 from reliamq.idempotency.tables import lease, placed, processed
 from reliamq.outbox.table import outbox_tables
-from reliamq.stores.history_tables import WHOLE_GROUP, Event, Evidence, history_tables
+from reliamq.stores.group_table.rows import GroupRow
+from reliamq.stores.group_table.store import read_groups
+from reliamq.stores.history_tables import Event, Evidence, history_tables
 from reliamq.topics.groups import GroupKey
 from reliamq.ui.background import describe_cause
 
@@ -128,13 +130,13 @@ def _add_tables(connection: Connection, records: Records, source: Source, sent_r
     if sent_retention and has_table(connection, sent):
         records.tables.append(RecordTable(source, sent, sent.c.sent_at, 0, sent_retention, None, true()))
 
-    handlers = _current_handlers(connection, source)
+    handlers = read_groups(connection, source.tables).current_handlers
     if source.service is None:
         records.tables += _failure_tables(source, handlers)
 
-    groups: dict[tuple[str, float], set[GroupKey]] = {}
+    groups: dict[tuple[Evidence, float], set[GroupKey]] = {}
     for handler in handlers:
-        key = (handler.topic, handler.group_name)
+        key = (handler.topic, handler.group)
         kinds = list(KINDS_OF_EVIDENCE) if handler.evidence == Evidence.UPCAST else [handler.evidence]
         for kind in kinds:
             if seconds := handler.history_seconds if kind == Evidence.NONE else handler.evidence_seconds:
@@ -149,26 +151,12 @@ def _add_tables(connection: Connection, records: Records, source: Source, sent_r
         )
 
 
-def _failure_tables(source: Source, handlers: list[Row[Any]]) -> Iterator[RecordTable]:
+def _failure_tables(source: Source, handlers: list[GroupRow]) -> Iterator[RecordTable]:
     events = history_tables(source.tables).event
     is_failure = events.c.event == Event.FAILED.value
     for seconds in {handler.history_seconds for handler in handlers} - {0}:
-        keys = frozenset((row.topic, row.group_name) for row in handlers if row.history_seconds == seconds)
+        keys = frozenset((row.topic, row.group) for row in handlers if row.history_seconds == seconds)
         yield RecordTable(source, events, events.c.expires_at, seconds, seconds, keys, is_failure, counts_failures=True)
-
-
-def _current_handlers(connection: Connection, source: Source) -> list[Row[Any]]:
-    """Return the rows of `reliamq_history_group` that describe a handler which has not been removed."""
-    table = history_tables(source.tables).group
-    rows = connection.execute(select(table)).all() if has_table(connection, table) else []
-
-    running = [row for row in rows if row.message_type == WHOLE_GROUP and row.evidence != Evidence.ELSEWHERE]
-    last_seen = {(row.topic, row.group_name): row.last_seen_at for row in running}
-    return [
-        row
-        for row in rows
-        if row.message_type != WHOLE_GROUP and row.last_seen_at >= last_seen.get((row.topic, row.group_name), math.inf)
-    ]
 
 
 def _table_of(evidence: str, source: Source) -> tuple[Table, ColumnElement[bool]]:

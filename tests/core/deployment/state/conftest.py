@@ -7,9 +7,9 @@ from tests.support.timeouts import TIMEOUT_SECONDS
 def _long_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep a busy machine from skipping the steps that an application does not wait for."""
     for name in (
-        "recorder.DATABASE_TIMEOUT_SECONDS",
-        "storage.TENANT_TIMEOUT_SECONDS",
-        "monitor.SHUTDOWN_TIMEOUT_SECONDS",
-        "monitor.STARTUP_TIMEOUT_SECONDS",
+        "deployment.state.recorder.DATABASE_TIMEOUT_SECONDS",
+        "group_catalog.storage.TENANT_TIMEOUT_SECONDS",
+        "deployment.state.monitor.SHUTDOWN_TIMEOUT_SECONDS",
+        "deployment.state.monitor.STARTUP_TIMEOUT_SECONDS",
     ):
-        monkeypatch.setattr(f"reliamq.deployment.state.{name}", TIMEOUT_SECONDS)
+        monkeypatch.setattr(f"reliamq.{name}", TIMEOUT_SECONDS)

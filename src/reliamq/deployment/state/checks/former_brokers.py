@@ -12,11 +12,11 @@ from reliamq.deployment.migration.drained import is_drained
 from reliamq.deployment.registry.snapshot import Snapshot, read_snapshot
 from reliamq.deployment.state.changes import FormerBroker
 from reliamq.deployment.state.layout import ConfiguredBroker, Layout
-from reliamq.deployment.state.observation import identify, is_same_broker
-from reliamq.deployment.state.records import DeploymentState, TopicRecord
+from reliamq.group_catalog.observation import identify, is_same_broker
 from reliamq.runtime.errors import summarize_error
 from reliamq.settings import masked
 from reliamq.spi import Backend, BrokerUnavailable, ConfigurationError, Finding, KeepsMetadata, Severity
+from reliamq.stores.progress_table.deployment_state import DeploymentState, TopicRecord
 
 __all__ = ["describe_former_broker", "find_former_brokers", "find_former_brokers_of", "read_routes"]
 

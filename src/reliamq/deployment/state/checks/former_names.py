@@ -12,9 +12,10 @@ from reliamq.deployment.registry.entries import Registration
 from reliamq.deployment.registry.service import identify_service
 from reliamq.deployment.state.checks.registrations import read_registrations
 from reliamq.deployment.state.layout import ConfiguredBroker, Layout
-from reliamq.deployment.state.records import SAGA_PREFIX, DeploymentState
+from reliamq.group_catalog.queries import own_groups, services_running
 from reliamq.spi import Finding, GroupSpec, GroupStatus, Severity, TopicSpec, return_topic
 from reliamq.stores import Databases
+from reliamq.stores.progress_table.deployment_state import SAGA_PREFIX, DeploymentState
 from reliamq.topics.groups import GroupKey
 
 __all__ = ["FormerNames", "find_former_names"]
@@ -78,8 +79,8 @@ async def find_former_names(layout: Layout, state: DeploymentState, databases: D
 
 def _undeclared_names(layout: Layout, state: DeploymentState, now: float) -> tuple[set[str], set[GroupKey]]:
     own_records = [state.topics.get(name) for name in layout.app.topics]
-    own_groups = [state.find_group(*key) for key in layout.declared if key[0] in layout.app.topics]
-    newest = max((now if record is None else record.since for record in (*own_records, *own_groups)), default=0.0)
+    declared = [state.find_group(*key) for key in layout.declared if key[0] in layout.app.topics]
+    newest = max((now if record is None else record.since for record in (*own_records, *declared)), default=0.0)
 
     def is_upcoming(since: float, has_run: bool) -> bool:
         return since > newest and since > now - ROLLOUT_SECONDS and not has_run
@@ -92,9 +93,9 @@ def _undeclared_names(layout: Layout, state: DeploymentState, now: float) -> tup
     }
     groups = {
         (topic, name)
-        for topic, record in state.topics.items()
-        for name, group in record.groups.items()
-        if group.is_own and (topic, name) not in layout.declared and not is_upcoming(group.since, group.has_run)
+        for topic in state.topics
+        for name, group in own_groups(state, topic).items()
+        if (topic, name) not in layout.declared and not is_upcoming(group.since, group.has_run)
     }
     return topics, groups
 
@@ -153,14 +154,14 @@ def _has_consumers(
 
     # A registration outlasts its process, so it counts only if a consumer may have failed to answer the broker
     is_certain = bool(statuses) and not (is_networked and any("members" in status.estimates for status in statuses))
-    return not is_certain and any(group in registration.groups for registration in registrations)
+    return not is_certain and bool(services_running(registrations, group))
 
 
 def _is_in_use(
     topic: str, state: DeploymentState, live: Collection[GroupKey], registrations: Sequence[Registration], own_id: str
 ) -> bool:
     """Return whether another process with this database still declares a topic."""
-    if consumed := [name for name, group in state.topics[topic].groups.items() if group.is_own and group.has_run]:
+    if consumed := [name for name, group in own_groups(state, topic).items() if group.has_run]:
         return any((topic, name) in live for name in consumed)
     return any(registration.database_id == own_id and topic in registration.topics for registration in registrations)
 

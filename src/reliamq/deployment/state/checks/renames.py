@@ -12,9 +12,10 @@ from collections.abc import Collection, Iterator, Sequence
 
 from reliamq.deployment.state.checks.starts import find_ignored_starts
 from reliamq.deployment.state.layout import Layout
-from reliamq.deployment.state.records import SAGA_PREFIX, AppRecord, DeploymentState
+from reliamq.group_catalog.queries import own_groups
 from reliamq.spi import ConfigurationError
 from reliamq.stores import Databases
+from reliamq.stores.progress_table.deployment_state import SAGA_PREFIX, AppRecord, DeploymentState
 
 __all__ = ["RenamedSaga", "check_for_renames"]
 
@@ -74,7 +75,6 @@ def _find_predecessors(
     """Yield a new saga, a former saga and a topic of both."""
     for new in sorted(new_sagas):
         for topic in current.sagas[new]:
-            groups = state.topics[topic].groups if topic in state.topics else {}
-            for old, record in groups.items():
-                if old.startswith(SAGA_PREFIX) and record.is_own and old not in current.groups:
+            for old in own_groups(state, topic):
+                if old.startswith(SAGA_PREFIX) and old not in current.groups:
                     yield new, old, topic

@@ -11,11 +11,11 @@ from sqlalchemy import Boolean, Column, Double, MetaData, Select, String, Table,
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.database import READING, permanent_errors
-from reliamq.deployment.state.records import SAGA_PREFIX
 from reliamq.outbox.table import outbox_tables
 from reliamq.settings import TableSettings
 from reliamq.stores import Databases
 from reliamq.stores.history_tables import is_unusable
+from reliamq.stores.progress_table.deployment_state import SAGA_PREFIX
 
 __all__ = ["count_rows", "read_last_steps"]
 

@@ -6,10 +6,11 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 
 from reliamq.brokers import open_group_reader
-from reliamq.deployment.state.group_tags import GroupTags, change_tags, read_tags
 from reliamq.deployment.state.layout import ConfiguredBroker, Layout
-from reliamq.deployment.state.records import DeploymentState
+from reliamq.group_catalog.queries import own_groups
+from reliamq.group_catalog.tags import GroupTags, change_tags, read_tags
 from reliamq.spi import ConfigurationError, Finding, GroupListing, KeepsCheckpoints, KeepsMetadata, Severity
+from reliamq.stores.progress_table.deployment_state import DeploymentState
 from reliamq.topics.groups import GroupKey
 
 __all__ = ["describe_ignored_start", "find_ignored_starts", "groups_from_latest", "record_start_positions"]
@@ -60,8 +61,8 @@ def _tag(group: str, has_effect: bool, tags: GroupTags) -> None:
 
 async def _has_unwanted_backlog(broker: ConfiguredBroker, group: GroupKey, state: DeploymentState) -> bool:
     """Return whether an existing group has messages, and was not created by an earlier start of this application."""
-    record = state.find_group(*group)
-    if record is not None and record.is_own:
+    topic, name = group
+    if (record := own_groups(state, topic).get(name)) is not None:
         if record.start != "earliest":
             return False
     elif isinstance(member := broker.members[0], KeepsCheckpoints):
@@ -69,8 +70,8 @@ async def _has_unwanted_backlog(broker: ConfiguredBroker, group: GroupKey, state
             if any(await checkpoints.read([group])):
                 return False
 
-    async with open_group_reader(broker.backend, [spec for spec in broker.specs if spec.name == group[0]]) as read:
-        return any(status.group == group[1] and status.unfinished for status in await read() or ())
+    async with open_group_reader(broker.backend, [spec for spec in broker.specs if spec.name == topic]) as read:
+        return any(status.group == name and status.unfinished for status in await read() or ())
 
 
 async def find_ignored_starts(layout: Layout) -> Sequence[GroupKey]:

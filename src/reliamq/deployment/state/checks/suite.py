@@ -13,10 +13,10 @@ from reliamq.deployment.state.checks.partitions import find_ignored_partitions
 from reliamq.deployment.state.checks.sharing import find_shared_groups
 from reliamq.deployment.state.checks.starts import describe_ignored_start, find_ignored_starts
 from reliamq.deployment.state.layout import Layout
-from reliamq.deployment.state.records import DeploymentState
 from reliamq.runtime.errors import summarize_error
 from reliamq.spi import Finding, Severity
 from reliamq.stores import Databases
+from reliamq.stores.progress_table.deployment_state import DeploymentState
 
 __all__ = ["run_checks"]
 
@@ -37,7 +37,7 @@ async def run_checks(layout: Layout, databases: Databases, *, with_partitions: b
 
     async def read_state() -> Sequence[Finding]:
         nonlocal state
-        from reliamq.deployment.state.storage import DeploymentStore
+        from reliamq.group_catalog.storage import DeploymentStore
 
         state = await DeploymentStore(databases).read()
         return []

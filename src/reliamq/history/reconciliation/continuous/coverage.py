@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from reliamq.brokers.groups import UncheckedGroup
 from reliamq.history.context import HistoryContext
-from reliamq.history.recording.groups import record_groups, sighted_group
 from reliamq.history.storage.sources import Source
 from reliamq.history.tracking.tracker import Tracker
+from reliamq.stores.group_table.recording import discovered_group
+from reliamq.stores.group_table.store import GroupTable
+from reliamq.stores.progress_table.reconciliation import ObservedTopic
 
 __all__ = ["Coverage", "find_coverage", "observe_groups"]
 
@@ -22,13 +24,13 @@ class Coverage:
         topics: The topics with checked messages that are still kept.
         unchecked: Their groups that could not be checked.
         is_caught_up: Whether the check has reached the newest messages.
-        rows: The observations to store; see `reliamq.history.tracking.deploys`.
+        observations: What to store about each topic; see `reliamq.history.tracking.deploys`.
     """
 
     topics: Sequence[str]
     unchecked: Sequence[UncheckedGroup]
     is_caught_up: bool
-    rows: dict[str, str]
+    observations: Mapping[str, ObservedTopic]
 
 
 async def observe_groups(context: HistoryContext, tracker: Tracker, source: Source, now: float) -> bool:
@@ -44,13 +46,13 @@ async def observe_groups(context: HistoryContext, tracker: Tracker, source: Sour
         groups = await tracker.groups(source.tenant, topic)
         has_news |= deploys.observe(topic, groups, is_complete=listing.incomplete_reason is None, now=now, every=every)
         sighted += [
-            sighted_group(topic, group.name)
+            discovered_group(topic, group.name)
             for group in groups
             if group.name in listing.names and not group.is_declared
         ]
 
     if sighted:
-        await record_groups(source, sighted)
+        await GroupTable(source.engine, source.tables).record(sighted)
     return has_news
 
 
@@ -59,4 +61,4 @@ async def find_coverage(tracker: Tracker, tenant: str | None, kept_since: float,
     deploys = await tracker.deploys(tenant)
     topics = sorted(name for name, topic in deploys.topics.items() if topic.sent_at and topic.sent_at >= kept_since)
     unchecked = [entry for topic in topics for entry in await tracker.unchecked(tenant, topic)]
-    return Coverage(topics, unchecked, is_caught_up, deploys.to_rows())
+    return Coverage(topics, unchecked, is_caught_up, deploys.topics)

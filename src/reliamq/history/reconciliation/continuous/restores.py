@@ -8,16 +8,14 @@ is watched too, because its progress may be restored before its inbox, or be ove
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 from dataclasses import replace
-from typing import Any
 
-from reliamq.history.reconciliation.continuous.canaries import Canaries
+from reliamq.durability.canaries import Canaries, DatabaseCanaries
 from reliamq.history.reconciliation.continuous.progress import ReconciliationProgress, Segment
-from reliamq.history.tracking.reader import Inbox, ServiceReader
+from reliamq.history.tracking.reader import ServiceReader
 from reliamq.parts.data_loss import REPAIR_COMMAND
 from reliamq.settings import Settings
-from reliamq.stores.history_tables import WHOLE_GROUP, Evidence
 
 __all__ = ["RestoreDetector"]
 
@@ -38,38 +36,6 @@ MIN_EMPTY_SECONDS = 15.0
 """How long repairs wait for an inbox without old rows. It may not be filled yet, or its backup may be older."""
 
 
-class _Database:
-    """Watches one database during one round."""
-
-    def __init__(self, reader: ServiceReader, stored: dict[str, list[Any]], count: int) -> None:
-        self.reader = reader
-        self.tables = {kind: Canaries(reader, kind, stored, count) for kind in (Evidence.INBOX, Evidence.LEASE)}
-        self._stored = stored
-        reader.on_processed = self._add
-
-    def _add(self, inbox: Inbox, found: Mapping[str, float]) -> None:
-        self.tables[inbox.evidence].add(inbox, found)
-
-    async def verify(self) -> tuple[bool, bool]:
-        """Return whether the database has lost data, and whether earlier results are in doubt for any reason."""
-        results = [await table.verify() for table in self.tables.values()]
-        has_lost = any(is_lost for is_lost, _ in results)
-        has_changed = any(map(any, results))
-
-        if self.reader.problem is not None:
-            return has_lost, has_changed or self.reader.is_restoring
-        return has_lost, self._have_handlers_returned() or has_changed
-
-    def _have_handlers_returned(self) -> bool:
-        """Count the rows of handlers, which only a restore or an operator removes. Without them, a loss is unknown."""
-        name = f"{self.reader.source.service or ''}/handlers"
-        count = sum(row.message_type != WHOLE_GROUP for row in self.reader.groups)
-        previous, highest = self._stored.get(name, (0, 0))
-
-        self._stored[name] = [count, max(count, highest)]
-        return bool(previous < min(count, highest))
-
-
 class RestoreDetector:
     """Watches the databases that concern one outbox, during one round.
 
@@ -82,13 +48,15 @@ class RestoreDetector:
         self._settings = settings
         self._progress = progress
         self._empty_seconds = max(MIN_EMPTY_SECONDS, EMPTY_ROUNDS * settings.reconcile.every.total_seconds())
-        self._databases: list[_Database] = []
+        self._databases: list[DatabaseCanaries] = []
         self._is_in_doubt = False
 
     async def start(self, readers: Collection[ServiceReader]) -> None:
         """Withdraw the results if a database has changed since the last round, and take canaries from now on."""
         count = max(1, NEWEST_CANARIES // len(readers))
-        self._databases = [_Database(reader, self._progress.canaries, count) for reader in readers]
+        self._databases = [
+            DatabaseCanaries(reader, reader.source.service, self._progress.canaries, count) for reader in readers
+        ]
 
         await self._verify()
         if self._is_in_doubt:

@@ -17,8 +17,10 @@ from reliamq.history.storage.remote.protocol import (
     ProcessedQuery,
     Query,
 )
-from reliamq.history.storage.store import Notice, StoredEvent, StoredGroup
+from reliamq.history.storage.store import StoredEvent
+from reliamq.stores.group_table.rows import StoredGroup
 from reliamq.stores.history_tables import Evidence
+from reliamq.stores.progress_table.notices import Notice
 
 __all__ = ["HttpStore"]
 

@@ -12,7 +12,10 @@ from typing import Annotated, Literal
 from pydantic import AwareDatetime, Field
 
 from reliamq.history.results import MessageState
-from reliamq.history.storage.store import Notice, StoredEvent, StoredGroup, UnixTime
+from reliamq.history.storage.store import StoredEvent
+from reliamq.stores.group_table.rows import StoredGroup
+from reliamq.stores.history_tables import UnixTime
+from reliamq.stores.progress_table.notices import Notice
 
 __all__ = [
     "MAX_IDS",

@@ -5,19 +5,11 @@ Times are Unix times by the clock of the recording process.
 
 from __future__ import annotations
 
-import json
-from collections.abc import Mapping
-from dataclasses import asdict, dataclass, field, fields
-from typing import Any, TypeVar
+from dataclasses import dataclass, field
+from typing import Any
 
-__all__ = ["ROW_PREFIX", "SAGA_PREFIX", "AppRecord", "DeploymentState", "GroupRecord", "TopicRecord"]
+__all__ = ["SAGA_PREFIX", "AppRecord", "DeploymentState", "GroupRecord", "TopicRecord"]
 
-T = TypeVar("T", "GroupRecord", "TopicRecord", "AppRecord")
-
-
-ROW_PREFIX = "deployment/"
-TOPIC_ROW_PREFIX = f"{ROW_PREFIX}topic/"
-APPS_ROW = f"{ROW_PREFIX}lineups"
 SAGA_PREFIX = "saga."
 """The start of the name of a saga's group, and of the topic of its timeouts."""
 
@@ -94,31 +86,3 @@ class DeploymentState:
     def find_group(self, topic: str, group: str) -> GroupRecord | None:
         record = self.topics.get(topic)
         return None if record is None else record.groups.get(group)
-
-    def to_rows(self) -> dict[str, str]:
-        """Return the stored form, by row name. Each topic has its own row, because MySQL limits a row to 64 KB."""
-        rows = {TOPIC_ROW_PREFIX + name: _dump(asdict(topic)) for name, topic in self.topics.items()}
-        if self.apps:
-            rows[APPS_ROW] = _dump([asdict(app_record) for app_record in self.apps])
-        return rows
-
-    @classmethod
-    def from_rows(cls, rows: Mapping[str, str]) -> DeploymentState:
-        """Parse the result of `to_rows`. Unknown rows and fields are ignored."""
-        state = cls(apps=[_load(AppRecord, stored) for stored in json.loads(rows.get(APPS_ROW, "[]"))])
-
-        for name, text in rows.items():
-            if name.startswith(TOPIC_ROW_PREFIX):
-                stored = json.loads(text)
-                groups = {group: _load(GroupRecord, values) for group, values in stored["groups"].items()}
-                state.topics[name.removeprefix(TOPIC_ROW_PREFIX)] = _load(TopicRecord, {**stored, "groups": groups})
-
-        return state
-
-
-def _dump(value: object) -> str:
-    return json.dumps(value, separators=(",", ":"), sort_keys=True)
-
-
-def _load(kind: type[T], stored: Mapping[str, Any]) -> T:
-    return kind(**{known.name: stored[known.name] for known in fields(kind) if known.name in stored})

@@ -1,4 +1,4 @@
-"""Remembers a few of the inbox rows and completed leases on which checks have relied: the *canaries*.
+"""Remembers a few of the inbox rows and completed leases on which reconciliation has relied: the *canaries*.
 
 A restore loses the latest commits, so it takes the newest canaries with it. A redelivery can insert such a row again,
 but with a later expiry time. The oldest canary is in most backups, so it shows whether its table is filled again.
@@ -9,20 +9,38 @@ from __future__ import annotations
 import math
 import time
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Mapping
-from typing import Any, NamedTuple
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from typing import Any, NamedTuple, Protocol
 
-from reliamq.history.tracking.decision import MARGIN_SECONDS
-from reliamq.history.tracking.reader import Inbox, ServiceReader
-from reliamq.history.tracking.tracker import PAGE
 from reliamq.parts.paging import pages_of
-from reliamq.stores.history_tables import Evidence
+from reliamq.stores.group_table.rows import RecordedGroups
+from reliamq.stores.history_tables import Evidence, Inbox
 
-__all__ = ["Canaries"]
+__all__ = ["Canaries", "DatabaseCanaries"]
 
 TABLES = {Evidence.INBOX: "reliamq_processed", Evidence.LEASE: "reliamq_lease"}
 TOUCH_SECONDS = 0.05
 """Each duplicate that the inbox discards adds a millisecond to the expiry time of its row."""
+MARGIN_SECONDS = 60.0
+"""The tolerance for the times at which a row was written and expires."""
+IDS_PER_QUERY = 2000
+
+
+class InboxReader(Protocol):
+    """The database of a service. See `reliamq.history.tracking.reader.ServiceReader`."""
+
+    offset: float
+    groups: RecordedGroups
+    problem: str | None
+    is_restoring: bool
+    on_processed: Callable[[Inbox, Mapping[str, float]], None] | None
+
+    @property
+    def name(self) -> str: ...
+
+    async def processed(
+        self, evidence: Evidence, topic: str, group: str, message_type: str, ids: Sequence[str]
+    ) -> Mapping[str, float]: ...
 
 
 class Canary(NamedTuple):
@@ -40,20 +58,25 @@ class Canaries:
 
     Args:
         reader: The database.
+        service: Its name in the setting `services`, or None for this application.
         evidence: The table.
-        stored: `ReconciliationProgress.canaries`, which `verify` updates.
+        stored: The stored canaries of all databases, which `verify` updates.
         count: How many of the newest rows to keep. Rows do not commit exactly in the order of their times.
     """
 
-    def __init__(self, reader: ServiceReader, evidence: Evidence, stored: dict[str, list[Any]], count: int) -> None:
+    def __init__(
+        self, reader: InboxReader, service: str | None, evidence: Evidence, stored: dict[str, list[Any]], count: int
+    ) -> None:
         self._reader = reader
         self._evidence = evidence
         self._stored = stored
         self._count = count
-        self._name = f"{reader.source.service or ''}/{TABLES[evidence]}"
+        self._name = f"{service or ''}/{TABLES[evidence]}"
         self._awaited_name = f"{self._name}/awaited"  # the time of the loss, followed by the oldest lost canary
         self._candidates: set[Canary] = set()
-        self._windows = {(row.topic, row.group, row.message_type): row.evidence_seconds for row in reader.groups}
+        self._windows = {
+            (row.topic, row.group, row.message_type): row.evidence_seconds for row in reader.groups.handlers
+        }
 
     @property
     def has_candidates(self) -> bool:
@@ -108,7 +131,7 @@ class Canaries:
 
         survivors = {}
         for inbox, its_canaries in by_inbox.items():
-            for page in pages_of(its_canaries, PAGE):
+            for page in pages_of(its_canaries, IDS_PER_QUERY):
                 found = await self._reader.processed(*inbox, [canary.message_id for canary in page])
                 for canary in page:
                     expires_at = found.get(canary.message_id, math.inf)
@@ -135,3 +158,36 @@ class Canaries:
     @property
     def _now(self) -> float:
         return time.monotonic() + self._reader.offset
+
+
+class DatabaseCanaries:
+    """The canaries in one database, during one round of reconciliation. See `Canaries` for the arguments."""
+
+    def __init__(self, reader: InboxReader, service: str | None, stored: dict[str, list[Any]], count: int) -> None:
+        self.reader = reader
+        self.tables = {kind: Canaries(reader, service, kind, stored, count) for kind in TABLES}
+        self._stored = stored
+        self._service = service
+        reader.on_processed = self._add
+
+    def _add(self, inbox: Inbox, found: Mapping[str, float]) -> None:
+        self.tables[inbox.evidence].add(inbox, found)
+
+    async def verify(self) -> tuple[bool, bool]:
+        """Return whether the database has lost data, and whether earlier results are in doubt for any reason."""
+        results = [await table.verify() for table in self.tables.values()]
+        has_lost = any(is_lost for is_lost, _ in results)
+        has_changed = any(map(any, results))
+
+        if self.reader.problem is not None:
+            return has_lost, has_changed or self.reader.is_restoring
+        return has_lost, self._have_handlers_returned() or has_changed
+
+    def _have_handlers_returned(self) -> bool:
+        """Count the rows of handlers, which only a restore or an operator removes. Without them, a loss is unknown."""
+        name = f"{self._service or ''}/handlers"
+        count = len(self.reader.groups.handlers)
+        previous, highest = self._stored.get(name, (0, 0))
+
+        self._stored[name] = [count, max(count, highest)]
+        return bool(previous < min(count, highest))

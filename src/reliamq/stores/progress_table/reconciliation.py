@@ -1,0 +1,151 @@
+"""Stores the progress, the result and the observations of continuous reconciliation."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import asdict, dataclass, field
+from typing import Any, Generic, TypeVar
+
+from sqlalchemy import select
+from sqlalchemy.ext.asyncio import AsyncConnection
+
+from reliamq.database import now_seconds
+from reliamq.outbox.table import outbox_tables
+from reliamq.stores.history_access import unless_missing, unless_unusable
+from reliamq.stores.progress_table.access import ProgressTable
+
+__all__ = ["ObservedGroup", "ObservedTopic", "ReconciliationRows", "StoredProgress", "StoredStatus"]
+
+PROGRESS_ROW = "reconciliation/progress"
+STATUS_ROW = "reconciliation/status"
+TOPIC_PREFIX = "reconciliation/topic/"
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True)
+class StoredProgress(Generic[T]):
+    """The progress of an outbox.
+
+    Attributes:
+        now: The database's time.
+        checked_at: When the last round ended, or None.
+        progress: The state after that round, or None.
+    """
+
+    now: float
+    checked_at: float | None = None
+    progress: T | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class StoredStatus:
+    """The result of a round; see `reliamq.history.ReconciliationStatus`. Version 0.2 writes the first three fields."""
+
+    verified_until: float | None
+    missing: int
+    unknown: int
+    is_complete: bool
+    topics: Sequence[str]
+    unchecked: Sequence[Mapping[str, Any]]
+
+
+@dataclass(slots=True)
+class ObservedGroup:
+    """The observations of one group. The keys are message types, and None for the group itself.
+
+    Attributes:
+        seen_at: When each was last seen in the records of its service.
+        added_at: When each was added, if an earlier round had seen that it did not exist.
+        received_since: When the oldest message was sent that a handler got although it was added later.
+    """
+
+    seen_at: dict[str | None, float] = field(default_factory=dict)
+    added_at: dict[str | None, float] = field(default_factory=dict)
+    received_since: dict[str | None, float] = field(default_factory=dict)
+
+
+@dataclass(slots=True)
+class ObservedTopic:
+    """The observations of one topic.
+
+    Attributes:
+        listed_at: When the broker last gave a complete list of its groups, or None.
+        sent_at: When its newest checked message was sent, or None.
+        groups: Its groups by name.
+    """
+
+    listed_at: float | None = None
+    sent_at: float | None = None
+    groups: dict[str, ObservedGroup] = field(default_factory=dict)
+
+
+class ReconciliationRows(ProgressTable):
+    """The state of continuous reconciliation next to one outbox."""
+
+    async def read_progress(self, parse: Callable[[str], T | None]) -> StoredProgress[T]:
+        """Return the progress, whose format belongs to the caller. Raises RestoreInProgress."""
+        async with self._reading(self._tables.progress) as connection:
+            row = await self._get(connection, PROGRESS_ROW)
+            now = float(await connection.scalar(select(now_seconds())) or 0.0)
+
+        return StoredProgress(now) if row is None else StoredProgress(now, row.checked_at, parse(row.state))
+
+    async def read_status(self) -> tuple[float, StoredStatus] | None:
+        """Return the time of the last complete round and the latest result, or None without one or the table."""
+        with unless_missing(self._tables.progress):
+            async with self._reading() as connection:
+                if (row := await self._get(connection, STATUS_ROW)) is not None:
+                    return row.checked_at, _decode_status(row.state)
+        return None
+
+    async def read_observations(self) -> Mapping[str, ObservedTopic]:
+        """Return the observations by topic. Without the table or a permission, there are none."""
+        with unless_unusable():
+            async with self._reading() as connection:
+                states = await self._states(connection, TOPIC_PREFIX)
+            return {name.removeprefix(TOPIC_PREFIX): _decode_topic(state) for name, state in states.items()}
+        return {}
+
+    async def write(
+        self, progress: str, status: StoredStatus, topics: Mapping[str, ObservedTopic], *, renews_status: bool
+    ) -> None:
+        """Store a round, unless its sent rows are being restored. `renews_status` updates the time of the status."""
+
+        async def put_all(connection: AsyncConnection) -> None:
+            await self._put(connection, PROGRESS_ROW, progress)
+            await self._put(connection, STATUS_ROW, json.dumps(asdict(status)), renews_time=renews_status)
+            for name, topic in topics.items():
+                await self._put(connection, TOPIC_PREFIX + name, _encode_topic(topic))
+
+        await self._write(put_all, outbox_tables(self._settings).sent)
+
+
+def _decode_status(text: str) -> StoredStatus:
+    state = json.loads(text)
+    is_overstated = state["unknown"] and "is_complete" not in state  # version 0.2 counts unknown messages as verified
+    return StoredStatus(
+        verified_until=None if is_overstated else state["verified_until"],
+        missing=state["missing"],
+        unknown=state["unknown"],
+        is_complete=state.get("is_complete", False),
+        topics=state.get("topics", ()),
+        unchecked=state.get("unchecked", ()),
+    )
+
+
+def _encode_topic(topic: ObservedTopic) -> str:
+    groups = {name: _with_group_key(asdict(group), "") for name, group in topic.groups.items()}
+    return json.dumps({"listed_at": topic.listed_at, "sent_at": topic.sent_at, "groups": groups})
+
+
+def _decode_topic(text: str) -> ObservedTopic:
+    state = json.loads(text)
+    groups = {name: ObservedGroup(**_with_group_key(fields, None)) for name, fields in state["groups"].items()}
+    return ObservedTopic(state["listed_at"], state["sent_at"], groups)
+
+
+def _with_group_key(fields: Mapping[str, Any], group_key: str | None) -> dict[str, Any]:
+    """Replace the key for the group itself, which is None in an `ObservedGroup`, and empty in its JSON."""
+    return {name: {key or group_key: at for key, at in times.items()} for name, times in fields.items()}
