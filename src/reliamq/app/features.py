@@ -56,9 +56,7 @@ class Features:
         self.history = HistoryExtension(app)
 
         self.add(self.schedules)
-        self.add(
-            DeploymentStateExtension(app)
-        )  # before history adds this version to the rows that the memory starts from
+        self.add(DeploymentStateExtension(app))
         self.add(self.history)
         self.add(MigrationExtension(app))
         if tenants is not None:

@@ -11,7 +11,7 @@ from dataclasses import replace
 from math import inf
 from weakref import WeakKeyDictionary
 
-from reliamq.brokers import Brokers, TopicPublisher
+from reliamq.brokers import TopicPublisher
 from reliamq.brokers.groups import list_groups
 from reliamq.brokers.single import SingleBroker
 from reliamq.deployment.state.checks.renames import RenamedSaga, check_for_renames
@@ -102,13 +102,11 @@ class DeploymentStateExtension(Extension):
             async with AsyncExitStack() as stack:
                 if self._app.topics and (monitor := self._open_monitor(Layout(self._app))) is not None:
                     await stack.enter_async_context(monitor.running())
+                    # Before any `opened`, in which this version joins the groups that a first state is derived from
+                    await monitor.start()
                 yield publisher
         finally:
             self._monitor = None
-
-    async def opened(self, brokers: Brokers, databases: Databases) -> None:
-        if self._monitor is not None:
-            await self._monitor.start()
 
     # --- relays and workers ----------------------------------------------------------------------------------------
 

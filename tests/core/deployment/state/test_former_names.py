@@ -138,6 +138,25 @@ async def test_a_renamed_saga_is_refused_and_its_open_instances_are_reported(tmp
 
 
 @pytest.mark.full
+@pytest.mark.parametrize("is_reversed", [False, True])
+async def test_a_saga_that_is_renamed_with_the_upgrade_is_refused_in_any_order_of_extensions(tmp_path, is_reversed):
+    old = Service(tmp_path, sagas=["checkout"])
+    await old.publish([1])
+    await old.work()
+    await sql(old.app.settings.database, "DELETE FROM reliamq_history_progress")
+
+    app = Service(tmp_path, sagas=["purchase"]).app
+    if is_reversed:
+        app._features.extensions.reverse()
+
+    stop = anyio.Event()
+    stop.set()
+    async with app:
+        with pytest.raises(ConfigurationError, match="is new"):
+            await app.run_worker(stop)
+
+
+@pytest.mark.full
 async def test_a_saga_can_be_added_and_an_older_one_removed_in_any_order(tmp_path, caplog):
     first = Service(tmp_path, handles=["mail"], sagas=["checkout"])
     await first.publish([1])
