@@ -109,6 +109,14 @@ def test_only_the_app_package_uses_private_attributes_of_an_application() -> Non
     assert {path for path in users if not path.startswith("reliamq/app/")} == set(), "use reliamq.app.Internals"
 
 
+def test_only_one_module_replaces_methods_of_dialects_and_pools() -> None:
+    methods = r"(do_[a-z_]+|_set_connection_characteristics)"
+    assignments = rf"(dialect\.\w+|pool\.connect|\.{methods}) = "
+    indirect = rf"(setattr|vars)\(\s*[\w.]*(dialect|pool)[,)]|setattr\([^,]+,\s*\"{methods}\""
+
+    assert modules_matching(f"{assignments}|{indirect}") == {"reliamq/database/dialect_hooks.py"}
+
+
 def loaded_by(statement: str, modules: tuple[str, ...]) -> list[str]:
     code = f"import sys\n{statement}\nprint([name for name in {modules!r} if name in sys.modules])"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)

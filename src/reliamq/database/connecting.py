@@ -11,24 +11,24 @@ import socket
 import ssl
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from typing import Any
 
-from sqlalchemy import URL, Engine, event
+from sqlalchemy import URL, Connection, Engine, event
 from sqlalchemy.engine import ExceptionContext
-from sqlalchemy.pool import ConnectionPoolEntry
+from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection
 
 from reliamq.database.asyncpg_commits import connection_class
 from reliamq.database.credentials import current_url, has_provider, login_options, source_of
 from reliamq.database.faults import InvalidCredentials, codes_of, is_rejected_login
 from reliamq.database.mysql import aiomysql_socket, connect_to_mysql, drop_writes_once_closed, pymysql_socket
-from reliamq.database.postgresql import asyncpg_socket, connect_to_postgresql, session_settings
+from reliamq.database.postgresql import asyncpg_stream, connect_to_postgresql, session_settings
 from reliamq.database.sqlalchemy_internals import await_in_listener
 from reliamq.database.urls import shown
 from reliamq.parts.credentials import Credentials, CredentialSource, RejectedLogin
 from reliamq.spi import ConfigurationError
 
-__all__ = ["REFUSES_WRITES", "backend_pid_of", "configure_connect", "detect_lost_servers", "driver_of"]
+__all__ = ["backend_pid_of", "configure_connect", "detect_lost_servers", "driver_of", "execute_text", "info_of"]
 
 UNPREPARED: dict[str, dict[str, Any]] = {
     "psycopg": {"prepare_threshold": None},
@@ -57,7 +57,7 @@ KEEPALIVE_OPTIONS = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 2, "
 """Detect an unresponsive host after 20 seconds. By default, Linux waits between 15 minutes and two hours."""
 SOCKETS: dict[str, Callable[[Any], int]] = {
     "psycopg": lambda driver: driver.fileno(),
-    "asyncpg": asyncpg_socket,
+    "asyncpg": lambda driver: asyncpg_stream(driver).fileno(),
     "aiomysql": aiomysql_socket,
     "pymysql": pymysql_socket,
 }
@@ -68,6 +68,20 @@ OTHER_PROCESS = "SELECT 1 WHERE pg_backend_pid() <> "
 def driver_of(connection: Any) -> Any:
     """Return the driver connection, unwrapping SQLAlchemy's adapter for async drivers."""
     return getattr(connection, "driver_connection", connection)
+
+
+def info_of(connection: Connection | PoolProxiedConnection, key: str) -> Any:
+    """Return a value from the `info` of a connection, or None."""
+    try:
+        return connection.info.get(key)
+    except NotImplementedError:  # the dialect is inspecting the engine's first connection
+        return None
+
+
+def execute_text(connection: Any, text: str) -> None:
+    """Execute SQL text on a DB-API connection."""
+    with closing(connection.cursor()) as cursor:
+        cursor.execute(text)
 
 
 def backend_pid_of(driver: Any, driver_name: str) -> int:
@@ -186,9 +200,7 @@ def _apply_session_settings(driver: str, connection: Any) -> None:
         return
 
     connection.autocommit = True  # saves two round trips
-    cursor = connection.cursor()
-    cursor.execute(session_settings(driver_of(connection).info.backend_pid))
-    cursor.close()
+    execute_text(connection, session_settings(driver_of(connection).info.backend_pid))
     connection.autocommit = False
 
 

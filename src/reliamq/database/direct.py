@@ -8,13 +8,14 @@ instrumented driver. So does every statement on a version of psycopg whose inter
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from sqlalchemy import Connection, Engine, Insert, event
 from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection
 
-from reliamq.database.connecting import driver_of
+from reliamq.database.connecting import driver_of, info_of
+from reliamq.database.dialect_hooks import rollback_hooks, wrap_method
 from reliamq.database.faults import IDLE
 from reliamq.database.sqlalchemy_internals import has_listeners, raise_as_statement_error
 from reliamq.runtime.log_throttle import LogThrottle
@@ -39,9 +40,6 @@ def allow_direct_inserts(engine: Engine) -> None:
     if not psycopg.capabilities.has_pipeline():  # libpq 13 or older
         return
 
-    default_rollback = dialect.do_rollback
-    default_rollback_to_savepoint = dialect.do_rollback_to_savepoint
-
     @event.listens_for(engine, "connect")
     def set_up(connection: Any, entry: ConnectionPoolEntry) -> None:
         if type(driver := driver_of(connection)) not in (psycopg.Connection, psycopg.AsyncConnection):  # a proxy
@@ -55,21 +53,9 @@ def allow_direct_inserts(engine: Engine) -> None:
             if _throttle.admit():
                 logger.info("inserts are not pipelined with psycopg %s: %r", psycopg.__version__, error)
 
-    def rollback(connection: PoolProxiedConnection) -> None:
-        pgconn = getattr(driver_of(connection), "pgconn", None)  # a detached connection hides its driver
-        if pgconn is not None and pgconn.transaction_status == IDLE and not pgconn.pipeline_status:
-            return  # the pool also calls this after each commit
-
-        _forget_prepared(connection)
-        default_rollback(connection)
-
-    def rollback_to_savepoint(connection: Connection, name: str) -> None:
-        _forget_prepared(connection)
-        default_rollback_to_savepoint(connection, name)
-
     # Without these, the server would log an error after each rollback. Listeners would slow down every statement
-    setattr(dialect, "do_rollback", rollback)  # noqa: B010
-    setattr(dialect, "do_rollback_to_savepoint", rollback_to_savepoint)  # noqa: B010
+    rollback_hooks(dialect).direct_inserts = _before_rollback
+    wrap_method(dialect, "do_rollback_to_savepoint", _roll_back_to_savepoint)
 
 
 def insert_directly(connection: Connection, statement: Insert, row: Mapping[str, object]) -> bool:
@@ -97,10 +83,20 @@ def _is_observed(connection: Connection) -> bool:
     return connection.engine.logger.isEnabledFor(logging.INFO)
 
 
+def _before_rollback(connection: PoolProxiedConnection) -> bool:
+    pgconn = getattr(driver_of(connection), "pgconn", None)  # a detached connection hides its driver
+    if pgconn is not None and pgconn.transaction_status == IDLE and not pgconn.pipeline_status:
+        return True  # skip the rollback that the pool performs after each commit
+
+    _forget_prepared(connection)
+    return False
+
+
+def _roll_back_to_savepoint(default: Callable[[Connection, str], None], connection: Connection, name: str) -> None:
+    _forget_prepared(connection)
+    default(connection, name)
+
+
 def _forget_prepared(connection: Connection | PoolProxiedConnection) -> None:
-    try:
-        inserts = connection.info.get(INSERTS)
-    except NotImplementedError:  # the dialect is inspecting the engine's first connection
-        return
-    if inserts is not None:
+    if (inserts := info_of(connection, INSERTS)) is not None:
         inserts.forget_prepared()

@@ -10,12 +10,14 @@ import logging
 import math
 import threading
 import time
+from collections.abc import Callable
 from typing import Any, cast
 
 import anyio
 from sqlalchemy import Engine, QueuePool, event
 from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection
 
+from reliamq.database.dialect_hooks import wrap_method
 from reliamq.database.sqlalchemy_internals import await_in_listener, empty_entry, run_in_greenlet
 from reliamq.parts.closing import close_in_time
 
@@ -42,7 +44,6 @@ class ElasticPool:
 
         self._dialect = engine.dialect
         self._pool = cast("QueuePool", engine.pool)
-        self._connect = self._pool.connect
         self._lock = threading.Lock()
         self._returned_at: dict[ConnectionPoolEntry, float] = {}  # for each open connection; infinite while in use
         self._pending_checkouts = 0
@@ -51,7 +52,7 @@ class ElasticPool:
 
         # The first event of a checkout comes after the pool has decided to grow. A pool subclass would have to be
         # chosen in `open_engine`, where it would either be a public option or slow down every engine's checkouts
-        setattr(self._pool, "connect", self._check_out)  # noqa: B010
+        wrap_method(self._pool, "connect", self._check_out)
         event.listen(engine, "checkout", self._note_checkout)
         event.listen(engine, "checkin", self._note_return)
         event.listen(engine, "close", self._forget)
@@ -84,14 +85,14 @@ class ElasticPool:
             except Exception as error:  # driver errors have no common base class
                 logger.debug("an idle database connection was already broken: %r", error)
 
-    def _check_out(self) -> PoolProxiedConnection:
+    def _check_out(self, connect: Callable[[], PoolProxiedConnection]) -> PoolProxiedConnection:
         if self._queue.locked() or self._is_at_limit():
             await_in_listener(self._wait_for_return())
 
         with self._lock:
             self._pending_checkouts += 1
         try:
-            return self._connect()
+            return connect()
         except BaseException:
             self._wake_queue()  # otherwise each waiting checkout would report an outage later than the previous one
             raise

@@ -106,13 +106,8 @@ def lacks_table(error: BaseException, table: str) -> bool:
     return not codes_of(original).isdisjoint({UNDEFINED_TABLE, NO_SUCH_TABLE})
 
 
-def known_status(connection: Connection) -> int | None:
-    """Return libpq's transaction status, or None if reading it would take a round trip, as with asyncpg."""
-    return status_of(connection.connection.driver_connection)
-
-
 def status_of(driver: Any) -> int | None:
-    """Like `known_status`, for a driver connection."""
+    """Return libpq's transaction status, or None if reading it would take a round trip, as with asyncpg."""
     source = getattr(driver, "pgconn", None) or getattr(driver, "info", None)  # psycopg builds `info` on each access
     return getattr(source, "transaction_status", None)
 
@@ -123,7 +118,8 @@ def has_failed(connection: Connection) -> bool:
     Call this just before the commit. With asyncpg, an abort that SQLAlchemy has not seen may go undetected here. The
     commit then raises TransactionRequired.
     """
-    if known_status(connection) in (IDLE, IN_TRANSACTION) or defer_abort_check(connection.connection.driver_connection):
+    driver = connection.connection.driver_connection
+    if status_of(driver) in (IDLE, IN_TRANSACTION) or defer_abort_check(driver):
         return False
     try:
         connection.exec_driver_sql("SELECT 1")

@@ -7,7 +7,7 @@ from typing import Any
 from sqlalchemy import event
 from sqlalchemy.ext.asyncio import AsyncEngine
 
-from reliamq.database.connecting import backend_pid_of, driver_of
+from reliamq.database.connecting import backend_pid_of, driver_of, execute_text
 from reliamq.database.tables import MYSQL
 
 __all__ = ["end_idle_transactions"]
@@ -23,9 +23,7 @@ def end_idle_transactions(engine: AsyncEngine) -> None:
 
     @event.listens_for(engine.sync_engine, "connect")
     def set_timeout(connection: Any, _record: object) -> None:
-        cursor = connection.cursor()
-        cursor.execute(_statement(dialect, driver_of(connection)))
-        cursor.close()
+        execute_text(connection, _statement(dialect, driver_of(connection)))
         connection.commit()
 
 

@@ -11,6 +11,7 @@ import socket
 import struct
 import sys
 import time
+from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -18,6 +19,7 @@ from weakref import WeakKeyDictionary
 from sqlalchemy import Engine, event
 
 from reliamq.database.connecting import driver_of
+from reliamq.database.dialect_hooks import wrap_method
 from reliamq.database.postgresql import asyncpg_stream
 
 __all__ = ["is_relay_checkout", "set_ping_policy"]
@@ -38,7 +40,6 @@ def set_ping_policy(engine: Engine) -> None:
 
     is_asyncpg = engine.dialect.driver == "asyncpg"
     read_mark = _asyncpg_mark if is_asyncpg else _psycopg_mark
-    default_ping = engine.dialect.do_ping
     returned = WeakKeyDictionary[Any, tuple[float, int | None]]()
 
     def note_return(connection: Any, _record: object) -> None:
@@ -46,7 +47,7 @@ def set_ping_policy(engine: Engine) -> None:
             driver = driver_of(connection)
             returned[driver] = (time.monotonic(), read_mark(driver))
 
-    def ping(connection: Any) -> bool:
+    def ping(default_ping: Callable[[Any], bool], connection: Any) -> bool:
         if is_relay_checkout.get():
             return True
 
@@ -59,7 +60,7 @@ def set_ping_policy(engine: Engine) -> None:
     if hasattr(select, "poll"):  # Windows has no poll
         event.listen(engine, "checkin", note_return)
     # No event can skip a ping. One from a `checkout` listener would bypass `handle_error` and the translation of errors
-    setattr(engine.dialect, "do_ping", ping)  # noqa: B010
+    wrap_method(engine.dialect, "do_ping", ping)
 
 
 def _ping_asyncpg(connection: Any) -> bool:

@@ -12,7 +12,7 @@ from typing import Any
 from sqlalchemy import ColumnElement, event, literal_column
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
-from reliamq.database.connecting import backend_pid_of, driver_of
+from reliamq.database.connecting import backend_pid_of, driver_of, execute_text
 
 __all__ = ["INDEX_SCAN_SETTINGS", "SET_INDEX_SCANS", "always_use_indexes", "unindexed", "use_indexes"]
 
@@ -46,9 +46,7 @@ def always_use_indexes(engine: AsyncEngine) -> None:
     def apply_settings(connection: Any, _record: object) -> None:
         # Behind a pooler, another process answers, and its session must stay unchanged
         process = backend_pid_of(driver_of(connection), engine.dialect.driver)
-        cursor = connection.cursor()
-        cursor.execute(f"{_statement(is_local=False)} WHERE pg_backend_pid() = {process}")
-        cursor.close()
+        execute_text(connection, f"{_statement(is_local=False)} WHERE pg_backend_pid() = {process}")
         connection.commit()
 
 

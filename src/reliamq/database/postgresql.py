@@ -10,14 +10,7 @@ from collections.abc import Mapping
 from typing import Any
 from urllib.parse import urlencode
 
-__all__ = [
-    "asyncpg_socket",
-    "asyncpg_stream",
-    "connect_to_postgresql",
-    "failover_options",
-    "libpq_options",
-    "session_settings",
-]
+__all__ = ["asyncpg_stream", "connect_to_postgresql", "failover_options", "libpq_options", "session_settings"]
 
 SECONDS_PER_HOST = 5
 """The connect timeout for each host of a list, after which the next host is tried."""
@@ -72,12 +65,6 @@ def libpq_options(options: Mapping[str, Any]) -> dict[str, Any]:
         **failover_options(options.get("host")),
         **options,
     }
-
-
-def asyncpg_socket(connection: Any) -> int:
-    """Return the socket descriptor of an asyncpg connection."""
-    descriptor: int = asyncpg_stream(connection).fileno()
-    return descriptor
 
 
 def asyncpg_stream(connection: Any) -> Any:

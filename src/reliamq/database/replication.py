@@ -10,11 +10,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
-from weakref import WeakSet
 
-from sqlalchemy import ColumnElement, Dialect, Engine, Integer, literal_column
+from sqlalchemy import ColumnElement, Engine, Integer, literal_column
 
 from reliamq.database.connecting import driver_of
+from reliamq.database.dialect_hooks import CommitHooks, commit_hooks
 
 __all__ = [
     "SHOW_WARNINGS",
@@ -37,8 +37,6 @@ SHOW_WARNINGS = literal_column(
     Integer,
 )
 """A PostgreSQL expression that evaluates to 0 and ensures that the transaction's warnings reach the client."""
-
-_checking_dialects: WeakSet[Dialect] = WeakSet()
 
 
 class UnreplicatedCommit(ConnectionError):
@@ -120,18 +118,11 @@ def replicated_commit(driver: Any) -> Iterator[None]:
 
 def check_every_commit(engine: Engine) -> None:
     """Make each commit of a PostgreSQL engine raise UnreplicatedCommit if its wait for a standby was cancelled."""
-    if engine.dialect.name != "postgresql":
-        return
-    unchecked_commit = engine.dialect.do_commit
-
-    def commit(connection: Any) -> None:
-        with replicated_commit(driver_of(connection)):
-            unchecked_commit(connection)
-
-    setattr(engine.dialect, "do_commit", commit)  # noqa: B010  # SQLAlchemy has no event after a commit
-    _checking_dialects.add(engine.dialect)
+    if engine.dialect.name == "postgresql":  # SQLAlchemy has no event after a commit
+        commit_hooks(engine.dialect).replication = lambda connection: replicated_commit(driver_of(connection))
 
 
 def checks_every_commit(engine: Engine) -> bool:
     """Return whether `check_every_commit` has been applied to an engine."""
-    return engine.dialect in _checking_dialects
+    hooks = engine.dialect.do_commit
+    return isinstance(hooks, CommitHooks) and hooks.replication is not None

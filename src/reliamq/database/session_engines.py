@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from contextlib import closing
+from functools import partial
 from typing import Any
 
-from sqlalchemy import Connection, Dialect, Engine, event
+from sqlalchemy import Dialect, Engine, event
 from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection
 
 from reliamq.database.asyncpg_commits import stop_deferring
-from reliamq.database.connecting import IS_BEHIND_POOLER, driver_of
+from reliamq.database.connecting import IS_BEHIND_POOLER, driver_of, execute_text, info_of
+from reliamq.database.dialect_hooks import commit_hooks, rollback_hooks
 from reliamq.database.faults import IDLE
 from reliamq.database.native.blocking import run_blocking
 from reliamq.database.replication import replicated_commit
@@ -60,12 +61,15 @@ def isolate_sessions(engine: Engine, hooks: Hooks) -> None:
     event.listen(engine, "do_executemany", _note_statement)
     event.listen(engine, "do_execute_no_params", lambda cursor, sql, context: _note_statement(cursor, sql, (), context))
     if dialect.name == "postgresql":
-        _protect_pooler(dialect)
+        # The events `commit`, `rollback` and `reset` cannot suppress the driver's call, which would release a pooler's
+        # server connection, or fail on a closed one
+        commit_hooks(dialect).pooler = partial(_commit_if_tainted, dialect)
+        rollback_hooks(dialect).pooler = partial(_close_if_tainted, dialect)
 
 
 def _run_hooks(hooks: Hooks, dialect: Dialect, connection: Any, is_behind_pooler: bool) -> None:
     async def execute(text: str) -> None:
-        _execute(connection, text)
+        execute_text(connection, text)
 
     try:
         run_blocking(run_hooks(hooks, connection, execute, is_behind_pooler=is_behind_pooler))
@@ -75,58 +79,39 @@ def _run_hooks(hooks: Hooks, dialect: Dialect, connection: Any, is_behind_pooler
         raise
 
 
-def _state_of(connection: Connection | PoolProxiedConnection) -> SessionState | None:
-    try:
-        return connection.info.get(STATE)
-    except NotImplementedError:  # the dialect is inspecting the engine's first connection
-        return None
-
-
 def _note_statement(_cursor: object, statement: str, parameters: object, context: Any) -> None:
-    state = None if context is None else _state_of(context.root_connection)
+    state = None if context is None else info_of(context.root_connection, STATE)
     if state is not None:
         state.note_statement(statement, parameters)
         if state.taints_pooler:
             stop_deferring(state.driver)  # only the answer to a plain COMMIT is checked
 
 
-def _protect_pooler(dialect: Dialect) -> None:
-    """End the transactions of a dialect as `SessionState.taints_pooler` describes."""
-    default_commit = dialect.do_commit
-    default_rollback = dialect.do_rollback
+def _commit_if_tainted(dialect: Dialect, connection: PoolProxiedConnection) -> bool:
+    """Commit as `SessionState.taints_pooler` describes, or return False if an ordinary commit is safe."""
+    state = info_of(connection, STATE)
+    if state is None or not state.taints_pooler or not _is_in_transaction(dialect, state.driver):
+        return False
 
-    def commit(connection: PoolProxiedConnection) -> None:
-        state = _state_of(connection)
-        if state is None or not state.taints_pooler or not _is_in_transaction(dialect, state.driver):
-            default_commit(connection)
-            return
+    with replicated_commit(state.driver):
+        execute_text(connection, COMMIT_AND_HOLD)
+    _close_without_waiting(dialect, state.driver)
+    return True
 
-        with replicated_commit(state.driver):
-            _execute(connection, COMMIT_AND_HOLD)
-        _close_without_waiting(dialect, state.driver)
 
-    def rollback(connection: PoolProxiedConnection) -> None:
-        state = _state_of(connection)
-        if state is not None and state.taints_pooler:
-            _close_without_waiting(dialect, state.driver)
-        else:
-            default_rollback(connection)
+def _close_if_tainted(dialect: Dialect, connection: PoolProxiedConnection) -> bool:
+    state = info_of(connection, STATE)
+    if state is None or not state.taints_pooler:
+        return False
 
-    # The events `commit`, `rollback` and `reset` cannot suppress the driver's call, which would release the server
-    # connection, or fail on a closed one. A dialect subclass needs a driver name of its own, which changes `engine.url`
-    setattr(dialect, "do_commit", commit)  # noqa: B010
-    setattr(dialect, "do_rollback", rollback)  # noqa: B010
+    _close_without_waiting(dialect, state.driver)
+    return True
 
 
 def _is_in_transaction(dialect: Dialect, driver: Any) -> bool:
     if dialect.driver == "asyncpg":
         return not driver.is_closed() and bool(driver.is_in_transaction())
     return bool(driver.info.transaction_status != IDLE)
-
-
-def _execute(connection: Any, text: str) -> None:
-    with closing(connection.cursor()) as cursor:
-        cursor.execute(text)
 
 
 def _close_without_waiting(dialect: Dialect, driver: Any) -> bool:

@@ -17,6 +17,8 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.pool import ConnectionPoolEntry
 from sqlalchemy.util import await_only, greenlet_spawn
 
+from reliamq.database.dialect_hooks import wrap_method
+
 if TYPE_CHECKING:  # an engine does not need the ORM
     from sqlalchemy.orm import Mapper
 
@@ -87,13 +89,11 @@ def wrap_isolation_errors(engine: Engine) -> None:
     On MySQL, both take round trips. If one fails, SQLAlchemy raises the driver's own error, which callers do not
     recognize as an outage, and leaves the connection checked out.
     """
-    dialect: Any = engine.dialect
-    driver_error = dialect.loaded_dbapi.Error
-    set_characteristics = dialect._set_connection_characteristics
+    driver_error = engine.dialect.loaded_dbapi.Error
 
-    def set_or_invalidate(connection: Connection, characteristics: Any) -> None:
+    def set_or_invalidate(default: Callable[..., None], connection: Connection, characteristics: Any) -> None:
         try:
-            set_characteristics(connection, characteristics)
+            default(connection, characteristics)
         except driver_error as error:
             connection.invalidate(error)
             raise DBAPIError.instance(None, None, error, driver_error, connection_invalidated=True) from error
@@ -112,7 +112,7 @@ def wrap_isolation_errors(engine: Engine) -> None:
         except driver_error as error:  # the pool logs it. Raising would report a committed transaction as failed
             record.invalidate(error)
 
-    dialect._set_connection_characteristics = set_or_invalidate
+    wrap_method(engine.dialect, "_set_connection_characteristics", set_or_invalidate)
 
 
 def flush_last(mapper: Mapper[Any]) -> None:

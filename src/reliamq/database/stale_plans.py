@@ -16,7 +16,7 @@ from sqlalchemy.engine import ExceptionContext
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.pool import ConnectionPoolEntry
 
-from reliamq.database.connecting import CONNECTED_AT
+from reliamq.database.connecting import CONNECTED_AT, info_of
 from reliamq.database.faults import codes_of, has_code
 from reliamq.parts.connecting import causes_of
 
@@ -88,10 +88,7 @@ def expire_after_migrations(engine: Engine) -> None:
         connection = context.connection
         if connection is None or connection.closed or connection.invalidated:
             return
-
-        try:
-            connected_at = connection.info[CONNECTED_AT]
-        except NotImplementedError:  # the dialect is inspecting the engine's first connection
+        if (connected_at := info_of(connection, CONNECTED_AT)) is None:
             return
 
         with lock:

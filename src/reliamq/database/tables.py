@@ -115,6 +115,7 @@ def create_missing_tables(
 
     required = metadata.sorted_tables if tables is None else tables
     existing = [table for table in required if has_table(connection, table)]
+    # This checks the absent tables again, but `checkfirst=False` would also recreate existing enum types
     metadata.create_all(connection, [table for table in required if table not in existing])
 
     inspector = inspect(connection)

@@ -1,4 +1,4 @@
-"""Prevents a Django handler from ending its transaction, which reliamq commits together with the processed id.
+"""Applies the commit fence, which `reliamq.database.fence` describes, to a Django handler's `atomic()` block.
 
 An `atomic()` that an earlier handler left open in a generator exits when Python garbage-collects the generator. Django
 then ends the innermost block of whichever thread is running, and that may be the transaction of another message.
@@ -12,8 +12,8 @@ from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import Any
 
+from reliamq.database.fence.dbapi import CommitFence, allow_driver_commit, refuse_driver_commit
 from reliamq.django.statements import execute_text, text_of
-from reliamq.idempotency.fence import CommitFence, allow_driver_commit, refuse_driver_commit
 from reliamq.spi import ProcessedId, TransactionRequired
 
 __all__ = ["ADVICE", "ENDED", "fenced"]

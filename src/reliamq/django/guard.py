@@ -10,17 +10,18 @@ from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from datetime import timedelta
-from functools import cache, partial
+from functools import partial
 from typing import Any, cast
 
 import anyio
 from django.db import DataError, Error, IntegrityError, InterfaceError, OperationalError, connections, transaction
-from sqlalchemy import Insert, Select, Table, bindparam, select
+from sqlalchemy import Insert, Table
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.app import CLEAN_INTERVAL, MAX_IDLE_TIMEOUT, THREAD_IDLE_MARGIN
 from reliamq.database import open_engine
+from reliamq.database.fence.dbapi import CommitFence
 from reliamq.database.replication import UnreplicatedCommit, watch_for_cancelled_wait
 from reliamq.django.connections import (
     discard_connection,
@@ -31,13 +32,12 @@ from reliamq.django.connections import (
 from reliamq.django.fence import ADVICE, ENDED, fenced
 from reliamq.django.statements import count_changed_rows, execute, execute_text
 from reliamq.idempotency import TransactionGuard, is_conflict, run_cleaning
-from reliamq.idempotency.drivers import ID_DISAPPEARED, Transaction, TransactionDriver
-from reliamq.idempotency.fence import CommitFence
+from reliamq.idempotency.drivers import ID_DISAPPEARED, Transaction, TransactionDriver, partly_applied
 from reliamq.idempotency.inbox import limit_late_threads
 from reliamq.idempotency.late_threads import OUTAGE_PAUSE
 from reliamq.idempotency.lock_timeouts import mysql_lock_timeouts
 from reliamq.idempotency.lock_waits import LockTimeouts, LockWaits
-from reliamq.idempotency.statements import BuildInsert, fingerprint_row, select_other_fingerprint, touch_id
+from reliamq.idempotency.statements import BuildInsert, fingerprint_row, select_id, select_other_fingerprint, touch_id
 from reliamq.settings import Settings
 from reliamq.spi import ConfigurationError, EffectBusy, ProcessedId, TransactionRequired
 from reliamq.stores import require_database
@@ -162,10 +162,11 @@ class _AtomicTransaction(Transaction):
             raise TransactionRequired(ENDED)
 
     def check_failure(self, error: Exception) -> None:
-        can_inspect = self.connection.in_atomic_block and not self.connection.closed_in_transaction
-        if can_inspect:
+        if self.connection.in_atomic_block and not self.connection.closed_in_transaction:
             self.connection.set_rollback(False)  # allows queries; the error still rolls the block back
-        self.fence.check_failure(error, can_inspect=can_inspect)
+            self.fence.inspect_failure()
+        if self.fence.has_committed:
+            raise partly_applied() from error
 
     def is_commit_unknown(self, error: Exception) -> bool:
         if self.fence.has_committed:  # the processed id then proves nothing
@@ -247,7 +248,7 @@ class _AtomicTransaction(Transaction):
         # Django does not know about errors that were caught around a raw cursor. MySQL and SQLite roll back after some
         # of them, and PostgreSQL rejects this query after any of them.
         try:
-            return execute(self.connection, _select_id(self.insert.table), **self.values)
+            return execute(self.connection, select_id(self.insert.table), **self.values)
         except Error as error:
             if _is_conflict(error) or isinstance(error, OperationalError | InterfaceError):
                 raise
@@ -290,8 +291,3 @@ def _translate_errors(connection: Any) -> Iterator[None]:
 def _is_conflict(error: Exception) -> bool:
     """Return whether a Django error is a conflict. Django keeps the DB-API error as the cause."""
     return error.__cause__ is not None and is_conflict(DBAPIError(None, None, error.__cause__))
-
-
-@cache
-def _select_id(table: Table) -> Select[Any]:
-    return select(table.c.message_id).where(*(column == bindparam(column.name) for column in table.primary_key))

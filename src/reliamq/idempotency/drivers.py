@@ -6,21 +6,29 @@ that is the same for all libraries: retries after conflicts, threads, duplicates
     open ─► begin ── duplicate ───────────────────────────────────────────► confirm_replication ─► is_id_reused
               └─► the handler ─► commit ── outcome unknown ─► find_commit ─► confirm_replication
 
-The methods of a `Transaction` block, and are called from the thread that runs the handler. An `AsyncTransaction` has
-the same steps as coroutines.
+The methods of a `Transaction` block, and are called from the thread that runs the handler. For native connections,
+`NativeInboxTransaction` has the same steps as coroutines.
 """
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from contextlib import AbstractContextManager
 from typing import Any
 
+from reliamq.handlers import DeadLetter
 from reliamq.spi import ProcessedId
+from reliamq.telemetry.errors import mark_safe
 
-__all__ = ["ID_DISAPPEARED", "AsyncTransaction", "AsyncTransactionDriver", "Transaction", "TransactionDriver"]
+__all__ = ["ID_DISAPPEARED", "POOL_EXHAUSTED", "Transaction", "TransactionDriver", "partly_applied"]
 
 ID_DISAPPEARED = "the processed id has disappeared, probably in a failover of the database, so the handler runs again"
+POOL_EXHAUSTED = "all connections to the database are in use, or still being opened; are handlers slow, or hung?"
+PARTLY_APPLIED = (
+    "only a part of the effect may be committed: the handler failed after its transaction had ended early, and the "
+    "processed id exists. Look for a commit in a stored procedure or on the driver's own cursor, and remove it. "
+    "Complete the effect manually, because a replay is skipped as a duplicate"
+)
 
 
 class Transaction(ABC):
@@ -106,48 +114,8 @@ class TransactionDriver(ABC):
         """Return whether a transaction failed only because of a concurrent transaction, and can be retried (I4)."""
 
 
-class AsyncTransaction(ABC):
-    """Like `Transaction`, whose methods state the contract. For a plain `def` handler, the coroutines must block."""
-
-    @abstractmethod
-    def lend(self) -> Any:
-        """Return what the handler receives. This is called once, after `begin`."""
-
-    @abstractmethod
-    async def begin(self) -> bool:
-        """See `Transaction.begin`."""
-
-    @abstractmethod
-    async def commit(self) -> None:
-        """See `Transaction.commit`."""
-
-    @abstractmethod
-    def is_commit_unknown(self, error: Exception) -> bool:
-        """See `Transaction.is_commit_unknown`."""
-
-    @abstractmethod
-    async def find_commit(self) -> bool:
-        """See `Transaction.find_commit`."""
-
-    @abstractmethod
-    async def confirm_replication(self) -> None:
-        """See `Transaction.confirm_replication`."""
-
-    async def is_id_reused(self) -> bool:
-        """See `Transaction.is_id_reused`."""
-        return False
-
-    def report_recovered_commit(self, error: Exception) -> None:  # noqa: B027  # optional
-        """See `Transaction.report_recovered_commit`."""
-
-
-class AsyncTransactionDriver(ABC):
-    """Like `TransactionDriver`, for `AsyncTransaction`."""
-
-    @abstractmethod
-    def open(self, identity: ProcessedId) -> AbstractAsyncContextManager[AsyncTransaction]:
-        """See `TransactionDriver.open`."""
-
-    @abstractmethod
-    def is_conflict(self, error: Exception) -> bool:
-        """See `TransactionDriver.is_conflict`."""
+def partly_applied() -> DeadLetter:
+    """Return the error for a message whose handler failed after an early commit."""
+    error = DeadLetter(PARTLY_APPLIED)
+    mark_safe(error)
+    return error

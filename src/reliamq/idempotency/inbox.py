@@ -32,11 +32,11 @@ from reliamq.handlers.fingerprints import fingerprint_in
 from reliamq.idempotency.blockers import report_blockers
 from reliamq.idempotency.cleaning import TableCleaner
 from reliamq.idempotency.commits import RecentCommits
-from reliamq.idempotency.drivers import AsyncTransaction, AsyncTransactionDriver, Transaction, TransactionDriver
+from reliamq.idempotency.drivers import Transaction, TransactionDriver
 from reliamq.idempotency.fingerprint_column import FingerprintColumn
 from reliamq.idempotency.late_threads import LateThreads, run_and_report
 from reliamq.idempotency.lock_waits import LockWait, LockWaits
-from reliamq.idempotency.native_driver import NativeDriver, is_native_batch
+from reliamq.idempotency.native_driver import NativeDriver, NativeInboxTransaction, is_native_batch
 from reliamq.idempotency.reused_ids import IdReused, ReuseLog, reuse_record
 from reliamq.idempotency.sqlalchemy_driver import IS_BATCH, SessionTransaction, SqlAlchemyDriver
 from reliamq.idempotency.statements import Row, insert_id, insert_id_on_postgresql, row_of
@@ -89,7 +89,7 @@ class TransactionGuard:
             sync_engine, self._table, self._waits, keep=self._keep, build_insert=self.marking, is_direct=has_own_insert
         )
         self._driver: TransactionDriver = self._sqlalchemy  # for plain `def` handlers; a subclass may replace it
-        self._native: dict[str, AsyncTransactionDriver] = {}  # by the name of the connection class
+        self._native: dict[str, NativeDriver] = {}  # by the name of the connection class
 
         self._cleaner = None if engine is None else TableCleaner(engine, self._table, keep=self._keep)
         self.commits = None if engine is None else RecentCommits(engine, self._table, keep=self._keep)
@@ -297,9 +297,7 @@ async def apply_natively_in_thread(
     return await guard._apply_in_thread(partial(_transact_blocking, driver), driver.is_conflict, identity, effect)
 
 
-async def _transact(
-    driver: AsyncTransactionDriver, identity: ProcessedId, effect: Callable[[Any], Awaitable[None]]
-) -> bool:
+async def _transact(driver: NativeDriver, identity: ProcessedId, effect: Callable[[Any], Awaitable[None]]) -> bool:
     async with driver.open(identity) as transaction:
         if not await _begin(transaction, identity):
             return False
@@ -309,7 +307,7 @@ async def _transact(
         return True
 
 
-def _transact_blocking(driver: AsyncTransactionDriver, identity: ProcessedId, effect: Callable[[Any], None]) -> bool:
+def _transact_blocking(driver: NativeDriver, identity: ProcessedId, effect: Callable[[Any], None]) -> bool:
     async def call(resource: Any) -> None:
         effect(resource)
 
@@ -340,7 +338,7 @@ async def _step(result: Awaitable[T] | T) -> T:
     return await result if inspect.isawaitable(result) else result
 
 
-async def _begin(transaction: Transaction | AsyncTransaction, identity: ProcessedId) -> bool:
+async def _begin(transaction: Transaction | NativeInboxTransaction, identity: ProcessedId) -> bool:
     """Begin the transaction, or return False if the message is a duplicate whose effect is durable. Raises IdReused."""
     if await _step(transaction.begin()):
         return True
@@ -351,7 +349,7 @@ async def _begin(transaction: Transaction | AsyncTransaction, identity: Processe
     return False
 
 
-async def _commit(transaction: Transaction | AsyncTransaction) -> None:
+async def _commit(transaction: Transaction | NativeInboxTransaction) -> None:
     """Commit. If the connection is lost meanwhile, ask the database whether the commit succeeded."""
     try:
         await _step(transaction.commit())
@@ -360,7 +358,8 @@ async def _commit(transaction: Transaction | AsyncTransaction) -> None:
             raise
 
         await _step(transaction.confirm_replication())
-        transaction.report_recovered_commit(error)
+        if isinstance(transaction, Transaction):
+            transaction.report_recovered_commit(error)
 
 
 def _call_when_done(ended: Future[bool], function: Callable[[], None]) -> None:

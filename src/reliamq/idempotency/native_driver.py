@@ -1,13 +1,4 @@
-"""The transaction driver for native connections of asyncpg and psycopg.
-
-The server itself keeps a handler from committing. The transaction declares a cursor `WITH HOLD` whose query fails.
-PostgreSQL runs such a query as part of any commit, which therefore becomes a rollback, and it refuses to prepare such a
-transaction. reliamq closes the cursor in the round trip of its own COMMIT. That fails in any other transaction, so it
-also proves that this is still the one with the processed id.
-
-A rollback cannot be prevented this way. The lent connection refuses it, except through psycopg's `pgconn`, and refuses
-every statement after it. Further commands through `pgconn` may have committed, so the message becomes a dead letter.
-"""
+"""The transaction driver for native connections of asyncpg and psycopg."""
 
 from __future__ import annotations
 
@@ -23,15 +14,15 @@ from sqlalchemy.exc import TimeoutError as PoolTimeout
 
 from reliamq.database import now_seconds
 from reliamq.database.faults import DATA_STATES, RETRIABLE_STATES
-from reliamq.database.native import Loan, NativeSource, NativeTransaction, loan_of
-from reliamq.database.native.loan import ENDED_EARLY
+from reliamq.database.fence.loan import ENDED_EARLY, LIFT_FENCE, SET_FENCE, Loan, loan_of
+from reliamq.database.native import NativeSource, NativeTransaction
 from reliamq.database.native.sql import literal, quoted
 from reliamq.database.native.transaction import Preparable
 from reliamq.database.replication import SHOW_WARNINGS, UnreplicatedCommit
 from reliamq.database.stale_plans import is_stale_plan
 from reliamq.handlers import DeadLetter
 from reliamq.handlers.fingerprints import fingerprint_in
-from reliamq.idempotency.drivers import ID_DISAPPEARED, AsyncTransaction, AsyncTransactionDriver
+from reliamq.idempotency.drivers import ID_DISAPPEARED, POOL_EXHAUSTED
 from reliamq.idempotency.late_threads import OUTAGE_PAUSE
 from reliamq.idempotency.lock_timeouts import postgresql_lock_timeouts
 from reliamq.idempotency.lock_waits import LockTimeouts, LockWaits
@@ -39,15 +30,10 @@ from reliamq.idempotency.tables import key_of, processed
 from reliamq.spi import EffectBusy, ProcessedId, TransactionRequired
 from reliamq.telemetry.errors import mark_safe
 
-__all__ = ["NativeDriver", "is_native_batch", "mark_natively"]
+__all__ = ["NativeDriver", "NativeInboxTransaction", "is_native_batch"]
 
 UNIQUE_VIOLATION = "23505"  # PostgreSQL, appendix A
-SET_FENCE = (
-    "DECLARE reliamq_fence NO SCROLL CURSOR WITH HOLD FOR "
-    "SELECT pg_catalog.current_setting('a handler must not commit its transaction; reliamq does that')"
-)
 KEY_COLUMNS = processed.primary_key.columns.keys()  # in the order of `key_of`
-LIFT_FENCE = "CLOSE reliamq_fence"
 NOW = str(now_seconds().compile(dialect=postgresql.dialect()))  # type: ignore[no-untyped-call]  # not annotated there
 
 
@@ -59,8 +45,8 @@ class TransactionEnded(DeadLetter, TransactionRequired):
         mark_safe(self)
 
 
-class NativeDriver(AsyncTransactionDriver):
-    """Runs each transaction on a connection from a pool.
+class NativeDriver:
+    """Runs each transaction on a connection from a pool. `TransactionDriver` describes `open` and `is_conflict`.
 
     Statements have literals instead of parameters, because only then can several of them share a round trip.
 
@@ -81,13 +67,13 @@ class NativeDriver(AsyncTransactionDriver):
         self.settings = [] if idle is None else [f"SET LOCAL idle_in_transaction_session_timeout = {literal(idle)}"]
 
     @asynccontextmanager
-    async def open(self, identity: ProcessedId) -> AsyncIterator[AsyncTransaction]:
+    async def open(self, identity: ProcessedId) -> AsyncIterator[NativeInboxTransaction]:
         if self._ended_early and identity in self._ended_early:
             self._ended_early.discard(identity)
             raise TransactionEnded
 
         transaction = NativeTransaction(self._source)
-        attempt = _InboxTransaction(self, transaction, identity)
+        attempt = NativeInboxTransaction(self, transaction, identity)
         try:
             async with transaction:
                 yield attempt
@@ -130,7 +116,9 @@ class NativeDriver(AsyncTransactionDriver):
         return f"SELECT 1 FROM {self._table} WHERE {_has_key(identity)} AND {differs}"  # noqa: S608  # quoted
 
 
-class _InboxTransaction(AsyncTransaction):
+class NativeInboxTransaction:
+    """The steps of a `Transaction`, which states their contract. For a plain `def` handler, the coroutines block."""
+
     def __init__(self, driver: NativeDriver, transaction: NativeTransaction, identity: ProcessedId) -> None:
         self._driver = driver
         self._transaction = transaction
@@ -139,6 +127,7 @@ class _InboxTransaction(AsyncTransaction):
         self.other_ids: list[ProcessedId] = []  # of a batch
 
     def lend(self) -> Any:
+        """Return what the handler receives. This is called once, after `begin`."""
         connection = self._transaction.lend()
         cast("Loan", loan_of(connection)).owner = self
         return connection
@@ -195,8 +184,7 @@ class _InboxTransaction(AsyncTransaction):
         try:
             await self._transaction.begin(*driver.settings, insert, *then)
         except PoolTimeout as error:
-            reason = "all connections to the database are in use, or still being opened; are handlers slow, or hung?"
-            raise EffectBusy(OUTAGE_PAUSE, reason) from error
+            raise EffectBusy(OUTAGE_PAUSE, POOL_EXHAUSTED) from error
         except Exception as error:  # driver errors have no common base class
             if _state_of(error) == UNIQUE_VIOLATION:  # no statement of the user's has run
                 return False
@@ -205,11 +193,6 @@ class _InboxTransaction(AsyncTransaction):
             # EffectBusy uses up no attempt. Otherwise a ten-minute outage would dead-letter every message.
             raise EffectBusy(OUTAGE_PAUSE, f"the database takes no processed ids: {_summarize(error)}") from error
         return True
-
-
-async def mark_natively(connection: object, identities: Sequence[ProcessedId]) -> None:
-    """Insert more processed ids in a handler's transaction. Raises the driver's error if one already exists."""
-    await cast("Loan", loan_of(connection)).owner.add_to_batch(identities)
 
 
 def is_native_batch(resource: object) -> bool:

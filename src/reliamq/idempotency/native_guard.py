@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any
+from typing import Any, cast
 
+from reliamq.database.fence.loan import Loan, loan_of
 from reliamq.database.native import run_blocking
 from reliamq.idempotency.inbox import TransactionGuard, apply_natively, apply_natively_in_thread
-from reliamq.idempotency.native_driver import mark_natively
 from reliamq.spi import ProcessedId
 
 __all__ = ["NativeBatches", "NativeGuard"]
@@ -18,11 +18,11 @@ class NativeBatches:
 
     async def mark_too_async(self, connection: Any, identities: Sequence[ProcessedId]) -> None:
         """Insert the processed ids of the other messages of a batch. Raises the driver's error if one exists."""
-        await mark_natively(connection, identities)
+        await cast("Loan", loan_of(connection)).owner.add_to_batch(identities)
 
     def mark_too(self, connection: Any, identities: Sequence[ProcessedId]) -> None:
         """Do what `mark_too_async` does, in a thread."""
-        run_blocking(mark_natively(connection, identities))
+        run_blocking(self.mark_too_async(connection, identities))
 
     def end_call(self, connection: Any) -> None:
         """Do nothing, because a connection has no pending changes to flush."""

@@ -37,6 +37,7 @@ __all__ = [
     "insert_id",
     "insert_id_on_postgresql",
     "row_of",
+    "select_id",
     "select_other_fingerprint",
     "touch_id",
 ]
@@ -58,10 +59,15 @@ def fingerprint_row(identity: ProcessedId) -> Row:
 
 
 @cache
+def select_id(table: Table) -> Select[Any]:
+    """Return a query that finds a processed id. It takes the parameters of the insert."""
+    return select(table.c.message_id).where(*(column == bindparam(column.name) for column in table.primary_key))
+
+
+@cache
 def select_other_fingerprint(table: Table) -> Select[Any]:
     """Return a query that finds a processed id if it has another fingerprint. It takes the parameters of the insert."""
-    key = [column == bindparam(column.name) for column in table.primary_key]
-    return select(table.c.message_id).where(*key, table.c.fingerprint != bindparam("fingerprint"))
+    return select_id(table).where(table.c.fingerprint != bindparam("fingerprint"))
 
 
 @cache

@@ -12,7 +12,7 @@ from psycopg.adapt import AdaptersMap
 
 from reliamq import idempotency
 from reliamq.database import open_engine, open_sync_engine
-from reliamq.database.native.psycopg_cursors import SQL_PARAMETERS
+from reliamq.database.fence.lent_psycopg import SQL_PARAMETERS
 from reliamq.database.session_state.tracking import REGISTRATIONS
 from reliamq.idempotency import TransactionGuard
 from tests.core.database.test_direct_inserts import new_id, nothing

@@ -11,11 +11,11 @@ from pathlib import Path
 
 import anyio
 import pytest
-from sqlalchemy import text
+from sqlalchemy import Column, Enum, MetaData, Table, text
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncEngine
 
-from reliamq.database import is_retriable, lacks_table, open_engine, open_sync_engine
+from reliamq.database import create_missing_tables, has_table, is_retriable, lacks_table, open_engine, open_sync_engine
 from reliamq.spi import ConfigurationError, MissingExtra
 from tests import ROOT
 from tests.support.databases import DRIVERS, database_url
@@ -145,3 +145,14 @@ async def test_a_missing_table_is_distinguished_from_other_errors(
     assert not lacks_table(missing.value, "elsewhere")
     assert not lacks_table(other.value, "nothing")
     assert not is_retriable(missing.value)
+
+
+def test_a_missing_table_is_created_although_its_enum_type_exists(postgresql_url: str) -> None:
+    metadata = MetaData()
+    state = Enum("open", "paid", name="order_state")
+    tables = [Table(name, metadata, Column("state", state)) for name in ("orders", "archived_orders")]
+
+    with open_sync_engine(postgresql_url) as engine, engine.begin() as connection:
+        for table in tables:
+            create_missing_tables(connection, metadata, [table])
+            assert has_table(connection, table)

@@ -8,7 +8,7 @@ from contextlib import closing
 import pytest
 
 from reliamq.database import open_sync_engine
-from reliamq.database.transaction_control import ends_transaction
+from reliamq.database.fence.statements import ends_transaction
 
 TEXTS = 600
 FRAGMENTS = [*"'\"`\\;#$[]*/-eé \n\r", "--", "-- ", "/*", "*/", "$$", "$a$", "E'", "; COMMIT; ", "; END"]

@@ -14,8 +14,8 @@ import psycopg
 import pytest
 from psycopg import sql
 
-from reliamq.database.native import loan
-from reliamq.database.native.asyncpg_link import SQL_PARAMETERS
+from reliamq.database.fence import loan
+from reliamq.database.fence.lent_asyncpg import SQL_PARAMETERS
 from reliamq.spi import TransactionRequired
 from tests.support.early_commits import EARLY_COMMITS
 from tests.support.tiers import full

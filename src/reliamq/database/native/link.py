@@ -6,7 +6,7 @@ import time
 from abc import ABC, abstractmethod
 from typing import Any
 
-from reliamq.database.native.loan import Loan
+from reliamq.database.fence.loan import Loan
 from reliamq.database.replication import CancelledWait
 from reliamq.database.session_state import SessionState
 

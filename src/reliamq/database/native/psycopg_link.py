@@ -9,17 +9,16 @@ from __future__ import annotations
 
 import socket
 from contextlib import suppress
-from typing import Any, NoReturn
+from typing import Any
 
 import anyio
 import psycopg
 from psycopg.pq import TransactionStatus
 from psycopg.rows import tuple_row
 
+from reliamq.database.fence.lent_psycopg import LentAsyncConnection, LentConnection
+from reliamq.database.fence.loan import Loan
 from reliamq.database.native.link import ROLLBACK_SECONDS, Link
-from reliamq.database.native.loan import MUST_NOT_END, Loan
-from reliamq.database.native.psycopg_cursors import check_lent_cursors
-from reliamq.spi import TransactionRequired
 
 __all__ = ["AsyncPsycopgLink", "PsycopgLink"]
 
@@ -82,7 +81,7 @@ class _PsycopgLink(Link):
         self._loan = loan
         self.note_checked_operation()
         lent: Any = object.__new__(connection_class)
-        vars(lent).update(vars(self.connection), _reliamq_loan=loan, _reliamq_link=self)
+        vars(lent).update(vars(self.connection), _reliamq_loan=loan, _reliamq_note_checked=self.note_checked_operation)
         return lent
 
 
@@ -128,62 +127,3 @@ class PsycopgLink(_PsycopgLink):
 
     def lend(self, loan: Loan) -> Any:
         return self._copy(LentConnection, loan)
-
-
-def _refuse(*_: object, **__: object) -> NoReturn:
-    raise TransactionRequired(MUST_NOT_END)
-
-
-async def _refuse_async(*_: object, **__: object) -> NoReturn:
-    raise TransactionRequired(MUST_NOT_END)
-
-
-class _Lent:
-    """What both lent connections share. psycopg sends every statement through their method `wait`."""
-
-    _reliamq_loan: Loan
-    _reliamq_link: _PsycopgLink
-
-    def __del__(self) -> None:
-        """Do not warn about the open connection, because it belongs to the pool."""
-
-    def __repr__(self) -> str:
-        return f"<{type(self).__name__} of psycopg at {id(self):#x}>"
-
-    @property
-    def pgconn(self) -> Any:
-        self._reliamq_loan.check_not_over()
-        return vars(self)["pgconn"]
-
-    @property
-    def closed(self) -> bool:
-        return self._reliamq_loan.is_over or vars(self)["pgconn"].status == psycopg.pq.ConnStatus.BAD
-
-
-class LentAsyncConnection(_Lent, psycopg.AsyncConnection[Any]):  # type: ignore[misc,override]  # see `_Lent`
-    """A pooled connection, for the duration of a loan."""
-
-    commit = rollback = close = __aenter__ = _refuse_async
-
-    async def wait(self, gen: Any, *args: Any, **kwargs: Any) -> Any:
-        with self._reliamq_loan:
-            try:
-                return await super().wait(gen, *args, **kwargs)
-            finally:
-                self._reliamq_link.note_checked_operation()
-
-
-class LentConnection(_Lent, psycopg.Connection[Any]):  # type: ignore[misc,override]  # see `_Lent`
-    """A pooled connection, for the duration of a loan."""
-
-    commit = rollback = close = __enter__ = _refuse
-
-    def wait(self, gen: Any, *args: Any, **kwargs: Any) -> Any:
-        with self._reliamq_loan:
-            try:
-                return super().wait(gen, *args, **kwargs)
-            finally:
-                self._reliamq_link.note_checked_operation()
-
-
-check_lent_cursors()

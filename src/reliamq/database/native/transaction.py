@@ -10,8 +10,8 @@ from zlib import crc32
 
 from reliamq.database.connecting import NEW_SECONDS, REFUSES_WRITES
 from reliamq.database.faults import IN_FAILED_TRANSACTION, codes_of
+from reliamq.database.fence.loan import ENDED_EARLY, GONE, Loan
 from reliamq.database.native.link import Link
-from reliamq.database.native.loan import ENDED_EARLY, GONE, Loan
 from reliamq.database.native.pool import NativePool
 from reliamq.database.native.sql import quoted, schemas_in
 from reliamq.database.replication import UnreplicatedCommit
@@ -143,18 +143,15 @@ class NativeTransaction:
             raise UnreplicatedCommit
         if status == "ROLLBACK":  # PostgreSQL's answer to the COMMIT of a failed transaction
             raise TransactionRequired(GONE)
-        self.report_commit()
+
+        callbacks = {} if self._loan is None else self._loan.on_commit
+        while callbacks:
+            callbacks.popitem()[1]()
 
     @property
     def is_commit_unknown(self) -> bool:
         """Whether the connection was lost during `commit`."""
         return self._is_commit_sent and self._link is not None and self._link.is_closed()
-
-    def report_commit(self) -> None:
-        """Call the functions that were registered for the commit, unless they have been called."""
-        callbacks = {} if self._loan is None else self._loan.on_commit
-        while callbacks:
-            callbacks.popitem()[1]()
 
     async def release(self, error: BaseException | None = None) -> None:
         """Roll back and return the connection, if there is one. `error` is the exception that ended the work."""

@@ -1,9 +1,11 @@
-"""Passes the SQL text of psycopg's cursors through `Loan.checked`.
+"""The psycopg connections that the user's code receives. The SQL text of their cursors passes through the `Loan`.
 
 `cursor_factory` is not enough, because `ClientCursor(connection)` bypasses it, and the connection never sees a cursor's
 text. Nor can the server take over: it commits the INSERT of `ROLLBACK; INSERT …`, and does not report a `SET ROLE` that
 would reach the next handler. So the public methods of the cursor classes are wrapped, as tracing libraries do. On a
 connection that reliamq has not lent, the wrappers only forward their arguments.
+
+Commands through `connection.pgconn` bypass all of this. `Link.has_ended` detects that they have ended the transaction.
 """
 
 from __future__ import annotations
@@ -11,21 +13,78 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable
 from functools import wraps
-from typing import Any
+from typing import Any, NoReturn
 
 import psycopg
 from psycopg import sql
 
-from reliamq.database.native.loan import Loan, loan_of
+from reliamq.database.fence.loan import MUST_NOT_END, Loan, loan_of
+from reliamq.spi import TransactionRequired
 
-__all__ = ["check_lent_cursors"]
+__all__ = ["LentAsyncConnection", "LentConnection"]
 
 SQL_PARAMETERS = {"execute": "query", "executemany": "query", "stream": "query", "copy": "statement"}
 """The name of the first parameter of each method that takes SQL."""
 
 
-def check_lent_cursors() -> None:
-    """Wrap the methods of all of psycopg's cursor classes, wherever they are defined. Call this once."""
+def _refuse(*_: object, **__: object) -> NoReturn:
+    raise TransactionRequired(MUST_NOT_END)
+
+
+async def _refuse_async(*_: object, **__: object) -> NoReturn:
+    raise TransactionRequired(MUST_NOT_END)
+
+
+class _Lent:
+    """What both lent connections share. psycopg sends every statement through their method `wait`."""
+
+    _reliamq_loan: Loan
+    _reliamq_note_checked: Callable[[], None]
+
+    def __del__(self) -> None:
+        """Do not warn about the open connection, because it belongs to the pool."""
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} of psycopg at {id(self):#x}>"
+
+    @property
+    def pgconn(self) -> Any:
+        self._reliamq_loan.check_not_over()
+        return vars(self)["pgconn"]
+
+    @property
+    def closed(self) -> bool:
+        return self._reliamq_loan.is_over or vars(self)["pgconn"].status == psycopg.pq.ConnStatus.BAD
+
+
+class LentAsyncConnection(_Lent, psycopg.AsyncConnection[Any]):  # type: ignore[misc,override]  # see `_Lent`
+    """A pooled connection, for the duration of a loan."""
+
+    commit = rollback = close = __aenter__ = _refuse_async
+
+    async def wait(self, gen: Any, *args: Any, **kwargs: Any) -> Any:
+        with self._reliamq_loan:
+            try:
+                return await super().wait(gen, *args, **kwargs)
+            finally:
+                self._reliamq_note_checked()
+
+
+class LentConnection(_Lent, psycopg.Connection[Any]):  # type: ignore[misc,override]  # see `_Lent`
+    """A pooled connection, for the duration of a loan."""
+
+    commit = rollback = close = __enter__ = _refuse
+
+    def wait(self, gen: Any, *args: Any, **kwargs: Any) -> Any:
+        with self._reliamq_loan:
+            try:
+                return super().wait(gen, *args, **kwargs)
+            finally:
+                self._reliamq_note_checked()
+
+
+def _check_lent_cursors() -> None:
+    """Wrap the methods of all of psycopg's cursor classes, wherever they are defined."""
     exported = [value for value in vars(psycopg).values() if isinstance(value, type)]
     classes = [value for value in exported if value.__name__.endswith("Cursor")]
     wrappers: list[object] = []
@@ -67,3 +126,6 @@ def _checked(loan: Loan, connection: Any, query: Any, parameters: object) -> Any
     # A template string, whose values are parameters or quoted
     loan.checked(" ".join(query.strings))
     return query + type(query)(loan.suffix)
+
+
+_check_lent_cursors()

@@ -12,14 +12,12 @@ import logging
 from collections.abc import Callable
 from typing import Any, NoReturn
 
-from reliamq.database import MYSQL
 from reliamq.database.faults import IDLE, has_code, status_of
-from reliamq.database.transaction_control import ends_transaction
-from reliamq.handlers import DeadLetter
+from reliamq.database.fence.statements import ends_transaction
+from reliamq.database.tables import MYSQL
 from reliamq.spi import ProcessedId, TransactionRequired
-from reliamq.telemetry.errors import mark_safe
 
-__all__ = ["GONE", "MUST_NOT_END", "CommitFence", "allow_driver_commit", "partly_applied", "refuse_driver_commit"]
+__all__ = ["GONE", "MUST_NOT_END", "CommitFence", "allow_driver_commit", "refuse_driver_commit"]
 
 logger = logging.getLogger("reliamq.idempotency")
 
@@ -36,11 +34,6 @@ GONE = (
 COMMITTED_EARLY = (
     "message %s, group %s: the handler's transaction was committed early, in a stored procedure or on the driver's "
     "own cursor, so a crash would leave only a part of the effect; remove that commit"
-)
-PARTLY_APPLIED = (
-    "only a part of the effect may be committed: the handler failed after its transaction had ended early, and the "
-    "processed id exists. Look for a commit in a stored procedure or on the driver's own cursor, and remove it. "
-    "Complete the effect manually, because a replay is skipped as a duplicate"
 )
 
 
@@ -91,21 +84,12 @@ class CommitFence:
         if self._is_gone:
             raise TransactionRequired(GONE)
 
-    def check_failure(self, error: Exception, *, can_inspect: bool) -> None:
-        """Raise DeadLetter if a failed attempt has committed a part of its effect.
-
-        Args:
-            error: The failure.
-            can_inspect: Whether the connection still shows what the handler did to the transaction.
-        """
-        if can_inspect:
-            try:
-                self._stop_watching()
-            except Exception as secondary:  # probably a lost connection. It must not replace the handler's error
-                logger.info("cannot inspect the transaction of a failed handler: %s", type(secondary).__name__)
-
-        if self.has_committed:
-            raise partly_applied() from error
+    def inspect_failure(self) -> None:
+        """Update `has_committed` after a failure, while the connection still shows what the handler has done."""
+        try:
+            self._stop_watching()
+        except Exception as error:  # probably a lost connection. It must not replace the handler's error
+            logger.info("cannot inspect the transaction of a failed handler: %s", type(error).__name__)
 
     def _stop_watching(self) -> None:
         if self._is_watching and (self._is_idle() or self._has_lost_savepoint()):
@@ -139,13 +123,6 @@ class CommitFence:
                 raise
             return True
         return False
-
-
-def partly_applied() -> DeadLetter:
-    """Return the error for a message whose handler failed after an early commit."""
-    error = DeadLetter(PARTLY_APPLIED)
-    mark_safe(error)
-    return error
 
 
 def refuse_driver_commit(driver: Any) -> None:

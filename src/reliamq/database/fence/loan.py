@@ -1,4 +1,13 @@
-"""Limits the use of a pooled connection by the user's code to one transaction."""
+"""Limits the use of a pooled connection by the user's code to one transaction.
+
+The server itself keeps a handler from committing. The transaction declares a cursor `WITH HOLD` whose query fails.
+PostgreSQL runs such a query as part of any commit, which therefore becomes a rollback, and it refuses to prepare such a
+transaction. reliamq closes the cursor in the round trip of its own COMMIT. That fails in any other transaction, so it
+also proves that this is still the one with the processed id.
+
+A rollback cannot be prevented this way. The lent connection refuses it, except through psycopg's `pgconn`, and refuses
+every statement after it. Further commands through `pgconn` may have committed, so the message becomes a dead letter.
+"""
 
 from __future__ import annotations
 
@@ -7,11 +16,17 @@ from typing import Any
 
 from sqlalchemy import URL
 
+from reliamq.database.fence.statements import ends_transaction
 from reliamq.database.session_state import SessionState
-from reliamq.database.transaction_control import ends_transaction
 from reliamq.spi import TransactionRequired
 
-__all__ = ["ENDED_EARLY", "GONE", "MUST_NOT_END", "Loan", "loan_of"]
+__all__ = ["ENDED_EARLY", "GONE", "LIFT_FENCE", "MUST_NOT_END", "SET_FENCE", "Loan", "loan_of"]
+
+SET_FENCE = (
+    "DECLARE reliamq_fence NO SCROLL CURSOR WITH HOLD FOR "
+    "SELECT pg_catalog.current_setting('a handler must not commit its transaction; reliamq does that')"
+)
+LIFT_FENCE = "CLOSE reliamq_fence"
 
 MUST_NOT_END = (
     "this connection's transaction belongs to reliamq, which commits it when the handler or block has ended. Raise an "

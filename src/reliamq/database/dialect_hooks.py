@@ -1,0 +1,101 @@
+"""The only module that replaces methods of SQLAlchemy's dialects and pools, where no event would do.
+
+Each method is replaced once. `CommitHooks` and `RollbackHooks` have a slot for each module that takes part, and call
+the slots in a fixed order, whichever was filled first. Every other method has one owner, listed in `SingleOwnerMethod`.
+A dialect subclass is no alternative: it needs a driver name of its own, which changes `engine.url`.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from functools import partial
+from typing import Any, Literal, TypeAlias, TypeVar
+
+from sqlalchemy import Dialect, Pool
+
+__all__ = ["CommitHooks", "commit_hooks", "rollback_hooks", "wrap_method"]
+
+SingleOwnerMethod: TypeAlias = Literal[
+    "do_ping",  # pinging.py
+    "do_rollback_to_savepoint",  # direct.py
+    "_set_connection_characteristics",  # sqlalchemy_internals.py
+    "connect",  # of a pool; elastic_pool.py
+]
+H = TypeVar("H", "CommitHooks", "RollbackHooks")
+
+_lock = threading.Lock()
+
+
+class CommitHooks:
+    """Replaces `do_commit`. Each hook receives the pooled connection.
+
+    Attributes:
+        fence: First, raises an error if this is a handler's own commit (fence/sessions.py).
+        pooler: Second, commits a changed session behind a pooler, and returns True if it did (session_engines.py).
+        replication: Last, surrounds the driver's commit to detect a cancelled wait for a standby (replication.py).
+    """
+
+    def __init__(self, default: Callable[[Any], None]) -> None:
+        self._default = default
+        self.fence: Callable[[Any], None] | None = None
+        self.pooler: Callable[[Any], bool] | None = None
+        self.replication: Callable[[Any], AbstractContextManager[None]] | None = None
+
+    def __call__(self, connection: Any) -> None:
+        if self.fence is not None:
+            self.fence(connection)
+        if self.pooler is not None and self.pooler(connection):
+            return
+
+        if self.replication is None:
+            self._default(connection)
+        else:
+            with self.replication(connection):
+                self._default(connection)
+
+
+class RollbackHooks:
+    """Replaces `do_rollback`. Each hook receives the pooled connection, and returns True if nothing is left to do.
+
+    Attributes:
+        pooler: First, closes a changed session behind a pooler (session_engines.py).
+        direct_inserts: Second, skips an idle psycopg connection, or forgets its prepared statements (direct.py).
+    """
+
+    def __init__(self, default: Callable[[Any], None]) -> None:
+        self._default = default
+        self.pooler: Callable[[Any], bool] | None = None
+        self.direct_inserts: Callable[[Any], bool] | None = None
+
+    def __call__(self, connection: Any) -> None:
+        if self.pooler is not None and self.pooler(connection):
+            return
+        if self.direct_inserts is not None and self.direct_inserts(connection):
+            return
+        self._default(connection)
+
+
+def commit_hooks(dialect: Dialect) -> CommitHooks:
+    """Return the commit hooks of a dialect, which other threads may be using already."""
+    hooks = dialect.do_commit
+    return hooks if isinstance(hooks, CommitHooks) else _install(dialect, "do_commit", CommitHooks)
+
+
+def rollback_hooks(dialect: Dialect) -> RollbackHooks:
+    """Return the rollback hooks of a dialect."""
+    return _install(dialect, "do_rollback", RollbackHooks)
+
+
+def wrap_method(target: Dialect | Pool, name: SingleOwnerMethod, wrapper: Callable[..., object]) -> None:
+    """Replace a method on a new engine's dialect or pool. `wrapper` receives the original, and then its arguments."""
+    setattr(target, name, partial(wrapper, getattr(target, name)))
+
+
+def _install(dialect: Dialect, name: str, hooks_class: type[H]) -> H:
+    with _lock:
+        method = getattr(dialect, name)
+        hooks = method if isinstance(method, hooks_class) else hooks_class(method)
+        setattr(dialect, name, hooks)
+        return hooks
