@@ -10,8 +10,8 @@ from contextlib import AsyncExitStack, asynccontextmanager
 
 from aiormq.exceptions import AMQPError, ChannelAccessRefused, ChannelLockedResource, ChannelPreconditionFailed
 
-from reliamq.spi import Finding, Foreign, Severity, TopicSpec, return_topic
-from reliamq_rabbitmq.audit.audit import audit
+from reliamq.spi import Durability, Finding, Foreign, Severity, TopicSpec, return_topic
+from reliamq_rabbitmq.audit.audit import AuditResult, audit
 from reliamq_rabbitmq.audit.external import check_type
 from reliamq_rabbitmq.audit.partitions import partition_findings
 from reliamq_rabbitmq.catalog.declarations import Declarations
@@ -75,12 +75,15 @@ class RabbitmqStorage:
 
     async def audit(self, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
         """Report the broker's unsafe settings; see `reliamq.spi.Storage.audit`."""
+        return (await self._audit(topics)).findings
+
+    async def _audit(self, topics: Sequence[TopicSpec]) -> AuditResult:
         with translate_errors(self._settings, "auditing", at_startup=True):
-            findings = await audit(self._connection, self._settings, topics)
+            result = await audit(self._connection, self._settings, topics)
 
         if self._declarations is not None:
-            self._declarations.note_audit(findings)
-        return findings
+            self._declarations.note_audit(result.about_nodes)
+        return result
 
     async def _declare(self, spec: TopicSpec) -> Sequence[Finding]:
         await self._check_cluster_after_loss(spec)
@@ -113,8 +116,9 @@ class RabbitmqStorage:
         is_lost = self._declarations.is_lost(spec.name)
         if not is_lost and spec.foreign is None:
             is_lost = await unless_refused(exchange_exists(self._connection, self._settings, spec.name)) is False
-        if is_lost:
-            await self._declarations.require_enough_nodes(self, spec)
+        if is_lost and spec.durability >= Durability.REPLICATED:
+            result = await self._audit([spec])
+            self._declarations.require_enough_nodes(spec, result.about_nodes)
 
     async def _declare_external(self, spec: TopicSpec, external: Foreign) -> None:
         """Create the missing groups of an external topic, and change nothing else (C13)."""

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 from itertools import chain
 from shlex import quote
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from reliamq.parts.rules import Audit
 from reliamq.spi import Durability, Finding, Foreign, Severity, TopicSpec
@@ -30,7 +30,7 @@ from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.client import Connection
 from reliamq_rabbitmq.wire.connection import version_of
 
-__all__ = ["audit"]
+__all__ = ["AuditResult", "audit"]
 
 T = TypeVar("T")
 REFUSED_LOOKUP_FIX = "Give this user access to the management API, or run the audit as the user that declares."
@@ -39,7 +39,19 @@ STREAM_QUEUE_REQUIRED_SINCE = (3, 12)
 """From this version on, the feature flag `stream_queue` is always enabled."""
 
 
-async def audit(connection: Connection, settings: RabbitmqSettings, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
+class AuditResult(NamedTuple):
+    """The result of an audit.
+
+    Attributes:
+        findings: All findings.
+        about_nodes: Those which say that the cluster has too few nodes, or that their number cannot be read.
+    """
+
+    findings: Sequence[Finding]
+    about_nodes: Sequence[Finding]
+
+
+async def audit(connection: Connection, settings: RabbitmqSettings, topics: Sequence[TopicSpec]) -> AuditResult:
     """Return the findings about the cluster, this client, and these topics with their groups.
 
     The client's errors (`wire.connection.CLIENT_ERRORS`) pass through.
@@ -61,9 +73,9 @@ class _AuditRun:
         self._management = management
         self._unseen: dict[str, ManagementError] = {}
 
-    async def run(self, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
+    async def run(self, topics: Sequence[TopicSpec]) -> AuditResult:
         """Run all checks, and return the findings without duplicates."""
-        nodes = await self._fetch(ManagementClient.nodes, "nodes")
+        nodes = await self._fetch(ManagementClient.nodes, rules.NODES)
         policies = await self._fetch(ManagementClient.policies, "policies")
         checker = Checker(self._settings, version_of(self._connection), nodes, policies or ())
         snapshot = await self._fetch_topology(topics)
@@ -79,17 +91,23 @@ class _AuditRun:
         if snapshot is not None:
             checker.check_shared_queues(common, snapshot)
 
-        self._report_unseen(common)
-        return list(dict.fromkeys(chain(common.findings, *topic_findings)))
+        about_nodes = [finding for finding in common.findings if finding.setting == rules.NODES]
+        unseen = self._report_unseen(common)
+        if rules.NODES in unseen:
+            about_nodes.append(unseen[rules.NODES])
+        return AuditResult(list(dict.fromkeys(chain(common.findings, *topic_findings))), about_nodes)
 
-    def _report_unseen(self, audit: Audit) -> None:
-        """Add one finding for each distinct failure of the management API."""
+    def _report_unseen(self, audit: Audit) -> dict[str, Finding]:
+        """Add one finding for each distinct failure of the management API, and return the finding of each subject."""
         by_cause: dict[tuple[str, str], list[str]] = {}
         for subject, error in self._unseen.items():
             by_cause.setdefault((error.detail, error.fix), []).append(subject)
 
-        for (detail, fix), things in by_cause.items():
-            audit.unseen(f"cluster {self._settings.url}", ", ".join(things), f"not seen ({detail})", fix)
+        findings: dict[str, Finding] = {}
+        for (detail, fix), subjects in by_cause.items():
+            audit.unseen(f"cluster {self._settings.url}", ", ".join(subjects), f"not seen ({detail})", fix)
+            findings |= dict.fromkeys(subjects, audit.findings[-1])
+        return findings
 
     # --- the management API ----------------------------------------------------------------------------------------
 

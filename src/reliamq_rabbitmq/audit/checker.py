@@ -69,7 +69,7 @@ class Checker:
             audit.check(rules.NODE, {"in use": {"version": version}}, kind="node")
         else:
             down = values.format_names(node.name for node in self.nodes if not node.running)
-            audit.check(rules.CLUSTER, {cluster: {"nodes": len(self.nodes), "nodes that do not run": down}})
+            audit.check(rules.CLUSTER, {cluster: {rules.NODES: len(self.nodes), "nodes that do not run": down}})
             observed = {node.name: values.node_values(node) for node in self.nodes if node.running}
             audit.check(rules.NODE, observed, kind="node", untold=UNREPORTED_NODES_FIX)
 

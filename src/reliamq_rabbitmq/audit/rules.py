@@ -33,6 +33,7 @@ ONLY_EXTERNAL_BINDINGS = "none bound, but other queues or exchanges are"
 DROPPING = "and a full queue drops its oldest messages"
 NO_MAJORITY = "which is not a majority"
 LENGTHS = ("max-length", "max-length-bytes")
+NODES = "nodes"
 STREAM_QUEUE = "feature flag stream_queue"
 
 
@@ -193,7 +194,7 @@ def _unaffected(first: str, fixed: str) -> Callable[[str], bool]:
 
 
 CLUSTER = (
-    replicated("nodes", 3, TOO_FEW_NODES, ADD_NODES),
+    replicated(NODES, 3, TOO_FEW_NODES, ADD_NODES),
     replicated("nodes that do not run", "none", QUORUM_AT_RISK, "Start them.", RISKS),
     always(STREAM_QUEUE, "true", AT_MOST_ONCE, "rabbitmqctl enable_feature_flag stream_queue"),
 )

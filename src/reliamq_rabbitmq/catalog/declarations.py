@@ -11,7 +11,7 @@ from functools import partial
 
 from reliamq.parts.data_loss import report_data_loss
 from reliamq.runtime.outage_log import OutageLog
-from reliamq.spi import BrokerUnavailable, Durability, DurabilityError, Finding, Severity, Storage, TopicSpec
+from reliamq.spi import BrokerUnavailable, DurabilityError, Finding, Severity, Storage, TopicSpec
 from reliamq_rabbitmq.catalog.topology import is_deleted, unless_refused
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.connection import open_connection, translate_errors
@@ -49,9 +49,9 @@ class Declarations:
         """Record a number of partitions that was seen, so that a lost topic does not return with fewer."""
         self._partition_counts[topic] = max(count, self._partition_counts.get(topic, 0))
 
-    def note_audit(self, findings: Sequence[Finding]) -> None:
+    def note_audit(self, about_nodes: Sequence[Finding]) -> None:
         """Record whether this process can normally read the number of nodes."""
-        if not any(finding.severity is Severity.UNSEEN for finding in _about_nodes(findings)):
+        if not any(finding.severity is Severity.UNSEEN for finding in about_nodes):
             self._has_seen_nodes = True
 
     def has_topic(self, topic: str) -> bool:
@@ -111,15 +111,11 @@ class Declarations:
         async with self._open_storage() as storage:
             self._raise_if_unsafe(spec, await storage.declare([spec]))
 
-    async def require_enough_nodes(self, storage: Storage, spec: TopicSpec) -> None:
+    def require_enough_nodes(self, spec: TopicSpec, about_nodes: Sequence[Finding]) -> None:
         """Raise BrokerUnavailable while a cluster is forming, because new queues would keep too few members."""
-        if spec.durability < Durability.REPLICATED:
-            return
+        self._raise_if_unsafe(spec, about_nodes)
 
-        findings = _about_nodes(await storage.audit([spec]))
-        self._raise_if_unsafe(spec, findings)
-
-        unseen = next((finding for finding in findings if finding.severity is Severity.UNSEEN), None)
+        unseen = next((finding for finding in about_nodes if finding.severity is Severity.UNSEEN), None)
         if unseen is None:
             return
         if self._has_seen_nodes:  # the node of the management API may be the last to join
@@ -150,8 +146,3 @@ class Declarations:
                     if not await unless_refused(is_deleted(connection, settings, spec.name, group.name))
                 ]
         return replace(spec, groups=tuple(groups))
-
-
-def _about_nodes(findings: Sequence[Finding]) -> list[Finding]:
-    """Return the findings about the number of nodes. One finding lists all settings that a failure made unreadable."""
-    return [finding for finding in findings if "nodes" in finding.setting.split(", ")]
