@@ -12,11 +12,11 @@ from collections.abc import AsyncIterator, Awaitable, Hashable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Protocol
 from weakref import WeakValueDictionary
 
 import anyio
 
+from reliamq.brokers import TopicPublisher
 from reliamq.claim_check.transform import ClaimCheckTransform, Transforms
 from reliamq.publishing.publisher import publish_in_loop
 from reliamq.runtime.backoff import RetryDelay
@@ -28,12 +28,6 @@ logger = logging.getLogger("reliamq.claim_check")
 
 MAX_REQUESTS = 8
 CLOSED = "the publisher was closed before the body was uploaded to the object store"
-
-
-class MessagePublisher(Protocol):
-    """The publisher behind `Topic.publish`."""
-
-    def publish(self, message: Message, *, deadline: timedelta) -> Awaitable[Confirmation]: ...
 
 
 @dataclass(eq=False)
@@ -48,7 +42,7 @@ class _Call:
 class _UploadingPublisher:
     """Wraps the application's publisher. Messages of topics without a claim check pass straight through."""
 
-    def __init__(self, publisher: MessagePublisher, transforms: Transforms) -> None:
+    def __init__(self, publisher: TopicPublisher, transforms: Transforms) -> None:
         self._publisher = publisher
         self._transforms = transforms
         self._loop = asyncio.get_running_loop()
@@ -130,8 +124,8 @@ class _UploadingPublisher:
 
 @asynccontextmanager
 async def uploading_publisher(
-    publisher: MessagePublisher, transforms: Transforms, close_deadline: timedelta
-) -> AsyncIterator[MessagePublisher]:
+    publisher: TopicPublisher, transforms: Transforms, close_deadline: timedelta
+) -> AsyncIterator[TopicPublisher]:
     """Wrap the application's publisher during the block, and then wait up to `close_deadline` for running uploads."""
     uploading = _UploadingPublisher(publisher, transforms)
     try:

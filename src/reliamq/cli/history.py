@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict
-from datetime import UTC, datetime
+from datetime import datetime
 from typing import Annotated
 
 import typer
@@ -14,6 +14,7 @@ from reliamq.cli.application import load_app
 from reliamq.cli.arguments import Json, Target
 from reliamq.cli.runner import run_async
 from reliamq.cli.terminal import print_notice
+from reliamq.cli.times import format_precise_time
 from reliamq.history.results import FailedAttempt, GroupOutcome, MessageHistory, MessageState
 from reliamq.runtime.text import visible
 
@@ -105,7 +106,7 @@ def _details(message: MessageHistory, is_root: bool) -> Iterator[str]:
     )
     for label, time in times:
         if time is not None:
-            yield f"{_format_time(time)}  {label}"
+            yield f"{format_precise_time(time)}  {label}"
 
     if message.state in STATE_NOTES:
         yield STATE_NOTES[message.state]
@@ -120,7 +121,7 @@ def _group_lines(outcome: GroupOutcome) -> Iterator[str]:
     yield from _failure_lines(name, outcome.failures)
 
     line = f"{name}: {outcome.state}" + (f": {outcome.detail}" if outcome.detail else "")
-    yield line if outcome.at is None else f"{_format_time(outcome.at)}  {line}"
+    yield line if outcome.at is None else f"{format_precise_time(outcome.at)}  {line}"
 
 
 def _failure_lines(name: str, failures: Sequence[FailedAttempt]) -> Iterator[str]:
@@ -128,11 +129,7 @@ def _failure_lines(name: str, failures: Sequence[FailedAttempt]) -> Iterator[str
         yield f"{name}: {len(failures) - MAX_FAILURES} earlier attempts failed; --json lists them"
 
     for failure in failures[-MAX_FAILURES:]:
-        yield f"{_format_time(failure.at)}  {name}: attempt {failure.number} failed: {failure.error}"
-
-
-def _format_time(time: datetime) -> str:
-    return time.astimezone(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+        yield f"{format_precise_time(failure.at)}  {name}: attempt {failure.number} failed: {failure.error}"
 
 
 def _key_text(key: bytes) -> str:

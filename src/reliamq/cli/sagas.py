@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict
-from datetime import UTC, datetime
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
@@ -16,6 +15,7 @@ from reliamq.cli.application import load_app
 from reliamq.cli.arguments import Json, Target, command_group
 from reliamq.cli.runner import run_async
 from reliamq.cli.terminal import EXIT_ERROR, fail, print_notice, print_records
+from reliamq.cli.times import format_precise_time
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.text import visible
 from reliamq.sagas import Saga
@@ -58,7 +58,7 @@ def list_open(
     instances = [row.summary() for row in oldest_first(by_tenant)]
 
     if as_json:
-        typer.echo(json.dumps([asdict(instance) for instance in instances[:limit]], default=_format_time))
+        typer.echo(json.dumps([asdict(instance) for instance in instances[:limit]], default=format_precise_time))
     elif instances:
         rows = [_row(instance) for instance in instances[:limit]]
         print_records(list(rows[0]), rows)
@@ -93,7 +93,7 @@ def show(
     instances = oldest_first(by_tenant)
 
     if as_json:
-        typer.echo(json.dumps([asdict(instance) for instance in instances], default=_format_time))
+        typer.echo(json.dumps([asdict(instance) for instance in instances], default=format_precise_time))
     elif instances:
         typer.echo("\n\n".join("\n".join(map(visible, _lines(instance))) for instance in instances))
 
@@ -138,7 +138,10 @@ def _row(instance: SagaInstanceSummary) -> dict[str, object]:
     row: dict[str, object] = {"id": visible(instance.id), "saga": instance.saga}
     if instance.tenant is not None:
         row["tenant"] = instance.tenant
-    return row | {"started": _format_time(instance.started_at), "last change": _format_time(instance.updated_at)}
+    return row | {
+        "started": format_precise_time(instance.started_at),
+        "last change": format_precise_time(instance.updated_at),
+    }
 
 
 def _lines(instance: SagaInstanceDetail) -> Iterator[str]:
@@ -150,7 +153,7 @@ def _lines(instance: SagaInstanceDetail) -> Iterator[str]:
     if omitted := instance.steps - len(instance.history):
         yield f"  {omitted:,} of {instance.steps:,} steps are not shown; raise --limit"
     for step in instance.history:
-        yield f"  {_format_time(step.at)}  {step.outcome}: {_format_message(step.message)}"
+        yield f"  {format_precise_time(step.at)}  {step.outcome}: {_format_message(step.message)}"
         for sent in step.sent:
             yield f"    sent {_format_message(sent)}"
         if step.detail:
@@ -160,12 +163,8 @@ def _lines(instance: SagaInstanceDetail) -> Iterator[str]:
         yield "pending timeouts:" if instance.timeouts else "pending timeouts: none"
     for timeout in instance.timeouts:
         overdue = " (overdue)" if timeout.is_overdue else ""
-        yield f"  {_format_time(timeout.due_at)}  {timeout.type}{overdue}, id {timeout.message_id}"
+        yield f"  {format_precise_time(timeout.due_at)}  {timeout.type}{overdue}, id {timeout.message_id}"
 
 
 def _format_message(message: SagaMessage) -> str:
     return f"{message.type} on {message.topic}, id {message.id}"
-
-
-def _format_time(time: datetime) -> str:
-    return time.astimezone(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")

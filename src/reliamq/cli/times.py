@@ -10,7 +10,7 @@ from pydantic import TypeAdapter
 from reliamq.cli.terminal import fail
 from reliamq.settings.durations import Duration
 
-__all__ = ["SINCE_FORMATS", "TIME_FORMATS", "format_time", "parse_since", "parse_time"]
+__all__ = ["SINCE_FORMATS", "TIME_FORMATS", "format_precise_time", "format_time", "parse_since", "parse_time"]
 
 TIME_FORMATS = "a duration before now, such as 2h, or a timestamp, such as 2026-11-25T10:00:00Z"
 SINCE_FORMATS = f"{TIME_FORMATS}, or 'all' for all kept rows"
@@ -42,3 +42,8 @@ def parse_time(option: str, text: str) -> datetime | timedelta:
 def format_time(timestamp: datetime) -> str:
     """Return a timestamp in ISO 8601, to the second."""
     return timestamp.isoformat(timespec="seconds")
+
+
+def format_precise_time(timestamp: datetime) -> str:
+    """Return a timestamp in ISO 8601 and UTC, to the millisecond."""
+    return timestamp.astimezone(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")

@@ -19,13 +19,13 @@ from typing import Any
 
 from reliamq.spi.arguments import need
 
-__all__ = ["aiomysql_socket", "connect_to_mysql", "drop_writes_once_closed", "pymysql_socket"]
+__all__ = ["SSL_MODES", "aiomysql_socket", "connect_to_mysql", "drop_writes_once_closed", "pymysql_socket"]
 
 CLIENT_SSL = 1 << 11
 """The capability flag with which a server offers TLS."""
 CR_SSL_CONNECTION_ERROR = 2026
 NO_TLS = "TLS is required, but the server does not offer it; no credentials were sent"
-MODES = ("DISABLED", "PREFERRED", "REQUIRED", "VERIFY_CA", "VERIFY_IDENTITY")
+SSL_MODES = ("DISABLED", "PREFERRED", "REQUIRED", "VERIFY_CA", "VERIFY_IDENTITY")
 OPTION_FILE_KEYS = ("ca", "capath", "cert", "key", "cipher", "mode")
 
 
@@ -106,7 +106,7 @@ def _take_tls_options(options: dict[str, Any]) -> tuple[str, dict[str, Any]]:
     else:
         mode = file_mode or ("REQUIRED" if tls else "DISABLED")
 
-    need(mode.upper() in MODES, "database: ssl_mode", f"one of {MODES}", mode)
+    need(mode.upper() in SSL_MODES, "database: ssl_mode", f"one of {SSL_MODES}", mode)
     return mode.upper(), tls
 
 

@@ -8,6 +8,7 @@ from typing import Any
 from sqlalchemy import URL
 
 from reliamq.database.credentials import provide_url
+from reliamq.database.mysql import SSL_MODES
 from reliamq.spi.arguments import need
 
 __all__ = ["database_url"]
@@ -33,7 +34,6 @@ MYSQL_OVERRIDES = {
     "database": "NAME",
 }
 """The MySQL `OPTIONS` that take precedence over a top-level setting in Django."""
-SSL_MODES = ("DISABLED", "PREFERRED", "REQUIRED", "VERIFY_CA", "VERIFY_IDENTITY")
 
 
 def database_url(connection: Any) -> str | None:

@@ -21,7 +21,6 @@ from reliamq.monitoring.listeners import (
 from reliamq.monitoring.migration import MigrationStatus as MigrationStatus
 from reliamq.monitoring.reachability import DatabaseMonitor as DatabaseMonitor
 from reliamq.monitoring.status import (
-    OutboxStatuses as OutboxStatuses,
     SagaStatus as SagaStatus,
     Status as Status,
     open_outbox_reader as open_outbox_reader,

@@ -14,7 +14,7 @@ from typing import Any, Self
 from reliamq.parts.connecting import tls_context
 from reliamq.spi.errors import ConfigurationError
 
-__all__ = ["ReloadingContext", "reloading_ssl_context"]
+__all__ = ["ReloadingContext", "placeholder_ssl_context", "reloading_ssl_context"]
 
 logger = logging.getLogger("reliamq.backends")
 
@@ -89,6 +89,11 @@ class _Files:
     ca_file: str | None
     cert_file: str | None
     key_file: str | None
+
+
+def placeholder_ssl_context() -> ssl.SSLContext:
+    """Return a context that trusts no server, for plain HTTP. It saves httpx the time to load the CA certificates."""
+    return ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 
 
 def reloading_ssl_context(

@@ -15,6 +15,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 
 from reliamq.consuming.postponed import Postponed
 from reliamq.durability.recent_losses import RecentLosses
+from reliamq.parts.identity import identity_of
 from reliamq.runtime.clock import Clock
 from reliamq.runtime.outage_log import OutageLog
 from reliamq.runtime.text import describe_duration, visible
@@ -32,7 +33,6 @@ from reliamq.settings import Settings
 from reliamq.spi import Delivery, Message
 from reliamq.topics import Topic, type_name
 from reliamq.topics.derived_ids import RepeatRisk, risks_of
-from reliamq.topics.tenant import TENANT_HEADER
 
 __all__ = ["CurrentTransaction", "SagaRunner", "handler_functions"]
 
@@ -114,7 +114,7 @@ class SagaRunner:
     def _wait_for_start(self, saga_id: str, message: Message) -> Exception:
         """Return the error that postpones an early message, or dead-letters it after an hour (G3)."""
         name = self._definition.name
-        seconds = self._early.next_delay(_timer_key(message), self._clock.monotonic())
+        seconds = self._early.next_delay(identity_of(message), self._clock.monotonic())
         if seconds is None:
             self._order.expire(saga_id, message)
             starts = [route for route in self._definition.routes.values() if "start" in route.functions]
@@ -142,7 +142,7 @@ class SagaRunner:
 
     def _wait_for_newer_code(self, error: NeedsNewerCode, message: Message) -> Exception:
         """Return the error that postpones a message during a rolling deploy, or finally dead-letters it (G5)."""
-        seconds = self._newer.next_delay(_timer_key(message), self._clock.monotonic())
+        seconds = self._newer.next_delay(identity_of(message), self._clock.monotonic())
         if seconds is None:
             return dead_letter(
                 f"{error}. No newer worker came in {describe_duration(self._newer.limit)}; "
@@ -153,7 +153,7 @@ class SagaRunner:
         return Postponed(seconds, f"newer code has written its instance of saga '{self._definition.name}'")
 
     def _stop_timers(self, message: Message) -> None:
-        key = _timer_key(message)
+        key = identity_of(message)
         self._early.forget(key)
         self._newer.forget(key)
 
@@ -220,7 +220,3 @@ def _timeout_handler(
         get_runner().handle_timeout(transaction, due, message, held)
 
     return _in_thread(handle, current_transaction)
-
-
-def _timer_key(message: Message) -> tuple[str | None, str, str, str]:
-    return message.headers.get(TENANT_HEADER), message.topic, message.type, message.id

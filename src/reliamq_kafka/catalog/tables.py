@@ -68,14 +68,11 @@ class Table:
             )
         return bool(created)
 
-    async def rows(
-        self, include: Callable[[bytes], bool] = lambda key: True, *, with_values: bool = True
-    ) -> Sequence[Row]:
+    async def rows(self, include: Callable[[bytes], bool] = lambda key: True) -> Sequence[Row]:
         """Return the rows, oldest first.
 
         Args:
             include: Returns whether to include the row with this key.
-            with_values: If False, values and headers are omitted to save memory.
 
         Raises:
             BrokerUnavailable: The table could not be read.
@@ -85,7 +82,7 @@ class Table:
         def on_row(row: Row) -> None:
             rows.pop(row.key, None)  # an updated row moves to the end
             if row.value is not None and include(row.key):
-                rows[row.key] = row if with_values else Row(row.key, None, [], row.offset)
+                rows[row.key] = row
 
         await self.read(on_row)
         return list(rows.values())

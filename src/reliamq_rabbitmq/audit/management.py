@@ -18,6 +18,7 @@ from urllib.parse import quote
 import httpx
 from pydantic import BaseModel, Field, TypeAdapter, ValidationError
 
+from reliamq.parts.tls import placeholder_ssl_context
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.login import current_login
 
@@ -219,7 +220,7 @@ def _reason(response: httpx.Response) -> str:
 
 def _ssl_context(settings: RabbitmqSettings) -> ssl.SSLContext:
     if all(address.startswith("http://") for address in settings.management):
-        return ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # unused; it saves httpx from loading certificates
+        return placeholder_ssl_context()
     return settings.ssl_context() or ssl.create_default_context()
 
 

@@ -7,7 +7,6 @@ runs them without an event loop. A driver is imported only when it is used.
 """
 
 from reliamq.database.native.blocking import run_blocking as run_blocking
-from reliamq.database.native.link import Link as Link
 from reliamq.database.native.pool import NativePool as NativePool, require_postgresql as require_postgresql
 from reliamq.database.native.transaction import (
     NativeSource as NativeSource,

@@ -8,7 +8,6 @@ This only reduces latency. Relays also poll, and so find the messages of a commi
 
 from reliamq.outbox.wakeup.channel import is_turned_off as is_turned_off, locate as locate
 from reliamq.outbox.wakeup.commits import (
-    Destination as Destination,
     destination_of as destination_of,
     wake_relays as wake_relays,
 )

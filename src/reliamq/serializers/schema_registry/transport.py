@@ -15,7 +15,7 @@ import httpx
 
 from reliamq.parts.connecting import Secured, causes_of, why_no_connection
 from reliamq.parts.credentials import Credentials, CredentialSource, CredentialsUnavailable
-from reliamq.parts.tls import reloading_ssl_context
+from reliamq.parts.tls import placeholder_ssl_context, reloading_ssl_context
 from reliamq.runtime.text import visible
 from reliamq.serializers.schema_registry.contract import AccessDenied, Misconfigured, RegistryUnavailable
 from reliamq.serializers.schema_registry.limits import MAX_SCHEMA_BYTES
@@ -195,7 +195,7 @@ def _is_tls_rejection(error: ssl.SSLError) -> bool:
 
 def _ssl_context(settings: RegistrySettings) -> ssl.SSLContext:
     if not settings.tls:
-        return ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # unused; it saves httpx from loading certificates
+        return placeholder_ssl_context()
     return reloading_ssl_context(
         str(settings.url), ca_file=settings.ca_file, cert_file=settings.cert_file, key_file=settings.key_file
     )

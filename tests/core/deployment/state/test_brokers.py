@@ -180,7 +180,7 @@ async def test_a_relay_without_the_application_declares_the_remembered_groups(tm
 
 @pytest.mark.full
 @pytest.mark.parametrize("driver", ["psycopg", "asyncpg", MYSQL])
-async def test_processes_that_start_together_share_one_memory(driver, request, tmp_path, caplog):
+async def test_processes_that_start_together_share_one_deployment_state(driver, request, tmp_path, caplog):
     url = database_url(request, driver, tmp_path)
     await Service(tmp_path, "billing", handles=["billing"]).start()
     await Service(tmp_path, database=url).app.create_tables()
@@ -197,7 +197,7 @@ async def test_processes_that_start_together_share_one_memory(driver, request, t
 
 
 @pytest.mark.full
-async def test_the_memory_of_tenants_survives_a_change_of_the_first_tenant(tmp_path, caplog):
+async def test_the_deployment_state_of_tenants_survives_a_change_of_the_first_tenant(tmp_path, caplog):
     def tenants(*names: str) -> dict[str, object]:
         found = [Tenant(name, database=f"sqlite:///{tmp_path}/{name}.db") for name in names]
         return {"tenants": lambda: found, "database": None}

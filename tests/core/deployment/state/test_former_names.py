@@ -235,8 +235,8 @@ async def test_a_group_that_has_moved_to_another_service_is_not_reported_while_t
     mailer = Service(tmp_path, "mailer", handles=["mail"])
 
     async def is_present() -> bool:
-        presences = (await read_snapshot(shop.app.backend)).live_registrations()
-        return any(presence.service == "mailer" and presence.groups for presence in presences)
+        registrations = (await read_snapshot(shop.app.backend)).live_registrations()
+        return any(registration.service == "mailer" and registration.groups for registration in registrations)
 
     async with mailer.app, running(mailer.app.run_worker):
         await eventually(is_present)

@@ -28,7 +28,7 @@ def groups_from_latest(broker: ConfiguredBroker) -> Sequence[GroupKey]:
 async def record_start_positions(
     broker: ConfiguredBroker, state: DeploymentState, before: Mapping[str, GroupListing]
 ) -> Sequence[GroupKey]:
-    """Mark on the broker whether each start has taken effect, and return the groups for which it has not.
+    """Record on the broker whether each start has taken effect, and return the groups for which it has not.
 
     Args:
         broker: The broker, on which the application has just declared its groups.

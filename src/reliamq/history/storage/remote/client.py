@@ -14,6 +14,7 @@ from pydantic import TypeAdapter
 
 from reliamq.database.restores import RestoreInProgress
 from reliamq.history.storage.remote.protocol import MAX_REQUEST_BYTES, EvidenceAnswer, PlainQuery, Query
+from reliamq.parts.tls import placeholder_ssl_context
 from reliamq.runtime.text import visible
 from reliamq.settings import ServiceSettings
 from reliamq.spi import MissingExtra, ReliamqError
@@ -62,7 +63,7 @@ class ServiceClient:
 
         # Unlike a client, a transport follows no redirect and uses no proxy, so only this host gets the token
         uses_tls = self._url.startswith("https:")
-        context = ssl.create_default_context() if uses_tls else ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context = ssl.create_default_context() if uses_tls else placeholder_ssl_context()
         limits = httpx.Limits(keepalive_expiry=KEEP_ALIVE_SECONDS)
         self._transport = httpx.AsyncHTTPTransport(verify=context, limits=limits)
 
