@@ -32,7 +32,7 @@ from reliamq.spi import (
     TopicSpec,
 )
 
-__all__ = ["Backlog", "BacklogReader", "Collect", "Unsupported", "list_pending", "read_lag"]
+__all__ = ["Backlog", "BacklogReader", "Collect", "UnknownBacklog", "list_pending", "read_lag"]
 
 LISTING_TIMEOUT_SECONDS = 60.0
 TIMEOUT_SECONDS = 20.0
@@ -104,10 +104,20 @@ Collect = Callable[[str, bool], None]
 """Receives the id of a pending message, and whether the message has had a failed attempt."""
 
 
-class Unsupported(str):
-    """A reason why a backlog is unknown that lasts until the configuration changes, unlike an outage."""
+@dataclass(frozen=True, slots=True)
+class UnknownBacklog:
+    """The result for a backlog that could not be read.
 
-    __slots__ = ()
+    Attributes:
+        reason: The explanation for an operator.
+        is_permanent: Whether the reason lasts until the configuration changes, unlike an outage.
+    """
+
+    reason: str
+    is_permanent: bool = False
+
+
+_Listing = PendingListing | UnknownBacklog | str  # a backend gives its reason as a text
 
 
 class _Scan(PendingListing):
@@ -136,16 +146,18 @@ class BacklogReader:
         self._brokers = brokers
         self._specs = {spec.name: spec for spec in specs}
 
-    async def read(self, groups: Collection[TopicGroup]) -> Mapping[TopicGroup, Backlog | str]:
+    async def read(self, groups: Collection[TopicGroup]) -> Mapping[TopicGroup, Backlog | UnknownBacklog]:
         """Return the backlog of each (topic, group), or the reason why it is unknown. They may be another service's."""
-        backlogs: dict[TopicGroup, Backlog | str] = {}
+        backlogs: dict[TopicGroup, Backlog | UnknownBacklog] = {}
         backends = self._brokers.backends()
         by_backend = defaultdict[int, list[TopicGroup]](list)
 
         for topic, group in dict.fromkeys(groups):
             backend = self._brokers.backend_for(topic)
             if topic in self._specs and self._specs[topic].foreign is not None:
-                backlogs[topic, group] = f"topic '{topic}' is external, so its messages cannot be traced by id"
+                backlogs[topic, group] = UnknownBacklog(
+                    f"topic '{topic}' is external, so its messages cannot be traced by id"
+                )
             elif backend not in backends:
                 backlogs[topic, group] = _describe_unknown_topic(topic)
             else:
@@ -160,7 +172,7 @@ class BacklogReader:
         """Return whether the broker of a topic can read a backlog that is too long for `read`."""
         return isinstance(self._brokers.backend_for(topic), ScansPending)
 
-    async def scan(self, topic: str, group: str, collect: Collect, seconds: float) -> Backlog | str:
+    async def scan(self, topic: str, group: str, collect: Collect, seconds: float) -> Backlog | UnknownBacklog:
         """Pass the ids in a backlog to `collect`. The result only counts what was not read within `seconds`."""
         backend = self._brokers.backend_for(topic)
         new_scan = partial(_Scan, collect, time.monotonic() + seconds)
@@ -172,8 +184,9 @@ class BacklogReader:
         groups: Sequence[TopicGroup],
         new_scan: NewListing | None = None,
         scan_seconds: float = 0,
-    ) -> Mapping[TopicGroup, Backlog | str]:
+    ) -> Mapping[TopicGroup, Backlog | UnknownBacklog]:
         seconds = TIMEOUT_SECONDS + SECONDS_PER_GROUP * len(groups) + scan_seconds
+        listings: Mapping[TopicGroup, _Listing]
         try:
             async with asyncio.timeout(seconds):
                 if isinstance(backend, ListsPending):
@@ -181,17 +194,17 @@ class BacklogReader:
                 else:
                     listings = await self._count_pending(backend, groups)
         except TimeoutError:
-            return dict.fromkeys(groups, f"the broker did not report its backlog within {seconds:g} s")
+            return dict.fromkeys(groups, UnknownBacklog(f"the broker did not report its backlog within {seconds:g} s"))
         except ConfigurationError as error:
-            return dict.fromkeys(groups, Unsupported(f"the broker did not report its backlog: {error}"))
+            return dict.fromkeys(
+                groups, UnknownBacklog(f"the broker did not report its backlog: {error}", is_permanent=True)
+            )
         except BrokerUnavailable as error:
-            return dict.fromkeys(groups, f"the broker did not report its backlog: {error}")
+            return dict.fromkeys(groups, UnknownBacklog(f"the broker did not report its backlog: {error}"))
 
         return {key: self._interpret(backend, key[0], listings.get(key)) for key in groups}
 
-    async def _count_pending(
-        self, backend: Backend, groups: Sequence[TopicGroup]
-    ) -> Mapping[TopicGroup, PendingListing | str]:
+    async def _count_pending(self, backend: Backend, groups: Sequence[TopicGroup]) -> Mapping[TopicGroup, _Listing]:
         specs = [
             replace(self._specs.get(topic) or TopicSpec(topic), groups=(GroupSpec(group),)) for topic, group in groups
         ]
@@ -199,11 +212,15 @@ class BacklogReader:
             statuses = await read_groups()
 
         if statuses is None:
-            return dict.fromkeys(groups, Unsupported(f"backend '{backend.name}' does not report consumer lag"))
+            return dict.fromkeys(
+                groups, UnknownBacklog(f"backend '{backend.name}' does not report consumer lag", is_permanent=True)
+            )
         return {(status.topic, status.group): _listing_of(status) for status in statuses}
 
-    def _interpret(self, backend: Backend, topic: str, listing: PendingListing | str | None) -> Backlog | str:
+    def _interpret(self, backend: Backend, topic: str, listing: _Listing | None) -> Backlog | UnknownBacklog:
         if isinstance(listing, str):
+            return UnknownBacklog(listing)
+        if isinstance(listing, UnknownBacklog):
             return listing
         if listing is not None:
             return _backlog_of(listing)
@@ -211,17 +228,22 @@ class BacklogReader:
         if topic not in self._specs:
             return _describe_unknown_topic(topic)
         if not backend.capabilities.shared_between_processes:
-            return Unsupported("the broker is in the memory of another process; use a broker in a file or on a server")
+            return UnknownBacklog(
+                "the broker is in the memory of another process; use a broker in a file or on a server",
+                is_permanent=True,
+            )
         return UNDECLARED
 
 
-def _describe_unknown_topic(topic: str) -> str:
-    return Unsupported(f"this application does not know which broker has topic '{topic}'; define the topic in it")
+def _describe_unknown_topic(topic: str) -> UnknownBacklog:
+    return UnknownBacklog(
+        f"this application does not know which broker has topic '{topic}'; define the topic in it", is_permanent=True
+    )
 
 
-def _listing_of(status: GroupStatus) -> PendingListing | str:
+def _listing_of(status: GroupStatus) -> _Listing:
     if not status.unfinished and "unfinished" in status.estimates:
-        return Unsupported("the broker reports only an estimate of the group's lag")
+        return UnknownBacklog("the broker reports only an estimate of the group's lag", is_permanent=True)
     return PendingListing(unlisted=status.unfinished)
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from reliamq.backends import open_backend
 from reliamq.brokers import brokers_of
-from reliamq.brokers.backlog import Backlog, BacklogReader
+from reliamq.brokers.backlog import Backlog, BacklogReader, UnknownBacklog
 from reliamq.parts import pending
 from reliamq.parts.shares import LONG
 from reliamq.spi import Ack, Foreign, GroupStatus, Retry
@@ -52,7 +52,7 @@ async def wait_for_backlog(stage, condition, group="g"):
 
 
 def may_deliver(backlog, message):
-    return isinstance(backlog, str) or not backlog.is_listed or message.id in backlog.pending_ids
+    return isinstance(backlog, UnknownBacklog) or not backlog.is_listed or message.id in backlog.pending_ids
 
 
 def size_of(backlog):
@@ -174,14 +174,16 @@ async def test_consumer_lag_proves_that_a_message_is_gone_only_if_it_is_exactly_
 
     assert not may_deliver(await backlog_for(), local.message())
     assert (await backlog_for(unfinished=1, oldest_seconds=0.1)).unlisted
-    assert "only an estimate" in await backlog_for(estimates=frozenset({"unfinished"}))
-    assert "does not report consumer lag" in await read(local, backend=ThirdPartyBackend(local.backend))
+    assert "only an estimate" in (await backlog_for(estimates=frozenset({"unfinished"}))).reason
+    assert "does not report consumer lag" in (await read(local, backend=ThirdPartyBackend(local.backend))).reason
 
 
 async def test_a_group_that_may_be_on_another_broker_is_not_reported_as_wiped(local):
-    assert "does not know which broker" in await read(local, specs=[])
-    assert "is external" in await read(local, specs=[local.spec(foreign=Foreign(read=lambda message: message))])
-    assert "memory of another process" in await read(local, backend=open_backend("memory://"))
+    assert "does not know which broker" in (await read(local, specs=[])).reason
+    assert (
+        "is external" in (await read(local, specs=[local.spec(foreign=Foreign(read=lambda message: message))])).reason
+    )
+    assert "memory of another process" in (await read(local, backend=open_backend("memory://"))).reason
 
 
 @pytest.mark.soak
@@ -198,4 +200,4 @@ async def test_a_queue_without_a_quorum_is_not_reported_as_empty(breakable_rabbi
     backlog = await read(stage)
 
     # If the surviving node leads the queue, it still counts the message
-    assert "no quorum" in backlog if isinstance(backlog, str) else size_of(backlog) == 1
+    assert "no quorum" in backlog.reason if isinstance(backlog, UnknownBacklog) else size_of(backlog) == 1

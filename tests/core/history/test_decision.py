@@ -10,7 +10,7 @@ from random import Random
 
 import pytest
 
-from reliamq.brokers.backlog import Backlog
+from reliamq.brokers.backlog import Backlog, UnknownBacklog
 from reliamq.history.results import GroupState
 from reliamq.history.tracking.decision import (
     MISSING,
@@ -66,7 +66,7 @@ def random_case(seed: int) -> Case:
         retrying_ids=ids if rarely(0.5) else frozenset(),
     )
     backlog_or_problem = random.choices(
-        [backlog, replace(EMPTY, is_declared=False), "the broker is down"], weights=[8, 1, 1]
+        [backlog, replace(EMPTY, is_declared=False), UnknownBacklog("the broker is down")], weights=[8, 1, 1]
     )[0]
 
     has_records = not rarely()
@@ -99,7 +99,7 @@ def is_provably_lost(case: Case, margin: float) -> bool:
     """The definition of a loss. The record must be retained for `margin` seconds longer than the message's age."""
     sent_at = case.sending.sent_at
     backlog = case.view.backlog
-    if sent_at is None or isinstance(backlog, str):
+    if sent_at is None or isinstance(backlog, UnknownBacklog):
         return False
 
     was_expected = [period for period in case.expectation.periods if period.start <= sent_at][-1].verdict is MISSING
@@ -149,7 +149,7 @@ def test_an_unknown_state_has_a_reason_and_an_outage_never_closes_a_loss() -> No
         assert case.verdict.state is not GroupState.UNKNOWN or case.verdict.detail, case
 
         if case.verdict.state is GroupState.MISSING:
-            verdict = replace(case, view=case.view._replace(backlog="the broker is down")).verdict
+            verdict = replace(case, view=case.view._replace(backlog=UnknownBacklog("the broker is down"))).verdict
             assert (verdict.state, verdict.is_open) == (GroupState.UNKNOWN, True), case
 
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from enum import Enum, auto
 from typing import NamedTuple
 
-from reliamq.brokers.backlog import Unsupported
+from reliamq.brokers.backlog import UnknownBacklog
 from reliamq.brokers.groups import Unavailable
 from reliamq.history.context import HistoryContext
 from reliamq.history.results import GroupState
@@ -87,10 +87,10 @@ class HoldFinder:
             return verdicts
 
         backlog = (await self._tracker.observer.observe(group.topic, group.name, kind.type, (), 0)).backlog
-        if isinstance(backlog, Unsupported):
-            self._warn(f"group '{group.name}': sent rows expire even if their messages are pending: {backlog}")
-        elif isinstance(backlog, str) or backlog.unlisted:
-            doubt = unknown(backlog, is_temporary=True) if isinstance(backlog, str) else MAYBE_PENDING
+        if isinstance(backlog, UnknownBacklog) and backlog.is_permanent:
+            self._warn(f"group '{group.name}': sent rows expire even if their messages are pending: {backlog.reason}")
+        elif isinstance(backlog, UnknownBacklog) or backlog.unlisted:
+            doubt = unknown(backlog.reason, is_temporary=True) if isinstance(backlog, UnknownBacklog) else MAYBE_PENDING
             return [doubt if _is_undecided(verdict) else verdict for verdict in verdicts]
         elif EXPIRED in verdicts:
             self._warn(f"{_subject(group)}: sent rows expire although their messages may be lost: {EXPIRED.detail}")

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from reliamq.brokers.backlog import Backlog
+from reliamq.brokers.backlog import Backlog, UnknownBacklog
 from reliamq.history.results import FailedAttempt, GroupState
 
 __all__ = [
@@ -222,7 +222,7 @@ class BrokerView(NamedTuple):
     """
 
     observed_at: float
-    backlog: Backlog | str
+    backlog: Backlog | UnknownBacklog
     dead: Verdict | None = None
 
 
@@ -253,8 +253,8 @@ def decide(
     if is_skipped:
         return absence
 
-    if isinstance(backlog, str):
-        return unknown(backlog, is_temporary=True) if expectation.has_records else absence
+    if isinstance(backlog, UnknownBacklog):
+        return unknown(backlog.reason, is_temporary=True) if expectation.has_records else absence
 
     if (waiting := _find_in_backlog(sending, expectation, events, view.observed_at, backlog)) is not None:
         return waiting

@@ -11,7 +11,7 @@ from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, replace
 
-from reliamq.brokers.backlog import Backlog, BacklogReader, Collect, Unsupported
+from reliamq.brokers.backlog import Backlog, BacklogReader, Collect, UnknownBacklog
 from reliamq.history.context import HistoryContext
 from reliamq.history.results import GroupState
 from reliamq.history.tracking.decision import Verdict, may_be_same_type
@@ -22,7 +22,7 @@ from reliamq.spi import BrokerUnavailable, ConfigurationError, DeadLetterRecord,
 
 __all__ = ["BACKGROUND_SCAN_SECONDS", "Observation", "Observer"]
 
-NOT_LISTED = Unsupported("the backlog of an external topic is not listed")
+NOT_LISTED = UnknownBacklog("the backlog of an external topic is not listed", is_permanent=True)
 SCAN_SECONDS = 600.0
 """The time limit for reading one long backlog. The messages that were not read by then are unknown."""
 BACKGROUND_SCAN_SECONDS = 20.0
@@ -44,7 +44,7 @@ class Observation:
 
     started_at: float
     finished_at: float
-    backlog: Backlog | str
+    backlog: Backlog | UnknownBacklog
     dead: Mapping[str, Verdict]
 
 
@@ -84,7 +84,7 @@ class Observer:
         self._context = context
         self._backlogs = backlogs
         self._spool = spool
-        self._outages: dict[str, str] = {}  # by the broker's URL
+        self._outages: dict[str, UnknownBacklog] = {}  # by the broker's URL
         self._unlisted: set[tuple[str, str]] = set()
         self._spooled: dict[tuple[str, str, int], tuple[Observation, _SpooledIds]] = {}
 
@@ -100,7 +100,7 @@ class Observer:
     def max_unlisted(self, topic: str, group: str) -> int | None:
         """Return how many messages a group's backlog had at most beyond the listed ones, or None if that is unknown."""
         backlogs = [observation.backlog for key, (observation, _) in self._spooled.items() if key[:2] == (topic, group)]
-        bounds = [None if isinstance(backlog, str) else backlog.max_unlisted for backlog in backlogs]
+        bounds = [None if isinstance(backlog, UnknownBacklog) else backlog.max_unlisted for backlog in backlogs]
         known = [bound for bound in bounds if bound is not None]
         return max(known) if known and known == bounds else None
 
@@ -187,7 +187,7 @@ class Observer:
                 async for page in pages:
                     yield page
 
-    async def _read_backlog(self, topic: str, group: str, collect: Collect) -> Backlog | str:
+    async def _read_backlog(self, topic: str, group: str, collect: Collect) -> Backlog | UnknownBacklog:
         """Return a group's backlog. The ids of a long one go to `collect` instead."""
         spec = self._context.spec_of(topic)
         if spec is not None and spec.foreign is not None:  # no verdict depends on it, so it is not a problem
@@ -204,27 +204,26 @@ class Observer:
                 self._unlisted.add((topic, group))
             return backlog
 
-        problem = self._report(f"topic '{topic}': {backlog}")
-        return Unsupported(problem) if isinstance(backlog, Unsupported) else problem
+        return replace(backlog, reason=self._report(f"topic '{topic}': {backlog.reason}"))
 
-    def _without_dead_letters(self, backlog: Backlog | str, topic: str, error: Exception) -> str:
-        if isinstance(backlog, str) and backlog != NOT_LISTED:  # most likely for the same reason, which was reported
-            problem = backlog
-        else:
-            problem = self._report(f"topic '{topic}': the dead letters cannot be read: {summarize_error(error)}")
+    def _without_dead_letters(self, backlog: Backlog | UnknownBacklog, topic: str, error: Exception) -> UnknownBacklog:
+        # An unknown backlog most likely has the same cause, which was reported
+        if isinstance(backlog, Backlog) or backlog == NOT_LISTED:
+            problem = f"topic '{topic}': the dead letters cannot be read: {summarize_error(error)}"
+            backlog = UnknownBacklog(self._report(problem))
 
         if isinstance(error, BrokerUnavailable):
-            self._outages[self._context.brokers.backend_for(topic).url] = problem
-        return Unsupported(problem) if isinstance(error, ConfigurationError) else problem
+            self._outages[self._context.brokers.backend_for(topic).url] = backlog
+        return replace(backlog, is_permanent=True) if isinstance(error, ConfigurationError) else backlog
 
     def _report(self, problem: str) -> str:
         self.problems[problem] = None
         return problem
 
 
-def _with_scanned(backlog: Backlog | str, scanned: Mapping[str, bool]) -> Backlog | str:
+def _with_scanned(backlog: Backlog | UnknownBacklog, scanned: Mapping[str, bool]) -> Backlog | UnknownBacklog:
     """Return a long backlog with the ids that its scan has found, each with whether it is being retried."""
-    if isinstance(backlog, str) or not scanned:
+    if isinstance(backlog, UnknownBacklog) or not scanned:
         return backlog
 
     retrying = frozenset(message_id for message_id, is_retrying in scanned.items() if is_retrying)

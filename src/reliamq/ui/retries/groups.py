@@ -10,7 +10,7 @@ from starlette.exceptions import HTTPException
 
 from reliamq.app import Reliamq, databases_of
 from reliamq.brokers import brokers_of
-from reliamq.brokers.backlog import Backlog, BacklogReader
+from reliamq.brokers.backlog import Backlog, BacklogReader, UnknownBacklog
 from reliamq.history.lookup.records import time_of
 from reliamq.history.storage.sources import RemoteSource, Source, Sources, open_sources
 from reliamq.history.storage.store import StoredEvent
@@ -73,10 +73,10 @@ class _RetrySearch:
         rows = [self._row(message_id) for message_id in self._listed_ids | self._failures.keys()]
         return RetryList.of(rows, self._notes(), sorted(self._troubles), is_complete=self._gap is None)
 
-    async def _read_broker(self) -> Backlog | str:
+    async def _read_broker(self) -> Backlog | UnknownBacklog:
         reader = BacklogReader(brokers_of(self._app.backend), self._app.specs())
         backlog = (await reader.read([self._group]))[self._group]
-        if isinstance(backlog, str):
+        if isinstance(backlog, UnknownBacklog):
             return backlog
 
         for message_id in sorted(backlog.retrying_ids):
@@ -158,10 +158,10 @@ class _RetrySearch:
         return notes
 
 
-def _describe_gap(backlog: Backlog | str) -> str | None:
+def _describe_gap(backlog: Backlog | UnknownBacklog) -> str | None:
     """Return why the broker may have retries that it has not listed, or None if it has listed all."""
-    if isinstance(backlog, str):
-        return backlog.removesuffix(".")
+    if isinstance(backlog, UnknownBacklog):
+        return backlog.reason.removesuffix(".")
     if not backlog.is_declared:
         return "the group is not declared on the broker"
     if backlog.unlisted:
