@@ -51,6 +51,9 @@ VIOLATIONS = [
     ("reliamq.backends", "reliamq_embedded"),
     ("reliamq_embedded.publisher", "reliamq.app"),
     ("reliamq_kafka.publisher", "reliamq.topics"),  # backend past the SPI
+    ("reliamq_redis.publisher", "reliamq.database"),
+    ("reliamq_rabbitmq.publisher", "reliamq_kafka"),  # backend to backend
+    ("reliamq.history.lookup.search", "reliamq.history.retention"),
     ("reliamq.outbox.insert", "django"),
     ("reliamq.cli.run", "reliamq.django"),
 ]

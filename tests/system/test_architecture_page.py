@@ -50,15 +50,15 @@ def test_the_package_map_has_each_package_once_and_is_also_in_the_source() -> No
 
 def test_an_import_contract_separates_the_guarantees_and_the_features_of_the_map() -> None:
     contracts = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["tool"]["importlinter"]["contracts"]
-    [contract] = [contract for contract in contracts if contract["name"].endswith("import no feature")]
+    [layers] = [contract["layers"] for contract in contracts if contract.get("containers") == ["reliamq"]]
     roles = packages_by_role()
 
-    assert contract["source_modules"] == [f"reliamq.{name}" for name in (*roles["guarantees"], "monitoring")]
-    assert contract["forbidden_modules"] == [f"reliamq.{name}" for name in roles["features"]]
+    below_features = layers[layers.index(" | ".join(roles["features"])) + 1 :]
+    assert {*roles["guarantees"], "monitoring"} <= set(" | ".join(below_features).split(" | "))
 
 
 def test_the_modules_on_the_page_exist() -> None:
-    paths = re.findall(r"\w+/\w+\.py", (DOCS / PAGE).read_text("utf-8"))
+    paths = re.findall(r"(?:\w+/)+\w+\.py", (DOCS / PAGE).read_text("utf-8"))
 
     assert paths
     assert [path for path in paths if not (ROOT / "src/reliamq" / path).is_file()] == []
