@@ -10,7 +10,7 @@ The packages, by role:
     features      sagas  schedules  history  deployment  tenancy  serializers  encryption  claim_check
     integrations  django  fastapi  litestar  starlette  asgi  web  sync
     tools         cli  ui  operations  testing  asyncapi
-    internals     extensions  brokers  stores  database  monitoring  telemetry  runtime
+    internals     extensions  brokers  stores  group_catalog  database  monitoring  telemetry  runtime
 """
 
 from importlib import import_module
