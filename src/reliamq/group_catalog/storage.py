@@ -20,13 +20,12 @@ from reliamq.stores.group_table.store import GroupTable
 from reliamq.stores.history_tables import is_unusable
 from reliamq.stores.progress_table.deployment import DeploymentRows, Revision
 from reliamq.stores.progress_table.deployment_state import (
-    SAGA_PREFIX,
     AppRecord,
     DeploymentState,
     GroupRecord,
     TopicRecord,
 )
-from reliamq.topics.groups import GroupKey
+from reliamq.topics.groups import SAGA_PREFIX, GroupKey
 
 __all__ = ["DeploymentStore"]
 

@@ -20,6 +20,7 @@ from reliamq.sagas.state import StateCodec, StateUpcast
 from reliamq.spi import ConfigurationError, HandlerSignatureError, ReliamqError
 from reliamq.spi.arguments import NAME_CHARACTERS, check_name, check_time, check_whole_number, need
 from reliamq.topics import Topic, type_name
+from reliamq.topics.groups import SAGA_PREFIX
 from reliamq.topics.json import JsonSerializer, check_type
 
 __all__ = ["Saga", "SagaInstance"]
@@ -29,8 +30,7 @@ M = TypeVar("M")
 T = TypeVar("T")
 U = TypeVar("U", bound=StateUpcast)
 
-GROUP_PREFIX = "saga."
-MAX_NAME_CHARACTERS = NAME_CHARACTERS - len(GROUP_PREFIX)
+MAX_NAME_CHARACTERS = NAME_CHARACTERS - len(SAGA_PREFIX)
 MAX_VERSION = 2**31 - 1  # the range of the column
 ReadInstance = Callable[[str, str | None], Awaitable[InstanceRecord | None]]
 """Takes an id and a tenant, and returns the row of that instance."""
@@ -130,7 +130,7 @@ class Saga(Generic[S]):
         self._concurrency = concurrency
         self._read: ReadInstance | None = None  # set by the application
 
-        topic = Topic(GROUP_PREFIX + name, SagaTimeout, key=lambda due: due.saga_id, source=None, broker=broker)
+        topic = Topic(SAGA_PREFIX + name, SagaTimeout, key=lambda due: due.saga_id, source=None, broker=broker)
         self._definition = Definition(name, StateCodec(state, version), topic)
 
     def __repr__(self) -> str:

@@ -10,7 +10,8 @@ from reliamq.brokers.composite import members_of
 from reliamq.extensions import AppContext
 from reliamq.settings.brokers import DEFAULT_BROKER
 from reliamq.spi import Backend, ListsGroups, TopicSpec, return_topic
-from reliamq.stores.progress_table.deployment_state import SAGA_PREFIX, AppRecord
+from reliamq.stores.progress_table.deployment_state import AppRecord
+from reliamq.topics.groups import SAGA_PREFIX
 
 __all__ = ["ConfiguredBroker", "Layout"]
 

@@ -28,10 +28,10 @@ from reliamq.operations.groups.transfer import Stalled
 from reliamq.parts.paging import pages_of, remove_from
 from reliamq.spi import BrokerUnavailable, ConfigurationError, Confirmation, NotSupported
 from reliamq.spi.arguments import check_name
+from reliamq.topics.groups import SAGA_PREFIX
 
 __all__ = ["Rename", "open_rename"]
 
-SAGA_PREFIX = "saga."
 DEAD_LETTER_SECONDS = 30.0
 SAGA = (
     "a saga cannot be renamed, because its name is also in its instances, its pending timeouts and the ids of its "

@@ -8,10 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any
 
-__all__ = ["SAGA_PREFIX", "AppRecord", "DeploymentState", "GroupRecord", "TopicRecord"]
-
-SAGA_PREFIX = "saga."
-"""The start of the name of a saga's group, and of the topic of its timeouts."""
+__all__ = ["AppRecord", "DeploymentState", "GroupRecord", "TopicRecord"]
 
 
 @dataclass(slots=True)

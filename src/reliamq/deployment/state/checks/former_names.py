@@ -15,8 +15,8 @@ from reliamq.deployment.state.layout import ConfiguredBroker, Layout
 from reliamq.group_catalog.queries import own_groups, services_running
 from reliamq.spi import Finding, GroupSpec, GroupStatus, Severity, TopicSpec, return_topic
 from reliamq.stores import Databases
-from reliamq.stores.progress_table.deployment_state import SAGA_PREFIX, DeploymentState
-from reliamq.topics.groups import GroupKey
+from reliamq.stores.progress_table.deployment_state import DeploymentState
+from reliamq.topics.groups import SAGA_PREFIX, GroupKey
 
 __all__ = ["FormerNames", "find_former_names"]
 

@@ -15,7 +15,8 @@ from reliamq.deployment.state.layout import Layout
 from reliamq.group_catalog.queries import own_groups
 from reliamq.spi import ConfigurationError
 from reliamq.stores import Databases
-from reliamq.stores.progress_table.deployment_state import SAGA_PREFIX, AppRecord, DeploymentState
+from reliamq.stores.progress_table.deployment_state import AppRecord, DeploymentState
+from reliamq.topics.groups import SAGA_PREFIX
 
 __all__ = ["RenamedSaga", "check_for_renames"]
 

@@ -15,7 +15,7 @@ from reliamq.outbox.table import outbox_tables
 from reliamq.settings import TableSettings
 from reliamq.stores import Databases
 from reliamq.stores.history_tables import is_unusable
-from reliamq.stores.progress_table.deployment_state import SAGA_PREFIX
+from reliamq.topics.groups import SAGA_PREFIX
 
 __all__ = ["count_rows", "read_last_steps"]
 
