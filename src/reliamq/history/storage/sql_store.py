@@ -24,7 +24,7 @@ __all__ = ["SqlStore"]
 
 
 class SqlStore:
-    """An `RecordStore` that queries the tables."""
+    """A `RecordStore` that queries the tables."""
 
     def __init__(self, source: Source) -> None:
         self.missing_tables: set[str] = set()

@@ -26,7 +26,7 @@ __all__ = ["HttpStore"]
 
 
 class HttpStore:
-    """An `RecordStore` that asks a dashboard, which answers from its `SqlStore`."""
+    """A `RecordStore` that asks a dashboard, which answers from its `SqlStore`."""
 
     def __init__(self, client: ServiceClient, tenant: str | None) -> None:
         self.missing_tables: set[str] = set()
