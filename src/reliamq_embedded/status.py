@@ -7,6 +7,7 @@ import sqlite3
 from collections.abc import Sequence
 from datetime import datetime
 
+from reliamq.runtime.client_cache import borrow
 from reliamq.spi import GroupStatus, MemberStatus, TopicSpec
 from reliamq_embedded.database import Database
 from reliamq_embedded.heartbeats import count_receiving
@@ -76,7 +77,7 @@ class EmbeddedStatus:
 
         if self._database.is_missing:
             return []
-        async with self._database.opened():
+        async with borrow(Database.opened, self._database):  # nothing else keeps it open in a supervisor
             return await self._database.read(job)
 
 

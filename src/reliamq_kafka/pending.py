@@ -22,11 +22,12 @@ from reliamq_kafka.catalog.permissions import MissingAcl, not_permitted
 from reliamq_kafka.delays.state import DelayState, attempts_of, due_at, group_of
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.status import FORBIDDEN, PAGE_BYTES, declared_offsets, progress_in, wait_for_topics
-from reliamq_kafka.wire.admin import Admin, Log, group_id, open_admin
+from reliamq_kafka.wire.admin import Admin, Log, group_id
 from reliamq_kafka.wire.concurrency import map_concurrently
 from reliamq_kafka.wire.divergence import find_divergence
 from reliamq_kafka.wire.inspection import RecordSummary, parse_page
 from reliamq_kafka.wire.progress import PartitionProgress, anchor_of
+from reliamq_kafka.wire.shared_admin import shared_admin
 
 __all__ = ["list_pending"]
 
@@ -59,7 +60,7 @@ async def list_pending(
     settings: KafkaSettings, groups: Sequence[TopicGroup], new_listing: NewListing
 ) -> Mapping[TopicGroup, PendingListing]:
     """See `reliamq.spi.ListsPending.list_pending`."""
-    async with open_admin(settings) as admin:
+    async with shared_admin(settings) as admin:
         lister = _Lister(admin, settings, new_listing)
         try:
             await wait_for_topics(admin, list({topic for topic, _ in groups}))

@@ -3,11 +3,17 @@
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
+from typing import cast
 
 from reliamq.logkit import LogBackend
+from reliamq.runtime.client_cache import borrow
 from reliamq.spi import Durability, Finding, Storage, TopicSpec
 from reliamq_postgresql.audit import STANDBY_NAMES
+from reliamq_postgresql.log import PostgresqlLog
 from reliamq_postgresql.pool import Replication
+
+IDLE_CONNECTIONS = 3
+"""Routes, checkpoints and maintenance jobs may each need a connection at the same moment."""
 
 
 @dataclass(eq=False)
@@ -24,6 +30,11 @@ class PostgresqlBackend(LogBackend):
     async def storage(self) -> AsyncIterator[Storage]:
         async with super().storage() as storage:
             yield _Storage(storage, self.replication)
+
+    async def connect_maintenance_client(self) -> None:
+        """See `reliamq.brokers.maintenance.HasMaintenanceClient`."""
+        async with borrow(PostgresqlBackend._log, self) as log:
+            await cast("PostgresqlLog", log).connect(IDLE_CONNECTIONS)
 
 
 class _Storage:

@@ -1,7 +1,10 @@
 """Three PostgreSQL tables as a `reliamq.logkit.Log`."""
 
+import asyncio
 import json
 from collections.abc import AsyncGenerator, Mapping, Sequence
+from contextlib import nullcontext
+from typing import Any
 
 import asyncpg
 
@@ -9,6 +12,8 @@ from reliamq.logkit import Extent, Note, Record, Refused
 from reliamq.logkit.history import History
 from reliamq.parts.credentials import CredentialSource
 from reliamq.parts.paging import PAGE
+from reliamq.runtime.client_cache import active_cache
+from reliamq.runtime.tasks import gather_all
 from reliamq.spi import BrokerUnavailable, RejectionReason
 from reliamq_postgresql import audit, statements
 from reliamq_postgresql.notifications import Notifier
@@ -31,6 +36,16 @@ class PostgresqlLog:
         self._notifier = Notifier(self._pool)
         self._reader = Reader(self._pool)
         self.history = History(lambda: self._pool.connects)
+        self._maintenance_lock = asyncio.Lock()
+
+    async def connect(self, count: int) -> None:
+        """Grow the pool to this many connections, or to its maximum."""
+        await gather_all(self._pool.run("SELECT 1") for _ in range(count))
+
+    async def _query(self, statement: str, *values: object) -> list[Any]:
+        """Run a read. All maintenance jobs together use one connection at a time, and leave the others to messages."""
+        async with nullcontext() if active_cache() is None else self._maintenance_lock:
+            return await self._pool.run(statement, *values)
 
     async def create(self, topics: Sequence[str]) -> None:
         if (await self._pool.run(statements.COUNT_MISSING_TABLES))[0][0]:
@@ -77,7 +92,7 @@ class PostgresqlLog:
         return records
 
     async def measure(self, topic: str, share: int, after: int) -> Extent:
-        return Extent(*(await self._pool.run(statements.MEASURE, topic, share, after))[0])
+        return Extent(*(await self._query(statements.MEASURE, topic, share, after))[0])
 
     async def trim(self, topic: str, share: int, position: int, stored_before: float) -> None:
         last = min(position, int(stored_before * 1e6))
@@ -101,14 +116,14 @@ class PostgresqlLog:
 
     async def _notes(self, statement: str, *arguments: object) -> Sequence[Note]:
         try:
-            return [Note(*row) for row in await self._pool.run(statement, *arguments)]
+            return [Note(*row) for row in await self._query(statement, *arguments)]
         except BrokerUnavailable as error:
             if isinstance(error.__cause__, asyncpg.UndefinedTableError):
                 return ()
             raise
 
     async def count(self, pattern: str) -> int:
-        return int((await self._pool.run(statements.COUNT, *_pattern_arguments(pattern)))[0][0])
+        return int((await self._query(statements.COUNT, *_pattern_arguments(pattern)))[0][0])
 
     async def write(self, notes: Sequence[Note]) -> Sequence[int | None]:
         columns = (

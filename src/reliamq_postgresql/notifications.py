@@ -16,6 +16,7 @@ from collections.abc import Mapping
 from math import inf
 
 from reliamq.parts.pause import wait_for_event
+from reliamq.runtime.outage_log import OutageLog
 from reliamq.runtime.tasks import end_tasks
 from reliamq.spi import BrokerUnavailable, ConfigurationError
 from reliamq_postgresql import statements
@@ -44,6 +45,7 @@ class Notifier:
 
     def __init__(self, pool: Pool) -> None:
         self._pool = pool
+        self._failure_log = OutageLog(logger)
 
         self._unsent: dict[str, dict[int, int]] = {}  # end positions by topic and partition
         self._send_task = asyncio.create_task(asyncio.sleep(0))  # a placeholder until there is work
@@ -70,7 +72,7 @@ class Notifier:
             try:
                 await self._pool.run(statements.NOTIFY, payloads)
             except (BrokerUnavailable, ConfigurationError) as error:
-                logger.debug("cannot notify readers, so they will find the messages by polling: %s", error)
+                self._failure_log.warning("cannot notify readers, so they will find the messages by polling: %s", error)
             await asyncio.sleep(PAUSE_SECONDS)
 
     def _learn(self, topic: str, ends: Mapping[int, int]) -> None:

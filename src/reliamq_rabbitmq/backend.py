@@ -9,10 +9,14 @@ from functools import partial
 from reliamq.parts.backend import NetworkBackend
 from reliamq.parts.pending import Listing, TopicGroup
 from reliamq.spi import Capabilities, Durability, Foreign, GroupListing, Message, Rejection
+from reliamq_rabbitmq.audit.management import borrow_management
 from reliamq_rabbitmq.catalog.checkpoints import RabbitmqCheckpoints, open_checkpoints
 from reliamq_rabbitmq.catalog.dead_letters import open_dead_letters
 from reliamq_rabbitmq.catalog.declarations import Declarations
 from reliamq_rabbitmq.catalog.identity import read_identity
+from reliamq_rabbitmq.catalog.maintenance import (
+    borrow_connections,
+)
 from reliamq_rabbitmq.catalog.metadata import RabbitmqMetadata, open_metadata
 from reliamq_rabbitmq.consuming.subscription import open_subscription
 from reliamq_rabbitmq.groups.deletion import delete_group
@@ -59,6 +63,11 @@ class RabbitmqBackend(NetworkBackend[RabbitmqSettings]):
     async def list_pending(self, groups: Sequence[TopicGroup]) -> Mapping[TopicGroup, Listing | str]:
         """List the messages that groups have not finished; see `reliamq.spi.ListsPending`."""
         return await list_pending(self.settings, groups)
+
+    async def connect_maintenance_client(self) -> None:
+        """See `reliamq.brokers.maintenance.HasMaintenanceClient`."""
+        async with borrow_connections(self.settings), borrow_management(self.settings):
+            pass
 
     def checkpoints(self) -> AbstractAsyncContextManager[RabbitmqCheckpoints]:
         """Open the checkpoints by which the core detects that the broker went back in time."""

@@ -15,7 +15,7 @@ from collections.abc import Collection, Mapping, Sequence
 
 from reliamq.parts.pending import Listing, TopicGroup
 from reliamq.spi import GroupSpec, TopicSpec
-from reliamq_rabbitmq.audit.management import ManagementError, Resource, open_management
+from reliamq_rabbitmq.audit.management import ManagementError, Resource, borrow_management
 from reliamq_rabbitmq.catalog import names
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.status import GroupStats, QueueStats, RabbitmqStatus, open_status
@@ -114,7 +114,7 @@ async def _find_unavailable(
 ) -> Mapping[TopicGroup, str]:
     """Return a reason for each group with a queue that the management API does not show to be available."""
     try:
-        async with open_management(settings) as management:
+        async with borrow_management(settings) as management:
             if isinstance(management, ManagementError):
                 raise management
             found = await management.queues([f"{names.group_exchange(*key)}/" for key in queues])

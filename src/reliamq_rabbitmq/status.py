@@ -22,14 +22,17 @@ from reliamq.runtime.backoff import RetryDelay
 from reliamq.spi import GroupStatus, MemberStatus, TopicSpec
 from reliamq_rabbitmq.catalog import names
 from reliamq_rabbitmq.catalog.dead_letters import count_by_group
+from reliamq_rabbitmq.catalog.maintenance import (
+    borrow_connections,
+)
 from reliamq_rabbitmq.catalog.topology import NO_QUEUE, count_partitions, exchange_exists
 from reliamq_rabbitmq.consuming.reports import ConsumerReport, PartitionReport, status_request
 from reliamq_rabbitmq.consuming.roster import JSON, NO_HEADERS
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel import Channel, Received
-from reliamq_rabbitmq.wire.channel_pool import ChannelPool, open_channel_pool
+from reliamq_rabbitmq.wire.channel_pool import ChannelPool
 from reliamq_rabbitmq.wire.client import Connection
-from reliamq_rabbitmq.wire.connection import await_reply, open_connection, temporary_channel, translate_errors
+from reliamq_rabbitmq.wire.connection import await_reply, temporary_channel, translate_errors
 from reliamq_rabbitmq.wire.frames import Outgoing
 
 __all__ = ["GroupStats", "QueueStats", "RabbitmqStatus", "open_status"]
@@ -321,8 +324,5 @@ def _partitions_of(report: ConsumerReport) -> tuple[int, ...]:
 @asynccontextmanager
 async def open_status(settings: RabbitmqSettings) -> AsyncIterator[RabbitmqStatus]:
     """Connect for the `with` block, to read the status of groups. Raises BrokerUnavailable or NotPermitted."""
-    async with (
-        open_connection(settings, "status") as connection,
-        open_channel_pool(settings, "questions to members", near=connection) as pool,
-    ):
+    async with borrow_connections(settings) as (connection, pool):
         yield RabbitmqStatus(settings, connection, pool)

@@ -32,6 +32,7 @@ from reliamq_redis.publisher import open_publisher, rejection_of
 from reliamq_redis.settings import RedisSettings, read_settings
 from reliamq_redis.status import open_status
 from reliamq_redis.storage.storage import open_storage
+from reliamq_redis.wire.maintenance import borrow_servers
 
 __all__ = ["CAPABILITIES", "RedisBackend"]
 
@@ -70,6 +71,11 @@ class RedisBackend(NetworkBackend[RedisSettings]):
     ) -> Mapping[TopicGroup, PendingListing]:
         """See `reliamq.spi.ScansPending`."""
         return await list_pending(self.settings, groups, new_listing)
+
+    async def connect_maintenance_client(self) -> None:
+        """See `reliamq.brokers.maintenance.HasMaintenanceClient`."""
+        async with borrow_servers(self.settings):
+            pass
 
     def checkpoints(self) -> AbstractAsyncContextManager[RedisCheckpoints]:
         """Open the checkpoints, which the core uses to detect a restore or a lossy failover."""

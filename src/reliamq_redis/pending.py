@@ -19,8 +19,9 @@ from reliamq_redis.catalog.names import PartitionKeys
 from reliamq_redis.catalog.topics import read_config, read_stream_groups
 from reliamq_redis.settings import RedisSettings
 from reliamq_redis.wire.errors import CLIENT_ERRORS
+from reliamq_redis.wire.maintenance import borrow_servers
 from reliamq_redis.wire.records import Fields, attempts_in, internal_fields, order_of, pairs_of, parse_attempts
-from reliamq_redis.wire.servers import Servers, open_servers, translate_error
+from reliamq_redis.wire.servers import Servers, translate_error
 
 __all__ = ["list_pending"]
 
@@ -37,7 +38,7 @@ async def list_pending(
     settings: RedisSettings, groups: Sequence[TopicGroup], new_listing: NewListing = Listing
 ) -> Mapping[TopicGroup, PendingListing]:
     """See `reliamq.spi.ListsPending.list_pending`."""
-    async with open_servers(settings) as servers:
+    async with borrow_servers(settings) as servers:
         try:
             found = {
                 (topic, group): await _GroupLister(servers, topic, group, new_listing()).read()
@@ -78,7 +79,7 @@ class _GroupLister:
     async def _call(self, command: str, key: str, *arguments: object) -> Any:
         """Return the raw reply, which has the same form with RESP2 and RESP3, except for maps."""
         primary = await self._servers.primary_for(key)
-        return await self._servers.call_blocking(primary, (command, key, *arguments), 0)
+        return await self._servers.submit(primary, command, key, *arguments)
 
     async def _server_time(self, keys: PartitionKeys) -> float:
         """Return the Unix time on the partition's primary, by whose clock its retries are due."""

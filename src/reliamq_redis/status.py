@@ -16,8 +16,9 @@ from reliamq_redis.catalog.names import PartitionKeys, TopicKeys, external_confi
 from reliamq_redis.catalog.topics import read_config, read_stream_groups
 from reliamq_redis.settings import Deployment, RedisSettings
 from reliamq_redis.wire.errors import CLIENT_ERRORS
+from reliamq_redis.wire.maintenance import borrow_servers
 from reliamq_redis.wire.records import order_of, pairs_of, parse_attempts
-from reliamq_redis.wire.servers import Servers, open_servers, translate_error
+from reliamq_redis.wire.servers import Servers, translate_error
 
 __all__ = ["open_status"]
 
@@ -203,5 +204,5 @@ class RedisStatus:
 @asynccontextmanager
 async def open_status(settings: RedisSettings) -> AsyncIterator[RedisStatus]:
     """Open a status reader. Raises the errors of `open_servers`."""
-    async with open_servers(settings) as servers:
+    async with borrow_servers(settings) as servers:
         yield RedisStatus(settings, servers)

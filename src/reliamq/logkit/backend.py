@@ -146,12 +146,14 @@ class LogBackend:
         self, groups: Sequence[TopicGroup], new_listing: NewListing
     ) -> Mapping[TopicGroup, PendingListing]:
         """See `reliamq.spi.ScansPending`."""
-        # Not the shared log, which keeps state for each position from which a consumer may continue to read
-        log = self.make_log()
+        # A log keeps state for each position from which a consumer may continue to read, so the shared one only
+        # measures the backlog. This one connects if there is a backlog to read.
+        backlog_log = self.make_log()
         try:
-            return await list_pending(log, groups, new_listing)
+            async with self._log() as log:
+                return await list_pending(log, backlog_log, groups, new_listing)
         finally:
-            await close_in_time(log.aclose(), self.url)
+            await close_in_time(backlog_log.aclose(), self.url)
 
     @asynccontextmanager
     async def checkpoints(self) -> AsyncIterator[LogCheckpoints]:

@@ -17,20 +17,21 @@ from reliamq.spi import PendingListing
 
 
 async def list_pending(
-    log: Log, groups: Sequence[TopicGroup], new_listing: NewListing
+    log: Log, backlog_log: Log, groups: Sequence[TopicGroup], new_listing: NewListing
 ) -> Mapping[TopicGroup, PendingListing]:
-    """See `reliamq.spi.ListsPending.list_pending`."""
+    """See `reliamq.spi.ListsPending.list_pending`. The messages themselves are read from `backlog_log`."""
     declarations = {topic: await read_declaration(log, topic) for topic in {topic for topic, _ in groups}}
     return {
-        (topic, group): await _GroupLister(log, topic, group, new_listing()).read(declaration.partitions)
+        (topic, group): await _GroupLister(log, backlog_log, topic, group, new_listing()).read(declaration.partitions)
         for topic, group in groups
         if (declaration := declarations[topic]) is not None and encode_name(group) in declaration.groups
     }
 
 
 class _GroupLister:
-    def __init__(self, log: Log, topic: str, group: str, listing: PendingListing) -> None:
+    def __init__(self, log: Log, backlog_log: Log, topic: str, group: str, listing: PendingListing) -> None:
         self._log = log
+        self._backlog_log = backlog_log
         self._topic = topic
         self._log_name = encode_name(topic)
         self._group = group
@@ -60,7 +61,7 @@ class _GroupLister:
         if not count or not self._listing.may_read(count):
             return
 
-        async with aclosing(scan_notes(self._log, pattern)) as pages:
+        async with aclosing(scan_notes(self._backlog_log, pattern)) as pages:
             async for notes in pages:
                 if not self._listing.may_read(len(notes)):
                     return
@@ -79,11 +80,11 @@ class _GroupLister:
         while after < end:
             # Without a record to return, `Log.read` would wait for one. Counting is too slow to repeat for each page
             if available <= 0 or after <= progress.top:
-                available = (await self._log.measure(self._log_name, partition, after)).count
+                available = (await self._backlog_log.measure(self._log_name, partition, after)).count
             if not available or not self._listing.may_read():
                 return
 
-            records = await self._log.read(self._log_name, partition, after)
+            records = await self._backlog_log.read(self._log_name, partition, after)
             if not records:  # a replica is behind, or the records were trimmed just now
                 self._listing.unlisted += 1
                 return

@@ -9,7 +9,7 @@ from typing import Any, Generic, TypeVar
 
 from reliamq.runtime.tasks import end_tasks, run_shielded
 
-__all__ = ["Shared"]
+__all__ = ["Instance", "Shared"]
 
 Resource = TypeVar("Resource")
 
@@ -28,14 +28,14 @@ class Shared(Generic[Resource]):
     ) -> None:
         self._open_resource = open_resource
         self._replace_after_error = replace_after_error
-        self._current: dict[asyncio.AbstractEventLoop, _Instance[Resource]] = {}
+        self._current: dict[asyncio.AbstractEventLoop, Instance[Resource]] = {}
 
     @asynccontextmanager
     async def use(self) -> AsyncIterator[Resource]:
         """Provide the resource. If opening it fails, all users that wait for it get the error."""
         loop = asyncio.get_running_loop()
         if loop not in self._current:
-            self._current[loop] = _Instance(self._open_resource)
+            self._current[loop] = Instance(self._open_resource)
 
         instance = self._current[loop]
         instance.users += 1
@@ -51,12 +51,12 @@ class Shared(Generic[Resource]):
                 self._retire(loop, instance)
                 await run_shielded(instance.close())
 
-    def _retire(self, loop: asyncio.AbstractEventLoop, instance: _Instance[Resource]) -> None:
+    def _retire(self, loop: asyncio.AbstractEventLoop, instance: Instance[Resource]) -> None:
         if self._current.get(loop) is instance:
             del self._current[loop]
 
 
-class _Instance(Generic[Resource]):
+class Instance(Generic[Resource]):
     """Holds a resource open in a task of its own, so that cancelling one user does not affect the others."""
 
     def __init__(self, open_resource: Callable[[], AbstractAsyncContextManager[Resource]]) -> None:

@@ -8,15 +8,15 @@ from __future__ import annotations
 from reliamq_kafka.catalog.groups import GroupTable
 from reliamq_kafka.catalog.internal_topics import GROUPS_TOPIC
 from reliamq_kafka.settings import KafkaSettings
-from reliamq_kafka.wire.admin import open_admin
 from reliamq_kafka.wire.consumers import TIMEOUT_SECONDS, bounded
+from reliamq_kafka.wire.shared_admin import shared_admin
 
 __all__ = ["read_identity"]
 
 
 async def read_identity(settings: KafkaSettings) -> str:
     """See `reliamq.spi.KnowsIdentity.read_identity`."""
-    async with open_admin(settings) as admin, bounded(settings, "reading the identity", 3 * TIMEOUT_SECONDS):
+    async with shared_admin(settings) as admin, bounded(settings, "reading the identity", 3 * TIMEOUT_SECONDS):
         table = GroupTable(admin, settings)
         # Kafka would not add the missing replicas when the other brokers of a new cluster have started.
         if not await table.create(allow_fewer_replicas=False):

@@ -10,22 +10,18 @@ import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from contextlib import aclosing, asynccontextmanager
 from dataclasses import dataclass
-from typing import Any
-
-from aiokafka import AIOKafkaConsumer, ConsumerRecord, TopicPartition
-from aiokafka.errors import KafkaTimeoutError
 
 from reliamq.spi import BrokerUnavailable, Confirmation, Outcome
 from reliamq_kafka.catalog.internal_topics import COMPACT_POLICY, create_internal_topic
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import METADATA_DELAY_SECONDS, Admin
-from reliamq_kafka.wire.consumers import TIMEOUT_SECONDS, bounded, log_bounds, open_consumer
+from reliamq_kafka.wire.consumers import TIMEOUT_SECONDS, bounded
 from reliamq_kafka.wire.partition_queue import AddressedRecord, PendingRecord, RecordWriter
 from reliamq_kafka.wire.records import Headers
 
 __all__ = ["Row", "Table", "TableWriter", "open_writer"]
 
-POLL_MILLISECONDS = 500
+PAGE_BYTES = 1024 * 1024
 WRITE_PAGE_ROWS = 5000
 SCAN_OFFSETS = 1000
 MAX_SCAN_OFFSETS = 32_000
@@ -93,77 +89,47 @@ class Table:
         Raises:
             BrokerUnavailable: The cluster did not respond, or reading stalled.
         """
-        async with self._reading() as (consumer, first, end):
-            await self._read_between(consumer, first, end, on_row)
+        first, end = await self._bounds()
+        await self._read_between(first, end, on_row)
 
     async def newest_first(self) -> AsyncGenerator[Sequence[Row], None]:
         """Yield the rows in pages, newest first, keeping only one page and the keys in memory. Raises as `read`."""
         # Going backward, the first record seen for a key decides, so rows can be yielded before the whole log is read.
         seen = set[bytes]()
         length = SCAN_OFFSETS
-        # A fetch at the end of the log waits for new records, and would delay the next fetch.
-        async with self._reading(fetch_max_wait_ms=10) as (consumer, first, end):
-            while end > first:
-                start = max(first, end - length)
-                records = list[Row]()
-                await self._read_between(consumer, start, end, records.append)
-                last = {row.key: row for row in records if row.key not in seen}
-                seen.update(last)
-                yield [row for row in reversed(records) if last.get(row.key) is row and row.value is not None]
+        first, end = await self._bounds()
+        while end > first:
+            start = max(first, end - length)
+            records = list[Row]()
+            await self._read_between(start, end, records.append)
+            last = {row.key: row for row in records if row.key not in seen}
+            seen.update(last)
+            yield [row for row in reversed(records) if last.get(row.key) is row and row.value is not None]
 
-                end = start
-                is_sparse = 2 * len(records) < SCAN_OFFSETS
-                length = min(2 * length, MAX_SCAN_OFFSETS) if is_sparse else SCAN_OFFSETS
+            end = start
+            is_sparse = 2 * len(records) < SCAN_OFFSETS
+            length = min(2 * length, MAX_SCAN_OFFSETS) if is_sparse else SCAN_OFFSETS
 
-    @asynccontextmanager
-    async def _reading(self, **options: object) -> AsyncIterator[tuple[Any, int, int]]:
-        """Open a consumer of the log, and yield it with the log start offset and the high watermark."""
+    async def _bounds(self) -> tuple[int, int]:
+        """Return the log start offset and the high watermark."""
         async with bounded(self._settings, f"looking for {self.name}"):
             partitions = await self._admin.partitions(self.name, timeout=METADATA_DELAY_SECONDS)
         if partitions is None:  # the table was never created, so it has no rows
-            yield None, 0, 0
-            return
+            return 0, 0
 
-        async with open_consumer(self._settings, None, **options) as consumer:
-            consumer.assign([TopicPartition(self.name, 0)])
-            async with bounded(self._settings, f"reading {self.name}"):
-                first, end = await _bounds(consumer, self.name)
-            yield consumer, first, end
-
-    async def _read_between(
-        self, consumer: AIOKafkaConsumer, position: int, end: int, on_row: Callable[[Row], None]
-    ) -> None:
-        """Call `on_row` with each record from the offset `position` up to, but excluding, `end`."""
-        part = TopicPartition(self.name, 0)
-        if position < end:
-            consumer.seek(part, position)
-        while position < end:  # the end is always reached: Kafka keeps the last record of a compacted topic
-            position = await self._read_next(consumer, part, position, end, on_row)
-
-    async def _read_next(
-        self, consumer: AIOKafkaConsumer, part: TopicPartition, position: int, end: int, on_row: Callable[[Row], None]
-    ) -> int:
-        """Call `on_row` with the next few records before `end`, and return the next offset to read."""
-        start = position
-        records = list[ConsumerRecord]()
         async with bounded(self._settings, f"reading {self.name}"):
-            while not records and position == start:
-                fetched = await consumer.getmany(part, timeout_ms=POLL_MILLISECONDS, max_records=end - start)
-                records = fetched.get(part, [])
-                position = int(await consumer.position(part))
-        for record in records:
-            if record.offset < end and record.key is not None:
-                on_row(Row(record.key, record.value, list(record.headers), record.offset))
-        return position
+            log = await self._admin.only_log(self.name)
+        return log.first, log.end
 
+    async def _read_between(self, position: int, end: int, on_row: Callable[[Row], None]) -> None:
+        """Call `on_row` with each record from the offset `position` up to, but excluding, `end`."""
+        while position < end:  # the end is always reached: Kafka keeps the last record of a compacted topic
+            async with bounded(self._settings, f"reading {self.name}"):
+                records, position = await self._admin.read_page(self.name, position, PAGE_BYTES)
 
-async def _bounds(consumer: AIOKafkaConsumer, name: str) -> tuple[int, int]:
-    """Return the log start offset and the high watermark of a table."""
-    while True:  # until the caller's timeout
-        try:
-            return (await log_bounds(consumer, name, [0]))[0]
-        except KafkaTimeoutError:  # raised after about nine seconds, but a leader may be elected later
-            continue
+            for record in records:
+                if record.offset < end and record.key is not None:
+                    on_row(Row(record.key, record.value, record.headers, record.offset))
 
 
 class TableWriter:

@@ -21,6 +21,7 @@ from reliamq_kafka.catalog.permissions import MissingAcl, missing_acls, not_perm
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import METADATA_DELAY_SECONDS, Admin, group_id, open_admin
 from reliamq_kafka.wire.consumers import TIMEOUT_SECONDS, bounded
+from reliamq_kafka.wire.shared_admin import shared_admin
 
 __all__ = ["delete_group", "list_groups"]
 
@@ -30,7 +31,7 @@ async def list_groups(settings: KafkaSettings, topics: Sequence[str]) -> Mapping
     for topic in topics:
         check_topic_name(topic)
 
-    async with open_admin(settings) as admin, bounded(settings, "listing groups", 3 * TIMEOUT_SECONDS):
+    async with shared_admin(settings) as admin, bounded(settings, "listing groups", 3 * TIMEOUT_SECONDS):
         await _check_acls(admin, settings, {**dict.fromkeys(topics, "Describe"), GROUPS_TOPIC: "Read"})
         declared = await GroupTable(admin, settings).all()
 

@@ -9,15 +9,12 @@ from __future__ import annotations
 
 import time
 from collections.abc import Collection, Mapping, Sequence
-from datetime import timedelta
-
-from aiokafka import AIOKafkaConsumer, TopicPartition
 
 from reliamq_kafka.catalog.groups import DeclaredGroup, GroupTable, retention_of
 from reliamq_kafka.catalog.permissions import MissingAcl, not_permitted
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import Admin
-from reliamq_kafka.wire.consumers import TIMEOUT_SECONDS, bounded, log_bounds, open_consumer
+from reliamq_kafka.wire.consumers import TIMEOUT_SECONDS, bounded
 from reliamq_kafka.wire.divergence import safe_offset
 
 __all__ = ["trim_topic"]
@@ -49,11 +46,15 @@ async def trim_topic(admin: Admin, settings: KafkaSettings, topic: str) -> Mappi
         if not finished:
             return {}
 
-        async with open_consumer(settings) as consumer:
-            bounds = await log_bounds(consumer, topic, finished)
-            expired = await _expired_below(consumer, topic, bounds, retention_of(groups))
-        first = {number: start for number, (start, _) in bounds.items()}
-        limits = {number: min(offset, expired[number]) for number, offset in finished.items()}
+        # The records have broker timestamps, so clock skew keeps finished messages for a longer or shorter time.
+        oldest = max(0, int((time.time() - retention_of(groups).total_seconds()) * 1000))
+        logs = await admin.logs(topic, finished)
+        first = {log.partition: log.first for log in logs}
+        limits = {
+            log.partition: min(finished[log.partition], await admin.offset_at(log, oldest))
+            for log in logs
+            if finished[log.partition] > log.first
+        }
         if any(limit > first[number] for number, limit in limits.items()):
             own_groups = {group.id for topic_groups in declared.values() for group in topic_groups}
             read = await _read_by_others(admin, settings, topic, [part.number for part in partitions], own_groups)
@@ -110,17 +111,3 @@ async def _read_by_others(
     active = [offsets for offsets in committed if offsets]
     # A group without an offset in a partition still needs all its records.
     return {number: min(offsets.get(number, 0) for offsets in active) for number in numbers if active}
-
-
-async def _expired_below(
-    consumer: AIOKafkaConsumer, topic: str, bounds: Mapping[int, tuple[int, int]], retention: timedelta
-) -> dict[int, int]:
-    """Return, for each partition, the offset below which all records are older than the retention.
-
-    `bounds` has the log start offset and the high watermark of each partition.
-    """
-    # The records have broker timestamps, so clock skew keeps finished messages for a longer or shorter time.
-    oldest = max(0, int((time.time() - retention.total_seconds()) * 1000))
-    kept = await consumer.offsets_for_times({TopicPartition(topic, number): oldest for number in bounds})
-    offsets = {part.partition: found.offset for part, found in kept.items() if found is not None}
-    return {number: min(offsets.get(number, end), end) for number, (_, end) in bounds.items()}

@@ -19,10 +19,12 @@ from aiokafka import TopicPartition
 from aiokafka.admin import AIOKafkaAdminClient, NewPartitions, NewTopic, RecordsToDelete
 from aiokafka.admin.config_resource import ConfigResource, ConfigResourceType
 from aiokafka.errors import (
+    CorruptRecordException,
     GroupAuthorizationFailedError,
     GroupIdNotFound,
     InvalidTopicError,
     KafkaError,
+    LeaderNotAvailableError,
     TopicAlreadyExistsError,
     UnknownTopicOrPartitionError,
     for_code,
@@ -58,6 +60,7 @@ from reliamq_kafka.wire.inspection import (
     parse_page,
 )
 from reliamq_kafka.wire.offsets import StableOffsetsRequest, parse_commits
+from reliamq_kafka.wire.private.batches import batches_in
 from reliamq_kafka.wire.private.client import client_of, close_with_connections
 from reliamq_kafka.wire.slow_requests import SlowRequests
 
@@ -286,6 +289,33 @@ class Admin:
             await self._offsets(leader, offsets_request(topic, numbers, which)) for which in (EARLIEST, LATEST)
         ]
         return [Log(topic, number, leader, first[number], end[number]) for number in numbers]
+
+    @_with_retries
+    async def only_log(self, topic: str) -> Log:
+        """Return the log of a topic with one partition, as soon as it has a leader."""
+        if logs := await self.logs(topic, [0]):
+            return logs[0]
+        raise LeaderNotAvailableError(f"topic '{topic}' has no leader")
+
+    @_with_retries
+    async def read_page(self, topic: str, offset: int, max_bytes: int) -> Page:
+        """Like `peek` on the `only_log` of a topic, but follow a change of its leader and verify the checksums."""
+        log = await self.only_log(topic)
+        if offset < log.first:
+            return (), log.first
+
+        data = await self.read_batches(log, offset, max_bytes)
+        if not data:
+            raise LeaderNotAvailableError(f"the leader does not serve offset {offset} of topic '{topic}' yet")
+        if not all(batch.validate_crc() for batch in batches_in(data)):
+            raise CorruptRecordException(f"invalid checksum after offset {offset} of topic '{topic}'")
+        return parse_page(data, offset)
+
+    async def offset_at(self, log: Log, timestamp: int) -> int:
+        """Return the first offset at or after a time in Unix milliseconds, or `log.end`. The request is not retried."""
+        offsets = await self._offsets(log.leader, offsets_request(log.topic, [log.partition], timestamp))
+        offset = offsets[log.partition]
+        return log.end if offset < 0 else min(offset, log.end)
 
     async def _offsets(self, leader: int, request: Any) -> dict[int, int]:
         ((_, partitions),) = (await self._send(request, leader)).topics

@@ -48,7 +48,7 @@ Page = tuple[Sequence[RecordSummary], int]
 
 
 def offsets_request(topic: str, partitions: Sequence[int], which: int) -> OffsetRequest:
-    """Build a ListOffsets request. `which` is `EARLIEST` or `LATEST`."""
+    """Build a ListOffsets request. `which` is `EARLIEST`, `LATEST` or a time in Unix milliseconds."""
     return OffsetRequest(NO_REPLICA, READ_UNCOMMITTED, [(topic, [(number, which) for number in partitions])])
 
 

@@ -1,4 +1,4 @@
-"""Shares one admin client among the long-lived parts of a backend, because each client connects to every broker."""
+"""Shares one admin client among the parts of a backend, because each client connects to every broker."""
 
 from __future__ import annotations
 

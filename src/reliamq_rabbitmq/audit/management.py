@@ -9,7 +9,7 @@ import asyncio
 import re
 import ssl
 from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from http import HTTPStatus
 from shlex import quote as shell_quote
 from typing import Any, TypeVar
@@ -19,16 +19,29 @@ import httpx
 from pydantic import BaseModel, Field, TypeAdapter, ValidationError
 
 from reliamq.parts.tls import placeholder_ssl_context
+from reliamq.runtime.client_cache import borrow
+from reliamq.runtime.tasks import background_tasks
 from reliamq_rabbitmq.settings import RabbitmqSettings
-from reliamq_rabbitmq.wire.login import current_login
+from reliamq_rabbitmq.wire.login import Login, current_login
 
-__all__ = ["ManagementClient", "ManagementError", "Node", "OperatorPolicy", "Policy", "Resource", "open_management"]
+__all__ = [
+    "ManagementClient",
+    "ManagementError",
+    "Node",
+    "OperatorPolicy",
+    "Policy",
+    "Resource",
+    "borrow_management",
+    "open_management",
+]
 
 T = TypeVar("T")
 PAGE_SIZE = 500
 NAMES_PER_REQUEST = 10
 """The number of names in one request, which keeps the pattern short enough for a URL."""
 CONNECT_SECONDS = 3.0
+KEEPALIVE_SECONDS = 3.0
+"""By default, the server closes a connection after five seconds without a request."""
 NODE_COLUMNS = (
     "name,running,partitions,mem_alarm,disk_free_alarm,disk_free_limit,applications.name,applications.version"
 )
@@ -107,12 +120,14 @@ class ManagementError(Exception):
 class ManagementClient:
     """Queries the management API at one `http(s)://host:port`. Any node reports on the whole cluster."""
 
-    def __init__(self, client: httpx.AsyncClient, settings: RabbitmqSettings, user: str, address: str) -> None:
+    def __init__(self, client: httpx.AsyncClient, settings: RabbitmqSettings, login: Login, address: str) -> None:
         self._client = client
         self._settings = settings
-        self._user = user
+        self._login = login
         self._address = address
         self._host = quote(settings.virtual_host, safe="")
+        self._lock = asyncio.Lock()  # each concurrent request would open another connection
+        self._has_failed = False
 
     async def check_access(self) -> ManagementClient | ManagementError:
         """Return this client if the API responds and accepts the credentials, or else the error."""
@@ -121,6 +136,21 @@ class ManagementClient:
         except ManagementError as error:
             return error
         return self
+
+    async def is_usable(self) -> bool:
+        """Return whether the connection is kept open, and the API accepts the credentials, which are current."""
+        if self._has_failed:
+            return False
+        return await current_login(self._settings) == self._login and await self.check_access() is self
+
+    async def keep_alive(self) -> None:
+        """Keep the connection open, by requesting the headers of a static page, until a request fails."""
+        with suppress(httpx.HTTPError):  # the next read connects again, and reports a lasting failure
+            while True:
+                await asyncio.sleep(KEEPALIVE_SECONDS)
+                async with self._lock:
+                    await self._client.head(f"{self._address}/")
+        self._has_failed = True
 
     async def nodes(self) -> list[Node]:
         """Return all nodes of the cluster, running or not."""
@@ -173,7 +203,8 @@ class ManagementClient:
     async def _get(self, path: str, *, if_missing: Any = None, **query: str | int) -> Any:
         """Send a GET request and return its JSON. For a 404, return `if_missing` unless that is None."""
         try:
-            response = await self._client.get(f"{self._address}/api/{path}", params=query)
+            async with self._lock:
+                response = await self._client.get(f"{self._address}/api/{path}", params=query)
         except (httpx.HTTPError, httpx.InvalidURL) as error:
             detail = f"no response from {self._address}: {str(error) or type(error).__name__}"
             raise ManagementError(detail, ENABLE_PLUGIN, reached=False) from error
@@ -189,7 +220,7 @@ class ManagementClient:
             raise ManagementError(f"{self._address} did not return JSON", SET_URL) from error
 
     def _status_error(self, response: httpx.Response) -> ManagementError:
-        user = shell_quote(self._user)
+        user = shell_quote(self._login.user)
         reason = _reason(response)
         detail = f"{self._address} returned {response.status_code} {reason}".rstrip()
         if response.status_code not in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
@@ -239,10 +270,25 @@ async def open_management(settings: RabbitmqSettings) -> AsyncIterator[Managemen
         trust_env=False,  # so that no proxy from the environment sees the password
     ) as client:
         # Try all addresses concurrently, because each would time out behind a firewall that drops packets
-        checks = [
-            ManagementClient(client, settings, login.user, address).check_access() for address in settings.management
-        ]
+        checks = [ManagementClient(client, settings, login, address).check_access() for address in settings.management]
         results = await asyncio.gather(*checks)
         errors = [result for result in results if isinstance(result, ManagementError)]
         available = [result for result in results if isinstance(result, ManagementClient)]
         yield available[0] if available else max(errors, key=lambda error: error.reached)
+
+
+def borrow_management(settings: RabbitmqSettings) -> AbstractAsyncContextManager[ManagementClient | ManagementError]:
+    """Like `open_management`, but maintenance jobs share one client."""
+    return borrow(_open_with_keepalive, settings, _is_usable)
+
+
+@asynccontextmanager
+async def _open_with_keepalive(settings: RabbitmqSettings) -> AsyncIterator[ManagementClient | ManagementError]:
+    async with open_management(settings) as management:
+        work = [management.keep_alive()] if isinstance(management, ManagementClient) else []
+        async with background_tasks(*work, name="RabbitMQ management keepalive"):
+            yield management
+
+
+async def _is_usable(management: ManagementClient | ManagementError) -> bool:
+    return isinstance(management, ManagementClient) and await management.is_usable()

@@ -18,11 +18,14 @@ from reliamq.parts.dead_letters import encode_each, facts_of, record_of
 from reliamq.parts.identity import fingerprint_of
 from reliamq.parts.paging import pages_of, unheard
 from reliamq.spi import Confirmation, DeadLetterRecord, InDoubt, Outcome, Rejection, RejectionReason, rfc3339
+from reliamq_rabbitmq.catalog.maintenance import (
+    borrow_pool,
+)
 from reliamq_rabbitmq.catalog.names import DEAD_LETTERS
 from reliamq_rabbitmq.catalog.topology import open_topology
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel import PublishResult, Received
-from reliamq_rabbitmq.wire.channel_pool import ChannelPool, open_channel_pool
+from reliamq_rabbitmq.wire.channel_pool import ChannelPool
 from reliamq_rabbitmq.wire.client import Connection
 from reliamq_rabbitmq.wire.connection import await_reply, temporary_channel, translate_errors
 from reliamq_rabbitmq.wire.frames import Outgoing, media_type
@@ -298,7 +301,7 @@ async def _declare(connection: Connection, settings: RabbitmqSettings) -> None:
 @asynccontextmanager
 async def open_dead_letters(settings: RabbitmqSettings) -> AsyncIterator[RabbitmqDeadLetters]:
     """Connect for the `with` block, to store and read dead letters. Raises BrokerUnavailable or NotPermitted."""
-    async with open_channel_pool(settings, "dead letters") as pool:
+    async with borrow_pool(settings, "dead letters") as pool:
         with translate_errors(settings, f"declaring {DEAD_LETTERS}", at_startup=True):
             channel = await pool.get(time.monotonic() + settings.request_timeout_seconds)
             await _declare(channel.owner, settings)

@@ -7,12 +7,15 @@ from __future__ import annotations
 
 import uuid
 
+from reliamq_rabbitmq.catalog.maintenance import (
+    borrow_publishing_connection,
+)
 from reliamq_rabbitmq.catalog.names import IDENTITY
 from reliamq_rabbitmq.catalog.topology import open_topology, queue_exists
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel import Received
 from reliamq_rabbitmq.wire.client import Connection
-from reliamq_rabbitmq.wire.connection import await_reply, open_connection, translate_errors
+from reliamq_rabbitmq.wire.connection import await_reply, translate_errors
 from reliamq_rabbitmq.wire.journal import open_journal
 
 __all__ = ["read_identity"]
@@ -21,7 +24,7 @@ __all__ = ["read_identity"]
 async def read_identity(settings: RabbitmqSettings) -> str:
     """See `reliamq.spi.KnowsIdentity.read_identity`."""
     with translate_errors(settings, "reading the broker's identity", at_startup=True):
-        async with open_connection(settings, "identity") as connection:
+        async with borrow_publishing_connection(settings, "identity") as connection:
             if not await queue_exists(connection, settings, IDENTITY):  # only the first call needs `configure`
                 async with open_topology(connection, settings) as topology:
                     await topology.declare_journal(IDENTITY)

@@ -42,6 +42,7 @@ FLUSH_SECONDS = 5.0
 """How long closing a channel waits for the queue to apply its acknowledgements."""
 QUEUE_CHECK_SECONDS = 10.0
 """How often the consumer checks that the partition's queues exist."""
+FAILED_CHECKS_TO_WARN = 3
 
 
 class Partition:
@@ -69,6 +70,7 @@ class Partition:
         self._writes: set[asyncio.Task[None]] = set()
         self._ended = asyncio.Event()
         self._wakeup = asyncio.Event()
+        self._failed_checks = 0
         self.window: PartitionWindow | None = None
         self.retiring = False
         self.settled = asyncio.Event()
@@ -217,7 +219,12 @@ class Partition:
         except CLIENT_ERRORS as error:
             if isinstance(error, ChannelNotFoundEntity) and NO_QUEUE in str(error):
                 raise
-            logger.debug("%s: cannot check whether it exists: %r", self, error)
+
+            self._failed_checks += 1  # one failure is usually an outage, which the consumer reports
+            level = logging.WARNING if self._failed_checks == FAILED_CHECKS_TO_WARN else logging.DEBUG
+            logger.log(level, "%s: cannot check whether it exists: %r", self, error)
+        else:
+            self._failed_checks = 0
 
     async def _catch_up(self, journal: Journal, window: PartitionWindow) -> None:
         if not self._ledger.is_open and not await self._context.writer.is_blocked():

@@ -9,13 +9,17 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 
 from reliamq.spi import GroupListing
-from reliamq_rabbitmq.audit.management import SET_URL, ManagementError, open_management
+from reliamq_rabbitmq.audit.management import SET_URL, ManagementError, borrow_management
 from reliamq_rabbitmq.catalog import names
 from reliamq_rabbitmq.catalog.facts import read_facts
+from reliamq_rabbitmq.catalog.maintenance import (
+    borrow_publishing_connection,
+    borrow_reading_connection,
+)
 from reliamq_rabbitmq.catalog.topology import exchange_exists, group_exists, unless_refused
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.client import Connection
-from reliamq_rabbitmq.wire.connection import open_connection, translate_errors
+from reliamq_rabbitmq.wire.connection import translate_errors
 
 __all__ = ["list_groups"]
 
@@ -26,25 +30,29 @@ async def list_groups(settings: RabbitmqSettings, topics: Sequence[str]) -> Mapp
         names.check_names(topic, is_external=True)
 
     with translate_errors(settings, "listing consumer groups", at_startup=True):
-        async with open_connection(settings, "groups") as connection:
+        async with borrow_reading_connection(settings, "groups") as connection:
             try:
                 exchanges = await _list_exchanges(connection, settings, topics)
             except ManagementError as error:
-                return {topic: await _list_recorded(connection, settings, topic, error) for topic in topics}
+                failure = error
+            else:
+                return {topic: GroupListing(names.groups_among(exchanges, topic)) for topic in topics}
 
-    return {topic: GroupListing(names.groups_among(exchanges, topic)) for topic in topics}
+        async with borrow_publishing_connection(settings, "groups") as connection:
+            return {topic: await _list_recorded(connection, settings, topic, failure) for topic in topics}
 
 
 async def _list_exchanges(connection: Connection, settings: RabbitmqSettings, topics: Sequence[str]) -> Collection[str]:
     """Return the exchanges of the topics and their groups. Raises ManagementError if some may be missing."""
-    async with open_management(settings) as management:
+    async with borrow_management(settings) as management:
         if isinstance(management, ManagementError):
             raise management
         nodes = await management.nodes()
         exchanges = await management.exchanges(topics)
 
-    if 2 * sum(node.running for node in nodes) <= len(nodes):
-        raise ManagementError("its node is cut off from the majority of the cluster", "Start or reconnect the nodes.")
+        if 2 * sum(node.running for node in nodes) <= len(nodes):
+            detail = "its node is cut off from the majority of the cluster"
+            raise ManagementError(detail, "Start or reconnect the nodes.")
 
     for topic in topics:
         if topic not in exchanges and await unless_refused(exchange_exists(connection, settings, topic)) is not False:

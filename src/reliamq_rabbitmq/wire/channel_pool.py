@@ -42,6 +42,10 @@ class ChannelPool:
         self._channels: dict[int, Channel] = {}
         self._reopen_lock = asyncio.Lock()
 
+    @property
+    def is_connected(self) -> bool:
+        return self._connection is not None and self._connection.is_opened
+
     async def get(self, deadline: float, number: int = 0) -> Channel:
         """Return a channel for one batch of messages, reconnecting if necessary.
 

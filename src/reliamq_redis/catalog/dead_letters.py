@@ -9,8 +9,8 @@ from __future__ import annotations
 import asyncio
 import json
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Sequence
-from contextlib import aclosing, asynccontextmanager, suppress
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterator, Sequence
+from contextlib import aclosing, asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any
@@ -18,19 +18,19 @@ from typing import Any
 from reliamq.parts.dead_letters import encode_each, facts_of, record_of
 from reliamq.parts.identity import qualified_id
 from reliamq.parts.paging import pages_of, remove_pages, unheard
+from reliamq.runtime.tasks import gather_all
 from reliamq.spi import BrokerUnavailable, Confirmation, DeadLetterRecord, Durability, InDoubt, Message, Outcome
 from reliamq_redis.catalog.names import DEAD_LETTER_PREFIX, external_config_name
 from reliamq_redis.catalog.topics import TopicCache
 from reliamq_redis.scripts import script
 from reliamq_redis.settings import RedisSettings
 from reliamq_redis.wire.errors import CLIENT_ERRORS, error_text, reject_refused, reject_unsent
+from reliamq_redis.wire.maintenance import borrow_pool
 from reliamq_redis.wire.pool import (
     REPLY_MARGIN_SECONDS,
     RequestInDoubt,
-    WriteConnection,
     WritePool,
     describe_replication,
-    open_write_pool,
 )
 from reliamq_redis.wire.records import fields_of, internal_fields, message_of
 from reliamq_redis.wire.servers import unavailable
@@ -181,16 +181,17 @@ class RedisDeadLetters:
         return await self._range(after, last), f"({last}"
 
     async def _range(self, first: str, last: str, *options: object) -> Any:
-        async with self._connection("reading dead letters") as connection:
-            return _raise_errors(
-                await connection.execute_many([("ZRANGE", DEAD_LETTER_INDEX, first, last, "BYSCORE", *options)])
-            )[0]
+        (reply,) = await self._query([("ZRANGE", DEAD_LETTER_INDEX, first, last, "BYSCORE", *options)])
+        return reply
+
+    async def _query(self, commands: Sequence[Sequence[Any]]) -> list[Any]:
+        with self._translate_errors("reading dead letters"):
+            primary = await self._servers.primary_for(DEAD_LETTER_INDEX)
+            return await gather_all(self._servers.submit(primary, *command) for command in commands)
 
     async def _read(self, names: Sequence[_Name]) -> Sequence[DeadLetterRecord]:
         """Return the dead letters with these names, skipping any that no longer exist."""
-        async with self._connection("reading dead letters") as connection:
-            replies = await connection.execute_many([("HGETALL", name.key) for name in names])
-            hashes = map(_flatten, _raise_errors(replies))
+        hashes = map(_flatten, await self._query([("HGETALL", name.key) for name in names]))
 
         return [
             record_of(message_of(name.topic, fields), name.group, internal_fields(fields))
@@ -204,15 +205,14 @@ class RedisDeadLetters:
 
     async def _remove(self, records: Sequence[DeadLetterRecord]) -> int:
         calls = [_locate(record) for record in records]
-        async with self._connection("removing dead letters") as connection:
-            return sum(_raise_errors(await connection.run(REMOVE, calls)))
-
-    @asynccontextmanager
-    async def _connection(self, operation: str) -> AsyncIterator[WriteConnection]:
-        """Lend a connection to the primary of the dead letters, and turn client errors into `BrokerUnavailable`."""
-        try:
+        with self._translate_errors("removing dead letters"):
             async with self._pool.lend(await self._servers.primary_for(DEAD_LETTER_INDEX), None) as connection:
-                yield connection
+                return sum(_raise_errors(await connection.run(REMOVE, calls)))
+
+    @contextmanager
+    def _translate_errors(self, operation: str) -> Iterator[None]:
+        try:
+            yield
         except (*CLIENT_ERRORS, RequestInDoubt) as error:
             self._servers.invalidate()
             raise unavailable(self._settings, operation, error) from error
@@ -258,5 +258,5 @@ def _encode(record: DeadLetterRecord) -> tuple[Sequence[str], Sequence[Any]]:
 @asynccontextmanager
 async def open_dead_letters(settings: RedisSettings) -> AsyncIterator[RedisDeadLetters]:
     """Open the dead-letter queue. Raises the errors of `open_servers`."""
-    async with open_write_pool(settings) as pool:
+    async with borrow_pool(settings) as pool:
         yield RedisDeadLetters(settings, pool)

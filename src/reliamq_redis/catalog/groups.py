@@ -22,9 +22,10 @@ from reliamq_redis.catalog.topics import TopicConfig, read_config, read_declared
 from reliamq_redis.scripts import script
 from reliamq_redis.settings import RedisSettings
 from reliamq_redis.wire.errors import CLIENT_ERRORS
+from reliamq_redis.wire.maintenance import borrow_servers
 from reliamq_redis.wire.pool import RequestInDoubt, WritePool, open_write_pool
 from reliamq_redis.wire.records import pairs_of
-from reliamq_redis.wire.servers import Servers, open_servers, translate_error
+from reliamq_redis.wire.servers import Servers, translate_error
 
 __all__ = ["ERRORS", "delete_group", "is_deleted", "list_groups", "read_own_groups"]
 
@@ -54,7 +55,7 @@ async def list_groups(
 ) -> Mapping[str, GroupListing]:
     """See `reliamq.spi.ListsGroups.list_groups`."""
     listings = {}
-    async with open_servers(settings) as servers:
+    async with borrow_servers(settings) as servers:
         for name in topics:
             try:
                 found = await _find(servers, name, external_topics)

@@ -15,7 +15,8 @@ from reliamq_redis.catalog.names import IDENTITY
 from reliamq_redis.scripts import script
 from reliamq_redis.settings import Deployment, RedisSettings
 from reliamq_redis.wire.errors import CLIENT_ERRORS
-from reliamq_redis.wire.pool import RequestInDoubt, WritePool, open_write_pool
+from reliamq_redis.wire.maintenance import borrow_pool
+from reliamq_redis.wire.pool import RequestInDoubt, WritePool
 from reliamq_redis.wire.records import pairs_of
 from reliamq_redis.wire.servers import translate_error
 
@@ -26,7 +27,7 @@ STORE = script("identity")
 
 async def read_identity(settings: RedisSettings, durability: Durability = Durability.REPLICATED) -> str:
     """See `reliamq.spi.KnowsIdentity.read_identity`."""
-    async with open_write_pool(settings) as pool:
+    async with borrow_pool(settings) as pool:
         try:
             fields = pairs_of(await pool.servers.call(IDENTITY, "HGETALL", IDENTITY))
             identity: bytes = fields.get("id", b"")

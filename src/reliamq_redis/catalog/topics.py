@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Collection, Iterator, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from shlex import quote
 from typing import Any
@@ -13,6 +12,7 @@ from typing import Any
 from redis.exceptions import ResponseError
 
 from reliamq.parts.data_loss import report_data_loss
+from reliamq.runtime.outage_log import OutageLog
 from reliamq.runtime.text import describe_duration
 from reliamq.spi import BrokerUnavailable, ConfigurationError, Durability, Finding, GroupSpec, Severity, TopicSpec
 from reliamq_redis.catalog.names import PARTITION_COUNTS, TopicKeys, stream_of
@@ -291,9 +291,14 @@ class TopicCache:
         return await self.load(topic)
 
     async def refresh_forever(self) -> None:
-        """Reload the cached configurations periodically, until cancelled."""
+        """Reload the cached configurations periodically, until cancelled. After an error, the cached value stays."""
+        failure_log = OutageLog(logger)
         while True:
             await asyncio.sleep(CACHE_REFRESH_SECONDS)
             for topic in tuple(self.cached):
-                with suppress(*CLIENT_ERRORS, BrokerUnavailable, ValueError, KeyError):  # keep the cached value
+                try:
                     await self.load(topic)
+                except (ResponseError, ValueError, KeyError) as error:
+                    failure_log.warning("cannot reload the configuration of topic '%s': %r", topic, error)
+                except (*CLIENT_ERRORS, BrokerUnavailable) as error:  # publishing reports an outage
+                    logger.debug("cannot reload the configuration of topic '%s': %r", topic, error)

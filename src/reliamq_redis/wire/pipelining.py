@@ -27,6 +27,7 @@ PROGRESS_SECONDS = 0.1
 class _Request(NamedTuple):
     command: bytes
     reply: asyncio.Future[Any]
+    parse_as: str | None
 
 
 class RequestQueue:
@@ -46,12 +47,13 @@ class RequestQueue:
         self._senders = set[asyncio.Task[None]]()
         self._sender_count = 0  # a task stays in `_senders` for a moment after it has stopped taking requests
 
-    def submit(self, *command: Any) -> asyncio.Future[Any]:
+    def submit(self, *command: Any, parse_as: str | None = None) -> asyncio.Future[Any]:
         """Queue a command, and return a future of its raw reply or of one of `CLIENT_ERRORS`.
 
-        If the future is cancelled, the command may still run.
+        If the future is cancelled, the command may still run. With a command's name in `parse_as`, the reply is
+        converted as redis-py does for that command.
         """
-        request = _Request(pack_command(command), asyncio.get_running_loop().create_future())
+        request = _Request(pack_command(command), asyncio.get_running_loop().create_future(), parse_as)
         self._queued.append(request)
 
         if self._sender_count < self._max_senders:
@@ -99,7 +101,10 @@ class RequestQueue:
 
             for request in batch:
                 try:
-                    reply = await connection.read_response()
+                    if request.parse_as is None:
+                        reply = await connection.read_response()
+                    else:
+                        reply = await self._client.parse_response(connection, request.parse_as)
                 except ResponseError as error:
                     is_demoted = is_demoted or is_replica_error(error)
                     _fail(request, error)

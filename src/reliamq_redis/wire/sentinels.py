@@ -11,12 +11,14 @@ import asyncio
 import logging
 import ssl
 import time
+from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass
 
 from redis.asyncio import Redis
 from redis.exceptions import AuthenticationError, ConnectionError as ClientConnectionError
 
+from reliamq.runtime.outage_log import OutageLog
 from reliamq.runtime.tasks import end_tasks, run_shielded
 from reliamq.spi import BrokerUnavailable
 from reliamq_redis.settings import RedisSettings
@@ -63,7 +65,10 @@ class Sentinels:
         self._clients: dict[Address, Redis] = {}
         self._primary: Address | None = None
         self._lookup: asyncio.Task[Address] | None = None
+        self._requests: set[asyncio.Task[None]] = set()
+        self._locks = defaultdict[Address, asyncio.Lock](asyncio.Lock)  # so that each Sentinel needs one connection
         self._refresh_at = 0.0
+        self._failure_log = OutageLog(logger)
 
     async def primary(self) -> Address:
         """Return the address of the primary. A known address is returned at once and verified in the background.
@@ -86,7 +91,7 @@ class Sentinels:
         """Stop the running lookup and close all connections, also if the caller is cancelled."""
         try:
             if self._lookup is not None:
-                await run_shielded(end_tasks([self._lookup]))
+                await run_shielded(end_tasks([self._lookup, *self._requests]))
         finally:
             clients = list(self._clients.values())
             self._clients.clear()
@@ -96,8 +101,13 @@ class Sentinels:
         """Return the lookup that all concurrent callers share."""
         if self._lookup is None or self._lookup.done():
             self._lookup = asyncio.create_task(self._look_up(), name="Sentinel lookup")
-            self._lookup.add_done_callback(_log_failure)
+            self._lookup.add_done_callback(self._log_failure)
         return self._lookup
+
+    def _log_failure(self, lookup: asyncio.Task[Address]) -> None:
+        """Log the error of a background lookup. Without a known primary, a caller waits for it and raises it."""
+        if not lookup.cancelled() and (error := lookup.exception()) is not None and self._primary is not None:
+            self._failure_log.warning("cannot look up the primary, so a failover may go unnoticed: %s", error)
 
     async def _look_up(self) -> Address:
         self._refresh_at = time.monotonic() + REFRESH_SECONDS
@@ -128,13 +138,16 @@ class Sentinels:
 
         sentinels = set(self._settings.addresses)
         pending = {asyncio.create_task(record_answer(sentinel)) for sentinel in sentinels}
-        try:
-            while pending and len(views) <= len(sentinels) // 2:
-                done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
-                for task in done:
-                    task.result()
-        finally:
-            await end_tasks(pending)
+
+        # The slower requests finish in the background, because cancelling one would close its connection
+        self._requests |= pending
+        for task in pending:
+            task.add_done_callback(self._requests.discard)
+
+        while pending and len(views) <= len(sentinels) // 2:
+            done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
+            for task in done:
+                task.result()
         return views, errors
 
     async def _ask(self, sentinel: Address) -> _View:
@@ -144,7 +157,7 @@ class Sentinels:
         # A frozen Sentinel must leave time for the command that waits for the answers of the others.
         seconds = self._settings.request_timeout_seconds / min(2, len(self._settings.addresses))
         try:
-            async with asyncio.timeout(seconds):
+            async with asyncio.timeout(seconds), self._locks[sentinel]:
                 state = await self._clients[sentinel].execute_command("SENTINEL MASTER", self._settings.primary)
         except AuthenticationError as error:
             user = self._sentinel_settings.username or "default"
@@ -168,9 +181,3 @@ def lookup_failed(settings: RedisSettings, errors: Mapping[Address, Exception]) 
     # The failure is permanent only if it is permanent for every server.
     combined.__cause__ = min(errors.values(), key=lambda error: is_permanent(settings, error))
     return combined
-
-
-def _log_failure(lookup: asyncio.Task[Address]) -> None:
-    """A background lookup has no caller. Commands keep using the known primary, and report their own errors."""
-    if not lookup.cancelled() and (error := lookup.exception()) is not None:
-        logger.debug("cannot look up the primary: %r", error)

@@ -105,6 +105,15 @@ class Servers:
             self._note_error(error)
             raise
 
+    async def submit(self, address: Address, name: str, *arguments: Any, parse: bool = False) -> Any:
+        """Pipeline a command like `run`, and return the raw reply unless `parse` is set. Raises as `call_blocking`."""
+        queue = self._queue(address, bulk=False)
+        try:
+            return await queue.submit(*name.split(), *arguments, parse_as=name if parse else None)
+        except CLIENT_ERRORS as error:
+            self._note_error(error)
+            raise
+
     async def call_blocking(self, address: Address, command: tuple[Any, ...], seconds: float) -> Any:
         """Run a command that blocks for up to `seconds`, and return the raw reply. Raises one of `CLIENT_ERRORS`."""
         try:
@@ -265,7 +274,7 @@ async def _check_credential_source(settings: RedisSettings) -> None:
 
 
 @asynccontextmanager
-async def open_servers(settings: RedisSettings) -> AsyncIterator[Servers]:
+async def open_servers(settings: RedisSettings, create: type[Servers] = Servers) -> AsyncIterator[Servers]:
     """Discover the primaries and ping each of them. Closes the connections on exit.
 
     Raises:
@@ -274,7 +283,7 @@ async def open_servers(settings: RedisSettings) -> AsyncIterator[Servers]:
     """
     await _check_credential_source(settings)
 
-    servers = Servers(settings)
+    servers = create(settings)
     try:
         try:
             primaries = await servers.primaries()

@@ -29,6 +29,7 @@ class Proxy:
     Attributes:
         listen: The port that clients connect to.
         target: The port of the server.
+        accepted: The number of connections that clients have opened.
         bytes_up: The number of bytes forwarded to the server.
         bytes_down: The number of bytes forwarded to clients.
     """
@@ -36,6 +37,7 @@ class Proxy:
     def __init__(self, listen: int, target: int) -> None:
         self.listen = listen
         self.target = target
+        self.accepted = 0
         self.bytes_up = 0
         self.bytes_down = 0
         self._delay = 0.0
@@ -147,6 +149,7 @@ class Proxy:
         self._writers.clear()
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self.accepted += 1
         try:
             upstream_reader, upstream_writer = await asyncio.open_connection("127.0.0.1", self.target)
         except OSError:

@@ -118,6 +118,7 @@ class MigrationExtension(Extension):
                 stack.callback(session.usage.groups.subtract, own_groups)
 
                 session.start()
+                stack.enter_context(session.shared_with_jobs(backend))
                 sessions[session] = backend
 
             if resubscribe is not None:

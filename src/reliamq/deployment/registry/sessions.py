@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager
 from contextvars import copy_context
 from functools import partial
 from typing import Any
@@ -15,12 +15,14 @@ import anyio
 from reliamq.brokers.composite import members_of
 from reliamq.deployment.registry.entries import Role, Service
 from reliamq.deployment.registry.heartbeat import Heartbeat, Usage
+from reliamq.deployment.registry.snapshot import Snapshot, read_snapshot
 from reliamq.deployment.registry.watcher import Watcher
+from reliamq.runtime.client_cache import active_cache
 from reliamq.runtime.polling import poll
 from reliamq.runtime.tasks import end_tasks, keep_until_it_ends
 from reliamq.spi import Backend, KeepsMetadata
 
-__all__ = ["Session", "Sessions", "has_metadata", "open_session"]
+__all__ = ["Session", "Sessions", "has_metadata", "open_session", "read_current_snapshot"]
 
 logger = logging.getLogger("reliamq.deployment")
 
@@ -30,6 +32,18 @@ IDENTITY_SECONDS = 60.0
 IDENTITY_RETRY_SECONDS = 2.0
 FIRST_IDENTITY_SECONDS = 3.0
 """The first heartbeat waits this long for the other broker's identity. A registration without it delays a move."""
+
+_shared_watchers: dict[object, dict[tuple[asyncio.AbstractEventLoop, int], Watcher]] = {}
+"""For each `Session.shared_with_jobs` block, its watchers by event loop and by the `id` of their backend."""
+
+
+async def read_current_snapshot(backend: KeepsMetadata) -> Snapshot:
+    """Read a broker's entries now. A maintenance job refreshes the running watcher, instead of connecting."""
+    key = (asyncio.get_running_loop(), id(backend))
+    for watchers in _shared_watchers.copy().values():
+        if key in watchers and active_cache() is not None:
+            return await watchers[key].refresh()
+    return await read_snapshot(backend)
 
 
 def has_metadata(backend: Backend) -> bool:
@@ -78,6 +92,18 @@ class Session:
                 self._start(poll(partial(_read_identity, watcher), IDENTITY_SECONDS, _retry_identity))
             if self._identify is not None:
                 self._start(self._send_heartbeats(watcher, partner, self._identify))
+
+    @contextmanager
+    def shared_with_jobs(self, backend: Backend) -> Iterator[None]:
+        """Let this started session answer `read_current_snapshot` for the members of `backend` during the block."""
+        loop = asyncio.get_running_loop()
+        keys = [(loop, id(member)) for member in members_of(backend)]
+        block = object()
+        _shared_watchers[block] = dict(zip(keys, self.watchers, strict=True))
+        try:
+            yield
+        finally:
+            del _shared_watchers[block]
 
     def _start(self, work: Coroutine[Any, Any, None]) -> None:
         task = asyncio.create_task(work, name="reliamq metadata", context=self._context.copy())

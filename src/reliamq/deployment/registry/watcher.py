@@ -221,8 +221,8 @@ class Watcher:
         """Read the metadata, and return False if that should be retried soon."""
         if (error := await self._try_refresh()) is None:
             return True
-        if isinstance(error, ConfigurationError):
-            return self.role is Role.ONLY
+        if isinstance(error, ConfigurationError) and self.role is Role.ONLY:  # `refresh` has reported it
+            return True
 
         if self.role is not Role.ONLY:
             self._failure_log.warning("waiting for %s: %s", self.backend.url, summarize_error(error))

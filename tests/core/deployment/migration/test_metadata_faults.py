@@ -6,6 +6,9 @@ import anyio
 import pytest
 
 from reliamq import Reliamq, Settings
+from reliamq.deployment.registry.entries import Role
+from reliamq.deployment.registry.watcher import Watcher
+from reliamq.runtime.tasks import background_tasks
 from reliamq.spi import BrokerUnavailable, NotPermitted, Unconfirmed
 from tests.core.deployment.migration.system import CAPABILITIES, OLD, Order
 from tests.support.memory_log import MemoryBroker
@@ -39,6 +42,19 @@ async def test_unreadable_metadata_causes_one_warning_and_no_outage(error, caplo
 
     (warning,) = [record.getMessage() for record in caplog.records if record.name == "reliamq.deployment"]
     assert "would not notice a broker migration" in warning
+
+
+async def test_a_missing_permission_during_a_migration_causes_a_warning(caplog):
+    def policy(operation, arguments):
+        if is_about_metadata(arguments):
+            raise NotPermitted(OLD, "read the metadata", "grant it")
+
+    watcher = Watcher(MemoryBroker().backend(policy), Role.SOURCE)
+    async with background_tasks(watcher.serve(), watcher.poll()):
+        await anyio.sleep(20)
+
+    (warning,) = caplog.messages
+    assert "read the metadata" in warning
 
 
 async def test_writes_that_keep_failing_on_a_responsive_broker_cause_a_warning(caplog):

@@ -6,7 +6,8 @@ import logging
 from collections.abc import Sequence
 
 from reliamq.deployment.registry.entries import Registration
-from reliamq.deployment.registry.snapshot import Snapshot, read_snapshot
+from reliamq.deployment.registry.sessions import read_current_snapshot
+from reliamq.deployment.registry.snapshot import Snapshot
 from reliamq.deployment.state.layout import ConfiguredBroker
 from reliamq.runtime.errors import summarize_error
 from reliamq.spi import KeepsMetadata, ReliamqError
@@ -22,7 +23,7 @@ async def read_snapshots(broker: ConfiguredBroker) -> Sequence[Snapshot]:
     for member in broker.members:
         if isinstance(member, KeepsMetadata):
             try:
-                snapshots.append(await read_snapshot(member))
+                snapshots.append(await read_current_snapshot(member))
             except ReliamqError as error:  # the heartbeat reports a missing permission
                 logger.debug("cannot read the metadata of %s: %s", member.url, summarize_error(error))
     return snapshots

@@ -1,0 +1,142 @@
+"""Keeps the broker clients of maintenance jobs open between their runs.
+
+A backend calls `borrow` where it would open a client for one read. Only tasks in which a cache is active share that
+client, so messages, leases, checkpoints and routes never use it. The cache holds connections, and no results.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterator
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
+from contextvars import ContextVar
+from functools import partial
+from typing import Any, TypeVar
+
+from reliamq.runtime.errors import summarize_error
+from reliamq.runtime.sharing import Instance
+from reliamq.runtime.tasks import keep_until_it_ends, run_shielded
+
+__all__ = ["ClientCache", "active_cache", "borrow"]
+
+logger = logging.getLogger("reliamq.backends")
+
+Client = TypeVar("Client")
+Settings = TypeVar("Settings")
+
+CHECK_TIMEOUT_SECONDS = 3.0
+"""Shorter than the timeout of any read, so that a read still succeeds after its connection has died silently."""
+
+_active = ContextVar["ClientCache | None"]("reliamq client cache", default=None)
+
+
+def active_cache() -> ClientCache | None:
+    """Return the cache of the current task, or None outside a maintenance job."""
+    cache = _active.get()
+    return cache if cache is not None and cache.is_open else None
+
+
+def borrow(
+    open_client: Callable[[Settings], AbstractAsyncContextManager[Client]],
+    settings: Settings,
+    is_usable: Callable[[Client], Awaitable[bool]] | None = None,
+) -> AbstractAsyncContextManager[Client]:
+    """Provide the cached client in a maintenance job, and a new one elsewhere.
+
+    Args:
+        open_client: Opens a client that supports concurrent calls.
+        settings: Its argument. Each settings object has its own client.
+        is_usable: Returns whether a cached client would give the same answers as a new one.
+    """
+    cache = active_cache()
+    if cache is None:
+        return open_client(settings)
+    return cache.use((open_client, id(settings)), partial(open_client, settings), is_usable)
+
+
+class ClientCache:
+    """The clients of one event loop.
+
+    A client is checked before each reuse. It is evicted if the check fails, or if a user fails or is cancelled. An
+    evicted client stays open until its other users have finished.
+    """
+
+    def __init__(self) -> None:
+        self.is_open = True
+        self._clients: dict[Hashable, Instance[Any]] = {}
+        self._closing: set[asyncio.Task[None]] = set()
+
+    @contextmanager
+    def activated(self) -> Iterator[None]:
+        """Make the block, and the tasks that it creates, use this cache."""
+        token = _active.set(self)
+        try:
+            yield
+        finally:
+            _active.reset(token)
+
+    @asynccontextmanager
+    async def use(
+        self,
+        key: Hashable,
+        open_client: Callable[[], AbstractAsyncContextManager[Client]],
+        is_usable: Callable[[Client], Awaitable[bool]] | None,
+    ) -> AsyncIterator[Client]:
+        """See `borrow`."""
+        cached = self._clients.get(key)
+        if cached is not None and cached.is_open and is_usable is not None:
+            with self._using(key, cached):
+                if not await _passes(is_usable, await cached.wait_until_open()):
+                    self._evict(key, cached)
+
+        instance = self._clients.get(key) or Instance(open_client)
+        if self.is_open:
+            self._clients[key] = instance
+
+        with self._using(key, instance):
+            yield await instance.wait_until_open()
+
+    async def aclose(self) -> None:
+        """Close all clients, even if the caller is cancelled."""
+        self.is_open = False
+        while self._clients:
+            self._close_if_unused(*self._clients.popitem())
+
+        if self._closing:
+            await run_shielded(asyncio.wait(self._closing.copy()))
+
+    @contextmanager
+    def _using(self, key: Hashable, instance: Instance[Any]) -> Iterator[None]:
+        instance.users += 1
+        try:
+            yield
+        except (Exception, asyncio.CancelledError):
+            self._evict(key, instance)
+            raise
+        finally:
+            instance.users -= 1
+            self._close_if_unused(key, instance)
+
+    def _evict(self, key: Hashable, instance: Instance[Any]) -> None:
+        if self._clients.get(key) is instance:
+            del self._clients[key]
+
+    def _close_if_unused(self, key: Hashable, instance: Instance[Any]) -> None:
+        if instance.users or self._clients.get(key) is instance:
+            return
+
+        # In the background, because closing a dead connection takes seconds
+        task = asyncio.create_task(instance.close(), name="closing a client")
+        keep_until_it_ends(task)
+        self._closing.add(task)
+        task.add_done_callback(self._closing.discard)
+
+
+async def _passes(is_usable: Callable[[Client], Awaitable[bool]], client: Client) -> bool:
+    try:
+        async with asyncio.timeout(CHECK_TIMEOUT_SECONDS):
+            return await is_usable(client)
+    except Exception as error:  # if the cause lasts, opening the new client raises it
+        logger.debug("replacing a client that does not respond: %s", summarize_error(error))
+        return False
