@@ -139,5 +139,5 @@ def anyio_backend() -> str:
 @pytest.fixture
 def _unhurried_history(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make startup and shutdown wait for the history rows, which they give up on after a few seconds under load."""
-    for name in ("upkeep.STARTUP", "upkeep.SHUTDOWN", "buffer.SHUTDOWN"):
-        monkeypatch.setattr(f"reliamq.history.recording.{name}_TIMEOUT_SECONDS", 60.0)
+    for name in ("history.recording.jobs.STARTUP", "history.recording.buffer.SHUTDOWN", "maintenance.runner.SHUTDOWN"):
+        monkeypatch.setattr(f"reliamq.{name}_TIMEOUT_SECONDS", 60.0)

@@ -10,7 +10,8 @@ The packages, by role:
     features      sagas  schedules  history  deployment  tenancy  serializers  encryption  claim_check
     integrations  django  fastapi  litestar  starlette  asgi  web  sync
     tools         cli  ui  operations  testing  asyncapi
-    internals     extensions  brokers  stores  group_catalog  database  monitoring  telemetry  runtime
+    control       maintenance  monitoring  group_catalog
+    internals     extensions  brokers  stores  database  telemetry  runtime
 """
 
 from importlib import import_module

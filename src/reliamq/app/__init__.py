@@ -7,7 +7,6 @@ others are for reliamq's own commands and integrations.
 from reliamq.app.application import Reliamq as Reliamq, status_reader as status_reader
 from reliamq.app.environment import Environment as Environment
 from reliamq.app.guards import (
-    CLEAN_INTERVAL as CLEAN_INTERVAL,
     MAX_IDLE_TIMEOUT as MAX_IDLE_TIMEOUT,
     THREAD_IDLE_MARGIN as THREAD_IDLE_MARGIN,
 )

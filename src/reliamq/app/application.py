@@ -113,7 +113,7 @@ class Reliamq(Lifecycle):
             lifespan=nullcontext if lifespan is None else partial(call_lifespan, lifespan, self),
             tenants=tenants,
         )
-        self._health = HealthMonitor(self._poll_gauges)
+        self._health = HealthMonitor(self._poll_gauges, self._maintenance.problems)
         self._loss_reporters = LossReporters()
         self._web_lifespans: list[Any] = []
 
@@ -240,6 +240,7 @@ class Reliamq(Lifecycle):
                 open_outbox,
                 registry=self._registry,
                 features=self._features,
+                maintenance=self._maintenance,
                 brokers=brokers,
                 connect=self._open_publisher,
                 health=self._health,
@@ -308,6 +309,7 @@ class Reliamq(Lifecycle):
             registry=registry,
             guards=self._create_guards(registry.all_handlers(), databases),
             features=self._features,
+            maintenance=self._maintenance,
             reporters=self._loss_reporters,
             stop=stop,
         )
@@ -460,7 +462,7 @@ class Reliamq(Lifecycle):
 
     async def _poll_gauges(self, health: ComponentHealth) -> None:
         gauges = [gauge for extension in self._features.extensions for gauge in extension.gauges(self.settings)]
-        await poll_gauges(brokers_of(self.backend), self.specs(), partial(databases_of, self), health, gauges)
+        await poll_gauges(brokers_of(self.backend), self.specs(), databases_of(self), self._maintenance, health, gauges)
 
 
 def status_reader(app: Reliamq) -> AbstractAsyncContextManager[Callable[[], Awaitable[Status]]]:

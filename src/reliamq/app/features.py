@@ -20,6 +20,7 @@ from reliamq.settings import Settings, TableSettings
 from reliamq.spi import Backend, Publisher, TopicSpec
 from reliamq.stores import Databases, SingleDatabase
 from reliamq.stores.contract import ConnectHooks
+from reliamq.stores.engine_cache import EngineCache
 from reliamq.tenancy import Tenants
 from reliamq.tenancy.extension import TenantExtension
 from reliamq.tenancy.namespaces import TenantNamespaces
@@ -92,15 +93,17 @@ class Features:
         """The application's sagas by name."""
         return {} if self._sagas is None else self._sagas.by_name
 
-    def create_databases(self, settings: Settings, tenants: Tenants | None, hooks: ConnectHooks) -> Databases:
+    def create_databases(
+        self, settings: Settings, tenants: Tenants | None, hooks: ConnectHooks, cache: EngineCache | None
+    ) -> Databases:
         """Return the application's databases, with the tables of its features. This does not connect."""
         if tenants is not None:
             from reliamq.tenancy.databases import TenantDatabases  # it loads SQLAlchemy
 
-            return TenantDatabases(tenants, settings, self.tables(settings.tables), hooks)
+            return TenantDatabases(tenants, settings, self.tables(settings.tables), hooks, cache)
 
         tables = () if settings.database is None else self.tables(settings.tables)  # tables load SQLAlchemy too
-        return SingleDatabase(settings, tables, hooks)
+        return SingleDatabase(settings, tables, hooks, cache)
 
     def create_namespaces(self, tenants: Tenants | None) -> Namespaces:
         """Return how the application's messages and outboxes are divided."""

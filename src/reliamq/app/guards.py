@@ -16,11 +16,12 @@ from reliamq.handlers import Handler
 from reliamq.handlers.connections import connection_name
 from reliamq.handlers.handler import CALL_GUARD, call_of, connection_class_of
 from reliamq.handlers.repeatable import RepeatableGuard
+from reliamq.maintenance import Job, MaintenanceRunner
 from reliamq.runtime.text import describe_duration
 from reliamq.settings import Settings
 from reliamq.settings.durations import TEN_YEARS, as_setting
 from reliamq.spi import ConfigurationError, EffectGuard, IdempotencyStore
-from reliamq.stores import Databases, Inbox, require_database
+from reliamq.stores import Databases, require_database
 from reliamq.stores.leases import open_lease_store, require_lease_store
 from reliamq.stores.rate_limits import check_rate_limits
 from reliamq.telemetry import otel
@@ -29,7 +30,6 @@ if TYPE_CHECKING:  # reliamq.idempotency loads SQLAlchemy, which an application 
     from sqlalchemy import Engine
     from sqlalchemy.ext.asyncio import AsyncEngine
 
-    from reliamq.idempotency.cleaning import Cleanable
 
 __all__ = ["Guards"]
 
@@ -41,7 +41,7 @@ THREAD_IDLE_MARGIN = timedelta(minutes=15)
 """The margin for threads, which keep running after their timeout and may still commit."""
 MAX_IDLE_TIMEOUT = timedelta(days=20)
 """Keeps the idle timeout below PostgreSQL's maximum."""
-CLEAN_INTERVAL = timedelta(minutes=1)
+CLEANING_SECONDS = 60.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,6 +54,7 @@ class Guards:
         databases: Its databases.
         lease_store: The user's replacement for the configured lease store, or None.
         transactions: Opens the user's replacement for the SQLAlchemy inbox, or None.
+        has_inbox: Whether transactional handlers write to `reliamq_processed`. A user's own guard may not.
     """
 
     settings: Settings
@@ -61,6 +62,7 @@ class Guards:
     databases: Databases
     lease_store: IdempotencyStore | None
     transactions: Callable[[], AbstractAsyncContextManager[EffectGuard]] | None
+    has_inbox: bool
 
     def check(self) -> None:
         """Raise ConfigurationError if a store that the handlers need is missing, or processed ids expire too early."""
@@ -80,7 +82,7 @@ class Guards:
             self._check_processed_window(max(retry_periods))
 
     @asynccontextmanager
-    async def open(self) -> AsyncIterator[Mapping[str, EffectGuard]]:
+    async def open(self, maintenance: MaintenanceRunner) -> AsyncIterator[Mapping[str, EffectGuard]]:
         """Yield the guards by `guard_name`, and delete expired processed ids in the background (I5)."""
         self.check()
         self._warn_of_provided_connections()
@@ -91,11 +93,13 @@ class Guards:
             yield guards
             return
 
-        from reliamq.idempotency import LeaseGuard, run_cleaning
+        from reliamq.app.cleaning import clean_inboxes, clean_lease_store, clean_lease_table, require_write_access
+        from reliamq.idempotency import LeaseGuard, SqlLeaseStore, TransactionGuard
         from reliamq.idempotency.call_lease import CallLeaseGuard
 
         async with AsyncExitStack() as stack:
-            to_clean: list[Cleanable] = []
+            jobs: list[Job] = []
+            to_check: list[TransactionGuard | SqlLeaseStore] = []
 
             if "transaction" in effects and self.transactions is not None:
                 guards["transaction"] = await stack.enter_async_context(self.transactions())
@@ -103,7 +107,11 @@ class Guards:
                 inbox = await stack.enter_async_context(self._open_inbox())
                 guards["transaction"] = inbox
                 guards |= {name: self.databases.native_guard(inbox, name) for name in self._connection_classes}
-                to_clean.append(inbox)
+
+            if "transaction" in effects and self.has_inbox:
+                jobs.append(Job("inbox-cleaning", clean_inboxes, every=CLEANING_SECONDS))
+                if not self.databases.has_tenants:  # one tenant must not stop the worker
+                    to_check.extend(self.databases.inbox_guards(guards["transaction"]).values())
 
             lease_guards: dict[str, type[LeaseGuard]] = {"lease": LeaseGuard} if "lease" in effects else {}
             if self._has_calls:
@@ -115,14 +123,20 @@ class Guards:
                 for name, guard_class in lease_guards.items():
                     leases = guard_class(store, lease=worker.lease, keep=worker.processed_window)
                     guards[name] = self.databases.scope_leases(await stack.enter_async_context(leases))
-                to_clean.append(store)
+
+                clean_leases = clean_lease_table if self._has_leases_in_database else partial(clean_lease_store, store)
+                jobs.append(Job("lease-cleaning", clean_leases, every=CLEANING_SECONDS))
+                if isinstance(store, SqlLeaseStore):
+                    to_check.append(store)
 
             tasks = await stack.enter_async_context(anyio.create_task_group())
             stack.callback(tasks.cancel_scope.cancel)
             with otel.quiet():
-                tasks.start_soon(partial(run_cleaning, to_clean, every=CLEAN_INTERVAL, stop=anyio.Event()))
+                for checked in to_check:
+                    tasks.start_soon(require_write_access, checked)
 
-            yield guards
+            async with maintenance.running(jobs):
+                yield guards
 
     def use_a_database(self, handlers: Iterable[Handler]) -> bool:
         """Return whether any of these handlers keeps processed ids or leases in one of the application's databases."""
@@ -196,7 +210,7 @@ class Guards:
             f"{describe_duration(worker.replay_horizon)} after that: a message could take effect twice. {fix}"
         )
 
-    def _open_inbox(self) -> AbstractAsyncContextManager[Inbox]:
+    def _open_inbox(self) -> AbstractAsyncContextManager[EffectGuard]:
         from reliamq.idempotency import TransactionGuard
         from reliamq.idempotency.inbox import limit_late_threads
 

@@ -20,7 +20,7 @@ from dataclasses import replace
 from datetime import timedelta
 from functools import cached_property, partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
 from reliamq.app.declarations import Declarations
 from reliamq.app.environment import Environment
@@ -32,6 +32,7 @@ from reliamq.brokers.verification import required_durability, verify_durability
 from reliamq.extensions import AppContext
 from reliamq.handlers import Handler
 from reliamq.handlers.handler import HandlerFactory
+from reliamq.maintenance import MaintenanceRunner
 from reliamq.monitoring import metrics_listener, observe_publisher
 from reliamq.settings import Settings
 from reliamq.settings.brokers import DEFAULT_BROKER
@@ -51,15 +52,13 @@ from reliamq.spi import (
 )
 from reliamq.spi.arguments import check_time
 from reliamq.stores import Databases
+from reliamq.stores.engine_cache import EngineCache
 from reliamq.stores.leases import open_locks
 from reliamq.telemetry import otel
 from reliamq.telemetry.logs import enable_loggers
 from reliamq.tenancy import Tenants
 from reliamq.topics import DEFAULT_DEADLINE, Topic
 from reliamq.topics.binding import TopicBinding
-
-if TYPE_CHECKING:  # an application without a database starts faster without SQLAlchemy
-    pass
 
 __all__ = ["Lifecycle", "broker_optional", "databases_of", "sessions_of"]
 
@@ -85,6 +84,8 @@ class Lifecycle(Declarations):
         self._lease_store = lease_store
         self._transactions = transactions
         self._lifespan = lifespan
+        self._has_inbox = transactions is None or self._custom_guard_has_inbox
+        self._maintenance = MaintenanceRunner(partial(databases_of, self))
         self._features = Features(self._create_context(), self._registry.schedules, tenants)
         self._connect_hooks: dict[str, list[Callable[[Any], object]]] = {}
         self._is_broker_optional = False
@@ -104,13 +105,14 @@ class Lifecycle(Declarations):
             get_handlers=self._registry.all_handlers,
             handler_factory=self._handler_factory,
             add_handler=self._add_handler,
-            has_inbox=self._transactions is None or self._custom_guard_has_inbox,
+            has_inbox=self._has_inbox,
             has_own_leases=self._lease_store is not None,
             get_settings=lambda: self.settings,
             get_backend=lambda: self.backend,
             get_specs=self.specs,
             create_databases=partial(databases_of, self),
             borrow_databases=self._borrow_databases,
+            maintenance=self._maintenance,
             opened=lambda: nullcontext() if self.is_open else self,
             publish=self._publish_stored,
         )
@@ -255,8 +257,8 @@ class Lifecycle(Declarations):
             startup = Startup(stack, self.backend, self._brokers, self.settings, audit, optional=optional)
             startup.surround_audits(self._features.declaring)
             with otel.quiet():
-                await startup.audit_required_broker()
-                async with databases_of(self) as databases:
+                async with self._maintenance.databases() as databases:  # the features' startup shares its engines
+                    await startup.audit_required_broker()
                     await databases.prepare(self.create_tables)
 
                     self._locks = await startup.open_locks(partial(open_locks, self.settings))
@@ -272,7 +274,7 @@ class Lifecycle(Declarations):
             return stack.pop_all()
 
     def _create_guards(self, handlers: Sequence[Handler], databases: Databases) -> Guards:
-        return Guards(self.settings, handlers, databases, self._lease_store, self._transactions)
+        return Guards(self.settings, handlers, databases, self._lease_store, self._transactions, self._has_inbox)
 
     async def _load_schema_ids(self) -> None:
         """Look up the schema ids for publishing. A topic with handlers may lack one, as it may only be consumed."""
@@ -402,10 +404,10 @@ class Lifecycle(Declarations):
             yield observe_publisher(publisher, backend.name, [metrics_listener(), *self._features.listeners()])
 
 
-def databases_of(app: Lifecycle) -> Databases:
+def databases_of(app: Lifecycle, cache: EngineCache | None = None) -> Databases:
     """Return a new `Databases` for an application, to use with `async with`. The application need not be open."""
     tenants = None if app.tenants is None else app._environment.tenants or app.tenants
-    return app._features.create_databases(app.settings, tenants, app._connect_hooks)
+    return app._features.create_databases(app.settings, tenants, app._connect_hooks, cache)
 
 
 def sessions_of(app: Lifecycle) -> Sessions:

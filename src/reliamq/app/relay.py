@@ -11,6 +11,7 @@ from reliamq.app.features import Features
 from reliamq.app.registry import Registry
 from reliamq.brokers import Brokers, OpenPublisher
 from reliamq.durability.reporting import LossReporters
+from reliamq.maintenance import MaintenanceRunner
 from reliamq.monitoring import HealthMonitor, Listener, observe_publisher
 from reliamq.spi import Backend, Publisher
 from reliamq.stores import Databases, OutboxOpener, require_database
@@ -27,6 +28,7 @@ async def run_relays(
     *,
     registry: Registry,
     features: Features,
+    maintenance: MaintenanceRunner,
     brokers: Brokers,
     connect: OpenPublisher,
     health: HealthMonitor,
@@ -65,9 +67,13 @@ async def run_relays(
     privacy = error_privacy(Redactor(registry.redactors), sensitive_topics)
 
     async with AsyncExitStack() as stack:
+        await stack.enter_async_context(maintenance.connected(brokers))
         with otel.quiet():
             for extension in features.extensions:
                 await stack.enter_async_context(extension.relaying(databases))
+
+        jobs = [job for extension in features.extensions for job in extension.relay_jobs(databases)]
+        await stack.enter_async_context(maintenance.running(jobs))
 
         relays = databases.relays(open_outbox)
         await stack.enter_async_context(health.running([relays.health], stop))

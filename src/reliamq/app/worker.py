@@ -28,6 +28,7 @@ from reliamq.durability.reporting import LossReporters
 from reliamq.durability.worker import monitoring_checkpoints
 from reliamq.extensions import WorkerContext
 from reliamq.handlers.handler import call_of
+from reliamq.maintenance import MaintenanceRunner
 from reliamq.monitoring import (
     DatabaseMonitor,
     HealthMonitor,
@@ -89,6 +90,7 @@ class Worker:
         registry: Registry,
         guards: Guards,
         features: Features,
+        maintenance: MaintenanceRunner,
         reporters: LossReporters,
         stop: anyio.Event,
     ) -> None:
@@ -100,6 +102,7 @@ class Worker:
         self._registry = registry
         self._guards = guards
         self._extensions = features.extensions
+        self._maintenance = maintenance
         self._reporters = reporters
         self._stop = stop
         self._consumers = RestartingConsumers(stop)
@@ -126,6 +129,7 @@ class Worker:
             await self._open_topics(stack)
             await stack.enter_async_context(self._databases)
             await self._databases.start_refreshing()
+            await stack.enter_async_context(self._maintenance.connected(self._brokers))
 
             # Before the guards, whose task group would wrap a ConfigurationError in an exception group
             with otel.quiet():
@@ -133,7 +137,9 @@ class Worker:
                 await self._start_extensions(stack)
 
             # Outside `quiet`, because SQLAlchemy's instrumentation skips engines that are created inside it
-            opening_guards = open_when_available(self._backend, self._guards.open, stop=self._stop)
+            opening_guards = open_when_available(
+                self._backend, partial(self._guards.open, self._maintenance), stop=self._stop
+            )
             guards = await stack.enter_async_context(opening_guards)
             stack.enter_context(otel.quiet())
 
@@ -211,6 +217,9 @@ class Worker:
         )
         for extension in self._extensions:
             await stack.enter_async_context(extension.running(context))
+
+        jobs = [job for extension in self._extensions for job in extension.worker_jobs(context)]
+        await stack.enter_async_context(self._maintenance.running(jobs))
 
     @asynccontextmanager
     async def _open_dead_letters(self, source: Source) -> AsyncIterator[DeadLetters]:

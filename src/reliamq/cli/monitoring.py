@@ -135,7 +135,7 @@ def _start_health_file_writer(path: str, health: Callable[[], Health]) -> None:
     def write() -> OSError | None:
         current = health()
         try:
-            probe.write_health_file(path, current.not_live, current.not_ready)
+            probe.write_health_file(path, current.not_live, current.not_ready, current.warnings)
         except OSError as error:
             return error
         return None

@@ -16,9 +16,12 @@ STALE_SECONDS = 10.0
 HEADER = "reliamq health\n"
 NOT_LIVE = "not live: "
 NOT_READY = "not ready: "
+WARNING = "warning: "
 
 
-def write_health_file(path: str, not_live: tuple[str, ...], not_ready: tuple[str, ...]) -> None:
+def write_health_file(
+    path: str, not_live: tuple[str, ...], not_ready: tuple[str, ...], warnings: tuple[str, ...] = ()
+) -> None:
     """Replace the file atomically, so that a probe never reads a partial file.
 
     Raises:
@@ -28,6 +31,7 @@ def write_health_file(path: str, not_live: tuple[str, ...], not_ready: tuple[str
         raise FileExistsError("it exists and is not a health file; it was left unchanged")
 
     lines = [*(NOT_LIVE + reason for reason in not_live), *(NOT_READY + reason for reason in not_ready)]
+    lines += [WARNING + warning for warning in warnings]
     temporary = f"{path}.{os.getpid()}.{time.monotonic_ns()}"
     try:
         with open(temporary, "x", encoding="utf-8") as file:
@@ -51,25 +55,30 @@ def probe(path: str, *, ready: bool) -> int:
 
     Args:
         path: The health file.
-        ready: Check readiness instead of liveness.
+        ready: Check readiness instead of liveness, and also print the warnings.
 
     Returns:
         The exit code: 0 if the check passed, otherwise 1.
     """
-    reasons = _failure_reasons(path, NOT_READY if ready else NOT_LIVE)
-    sys.stdout.write("".join(f"{line}\n" for line in reasons or ["ok"]))
+    prefix = NOT_READY if ready else NOT_LIVE
+    lines = _current_lines(path, prefix)
+    reasons = [line.removeprefix(prefix) for line in lines if line.startswith(prefix)]
+    warnings = [line for line in lines if ready and line.startswith(WARNING)]
+
+    sys.stdout.write("".join(f"{line}\n" for line in (reasons or ["ok"]) + warnings))
     return 1 if reasons else 0
 
 
-def _failure_reasons(path: str, prefix: str) -> list[str]:
+def _current_lines(path: str, prefix: str) -> list[str]:
+    """Return the lines of a recent health file, or else one line with `prefix` that says why there is none."""
     try:
         age = time.time() - os.path.getmtime(path)
         lines = _read_health_file(path)
     except OSError as error:
-        return [f"{path}: {error.strerror}; 'reliamq run' and 'reliamq relay' write it with --health-file"]
+        return [f"{prefix}{path}: {error.strerror}; 'reliamq run' and 'reliamq relay' write it with --health-file"]
 
     if lines is None:
-        return [f"{path} is not a health file; 'reliamq run' and 'reliamq relay' write one with --health-file"]
+        return [f"{prefix}{path} is not a health file; 'reliamq run' and 'reliamq relay' write one with --health-file"]
     if age > STALE_SECONDS:
-        return [f"{path} was last written {age:.0f} s ago; its process has exited or is stalled"]
-    return [line.removeprefix(prefix) for line in lines if line.startswith(prefix)]
+        return [f"{prefix}{path} was last written {age:.0f} s ago; its process has exited or is stalled"]
+    return lines

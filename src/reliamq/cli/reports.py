@@ -46,8 +46,8 @@ class _WorkerState:
                 if not line.endswith(b"\n"):  # the worker was killed in the middle of a write
                     continue
 
-                (not_live, not_ready, started), series = json.loads(line)
-                self.health = Health(tuple(not_live), tuple(not_ready), started)
+                (not_live, not_ready, started, *warnings), series = json.loads(line)
+                self.health = Health(tuple(not_live), tuple(not_ready), started, tuple(warnings))
                 self.reported_at = time.monotonic()
 
                 numbers = {(metric, tuple(map(tuple, labels))): values for metric, labels, values in series}
@@ -70,12 +70,15 @@ class ReportCollector:
         """Return the combined health of all workers. Thread-safe."""
         not_live: list[str] = []
         not_ready: list[str] = []
+        warnings: list[str] = []
         for name, worker in sorted(self._workers.copy().items()):
             health = worker.current_health() if worker else Health(not_ready=("it has exited",))
             not_live += [f"{name}: {reason}" for reason in health.not_live]
             not_ready += [f"{name}: {reason}" for reason in health.not_ready]
+            warnings += [f"{name}: {warning}" for warning in health.warnings]
 
-        return Health(tuple(not_live), (*not_ready, *self._supervisor_health().not_ready))
+        own = self._supervisor_health()
+        return Health(tuple(not_live), (*not_ready, *own.not_ready), warnings=(*warnings, *own.warnings))
 
     @contextmanager
     def pipe_for(self, name: str) -> Iterator[int]:
@@ -118,4 +121,4 @@ def reporting_to(descriptor: int, health: Callable[[], Health]) -> Iterator[None
 
 def _encode_report(health: Health) -> str:
     series = [(*series, values) for series, values in metrics_registry.read().items()]
-    return json.dumps([(health.not_live, health.not_ready, health.started), series]) + "\n"
+    return json.dumps([(health.not_live, health.not_ready, health.started, *health.warnings), series]) + "\n"

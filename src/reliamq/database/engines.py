@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
 from typing import Any
 
 from sqlalchemy import Engine, create_engine, event
@@ -25,7 +25,7 @@ from reliamq.parts.closing import close_in_time
 from reliamq.spi import MissingExtra
 from reliamq.spi.arguments import check_whole_number
 
-__all__ = ["open_engine", "open_sync_engine"]
+__all__ = ["open_background_engine", "open_engine", "open_sync_engine"]
 
 DEFAULT_POOL_SIZE = 15
 """The maximum number of server connections per engine."""
@@ -62,9 +62,20 @@ async def open_engine(
         ConfigurationError: The URL is invalid.
         MissingExtra: The driver is not installed.
     """
+    async with _open(url, stays_busy, pool_size, sqlite_pool_size=1) as engine:
+        yield engine
+
+
+def open_background_engine(url: str) -> AbstractAsyncContextManager[AsyncEngine]:
+    """Like `open_engine`, but SQLite gets several connections too, so that a waiting writer blocks no reader."""
+    return _open(url, stays_busy=True, pool_size=DEFAULT_POOL_SIZE, sqlite_pool_size=DEFAULT_POOL_SIZE)
+
+
+@asynccontextmanager
+async def _open(url: str, stays_busy: bool, pool_size: int, sqlite_pool_size: int) -> AsyncIterator[AsyncEngine]:
     threads = ConnectionThreads()
-    sqlite_arguments = {"async_creator_fn": threads.connect}
-    engine = _create(create_async_engine, url, sqlite_arguments, stays_busy, pool_size)
+    sqlite_options = {"pool_size": sqlite_pool_size, "connect_args": {"async_creator_fn": threads.connect}}
+    engine = _create(create_async_engine, url, sqlite_options, stays_busy, pool_size)
     event.listen(engine.sync_engine, "connect", threads.mark_initialized)
     is_closed = _close_late_connections(engine.sync_engine)
     try:
@@ -77,7 +88,7 @@ async def open_engine(
 @contextmanager
 def open_sync_engine(url: str, *, stays_busy: bool = False, pool_size: int = DEFAULT_POOL_SIZE) -> Iterator[Engine]:
     """Open an engine with a synchronous driver, and dispose of it on exit. See `open_engine` for the arguments."""
-    engine = _create(create_engine, url, {}, stays_busy, pool_size)
+    engine = _create(create_engine, url, {"pool_size": 1}, stays_busy, pool_size)
     is_closed = _close_late_connections(engine)
     try:
         yield engine
@@ -100,8 +111,8 @@ def _close_late_connections(engine: Engine) -> threading.Event:
     return is_closed
 
 
-def _create(factory: Any, text: str, sqlite_arguments: dict[str, Any], stays_busy: bool, pool_size: int) -> Any:
-    """Create an engine with `factory`. `sqlite_arguments` are the connect arguments for a SQLite file."""
+def _create(factory: Any, text: str, sqlite_options: dict[str, Any], stays_busy: bool, pool_size: int) -> Any:
+    """Create an engine with `factory`. `sqlite_options` are its arguments for a SQLite file."""
     check_whole_number("pool_size", pool_size, least=1)
     url = read_url(text, is_async=factory is create_async_engine)
     try:
@@ -119,7 +130,7 @@ def _create(factory: Any, text: str, sqlite_arguments: dict[str, Any], stays_bus
         else:
             # SQLite allows only one writer anyway. With a single connection, other transactions wait in the pool,
             # which wakes them immediately, whereas SQLite's busy handler sleeps and polls.
-            engine = factory(url, pool_size=1, max_overflow=0, pool_timeout=BUSY_SECONDS, connect_args=sqlite_arguments)
+            engine = factory(url, max_overflow=0, pool_timeout=BUSY_SECONDS, **sqlite_options)
         wait_for_writers(getattr(engine, "sync_engine", engine))
         return engine
     except ModuleNotFoundError as error:

@@ -13,13 +13,12 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, cast
 
-import anyio
 from django.db import DataError, Error, IntegrityError, InterfaceError, OperationalError, connections, transaction
 from sqlalchemy import Insert, Table
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncEngine
 
-from reliamq.app import CLEAN_INTERVAL, MAX_IDLE_TIMEOUT, THREAD_IDLE_MARGIN
+from reliamq.app import MAX_IDLE_TIMEOUT, THREAD_IDLE_MARGIN
 from reliamq.database import open_engine
 from reliamq.database.fence.dbapi import CommitFence
 from reliamq.database.replication import UnreplicatedCommit, watch_for_cancelled_wait
@@ -31,7 +30,7 @@ from reliamq.django.connections import (
 )
 from reliamq.django.fence import ADVICE, ENDED, fenced
 from reliamq.django.statements import count_changed_rows, execute, execute_text
-from reliamq.idempotency import TransactionGuard, is_conflict, run_cleaning
+from reliamq.idempotency import TransactionGuard, is_conflict
 from reliamq.idempotency.drivers import ID_DISAPPEARED, Transaction, TransactionDriver, partly_applied
 from reliamq.idempotency.inbox import limit_late_threads
 from reliamq.idempotency.late_threads import OUTAGE_PAUSE
@@ -41,7 +40,6 @@ from reliamq.idempotency.statements import BuildInsert, fingerprint_row, select_
 from reliamq.settings import Settings
 from reliamq.spi import ConfigurationError, EffectBusy, ProcessedId, TransactionRequired
 from reliamq.stores import require_database
-from reliamq.telemetry import otel
 
 __all__ = ["AtomicGuard", "open_guard"]
 
@@ -50,7 +48,7 @@ logger = logging.getLogger("reliamq.django")
 
 @asynccontextmanager
 async def open_guard(settings: Settings, alias: str, longest: timedelta) -> AsyncIterator[AtomicGuard]:
-    """Open the guard, and delete expired processed ids while it is open (I5).
+    """Open the guard.
 
     Args:
         settings: The application's settings.
@@ -63,12 +61,8 @@ async def open_guard(settings: Settings, alias: str, longest: timedelta) -> Asyn
     follow_primary(connections[alias])
     url = require_database(settings, 'effects="transaction"')
 
-    async with open_engine(url) as engine, anyio.create_task_group() as tasks:
-        guard = AtomicGuard(engine, alias, settings, longest)
-        with otel.quiet():
-            tasks.start_soon(partial(run_cleaning, [guard], every=CLEAN_INTERVAL, stop=anyio.Event()))
-        yield guard
-        tasks.cancel_scope.cancel()
+    async with open_engine(url) as engine:
+        yield AtomicGuard(engine, alias, settings, longest)
 
 
 class AtomicGuard(TransactionGuard):

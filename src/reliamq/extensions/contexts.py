@@ -10,6 +10,7 @@ from typing import Any
 from reliamq.durability.recent_losses import RecentLosses
 from reliamq.handlers import Handler
 from reliamq.handlers.handler import HandlerFactory
+from reliamq.maintenance import MaintenanceRunner
 from reliamq.monitoring import Listener
 from reliamq.runtime.clock import Clock
 from reliamq.settings import Settings
@@ -37,6 +38,7 @@ class AppContext:
         create_databases: Returns a new `Databases`, to use with `async with`. This does not connect.
         borrow_databases: Yields the pools of `reliamq.Reliamq.transaction` if they are open in this event loop, and
             otherwise new ones.
+        maintenance: Runs its periodic jobs.
         opened: Returns a context manager in which the application is open. It changes nothing if it is open already.
         publish: Publishes a message in its stored form, while the application is open.
     """
@@ -52,6 +54,7 @@ class AppContext:
     get_specs: Callable[[], Sequence[TopicSpec]]
     create_databases: Callable[[], Databases]
     borrow_databases: Callable[[], AbstractAsyncContextManager[Databases]]
+    maintenance: MaintenanceRunner
     opened: Callable[[], AbstractAsyncContextManager[object]]
     publish: Callable[[Message], Awaitable[Confirmation]]
 

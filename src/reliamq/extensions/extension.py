@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import TYPE_CHECKING
 
 from reliamq.brokers import Brokers, TopicPublisher
 from reliamq.extensions.contexts import WorkerContext
 from reliamq.handlers.parameters import Parameter
+from reliamq.maintenance import Job
 from reliamq.monitoring import DatabaseGauges, Listener, Status
 from reliamq.settings import Settings, TableSettings
 from reliamq.spi import Backend, Finding, Publisher
@@ -86,12 +87,20 @@ class Extension:
         return nullcontext()
 
     def running(self, worker: WorkerContext) -> AbstractAsyncContextManager[object]:
-        """Return a context manager that stays entered while a worker runs, usually to run a background task.
+        """Return a context manager that stays entered while a worker runs.
 
         It is entered before the worker subscribes, and exited after the consumers have stopped. An error while entering
-        it stops the worker. For a periodic task, return `background_tasks(poll(step, every, on_error))`.
+        it stops the worker.
         """
         return nullcontext()
+
+    def worker_jobs(self, worker: WorkerContext) -> Iterable[Job]:
+        """Return the periodic jobs of a worker. They run inside `running`."""
+        return ()
+
+    def relay_jobs(self, databases: Databases) -> Iterable[Job]:
+        """Return the periodic jobs of a relay. They run inside `relaying`."""
+        return ()
 
     # --- monitoring ------------------------------------------------------------------------------------------------
 

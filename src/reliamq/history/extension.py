@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, nullcontext
 from datetime import datetime, timedelta
+from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING
 
@@ -13,6 +14,7 @@ from reliamq.consuming.dead_letters import BeforeRemoval
 from reliamq.extensions import AppContext, DatabaseGauges, Extension, Listener, WorkerContext
 from reliamq.history.context import HistoryContext
 from reliamq.history.results import History, Reconciliation, ReconciliationStatus
+from reliamq.maintenance import Job
 from reliamq.parts.identity import is_derived_id
 from reliamq.runtime.tasks import background_tasks
 from reliamq.runtime.text import describe_duration
@@ -25,8 +27,8 @@ if TYPE_CHECKING:
     from sqlalchemy import Table
 
     from reliamq.history.recording.descriptions import GroupDescriptions
+    from reliamq.history.recording.jobs import GroupRecorder
     from reliamq.history.recording.removals import RemovalRecorder
-    from reliamq.history.recording.upkeep import Upkeep
     from reliamq.outbox.sent import ReplayRequest
     from reliamq.stores.history_tables import Evidence
 
@@ -146,40 +148,42 @@ class HistoryExtension(Extension):
 
     async def opened(self, brokers: Brokers, databases: Databases) -> None:
         self._brokers = brokers
-        if upkeep := self._create_upkeep(databases):
-            await upkeep.record_at_startup(databases)
+        if recorder := self._create_recorder(databases):
+            await recorder.record_at_startup(databases)
 
     @asynccontextmanager
     async def running(self, worker: WorkerContext) -> AsyncIterator[None]:
-        databases = worker.databases
-
-        async with AsyncExitStack() as stack:
-            if upkeep := self._create_upkeep(databases):
-                await stack.enter_async_context(
-                    upkeep.running(worker.groups, databases if databases.has_tenants else None)
-                )
-            if databases.has_outbox and worker.settings.history.keep:
-                await stack.enter_async_context(self._recording_attempts(worker))
-            await stack.enter_async_context(self._checking_readiness(databases))
-            if worker.settings.reconcile.every:
-                await stack.enter_async_context(self._reconciling())
+        async with self._recording_attempts(worker), self._checking_readiness(worker.databases):
             yield
 
-    @asynccontextmanager
-    async def relaying(self, databases: Databases) -> AsyncIterator[None]:
-        async with AsyncExitStack() as stack:
-            if upkeep := self._create_upkeep(databases):
-                if databases.settings.outbox.keep:
-                    await stack.enter_async_context(upkeep.listing_groups(self._app.topics))
-                await stack.enter_async_context(upkeep.running())
-            await stack.enter_async_context(self._checking_readiness(databases))
-            if databases.has_outbox and databases.settings.outbox.keep:
-                from reliamq.history.retention.expiry import expiring_sent_rows
+    def relaying(self, databases: Databases) -> AbstractAsyncContextManager[None]:
+        return self._checking_readiness(databases)
 
-                await stack.enter_async_context(expiring_sent_rows(self.snapshot()))
-            if databases.settings.reconcile.every:
-                await stack.enter_async_context(self._reconciling())
-            yield
+    def worker_jobs(self, worker: WorkerContext) -> Iterator[Job]:
+        return self._common_jobs(worker.settings, self._create_recorder(worker.databases, worker))
+
+    def relay_jobs(self, databases: Databases) -> Iterator[Job]:
+        recorder = self._create_recorder(databases)
+        yield from self._common_jobs(databases.settings, recorder)
+
+        if databases.has_outbox and databases.settings.outbox.keep:
+            from reliamq.history.retention.expiry import expiry_job
+
+            yield expiry_job(self.snapshot())
+            if recorder is not None:
+                yield Job("group-discovery", partial(recorder.discover, self._app.topics), every=60)
+
+    def _common_jobs(self, settings: Settings, recorder: GroupRecorder | None) -> Iterator[Job]:
+        if recorder is not None:
+            from reliamq.history.recording.jobs import clean_events
+
+            yield Job("group-recording", recorder.record, every=5, at_shutdown=recorder.record)
+            yield Job("history-cleaning", clean_events, every=60, initial_delay=60)
+
+        if settings.reconcile.every:
+            from reliamq.history.reconciliation.continuous.job import reconciliation_job
+
+            yield reconciliation_job(self.snapshot())
 
     async def audit(self, settings: Settings) -> Sequence[Finding]:
         if not self._app.create_databases().has_outbox:
@@ -229,16 +233,14 @@ class HistoryExtension(Extension):
         async with AsyncExitStack() as stack:
             yield record
 
-    def _reconciling(self) -> AbstractAsyncContextManager[None]:
-        from reliamq.history.reconciliation.continuous.runner import reconciling
-
-        return reconciling(self.snapshot())
-
     def _recording_attempts(self, worker: WorkerContext) -> AbstractAsyncContextManager[None]:
+        databases = worker.databases
+        if not databases.has_outbox or not worker.settings.history.keep:
+            return nullcontext()
+
         from reliamq.history.recording.attempts import AttemptRecorder
         from reliamq.history.recording.buffer import EventBuffer
 
-        databases = worker.databases
         buffer = EventBuffer(databases)
         groups = self._describe_groups(databases)
         keep = worker.settings.history.keep
@@ -247,15 +249,13 @@ class HistoryExtension(Extension):
         worker.add_listener(Listener(attempted=recorder.record))
         return buffer.writing()
 
-    def _create_upkeep(self, databases: Databases) -> Upkeep | None:
+    def _create_recorder(self, databases: Databases, worker: WorkerContext | None = None) -> GroupRecorder | None:
         if self._brokers is None or not databases.has_outbox:
             return None
 
-        from reliamq.history.recording.upkeep import Upkeep
+        from reliamq.history.recording.jobs import GroupRecorder
 
-        return Upkeep(
-            self._describe_groups(databases), self._app.get_handlers(), self._brokers, self._app.create_databases
-        )
+        return GroupRecorder(self._describe_groups(databases), self._app.get_handlers(), self._brokers, worker)
 
     def _describe_groups(self, databases: Databases) -> GroupDescriptions:
         from reliamq.history.recording.descriptions import describe_groups

@@ -70,7 +70,7 @@ class TableCleaner:
         self._writable = False
 
     async def clean(self, limit: int) -> int:
-        """Delete up to `limit` expired rows, oldest first, and return how many."""
+        """Delete up to `limit` expired rows, and return how many. The first call also checks the write access."""
         table = self._table
 
         # A worker that may not write to the table could commit no effect, so the first call raises NotPermitted
@@ -82,6 +82,11 @@ class TableCleaner:
                     await connection.execute(insert_nothing)
             self._writable = True
 
+        return await self.delete_expired(limit) if limit else 0
+
+    async def delete_expired(self, limit: int) -> int:
+        """Delete up to `limit` expired rows, oldest first, and return how many."""
+        table = self._table
         key = list(table.primary_key)
         expires_at = table.c.expires_at
 

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar
@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, TypeVar
 import anyio
 
 from reliamq.brokers import Brokers, open_group_reader
+from reliamq.maintenance import Job, JobRun, MaintenanceRunner
 from reliamq.monitoring.status import count_outbox
 from reliamq.runtime.polling import poll
 from reliamq.settings import TableSettings
@@ -56,14 +57,14 @@ class DatabaseGauges:
     """Gauges that are read from each of an application's databases. Those of a tenant get its name as a label.
 
     Attributes:
-        source: Names the table in the log.
+        job: The name of the job that reads them.
         metrics: Every metric that `read` and `if_unavailable` may have.
         read: Returns the values of one database.
         if_unavailable: The values of a database that cannot be read.
         delay_factor: See `poll_source`. The default is that of the outbox.
     """
 
-    source: str
+    job: str
     metrics: Sequence[names.Metric]
     read: Callable[[AsyncEngine], Awaitable[Sequence[Gauge]]]
     if_unavailable: Sequence[Gauge] = ()
@@ -73,7 +74,8 @@ class DatabaseGauges:
 async def poll_gauges(
     brokers: Brokers,
     specs: Sequence[TopicSpec],
-    create_databases: Callable[[], Databases],
+    databases: Databases,
+    maintenance: MaintenanceRunner,
     health: ComponentHealth,
     feature_gauges: Sequence[DatabaseGauges],
 ) -> None:
@@ -82,25 +84,26 @@ async def poll_gauges(
     Args:
         brokers: The application's brokers.
         specs: Its topics and groups.
-        create_databases: Returns its databases. It is called again after each error.
+        databases: Its databases, which are not connected.
+        maintenance: Runs the jobs that read them. Brokers are polled separately, because readiness depends on them.
         health: Records whether any broker responds.
         feature_gauges: The gauges of its features.
     """
+    has_gauges = metrics_registry.enabled and databases.has_outbox
+    tables = [_outbox_gauges(databases.settings.tables), *feature_gauges] if has_gauges else []
+    jobs = [Job(table.job, partial(_read_databases, table), every=POLL_INTERVAL_SECONDS) for table in tables]
+
     try:
-        async with anyio.create_task_group() as tasks:
+        async with maintenance.keeping_engines(), maintenance.running(jobs), anyio.create_task_group() as tasks:
             by_broker = brokers.split(specs)
             gauges = _BrokerGauges(by_broker, health)
             for name, (backend, broker_specs) in by_broker.items():
                 source = "the broker" if name is None else f"broker '{name}'"
                 connect = partial(open_group_reader, backend, broker_specs)
                 tasks.start_soon(poll_source, source, connect, partial(gauges.update, name), 0)
-
-            if metrics_registry.enabled and (databases := create_databases()).has_outbox:  # this does not connect
-                for table in (_outbox_gauges(databases.settings.tables), *feature_gauges):
-                    factor = table.delay_factor or outbox_delay_factor(databases)
-                    tasks.start_soon(_poll_databases, table, create_databases, factor)
+            await anyio.sleep_forever()
     finally:
-        metrics_registry.replace(BROKER_METRICS, ())
+        metrics_registry.replace([*BROKER_METRICS, *(metric for table in tables for metric in table.metrics)], ())
 
 
 def outbox_delay_factor(databases: Databases) -> float:
@@ -201,21 +204,27 @@ def _group_gauges(status: GroupStatus) -> list[Gauge]:
     return [(metric, labels, value) for metric, value in values.items() if value is not None]
 
 
-async def _poll_databases(gauges: DatabaseGauges, create_databases: Callable[[], Databases], factor: float) -> None:
-    @asynccontextmanager
-    async def connect() -> AsyncIterator[Callable[[], Awaitable[Readings]]]:
-        async with create_databases() as databases:
-            yield partial(databases.for_each, gauges.read)
-
+async def _read_databases(gauges: DatabaseGauges, run: JobRun) -> float:
+    started_at = time.monotonic()
+    minimum = POLL_INTERVAL_SECONDS
+    readings: Readings = {None: TimeoutError()}  # for a run that is cancelled
     try:
-        await poll_source(gauges.source, connect, partial(_set_database_gauges, gauges), factor)
+        readings = await run.databases.for_each(gauges.read)
+    except Exception as error:
+        readings = {None: error}
+        minimum = DENIED_RETRY_SECONDS if isinstance(error, NotPermitted) else RETRY_SECONDS
     finally:
-        metrics_registry.replace(gauges.metrics, ())
+        _set_database_gauges(gauges, readings)
+
+    for tenant, reading in readings.items():
+        if isinstance(reading, Exception):
+            run.record_error(reading, tenant)
+
+    factor = gauges.delay_factor or outbox_delay_factor(run.databases)
+    return min(max(minimum, factor * (time.monotonic() - started_at)), MAX_DELAY_SECONDS)
 
 
-def _set_database_gauges(gauges: DatabaseGauges, result: Readings | Exception) -> None:
-    readings: Readings = {None: result} if isinstance(result, Exception) else result
-
+def _set_database_gauges(gauges: DatabaseGauges, readings: Readings) -> None:
     labelled: list[Gauge] = []
     for tenant, reading in readings.items():
         tenant_labels: Labels = () if tenant is None else ((names.TENANT, tenant),)
@@ -235,4 +244,4 @@ def _outbox_gauges(tables: TableSettings) -> DatabaseGauges:
             (names.PARKED, (), status.parked),
         ]
 
-    return DatabaseGauges("the outbox", OUTBOX_METRICS, read, if_unavailable=[(names.OUTBOX_UP, (), 0)])
+    return DatabaseGauges("outbox-gauges", OUTBOX_METRICS, read, if_unavailable=[(names.OUTBOX_UP, (), 0)])

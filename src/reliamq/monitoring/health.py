@@ -24,9 +24,13 @@ class HealthMonitor:
 
     Args:
         poll_gauges: Polls the broker until cancelled, and records in its argument whether it responds.
+        get_warnings: Returns `Health.warnings`, in any thread.
     """
 
-    def __init__(self, poll_gauges: Callable[[ComponentHealth], Awaitable[None]]) -> None:
+    def __init__(
+        self, poll_gauges: Callable[[ComponentHealth], Awaitable[None]], get_warnings: Callable[[], Sequence[str]]
+    ) -> None:
+        self._get_warnings = get_warnings
         self._poll_gauges = poll_gauges
         self._components: dict[str, ComponentHealth] = {}  # a stopped component stays until it runs again
         self._heartbeats: dict[object, float] = {}  # when the event loop of each running worker and relay last ran
@@ -50,7 +54,9 @@ class HealthMonitor:
         else:
             not_ready = ["nothing has started yet"]
 
-        return Health(tuple(not_live), (*not_live, *not_ready), started=bool(heartbeats))
+        return Health(
+            tuple(not_live), (*not_live, *not_ready), started=bool(heartbeats), warnings=tuple(self._get_warnings())
+        )
 
     def register(self, components: Sequence[ComponentHealth]) -> None:
         """Include these components in the health from now on, even if they take a long time to start."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import replace
 from datetime import timedelta
@@ -15,9 +15,10 @@ from reliamq.brokers import Brokers
 from reliamq.extensions import AppContext, DatabaseGauges, Extension, WorkerContext
 from reliamq.handlers import Backoff, Handler
 from reliamq.handlers.options import DEFAULT_CONCURRENCY, DEFAULT_TIMEOUT
+from reliamq.maintenance import Job
 from reliamq.monitoring import Status
 from reliamq.runtime.text import describe_duration
-from reliamq.sagas.cleaning import cleaning
+from reliamq.sagas.cleaning import delete_expired
 from reliamq.sagas.queries import SagaQueries
 from reliamq.sagas.records import InstanceRecord
 from reliamq.sagas.runner import CurrentTransaction, SagaRunner, handler_functions
@@ -114,15 +115,16 @@ class SagaExtension(Extension):
                 await check_writable(engine, saga_tables(databases.settings.tables))
 
     def running(self, worker: WorkerContext) -> AbstractAsyncContextManager[object]:
-        sagas = [saga for saga in self.by_name.values() if worker.runs_group(saga._definition.group)]
-        if not sagas:
-            return nullcontext()
-
-        for saga in sagas:
+        for saga in self._sagas_of(worker):
             self._runners[saga.name] = SagaRunner(saga._definition, worker.settings, worker.clock, worker.losses)
+        return nullcontext()
 
-        retentions = {saga.name: _retention_of(saga, worker.settings) for saga in sagas}
-        return cleaning(retentions, worker.databases, worker.clock)
+    def worker_jobs(self, worker: WorkerContext) -> Iterator[Job]:
+        if retentions := {saga.name: _retention_of(saga, worker.settings) for saga in self._sagas_of(worker)}:
+            yield Job("saga-cleaning", partial(delete_expired, retentions, worker.clock), every=300, initial_delay=10)
+
+    def _sagas_of(self, worker: WorkerContext) -> Sequence[Saga[Any]]:
+        return [saga for saga in self.by_name.values() if worker.runs_group(saga._definition.group)]
 
     async def status(self, status: Status, databases: Databases) -> Status:
         return await add_saga_status(status, self._queries(databases.settings), databases)

@@ -40,7 +40,7 @@ def saga_gauges(queries: SagaQueries) -> DatabaseGauges:
             gauges += [(names.OPEN_SAGAS, labels, status.open), (names.SAGA_AGE, labels, status.oldest_seconds or 0)]
         return gauges
 
-    return DatabaseGauges("the saga table", (names.OPEN_SAGAS, names.SAGA_AGE), read)
+    return DatabaseGauges("saga-gauges", (names.OPEN_SAGAS, names.SAGA_AGE), read)
 
 
 def total_saga_statuses(by_tenant: Mapping[str | None, Mapping[str, SagaStatus] | Exception]) -> dict[str, SagaStatus]:

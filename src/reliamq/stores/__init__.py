@@ -7,7 +7,6 @@ Importing this package does not load SQLAlchemy, so that an application without 
 
 from reliamq.stores.contract import (
     Databases as Databases,
-    Inbox as Inbox,
     InboxFactory as InboxFactory,
     OutboxOpener as OutboxOpener,
     Relays as Relays,

@@ -11,6 +11,7 @@ import anyio
 
 from reliamq.settings import Settings
 from reliamq.spi import ConfigurationError, EffectGuard, Message, OutboxClaims, Publisher
+from reliamq.stores.engine_cache import EngineCache
 from reliamq.telemetry.health import ComponentHealth
 
 if TYPE_CHECKING:  # these load SQLAlchemy
@@ -26,7 +27,6 @@ __all__ = [
     "SESSION_CONNECTION",
     "ConnectHooks",
     "Databases",
-    "Inbox",
     "InboxFactory",
     "OutboxOpener",
     "Relays",
@@ -62,13 +62,6 @@ class SessionSource(Protocol):
         """Wait in the event loop for a free connection of `sync_engine`, and reserve it for the block."""
 
 
-class Inbox(EffectGuard, Protocol):
-    """The guard of `effects="transaction"`."""
-
-    async def clean(self, *, limit: int) -> int:
-        """Delete up to `limit` expired processed ids per database, and return the largest number deleted (I5)."""
-
-
 class Relays(Protocol):
     """The relays of all outboxes of an application.
 
@@ -86,12 +79,14 @@ class Databases(ABC):
     """The databases that hold an application's outboxes and inboxes: a single one, or one for each tenant.
 
     Engines are created on first use and closed when `async with` ends. An instance cannot be reused. Each purpose
-    (handlers, relay, monitoring) has its own instance and pools. Only the background work for tenants shares a pool.
+    (handlers, relay, commands) has its own instance and pools. Maintenance jobs share one pool for each database, and
+    so does all background work for tenants.
 
     Args:
         settings: The application's settings.
         extra_tables: Tables to create next to each outbox.
         hooks: Set up the connections of the user's transactions.
+        cache: Provides the engines for reliamq's own statements, which then outlive this instance.
 
     Attributes:
         settings: The application's settings.
@@ -101,11 +96,17 @@ class Databases(ABC):
     has_tenants: ClassVar[bool]
 
     def __init__(
-        self, settings: Settings, extra_tables: Sequence[Table] = (), hooks: ConnectHooks | None = None
+        self,
+        settings: Settings,
+        extra_tables: Sequence[Table] = (),
+        hooks: ConnectHooks | None = None,
+        cache: EngineCache | None = None,
     ) -> None:
         self.settings = settings
         self._extra_tables = extra_tables
         self._hooks = hooks or {}
+        self._cache = cache
+        self._engines: dict[str, AsyncEngine] = {}
         self._stack = AsyncExitStack()
 
     async def __aenter__(self) -> Self:
@@ -117,6 +118,21 @@ class Databases(ABC):
     async def aclose(self) -> None:
         """Stop the background work and close all engines."""
         await self._stack.aclose()
+
+    async def main_engine(self, feature: str) -> AsyncEngine:
+        """Return the engine of the database in the settings. Raises the error of `require_database` without one."""
+        return await self.engine_at(require_database(self.settings, feature))
+
+    async def engine_at(self, url: str) -> AsyncEngine:
+        """Return the engine of any database. Raises the errors of `reliamq.database.open_engine`."""
+        from reliamq.database import open_engine
+
+        if self._cache is not None:
+            return await self._cache.get(url)
+
+        if url not in self._engines:
+            self._engines[url] = await self._stack.enter_async_context(open_engine(url))
+        return self._engines[url]
 
     # --- tables ----------------------------------------------------------------------------------------------------
 
@@ -224,7 +240,7 @@ class Databases(ABC):
     @abstractmethod
     def open_inbox(
         self, create_guard: InboxFactory, *, in_threads: bool, connection_classes: Collection[str] = ()
-    ) -> AbstractAsyncContextManager[Inbox]:
+    ) -> AbstractAsyncContextManager[EffectGuard]:
         """Open the guard of `effects="transaction"`.
 
         Args:
@@ -234,7 +250,7 @@ class Databases(ABC):
         """
 
     @abstractmethod
-    def native_guard(self, inbox: Inbox, connection_class: str) -> EffectGuard:
+    def native_guard(self, inbox: EffectGuard, connection_class: str) -> EffectGuard:
         """Return the guard that passes native connections to effects, for a result of `open_inbox`."""
 
     @abstractmethod

@@ -13,7 +13,6 @@ from reliamq.spi import ConfigurationError, EffectGuard, Message, OutboxClaims, 
 from reliamq.spi.arguments import need
 from reliamq.stores.contract import (
     Databases,
-    Inbox,
     InboxFactory,
     OutboxOpener,
     Relays,
@@ -40,7 +39,6 @@ class SingleDatabase(Databases):
 
     has_tenants = False
 
-    _engine: AsyncEngine | None = None
     _session_source: SessionSource | None = None
 
     async def prepare(self, create_tables: Callable[[], Awaitable[None]]) -> None:
@@ -51,7 +49,7 @@ class SingleDatabase(Databases):
         from reliamq.stores.database import create_tables_in
 
         _reject_tenant(tenant)
-        await create_tables_in(await self._engine_for("a table"), self.settings, self._extra_tables)
+        await create_tables_in(await self.main_engine("a table"), self.settings, self._extra_tables)
 
     async def startup_engines(self) -> Sequence[AsyncEngine]:
         return [await self.engine(None)] if self.has_outbox else []
@@ -70,12 +68,12 @@ class SingleDatabase(Databases):
 
     async def engine(self, tenant: str | None) -> AsyncEngine:
         _reject_tenant(tenant)
-        return await self._engine_for("the outbox")
+        return await self.main_engine("the outbox")
 
     async def for_each(
         self, work: Callable[[AsyncEngine], Awaitable[T]], *, feature: str = "the outbox"
     ) -> Mapping[str | None, T | Exception]:
-        return {None: await work(await self._engine_for(feature))}
+        return {None: await work(await self.main_engine(feature))}
 
     async def open_outbox(self, tenant: str | None) -> SqlOutboxStore:
         from reliamq.database import MYSQL
@@ -105,7 +103,7 @@ class SingleDatabase(Databases):
     @asynccontextmanager
     async def open_inbox(
         self, create_guard: InboxFactory, *, in_threads: bool, connection_classes: Collection[str] = ()
-    ) -> AsyncIterator[Inbox]:
+    ) -> AsyncIterator[EffectGuard]:
         from reliamq.idempotency.inbox import add_native_drivers
 
         database = self._new_database('effects="transaction"')
@@ -122,7 +120,7 @@ class SingleDatabase(Databases):
         finally:
             await database.close()
 
-    def native_guard(self, inbox: Inbox, connection_class: str) -> EffectGuard:
+    def native_guard(self, inbox: EffectGuard, connection_class: str) -> EffectGuard:
         from reliamq.idempotency.native_guard import NativeGuard
 
         return NativeGuard(cast("TransactionGuard", inbox), connection_class)
@@ -148,15 +146,6 @@ class SingleDatabase(Databases):
 
         url = require_database(self.settings, feature)
         return Database(url, pool_size=self.settings.database_pool_size, hooks=self._hooks, stays_busy=True)
-
-    async def _engine_for(self, feature: str) -> AsyncEngine:
-        if self._engine is None:
-            from reliamq.database import open_engine
-
-            url = require_database(self.settings, feature)
-            self._engine = await self._stack.enter_async_context(open_engine(url))
-
-        return self._engine
 
     @asynccontextmanager
     async def _open_outbox(self) -> AsyncIterator[OutboxClaims]:

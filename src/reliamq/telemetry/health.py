@@ -31,11 +31,13 @@ class Health:
         not_live: The reasons why the application is not live.
         not_ready: The reasons why the application is not ready.
         started: Whether a worker or a relay is running. Until then, a blocked event loop counts as a slow start.
+        warnings: The maintenance jobs that fail or hang. They affect neither liveness nor readiness.
     """
 
     not_live: tuple[str, ...] = ()
     not_ready: tuple[str, ...] = ()
     started: bool = False
+    warnings: tuple[str, ...] = ()
 
     @property
     def live(self) -> bool:

@@ -23,13 +23,20 @@ Pages = Mapping[str, Callable[[], Page]]
 
 
 def health_pages(health: Callable[[], Health]) -> Pages:
-    """Return `/livez` and `/readyz`, which respond with 200 and `ok`, or with 503 and one line per reason."""
+    """Return `/livez` and `/readyz`, which respond with 200 and `ok`, or with 503 and one line per reason.
 
-    def render(reasons: tuple[str, ...]) -> Page:
-        body = "".join(f"{line}\n" for line in reasons or ["ok"])
-        return Page(503 if reasons else 200, body.encode())
+    `/readyz` adds a line for each warning, which does not change its status.
+    """
 
-    return {"/livez": lambda: render(health().not_live), "/readyz": lambda: render(health().not_ready)}
+    def render(reasons: tuple[str, ...], warnings: tuple[str, ...] = ()) -> Page:
+        lines = [*(reasons or ["ok"]), *(f"warning: {warning}" for warning in warnings)]
+        return Page(503 if reasons else 200, "".join(f"{line}\n" for line in lines).encode())
+
+    def readiness() -> Page:
+        current = health()
+        return render(current.not_ready, current.warnings)
+
+    return {"/livez": lambda: render(health().not_live), "/readyz": readiness}
 
 
 def metrics_pages() -> Pages:

@@ -22,8 +22,9 @@ from reliamq.runtime.tasks import background_tasks
 from reliamq.settings import Settings
 from reliamq.spi import ConfigurationError, EffectGuard, Message, StoreUnavailable
 from reliamq.spi.arguments import need
-from reliamq.stores import Databases, Inbox, InboxFactory, OutboxOpener, Relays, SessionSource
+from reliamq.stores import Databases, InboxFactory, OutboxOpener, Relays, SessionSource
 from reliamq.stores.contract import ConnectHooks
+from reliamq.stores.engine_cache import EngineCache
 from reliamq.telemetry import otel
 from reliamq.tenancy.context import TenantScope
 from reliamq.tenancy.database import TenantDatabase
@@ -53,9 +54,10 @@ class TenantDatabases(Databases):
         settings: Settings,
         extra_tables: Sequence[Table] = (),
         hooks: ConnectHooks | None = None,
+        cache: EngineCache | None = None,
     ) -> None:
-        super().__init__(settings, extra_tables, hooks)
-        self._directory = TenantDirectory(tenants, settings, extra_tables, hooks)
+        super().__init__(settings, extra_tables, hooks, cache)
+        self._directory = TenantDirectory(tenants, settings, extra_tables, hooks, cache)
         self._stack.push_async_callback(self._directory.close)
         self._prepared: dict[str, TenantDatabase] = {}
         self._is_refreshing = False
@@ -140,7 +142,7 @@ class TenantDatabases(Databases):
     @asynccontextmanager
     async def open_inbox(
         self, create_guard: InboxFactory, *, in_threads: bool, connection_classes: Collection[str] = ()
-    ) -> AsyncIterator[Inbox]:
+    ) -> AsyncIterator[EffectGuard]:
         guard = TenantTransactions(
             self._directory, create_guard, in_threads=in_threads, connection_classes=connection_classes
         )
@@ -149,7 +151,7 @@ class TenantDatabases(Databases):
         finally:
             await guard.close()
 
-    def native_guard(self, inbox: Inbox, connection_class: str) -> EffectGuard:
+    def native_guard(self, inbox: EffectGuard, connection_class: str) -> EffectGuard:
         return TenantNativeGuard(cast("TenantTransactions", inbox), connection_class)
 
     def inbox_guards(self, guard: EffectGuard) -> Mapping[str | None, idempotency.TransactionGuard]:

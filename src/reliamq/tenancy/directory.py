@@ -15,6 +15,7 @@ from reliamq.runtime.polling import poll
 from reliamq.settings import Settings, Tenant
 from reliamq.spi import ConfigurationError, ReliamqError
 from reliamq.stores.contract import ConnectHooks
+from reliamq.stores.engine_cache import EngineCache
 from reliamq.tenancy.database import TenantDatabase
 from reliamq.tenancy.listing import Tenants, list_tenants
 from reliamq.tenancy.pools import DatabasePools
@@ -46,11 +47,13 @@ class TenantDirectory:
         settings: Settings,
         extra_tables: Sequence[Table] = (),
         hooks: ConnectHooks | None = None,
+        cache: EngineCache | None = None,
     ) -> None:
         self._tenants = tenants
         self._settings = settings
         self._extra_tables = extra_tables
         self._hooks = hooks or {}
+        self._cache = cache
         self._databases: dict[str | None, DatabasePools] = {}
         self._refresh_lock = asyncio.Lock()
         self._looked_up: set[str] = set()  # names that have triggered a refresh since the last periodic one
@@ -72,7 +75,9 @@ class TenantDirectory:
         """Refresh and close idle connections until cancelled. Errors are logged. `on_refresh` follows each attempt."""
 
         async def step() -> float:
-            await self._close([database for database in self._databases.values() if not database.tenant_count])
+            unused = [database for database in self._databases.values() if not database.tenant_count]
+            await self._close(unused)
+            await asyncio.gather(*(database.close_idle(0) for database in unused))  # jobs may still have the engine
 
             async with self._refresh_lock:
                 await self._try_to_refresh()
@@ -121,7 +126,9 @@ class TenantDirectory:
 
         url = tenant.database or self._settings.database
         if url not in self._databases:
-            self._databases[url] = DatabasePools(url, pool_size=self._settings.database_pool_size, hooks=self._hooks)
+            self._databases[url] = DatabasePools(
+                url, pool_size=self._settings.database_pool_size, hooks=self._hooks, cache=self._cache
+            )
         return TenantDatabase(tenant, self._databases[url], self._settings, self._extra_tables)
 
     async def _close(self, databases: list[DatabasePools]) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
@@ -25,12 +24,11 @@ from reliamq.runtime.tasks import end_tasks
 from reliamq.spi import EffectBusy, EffectGuard, ProcessedId
 from reliamq.tenancy.context import CURRENT, current_tenant_db
 from reliamq.tenancy.database import TenantDatabase
-from reliamq.tenancy.directory import TenantDirectory, for_each_tenant
+from reliamq.tenancy.directory import TenantDirectory
 from reliamq.topics.tenant import id_of_tenant
 
 __all__ = ["PROBE_RUNNING", "TenantLeases", "TenantNativeGuard", "TenantTransactions"]
 
-logger = logging.getLogger("reliamq.tenants")
 CreateGuard = Callable[[AsyncEngine | None, Engine | None], TransactionGuard]
 
 PROBE_TIMEOUT_SECONDS = 60.0
@@ -62,7 +60,6 @@ class TenantTransactions:
         self._create_guard = create_guard
         self._in_threads = in_threads
         self._inboxes: dict[TenantDatabase, _TenantInbox] = {}
-        self._cleanup_backlog: Sequence[TenantDatabase] = ()  # more expired ids than one call of `clean` deletes
 
         # The batch methods only use the session that they are given, so a guard without engines serves every tenant
         self._batch_guard = create_guard(None, None)
@@ -94,34 +91,21 @@ class TenantTransactions:
         if (tenant_db := CURRENT.get()) is not None:
             await self._inbox_of(tenant_db).check_available()
 
-    async def clean(self, *, limit: int) -> int:
-        """Delete up to `limit` expired processed ids of each tenant, and return the largest count (I5)."""
-        tenant_dbs = self._cleanup_backlog or await self._sync_with_directory()
-        results = await for_each_tenant(tenant_dbs, lambda tenant_db: self._inbox_of(tenant_db).clean(limit))
-
-        for name, result in results.items():
-            if isinstance(result, Exception):
-                reason = summarize_error(result)
-                logger.warning("tenant '%s': cannot delete expired processed ids; retrying later: %s", name, reason)
-
-        self._cleanup_backlog = [tenant_db for tenant_db in tenant_dbs if results[tenant_db.tenant.name] == limit]
-        return max((result for result in results.values() if isinstance(result, int)), default=0)
-
     def guards_by_tenant(self) -> dict[str, TransactionGuard]:
-        """Return the guards that have been opened so far."""
+        """Return the guards that have been opened so far, and discard those of former tenants."""
+        for tenant_db in self._inboxes.keys() - self._directory.current.values():
+            probe = self._inboxes[tenant_db].probe
+            if probe is None or probe.done():
+                del self._inboxes[tenant_db]
+
         inboxes = self._inboxes.items()
         return {tenant_db.tenant.name: inbox.guard for tenant_db, inbox in inboxes if inbox.guard is not None}
 
     async def close(self) -> None:
         """Cancel the probes that are still running."""
-        await _cancel_probes(list(self._inboxes.values()))
-
-    async def _sync_with_directory(self) -> Sequence[TenantDatabase]:
-        """Return the databases of all listed tenants, and discard the guards of former tenants."""
-        await self._directory.first_refresh_done.wait()
-        listed = list(self._directory.current.values())
-        await _cancel_probes([self._inboxes.pop(tenant_db) for tenant_db in self._inboxes.keys() - listed])
-        return listed
+        probes = [inbox.probe for inbox in self._inboxes.values() if inbox.probe is not None]
+        with anyio.CancelScope(shield=True):
+            await end_tasks(probes)
 
     def _inbox_of(self, tenant_db: TenantDatabase) -> _TenantInbox:
         if tenant_db not in self._inboxes:
@@ -164,8 +148,6 @@ class _TenantInbox:
         probe: The latest probe. Its result is the reason why the database is unavailable, or None.
     """
 
-    _maintenance: TransactionGuard  # is set together with `guard`
-
     def __init__(
         self,
         tenant_db: TenantDatabase,
@@ -190,7 +172,7 @@ class _TenantInbox:
             timeout = max(0.0, self._probe_started_at + PROBE_WAIT_SECONDS - time.monotonic())
             await asyncio.wait([probe], timeout=timeout)
 
-        has_answered = probe.done() and not probe.cancelled()  # it is cancelled when its tenant is no longer listed
+        has_answered = probe.done() and not probe.cancelled()  # it is cancelled when the worker stops
         reason = probe.result() if has_answered else PROBE_RUNNING
         if reason:
             raise EffectBusy(OUTAGE_PAUSE, f"tenant '{self._tenant_db.tenant.name}': {reason}")
@@ -206,14 +188,6 @@ class _TenantInbox:
             if self.probe is probe:
                 self.probe = None
             raise
-
-    async def clean(self, limit: int) -> int:
-        """Delete up to `limit` expired processed ids, and return how many."""
-        if self.guard is None:
-            await self._tenant_db.prepare()
-
-        await self._open_guard()
-        return await self._maintenance.clean(limit=limit)
 
     def _current_probe(self) -> asyncio.Task[str | None]:
         """Return the latest probe. Start a new one if there is none, or if it failed a while ago."""
@@ -243,17 +217,10 @@ class _TenantInbox:
             sources = {name: await self._tenant_db.native_source(name) for name in self._connection_classes}
             guard = self._create_guard(engine, self._tenant_db.sync_engine() if self._in_threads else None)
 
-            # Cleanup and the verification of commits would otherwise keep a connection of the handlers' pool open
-            self._maintenance = self._create_guard(await self._tenant_db.engine(), None)
-            guard.commits = self._maintenance.commits
+            # The verification of commits would otherwise keep a connection of the handlers' pool open
+            guard.commits = self._create_guard(await self._tenant_db.engine(), None).commits
             self.guard = add_native_drivers(guard, sources)
         return self.guard
-
-
-async def _cancel_probes(inboxes: Sequence[_TenantInbox]) -> None:
-    probes = [inbox.probe for inbox in inboxes if inbox.probe is not None]
-    with anyio.CancelScope(shield=True):
-        await end_tasks(probes)
 
 
 class TenantLeases:

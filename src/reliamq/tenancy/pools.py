@@ -8,18 +8,16 @@ user's transactions have their own pools. Otherwise slow handlers would stop the
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
-from dataclasses import dataclass
 
 from sqlalchemy import Engine
 from sqlalchemy.ext.asyncio import AsyncEngine
 
-from reliamq.database import open_engine
 from reliamq.database.elastic_pool import ElasticPool
+from reliamq.database.shared_engines import SharedEngine, close_idle_connections, share_engine
 from reliamq.database.sqlite import is_in_memory
 from reliamq.stores.contract import ConnectHooks
 from reliamq.stores.database import Database
+from reliamq.stores.engine_cache import EngineCache
 
 __all__ = ["DatabasePools"]
 
@@ -35,28 +33,33 @@ class DatabasePools(Database):
         background_slots: Limits the concurrent background work on this database.
     """
 
-    def __init__(self, url: str | None, *, pool_size: int, hooks: ConnectHooks) -> None:
+    def __init__(
+        self, url: str | None, *, pool_size: int, hooks: ConnectHooks, cache: EngineCache | None = None
+    ) -> None:
         super().__init__(url, pool_size=pool_size, hooks=hooks)
         self.tenant_count = 0
         self.background_slots = asyncio.Semaphore(max(1, min(MAX_BACKGROUND_TASKS, pool_size - 1)))
 
+        self._cache = cache
         self._elastic_pools: list[ElasticPool] = []
         # A test client may run each request in a new event loop
-        self._shared: dict[asyncio.AbstractEventLoop, _SharedEngine] = {}
+        self._shared: dict[asyncio.AbstractEventLoop, SharedEngine] = {}
 
     async def engine(self) -> AsyncEngine:
         """Return the engine for background work. Raises the errors of `reliamq.database.open_engine`."""
         url = self._require_url()
+        cached = None if self._cache is None else await self._cache.get(url)  # keeps the shared engine between runs
+
         # A SQLite pool has one connection, on which a waiting writer would block all readers
         if self._is_closed or url.startswith("sqlite"):
-            return await self.session_engine()
+            return cached or await self.session_engine()
 
         loop = asyncio.get_running_loop()
         if loop not in self._shared:
-            self._shared[loop] = await self._stack.enter_async_context(_share_engine(url))
+            self._shared[loop] = await self._stack.enter_async_context(share_engine(url))
 
         shared = self._shared[loop]
-        shared.pool.soft_limit = max(1, self.tenant_count)
+        shared.set_soft_limit(max(1, self.tenant_count))
         return shared.engine
 
     async def close_idle(self, seconds: float) -> None:
@@ -65,41 +68,10 @@ class DatabasePools(Database):
             native_pool.close_idle(seconds)
         for pool in self._elastic_pools:
             await pool.close_idle(seconds)
-        if (shared := self._shared.get(asyncio.get_running_loop())) is not None:
-            await shared.pool.close_idle(seconds)
+        if self.url is not None:
+            await close_idle_connections(self.url, seconds)
 
     def _configure(self, engine: Engine) -> None:
         super()._configure(engine)
         if not is_in_memory(engine.url):
             self._elastic_pools.append(ElasticPool(engine))
-
-
-@dataclass
-class _SharedEngine:
-    engine: AsyncEngine
-    pool: ElasticPool
-    stack: AsyncExitStack
-    users: int = 0
-
-
-_shared_engines: dict[tuple[asyncio.AbstractEventLoop, str], _SharedEngine] = {}
-
-
-@asynccontextmanager
-async def _share_engine(url: str) -> AsyncIterator[_SharedEngine]:
-    """Yield this event loop's engine for a database. The last user to leave closes it."""
-    key = (asyncio.get_running_loop(), url)
-    if key not in _shared_engines:
-        stack = AsyncExitStack()
-        engine = await stack.enter_async_context(open_engine(url, stays_busy=True))  # this does not suspend
-        _shared_engines[key] = _SharedEngine(engine, ElasticPool(engine.sync_engine), stack)
-
-    shared = _shared_engines[key]
-    shared.users += 1
-    try:
-        yield shared
-    finally:
-        shared.users -= 1
-        if not shared.users:
-            del _shared_engines[key]
-            await shared.stack.aclose()

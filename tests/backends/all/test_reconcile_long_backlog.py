@@ -123,7 +123,7 @@ async def test_a_counted_backlog_that_is_being_consumed_raises_no_alarm(create_s
 @pytest.mark.parametrize("create_shop", ["embedded"], indirect=True)
 async def test_a_message_that_stays_unlisted_for_hours_raises_the_unknown_alert(create_shop, monkeypatch):
     monkeypatch.setattr("reliamq.parts.pending.MAX_LISTED_MESSAGES", 0)
-    monkeypatch.setattr("reliamq.history.reconciliation.continuous.runner.BACKGROUND_SCAN_SECONDS", 0)
+    monkeypatch.setattr("reliamq.history.reconciliation.continuous.job.BACKGROUND_SCAN_SECONDS", 0)
     shop = create_shop()
     await send(shop, 2)
     await shop.age(7200)

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 
 import anyio
@@ -15,9 +13,9 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq import ConfigurationError, DeadLetter, Reliamq, Tenant, outbox
 from reliamq.extensions import DatabaseGauges, Extension, Listener, Parameter, PublishedBatch, WorkerContext
+from reliamq.maintenance import Job, JobRun
 from reliamq.monitoring import Gauge, Status, observe_dead_letters, observe_publisher, observe_subscription
 from reliamq.operations.audit import audit_all
-from reliamq.runtime.polling import poll
 from reliamq.runtime.tasks import background_tasks
 from reliamq.settings import Settings, TableSettings
 from reliamq.spi import Confirmation, DeadLetterRecord, Finding, Settlement, Severity
@@ -53,8 +51,8 @@ class History(Extension):
     def listener(self) -> Listener:
         return Listener(published=self._published, settled=self._settled, dead_lettered=self._dead_lettered)
 
-    def running(self, worker: WorkerContext) -> AbstractAsyncContextManager[object]:
-        return background_tasks(poll(partial(self._flush, worker), 0.01))
+    def worker_jobs(self, worker: WorkerContext) -> Sequence[Job]:
+        return [Job("flush", self._flush, every=0.01)]
 
     def _published(self, batch: PublishedBatch) -> None:
         self.pending += [
@@ -67,8 +65,8 @@ class History(Extension):
     def _dead_lettered(self, records: Sequence[DeadLetterRecord]) -> None:
         self.pending += [f"dead-lettered {record.message.id}" for record in records]
 
-    async def _flush(self, worker: WorkerContext) -> None:
-        [table] = self.tables(worker.settings.tables)
+    async def _flush(self, run: JobRun) -> None:
+        [table] = self.tables(run.databases.settings.tables)
         events = self.pending
         self.pending = []
 
@@ -77,7 +75,7 @@ class History(Extension):
                 await connection.execute(insert(table), [{"event": event} for event in events])
 
         if events:
-            await worker.databases.for_each(write)
+            await run.databases.for_each(write)
             self.written += events
 
 
@@ -174,7 +172,7 @@ class Quota(Extension):
             async with engine.connect() as connection:
                 return [(QUOTA, (), await connection.scalar(text("SELECT remaining FROM quota")))]
 
-        return [DatabaseGauges("the quota", [QUOTA], read, if_unavailable=[(QUOTA, (), -1)])]
+        return [DatabaseGauges("quota-gauges", [QUOTA], read, if_unavailable=[(QUOTA, (), -1)])]
 
     async def audit(self, settings: Settings) -> Sequence[Finding]:
         return [quota_finding("billing service")]

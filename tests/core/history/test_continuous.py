@@ -28,6 +28,7 @@ from reliamq.runtime.tasks import background_tasks
 from reliamq.telemetry import names
 from reliamq.telemetry.registry import metrics_registry
 from tests.support.databases import KINDS, database_url
+from tests.support.jobs import run_job
 from tests.support.outbox import running
 from tests.support.tenants import Order, sql
 from tests.support.waiting import eventually
@@ -278,7 +279,6 @@ async def test_each_tenant_has_its_own_gauges_and_a_broken_one_does_not_stop_the
     url: str, broker: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(metrics_registry, "enabled", True)
-    monkeypatch.setattr("reliamq.monitoring.gauges.POLL_INTERVAL_SECONDS", 0.05)
     tenants = [
         Tenant("acme", database=f"sqlite:///{tmp_path}/no/such/folder.db"),
         Tenant("bolt", database=f"sqlite:///{tmp_path}/bolt.db"),
@@ -290,9 +290,13 @@ async def test_each_tenant_has_its_own_gauges_and_a_broken_one_does_not_stop_the
         series = metrics_registry.read().items()
         return {labels[0][1]: values[0] for (name, labels), values in series if name == metric.name}
 
+    async def shows_the_loss() -> bool:
+        await run_job(shop.app, "reconciliation-gauges")
+        return gauges(names.MISSING) == {"bolt": 1, "cogs": 0}
+
     async with shop.app, background_tasks(shop.app.watch()), running(shop.app.run_worker):
         await shop.lose(1, tenant="bolt")
-        await eventually(lambda: gauges(names.MISSING) == {"bolt": 1, "cogs": 0})
+        await eventually(shows_the_loss)
         assert gauges(names.LAST_CHECK)["acme"] == 0 < gauges(names.LAST_CHECK)["bolt"] <= time.time()
 
         with pytest.raises(ConfigurationError, match="there is no folder"):

@@ -27,11 +27,12 @@ from reliamq import (
     Tenant,
 )
 from reliamq.database import open_engine
-from reliamq.history.recording import buffer, removals, upkeep
+from reliamq.history.recording import buffer, removals
 from reliamq.settings import DEFAULT_TABLES, HistorySettings
 from reliamq.stores.history_tables import history_tables, stored_key
 from reliamq.testing import run
 from tests.support.databases import MYSQL, database_url
+from tests.support.jobs import run_job
 from tests.support.outbox import running
 from tests.support.tenants import Order, sql
 from tests.support.waiting import eventually
@@ -267,9 +268,7 @@ async def test_the_test_harness_records_the_message_of_an_external_topic_as_its_
 @pytest.mark.full
 @pytest.mark.parametrize("url", ["psycopg", "sqlite", "asyncpg", MYSQL], indirect=True)
 async def test_any_key_fits_and_events_expire(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(upkeep, "TICK_SECONDS", 0.02)
-    monkeypatch.setattr(upkeep, "ROUND_SECONDS", 0.02)
-    monkeypatch.setattr("reliamq.history.recording.events.DELETE_CHUNK", 1)
+    monkeypatch.setattr("reliamq.history.recording.jobs.DELETE_CHUNK", 1)
     shop = Shop(url, history=KEEP)
     keys = ["ü" * 300, "ü" * 301, "a\0b"]
 
@@ -279,6 +278,7 @@ async def test_any_key_fits_and_events_expire(url: str, monkeypatch: pytest.Monk
         events = await wait_for_events(url, 3)
 
         await sql(url, "UPDATE reliamq_history_event SET expires_at = 1 WHERE message_id <> '0'")
+        await run_job(shop.app, "history-cleaning")
         (remaining,) = await wait_for_events(url, 1)
 
     assert {row.message_key for row in events} == {stored_key(key.encode()) for key in keys}

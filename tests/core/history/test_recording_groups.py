@@ -19,12 +19,12 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from reliamq import CloudEvents, FencingToken, Reliamq, Settings, Tenant, outbox
 from reliamq.brokers.single import SingleBroker
 from reliamq.database import open_engine
-from reliamq.history.recording import upkeep
 from reliamq.settings import DEFAULT_TABLES, WorkerSettings
 from reliamq.stores.group_table.rows import WHOLE_GROUP
 from reliamq.stores.history_tables import history_tables
 from reliamq.testing import run
 from tests.support.databases import MYSQL, database_url
+from tests.support.jobs import run_job
 from tests.support.outbox import running
 from tests.support.tenants import sql
 from tests.support.waiting import eventually
@@ -220,7 +220,6 @@ async def test_each_of_several_brokers_records_its_groups(url: str) -> None:
 async def test_a_new_tenant_gets_the_rows_from_a_running_worker(
     url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(upkeep, "TICK_SECONDS", 0.02)
     monkeypatch.setattr("reliamq.tenancy.directory.REFRESH_INTERVAL_SECONDS", 0.05)
 
     # The recorded time is late by the latency of a query, so the declaration must be older than any such delay
@@ -236,7 +235,11 @@ async def test_a_new_tenant_gets_the_rows_from_a_running_worker(
         added_at = time.time()
         tenants.append(Tenant("bolt", database=bolt))
 
-        await eventually(lambda: sql(bolt, "SELECT 1 FROM sqlite_master WHERE name = 'reliamq_history_progress'"))
+        async def is_prepared():
+            await run_job(app, "group-recording")
+            return await sql(bolt, "SELECT 1 FROM sqlite_master WHERE name = 'reliamq_history_progress'")
+
+        await eventually(is_prepared)
         rows = await eventually(lambda: read_rows(bolt))
 
     assert rows["Placed"].first_seen_at < added_at

@@ -17,12 +17,13 @@ import pytest
 from reliamq.app import Internals
 from reliamq.brokers.backlog import BacklogReader
 from reliamq.history.reconciliation.continuous import rounds
-from reliamq.history.reconciliation.continuous.runner import _Runner
+from reliamq.history.reconciliation.continuous.job import reconciliation_job
 from reliamq.history.reconciliation.reconciler import Reconciler
 from reliamq.history.results import ReconciliationStatus
 from tests.core.history.reconciling import Refund, Service, counts_of, reasons_of
 from tests.support.dashboards import service_settings
 from tests.support.databases import MYSQL, database_url
+from tests.support.jobs import runner_of
 from tests.support.servers.postgresql import postgresql_18
 from tests.support.tenants import sql
 from tests.support.tiers import full
@@ -57,7 +58,10 @@ class Scene:
         await self.billing.work()
 
     async def round(self) -> Any:
-        await _Runner(Internals(self.checker.app).history.snapshot()).check_all()
+        job = reconciliation_job(Internals(self.checker.app).history.snapshot())
+        runner = runner_of(self.checker.app)
+        async with runner.running([replace(job, initial_delay=3600)]):
+            await runner.run_now("reconciliation")
         return await self.checker.app.reconciliation_status()
 
     async def verify(self) -> None:

@@ -13,6 +13,7 @@ from reliamq import Tenant
 from reliamq.spi import BrokerUnavailable
 from tests.core.history.reconciling import Service, counts_of
 from tests.support.databases import KINDS, database_url
+from tests.support.jobs import run_job
 from tests.support.tenants import sql
 from tests.support.waiting import eventually
 
@@ -31,6 +32,7 @@ async def expire(service: Service, finished: str, tenant: str | None = None) -> 
     """Run a relay until it has deleted the row of a finished message, and return the ids that remain."""
 
     async def is_deleted() -> bool:
+        await run_job(service.app, "sent-row-expiry")
         return finished not in await kept_ids(service, tenant)
 
     async with service.running(service.app.run_relay):
@@ -119,7 +121,6 @@ async def test_a_lasting_doubt_holds_rows_only_for_the_inbox_window(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("reliamq.history.retention.expiry.MIN_DOUBT_SECONDS", 0.1)
-    monkeypatch.setattr("reliamq.history.retention.expiry.MAX_INTERVAL_SECONDS", 0.1)
     shop = Service(tmp_path, services={"gone": {"database": f"sqlite:///{tmp_path}/gone.db"}}).handle("billing")
     shop.postponed = {"pending"}
     await shop.send(["old", "pending", "recent"])

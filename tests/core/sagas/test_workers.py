@@ -20,6 +20,7 @@ from reliamq.settings import TableSettings, WorkerSettings
 from reliamq.testing import run
 from tests.core.sagas.notebook import Add, Begin, Notebook, rows
 from tests.support.databases import MYSQL
+from tests.support.jobs import run_job
 from tests.support.outbox import running
 from tests.support.tenants import sql
 from tests.support.tiers import full, soak
@@ -39,8 +40,7 @@ async def has_count(app: Reliamq, table: str, count: int, tenant: str | None = N
 
 
 @pytest.fixture
-def _immediate_cleanup(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cleaning, "INITIAL_DELAY_SECONDS", 0)
+def _small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cleaning, "BATCH", 2)
 
 
@@ -196,7 +196,7 @@ async def test_a_user_who_cannot_use_the_tables_is_stopped_at_startup(url: str, 
 # --- expiry ----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.usefixtures("_immediate_cleanup")
+@pytest.mark.usefixtures("_small_batches")
 @pytest.mark.parametrize("url", ["psycopg", *full("sqlite"), MYSQL, *soak("psycopg-15")], indirect=True)
 async def test_only_completed_instances_expire_and_their_history_goes_with_them(url: str) -> None:
     """G7."""
@@ -217,7 +217,7 @@ async def test_only_completed_instances_expire_and_their_history_goes_with_them(
         await rows(notebook.app, "UPDATE reliamq_saga_step SET name = 'another' WHERE id = 'old-5'")
 
         async with running(notebook.app.run_worker):
-            await eventually(partial(has_count, notebook.app, "reliamq_saga", 3))
+            await run_job(notebook.app, "saga-cleaning")
 
         kept = [("in the window",), ("old-5",), ("open",)]
         assert sorted(await rows(notebook.app, "SELECT id FROM reliamq_saga")) == kept
@@ -256,7 +256,7 @@ async def test_each_tenant_has_its_own_instances_and_timeouts(url: str) -> None:
 
 
 @pytest.mark.full
-@pytest.mark.usefixtures("_immediate_cleanup")
+@pytest.mark.usefixtures("_small_batches")
 async def test_the_instances_of_every_tenant_expire(tmp_path: Path) -> None:
     tenants = [Tenant(name, database=f"sqlite:///{tmp_path}/{name}.db") for name in ("acme", "bolt")]
     notebook = Notebook(app=Reliamq(Settings(broker=f"memory://{uuid.uuid4().hex}"), tenants=lambda: tenants))
@@ -272,5 +272,6 @@ async def test_the_instances_of_every_tenant_expire(tmp_path: Path) -> None:
             await rows(notebook.app, "UPDATE reliamq_saga SET completed_at = 1", tenant.name)
 
         async with running(notebook.app.run_worker):
+            await run_job(notebook.app, "saga-cleaning")
             for tenant in tenants:
-                await eventually(partial(has_count, notebook.app, "reliamq_saga_step", 0, tenant.name))
+                assert await has_count(notebook.app, "reliamq_saga_step", 0, tenant.name)

@@ -321,7 +321,7 @@ async def test_while_listing_fails_known_tenants_continue_and_unknown_tenants_wa
 async def test_old_processed_ids_and_kept_rows_of_every_tenant_are_removed(
     postgresql_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("reliamq.idempotency.cleaning.CHUNK", 2)
+    monkeypatch.setattr("reliamq.app.cleaning.CHUNK", 2)
     tenants = await in_schemas(postgresql_url, ["acme", "bolt"])
     hotel = Hotel(postgresql_url, *tenants, outbox=OutboxSettings(keep=timedelta(hours=1)))
     await hotel.app.create_tables()

@@ -44,7 +44,11 @@ class MigrationExtension(Extension):
         self._service: Service | None = None
 
     async def _identify(self) -> Service:
-        service = self._service or await identify_service(self._app)
+        if self._service is not None:
+            return self._service
+
+        async with self._app.create_databases() as databases:  # routes do not use the engine of maintenance jobs
+            service = await identify_service(databases)
         if service.database_id or self._app.get_settings().database is None:  # otherwise the database was down
             self._service = service
         return service

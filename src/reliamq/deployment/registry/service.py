@@ -9,14 +9,14 @@ from pathlib import PurePath
 from typing import TYPE_CHECKING
 
 from reliamq.deployment.registry.entries import Service
-from reliamq.extensions import AppContext
 from reliamq.runtime.errors import summarize_error
 from reliamq.settings import Settings
+from reliamq.stores import Databases
 
 if TYPE_CHECKING:  # an application without a database starts faster without SQLAlchemy
     from sqlalchemy.ext.asyncio import AsyncEngine
 
-__all__ = ["identify_service", "service_name", "share_origin"]
+__all__ = ["identify_service", "read_database_id", "service_name", "share_origin"]
 
 logger = logging.getLogger("reliamq.deployment")
 
@@ -30,26 +30,24 @@ LOCATION_QUERIES = {
 }
 
 
-async def identify_service(app: AppContext, *, may_write: bool = True) -> Service:
+async def identify_service(databases: Databases, *, may_write: bool = True) -> Service:
     """Return the application's service. This raises no database error, and takes at most a few seconds.
 
     Args:
-        app: The application.
+        databases: The application's databases.
         may_write: Whether to store an id in a database that has none yet.
 
     Returns:
         The service. Its `database_id` is empty while the database or its tables are unavailable.
     """
-    settings = app.get_settings()
+    settings = databases.settings
     name = service_name(settings)
     if settings.database is None:
         return Service(name)
 
-    from reliamq.database import open_engine
-
     try:
-        async with asyncio.timeout(TIMEOUT_SECONDS), open_engine(settings.database) as engine:
-            return Service(name, await _read_database_id(engine, settings, may_write))
+        async with asyncio.timeout(TIMEOUT_SECONDS):
+            return Service(name, await read_database_id(databases, may_write=may_write))
     except Exception as error:  # whatever needs the database reports its outage
         logger.debug("cannot identify the database: %s", summarize_error(error))
         return Service(name)
@@ -81,15 +79,16 @@ def _database_name(settings: Settings) -> str:
     return PurePath(url.database or "").stem if url.get_backend_name() == "sqlite" else url.database or ""
 
 
-async def _read_database_id(engine: AsyncEngine, settings: Settings, may_write: bool) -> str:
+async def read_database_id(databases: Databases, *, may_write: bool = True) -> str:
     """Combine a random number, which a copy of the database shares, with the location, which it rarely does."""
     from reliamq.database.sqlite import missing_file
     from reliamq.stores.lock_table.checkpoints import DatabaseCheckpoints
 
+    engine = await databases.main_engine("the id of a service")
     if missing_file(engine):  # a connection would create it
         return ""
 
-    checkpoints = DatabaseCheckpoints(engine, settings.tables)
+    checkpoints = DatabaseCheckpoints(engine, databases.settings.tables)
     number = await checkpoints.read_outbox_id()
     if number is None:
         if not may_write:

@@ -22,10 +22,9 @@ from reliamq.deployment.state.layout import ConfiguredBroker, Layout
 from reliamq.deployment.state.monitor import StateMonitor
 from reliamq.deployment.state.relaying import RestoringPublisher
 from reliamq.extensions import AppContext, Extension, WorkerContext
+from reliamq.maintenance import Job
 from reliamq.monitoring import Status
 from reliamq.runtime.errors import summarize_error
-from reliamq.runtime.polling import poll
-from reliamq.runtime.tasks import background_tasks
 from reliamq.settings import Settings
 from reliamq.settings.brokers import DEFAULT_BROKER
 from reliamq.spi import BrokerUnavailable, Finding, GroupListing, Publisher
@@ -38,9 +37,6 @@ __all__ = ["DeploymentStateExtension"]
 logger = logging.getLogger("reliamq.deployment")
 
 CHECK_TIMEOUT_SECONDS = 15.0
-SHARING_SECONDS = 60.0
-FIRST_SHARING_SECONDS = 2.0
-"""A process that has just started has more urgent work."""
 FINDINGS_CACHE_SECONDS = 10.0
 """How long a reader of the status reuses its findings."""
 
@@ -162,13 +158,10 @@ class DeploymentStateExtension(Extension):
             yield
             return
 
-        def log_error(error: Exception) -> None:
-            logger.debug("cannot check whether a group is shared: %s", summarize_error(error))
-
         detector = SharingDetector(layout, list(worker.groups))
-        checking = poll(detector.check, SHARING_SECONDS, log_error, initial_delay=FIRST_SHARING_SECONDS)
+        job = Job("shared-groups", detector.check, every=60, initial_delay=2)
         with worker.losses.explained_by(detector.is_shared):
-            async with background_tasks(checking, name="reliamq shared groups"):
+            async with self._app.maintenance.running([job]):
                 yield
 
     async def _refuse_renamed_sagas(self, layout: Layout, state: DeploymentState, databases: Databases) -> None:

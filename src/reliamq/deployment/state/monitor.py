@@ -5,28 +5,26 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import AsyncIterator, Iterable
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Iterable
+from contextlib import AbstractAsyncContextManager
 from functools import partial
 from math import inf
-
-import anyio
 
 from reliamq.deployment.state import changes
 from reliamq.deployment.state.checks.former_brokers import describe_former_broker, find_former_brokers_of
 from reliamq.deployment.state.checks.former_names import find_former_names
 from reliamq.deployment.state.layout import ConfiguredBroker, Layout
 from reliamq.deployment.state.recorder import Recorder
+from reliamq.maintenance import Job, JobRun
 from reliamq.runtime.errors import summarize_error
-from reliamq.runtime.tasks import background_tasks, gather_results
-from reliamq.spi import Finding
-from reliamq.telemetry import otel
+from reliamq.runtime.tasks import gather_results
+from reliamq.spi import BrokerUnavailable, Finding
 
 __all__ = ["StateMonitor"]
 
 logger = logging.getLogger("reliamq.deployment")
 
-FIRST_ROUND_SECONDS = 25.0
+FIRST_ROUND_SECONDS = 28.0
 """By then, the registrations of the previous version's processes have expired."""
 ROUND_SECONDS = 60.0
 RETRY_SECONDS = 5.0
@@ -35,8 +33,6 @@ ROLLOUT_SECONDS = 600.0
 """For this long after startup, every round checks for former names. Afterwards, one round in this time does."""
 STARTUP_TIMEOUT_SECONDS = 3.0
 """After this long, the application starts without the report, and the first round logs it."""
-REPORT_TIMEOUT_SECONDS = 60.0
-SHUTDOWN_TIMEOUT_SECONDS = 2.0
 
 
 class StateMonitor:
@@ -55,7 +51,9 @@ class StateMonitor:
         self._has_all_responded = True
         self.has_started = False
         self._wakeup = asyncio.Event()
+        self._was_woken = False
         self._started_at = time.monotonic()
+        self._due_at = self._started_at + FIRST_ROUND_SECONDS
         self._reported_at = -inf
         self._logged: set[str] = set()
 
@@ -65,72 +63,83 @@ class StateMonitor:
         self._brokers[broker.name] = broker
         self._unchecked[broker.name] = broker
         if self.has_started:
-            self._wakeup.set()
+            self.wake()
 
     def wake(self) -> None:
         """Store the recorder's state soon."""
+        self._was_woken = True
         self._wakeup.set()
 
     async def start(self) -> None:
         """Record the deployment once the tables exist, and log what earlier ones have left."""
         self.has_started = True
         await self.recorder.store()
-        await self._report(STARTUP_TIMEOUT_SECONDS)
-
-    @asynccontextmanager
-    async def running(self) -> AsyncIterator[None]:
-        """Update the state during the block, and after a clean exit, because the next start may use another broker."""
-        async with background_tasks(self._run(), name="reliamq deployment"):
-            yield
-
-        with otel.quiet(), anyio.move_on_after(SHUTDOWN_TIMEOUT_SECONDS):
-            await (self._update() if self._has_all_responded else self.recorder.store())
-
-    async def _run(self) -> None:
-        due_at = time.monotonic() + FIRST_ROUND_SECONDS
-        while True:
-            if not self._has_all_responded:
-                due_at = min(due_at, time.monotonic() + RETRY_SECONDS)
-            with suppress(TimeoutError):
-                async with asyncio.timeout(due_at - time.monotonic()):
-                    await self._wakeup.wait()
-
-            if self._wakeup.is_set():
-                self._wakeup.clear()
-                await self.recorder.store()
-                if self._unchecked:
-                    await self._report(REPORT_TIMEOUT_SECONDS)
-                continue
-
-            await self._update()
-            now = time.monotonic()
-            if self._unchecked or now < self._started_at + ROLLOUT_SECONDS or now > self._reported_at + ROLLOUT_SECONDS:
-                await self._report(REPORT_TIMEOUT_SECONDS)
-            due_at = time.monotonic() + ROUND_SECONDS
-
-    async def _update(self) -> None:
-        if not self._brokers:
-            return
-
-        await self.recorder.load()
-        results = await gather_results(map(self.recorder.sync_broker, self._brokers.values()))
-        for error in results:
-            if isinstance(error, BaseException):
-                logger.debug("cannot compare a broker with the remembered groups: %r", error)
-
-        self._has_all_responded = all(result is True for result in results)
-        await self.recorder.store()
-
-    async def _report(self, seconds: float) -> None:
-        if not self._brokers:
-            return
-
         try:
-            async with asyncio.timeout(seconds):
-                await self._report_former_brokers()
-                await self._report_former_names()
-        except Exception as error:  # the next round tries again, and the status shows the error
-            logger.debug("cannot check what earlier deployments have left: %s", summarize_error(error))
+            async with asyncio.timeout(STARTUP_TIMEOUT_SECONDS):
+                await self._report()
+        except Exception as error:  # the job tries again, and reports a failure
+            logger.debug("cannot check yet what earlier deployments have left: %s", summarize_error(error))
+
+    def running(self) -> AbstractAsyncContextManager[None]:
+        """Update the state during the block, and after a clean exit, because the next start may use another broker."""
+        job = Job(
+            "deployment-state",
+            self._run,
+            every=ROUND_SECONDS,
+            initial_delay=self._seconds_until_round(),
+            trigger=self._wakeup,
+            at_shutdown=self._finish,
+        )
+        return self._layout.app.maintenance.running([job])
+
+    async def _run(self, run: JobRun) -> float:
+        """Run a round. After `wake`, only store what is new."""
+        is_round = not self._was_woken
+        self._was_woken = False
+        if is_round:
+            await self._sync_brokers(run)
+            self._due_at = time.monotonic() + ROUND_SECONDS
+        await self._store(run)
+
+        now = time.monotonic()
+        is_report_due = now < self._started_at + ROLLOUT_SECONDS or now > self._reported_at + ROLLOUT_SECONDS
+        if self._unchecked or (is_round and is_report_due):
+            try:
+                await self._report()
+            except Exception as error:  # not raised, so that an unavailable broker is still retried soon
+                run.record_error(error)
+
+        return self._seconds_until_round()
+
+    def _seconds_until_round(self) -> float:
+        return self._due_at - time.monotonic() if self._has_all_responded else RETRY_SECONDS
+
+    async def _finish(self, run: JobRun) -> None:
+        if self._has_all_responded:
+            await self._sync_brokers(run)
+        await self._store(run)
+
+    async def _sync_brokers(self, run: JobRun) -> None:
+        await self.recorder.load()
+        brokers = list(self._brokers.values())
+        results = await gather_results(map(self.recorder.sync_broker, brokers))
+        self._has_all_responded = all(result is True for result in results)
+
+        for broker, result in zip(brokers, results, strict=True):
+            if isinstance(result, Exception):
+                run.record_error(result)
+            elif not result and len(broker.members) == 1:  # the previous broker of a migration may be shut down
+                run.record_error(BrokerUnavailable(broker.backend.url, "it has not listed its groups"))
+
+    async def _store(self, run: JobRun) -> None:
+        await self.recorder.store()
+        if self.recorder.database_error is not None:
+            run.record_error(self.recorder.database_error)
+
+    async def _report(self) -> None:
+        if self._brokers:
+            await self._report_former_brokers()
+            await self._report_former_names()
 
     async def _report_former_brokers(self) -> None:
         """Report once, because the broker of a newer version would look like a former one later."""
@@ -143,7 +152,7 @@ class StateMonitor:
                 await self.recorder.store(partial(changes.drop_brokers, brokers=drained))
 
     async def _report_former_names(self) -> None:
-        async with self._layout.app.create_databases() as databases:
+        async with self._layout.app.maintenance.databases() as databases:
             former = await find_former_names(self._layout, self.recorder.state, databases, time.time())
 
         self._reported_at = time.monotonic()

@@ -51,6 +51,7 @@ class Recorder:
         state: The result of the last successful read or write.
         identities: The identity of each broker when it was last synchronized, by URL.
         restorations: How often it has declared remembered groups.
+        database_error: The error of the last read or write, or None.
     """
 
     def __init__(self, layout: Layout) -> None:
@@ -58,11 +59,11 @@ class Recorder:
         self.state = DeploymentState()
         self.identities: dict[str, str] = {}
         self.restorations = 0
+        self.database_error: Exception | None = None
         self._unstored: dict[str | None, _SyncResult] = {}
         self._app_record: AppRecord | None = None
         self._running: set[GroupKey] = set()
         self._refused: set[GroupKey] = set()
-        self._is_failing = False
 
     def add_worker(self, groups: Collection[GroupKey]) -> None:
         """Include a worker in the next `store`."""
@@ -161,19 +162,19 @@ class Recorder:
 
     @asynccontextmanager
     async def _open_store(self) -> AsyncIterator[DeploymentStore]:
-        """Yield the store, and log an error of the block instead of raising it."""
+        """Yield the store, and keep an error of the block in `database_error` instead of raising it."""
         from reliamq.group_catalog.storage import DeploymentStore
 
-        async with self.layout.app.create_databases() as databases:
+        async with self.layout.app.maintenance.databases() as databases:
             try:
                 async with asyncio.timeout(DATABASE_TIMEOUT_SECONDS):
                     yield DeploymentStore(databases)
-            except Exception as error:  # the workers and the relay report an outage of the database themselves
-                level = logging.DEBUG if self._is_failing else logging.INFO
-                logger.log(level, "cannot use the record of earlier deployments: %s", summarize_error(error))
-                self._is_failing = True
+            except Exception as error:  # the job reports it, and tries again
+                if self.database_error is None:
+                    logger.info("cannot use the record of earlier deployments: %s", summarize_error(error))
+                self.database_error = error
             else:
-                self._is_failing = False
+                self.database_error = None
 
 
 async def _observe_briefly(backend: Backend, topics: Sequence[str]) -> Observation | None:

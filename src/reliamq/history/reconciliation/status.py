@@ -40,7 +40,7 @@ async def read_status(databases: Databases) -> ReconciliationStatus | None:
 def status_gauges(tables: TableSettings) -> DatabaseGauges:
     """Return the gauges of continuous reconciliation."""
     read = partial(_read_gauges, tables)
-    return DatabaseGauges("the reconciliation table", METRICS, read, NEVER_CHECKED, DELAY_FACTOR)
+    return DatabaseGauges("reconciliation-gauges", METRICS, read, NEVER_CHECKED, DELAY_FACTOR)
 
 
 async def _read_one(tables: TableSettings, engine: AsyncEngine) -> ReconciliationStatus | None:

@@ -24,7 +24,6 @@ __all__ = ["EventRecord", "add_events", "delete_expired_events", "operator_event
 
 MAX_TYPE_CHARACTERS = 255
 MAX_DETAIL_CHARACTERS = 2_000
-DELETE_CHUNK = 500
 
 
 @dataclass(slots=True)
@@ -96,22 +95,22 @@ async def add_events(source: Source, events: Sequence[EventRecord]) -> None:
             await retry_on_conflict(partial(_insert, source, events))
 
 
-async def delete_expired_events(source: Source) -> None:
-    """Delete all expired events, in short transactions. Raises the errors of `add_events`."""
+async def delete_expired_events(source: Source, limit: int) -> int:
+    """Delete up to `limit` expired events, and return how many. Raises the errors of `add_events`."""
     table = history_tables(source.tables).event
     expired = select(table.c.position).where(table.c.expires_at <= now_seconds()).order_by(table.c.expires_at)
 
     with permanent_errors(source.engine.url):
         async with source.reading.connect() as connection:  # avoids taking SQLite's write lock for nothing
-            has_more = await connection.scalar(expired.limit(1)) is not None
+            if await connection.scalar(expired.limit(1)) is None:
+                return 0
 
-        while has_more:
-            async with source.engine.begin() as connection:
-                # Skipping locked rows lets several processes delete at once
-                chunk = expired.limit(DELETE_CHUNK).with_for_update(skip_locked=True)
-                positions = (await connection.scalars(chunk)).all()
-                await connection.execute(delete(table).where(table.c.position.in_(positions)))
-            has_more = len(positions) == DELETE_CHUNK
+        async with source.engine.begin() as connection:
+            # Skipping locked rows lets several processes delete at once
+            chunk = expired.limit(limit).with_for_update(skip_locked=True)
+            positions = (await connection.scalars(chunk)).all()
+            await connection.execute(delete(table).where(table.c.position.in_(positions)))
+    return len(positions)
 
 
 async def _insert(source: Source, events: Sequence[EventRecord]) -> None:

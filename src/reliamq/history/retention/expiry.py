@@ -9,7 +9,7 @@ import logging
 import time
 from collections import Counter
 from collections.abc import Sequence
-from contextlib import AbstractAsyncContextManager, closing
+from contextlib import closing
 from dataclasses import dataclass, field
 
 from sqlalchemy.ext.asyncio import AsyncEngine
@@ -20,15 +20,14 @@ from reliamq.history.tracking.observation import BACKGROUND_SCAN_SECONDS
 from reliamq.history.tracking.sent_rows import SentRow, read_sent_rows
 from reliamq.history.tracking.spool import Spool
 from reliamq.history.tracking.tracker import PAGE, Tracker, open_tracker
+from reliamq.maintenance import Job, JobRun
 from reliamq.outbox.sent import SentRows
 from reliamq.outbox.table import outbox_tables
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.log_throttle import LogThrottle
-from reliamq.runtime.polling import poll
-from reliamq.runtime.tasks import background_tasks
 from reliamq.spi import NotPermitted
 
-__all__ = ["expiring_sent_rows"]
+__all__ = ["expiry_job"]
 
 logger = logging.getLogger("reliamq.outbox")
 
@@ -42,10 +41,10 @@ MIN_DOUBT_SECONDS = 3600.0
 """A shorter outage never ends a hold, because the rows may have been certainly pending just before it."""
 
 
-def expiring_sent_rows(context: HistoryContext) -> AbstractAsyncContextManager[None]:
-    """Delete the expired sent rows of every outbox during the block. Errors are logged."""
+def expiry_job(context: HistoryContext) -> Job:
+    """Return the job that deletes the expired sent rows of every outbox."""
     expiry = _Expiry(context)
-    return background_tasks(poll(expiry.run_pass, expiry.interval, expiry.log_error), name="reliamq sent rows")
+    return Job("sent-row-expiry", expiry.run_pass, every=expiry.interval, timeout=600)
 
 
 @dataclass(slots=True)
@@ -67,19 +66,20 @@ class _Expiry:
             max(self._keep.total_seconds() / PASSES_PER_KEEP, MIN_INTERVAL_SECONDS), MAX_INTERVAL_SECONDS
         )
 
-    async def run_pass(self) -> float:
+    async def run_pass(self, run: JobRun) -> float:
         """Check every expired row once, and return the seconds until the next pass."""
         started_at = time.monotonic()
         totals = _Totals()
 
         with closing(Spool()) as spool:
-            async with open_tracker(self._context, spool) as tracker:
+            async with open_tracker(self._context, spool, run.databases) as tracker:
                 tracker.observer.scan_limit = BACKGROUND_SCAN_SECONDS
                 for tenant in await tracker.sources.tenants():
+                    run.record_progress()
                     try:
-                        await self._expire(tracker, tenant, totals)
+                        await self._expire(run, tracker, tenant, totals)
                     except Exception as error:  # one tenant's failure must not affect the others
-                        self.log_error(error, tenant)
+                        run.record_error(error, tenant)
 
         for hold, count in totals.reasons.items():
             if count and hold.need is not Need.AFTER_RESTORE:
@@ -92,11 +92,6 @@ class _Expiry:
         repeated_seconds = (time.monotonic() - started_at) * totals.held / max(totals.checked, PAGE)
         return max(self.interval, PAUSE_FACTOR * max(repeated_seconds, tracker.observer.scanned_seconds))
 
-    def log_error(self, error: Exception, tenant: str | None = None) -> None:
-        """Log why a pass has failed."""
-        prefix = "" if tenant is None else f"tenant '{tenant}': "
-        self._warn(f"{prefix}cannot delete expired sent rows; will retry: {summarize_error(error)}")
-
     def _warn(self, text: str, *, key: Hold | None = None) -> None:
         if self._throttle.admit(key or text):
             logger.warning("%s", text)
@@ -106,7 +101,7 @@ class _Expiry:
             engine = engine.execution_options(isolation_level="READ COMMITTED")
         return SentRows(engine, outbox_tables(self._context.settings.tables), self._keep)
 
-    async def _expire(self, tracker: Tracker, tenant: str | None, totals: _Totals) -> None:
+    async def _expire(self, run: JobRun, tracker: Tracker, tenant: str | None, totals: _Totals) -> None:
         source = await tracker.sources.own(tenant)
         table = self._sent_rows(source.engine)
         if (cutoff := await table.expired_before()) is None:
@@ -129,6 +124,7 @@ class _Expiry:
             await table.delete_expired([row.position for row in rows if row.position not in held])
             totals.checked += len(rows)
             totals.held += len(held)
+            run.record_progress()
 
     def _within_limit(self, hold: Hold, rows: Sequence[SentRow], cutoff: float) -> Sequence[SentRow]:
         """Return the rows that a hold may keep. A lasting doubt keeps none that is older than the inbox window."""

@@ -78,6 +78,10 @@ class Sources:
         """Return the application's own tables for one of `tenants`."""
         return Source(None, tenant, await self._databases.engine(tenant), self._databases.settings.tables)
 
+    async def main(self) -> Source:
+        """Return the tables of the database in the settings, which has the leases of all tenants."""
+        return Source(None, None, await self._databases.main_engine("a lease"), self._databases.settings.tables)
+
     async def others(self, tenant: str | None) -> Sequence[Source | RemoteSource]:
         """Return the tables in which the other services handle the messages of one of `tenants`.
 
@@ -120,6 +124,10 @@ class Sources:
 
     async def _open_engine(self, name: str, url: str) -> AsyncEngine:
         try:
+            if not url.startswith("sqlite"):
+                return await self._databases.engine_at(url)
+
+            # Never cached, because an open connection would keep reading a file that a restore has replaced
             engine = await self._stack.enter_async_context(open_engine(url))
             require_file(engine.url)
         except ConfigurationError as error:

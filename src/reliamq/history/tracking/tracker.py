@@ -17,7 +17,6 @@ from typing import NamedTuple
 
 from reliamq.brokers.backlog import BacklogReader
 from reliamq.brokers.groups import UncheckedGroup, describe_unchecked, list_groups, unlisted_groups
-from reliamq.database import open_engine
 from reliamq.history.context import HistoryContext
 from reliamq.history.results import GroupOutcome, GroupState
 from reliamq.history.storage.sources import RemoteSource, Source, Sources, open_sources
@@ -134,11 +133,10 @@ class Tracker:
         observer: Reads the broker.
     """
 
-    def __init__(self, context: HistoryContext, sources: Sources, observer: Observer, stack: AsyncExitStack) -> None:
+    def __init__(self, context: HistoryContext, sources: Sources, observer: Observer) -> None:
         self.sources = sources
         self.observer = observer
         self._context = context
-        self._stack = stack
         self._readers: dict[tuple[str | None, str | None], ServiceReader] = {}  # by service and tenant
         self._readers_by_tenant: dict[str | None, Sequence[ServiceReader]] = {}
         self._groups: dict[tuple[str | None, str], Sequence[Group]] = {}  # by tenant and topic
@@ -275,8 +273,7 @@ class Tracker:
             return reader
 
         if self._shared_leases is None:  # the application's tenants share the leases in its main database
-            engine = await self._stack.enter_async_context(open_engine(settings.database))
-            self._shared_leases = ServiceReader(Source(None, None, engine, settings.tables))
+            self._shared_leases = ServiceReader(await self.sources.main())
         return self._shared_leases
 
     # --- verdicts --------------------------------------------------------------------------------------------------
@@ -440,16 +437,19 @@ def _describe_missing_tables(reader: ServiceReader) -> str:
 
 
 @asynccontextmanager
-async def open_tracker(context: HistoryContext, spool: Spool | None = None) -> AsyncIterator[Tracker]:
+async def open_tracker(
+    context: HistoryContext, spool: Spool | None = None, databases: Databases | None = None
+) -> AsyncIterator[Tracker]:
     """Yield a tracker, which connects on first use.
 
     Args:
         context: The application, which need not be open.
         spool: If given, each group is observed on the broker only once in each round, and its dead letters are kept
             there. That suits many pages of messages.
+        databases: The open databases of a maintenance job. By default, the tracker has its own.
     """
     async with AsyncExitStack() as stack:
-        databases = await stack.enter_async_context(context.databases())
+        databases = databases or await stack.enter_async_context(context.databases())
         sources = await stack.enter_async_context(open_sources(databases))
         backlogs = BacklogReader(context.brokers, context.specs)
-        yield Tracker(context, sources, Observer(context, backlogs, spool), stack)
+        yield Tracker(context, sources, Observer(context, backlogs, spool))

@@ -9,7 +9,7 @@ def _long_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in (
         "deployment.state.recorder.DATABASE_TIMEOUT_SECONDS",
         "group_catalog.storage.TENANT_TIMEOUT_SECONDS",
-        "deployment.state.monitor.SHUTDOWN_TIMEOUT_SECONDS",
+        "maintenance.runner.SHUTDOWN_TIMEOUT_SECONDS",
         "deployment.state.monitor.STARTUP_TIMEOUT_SECONDS",
     ):
         monkeypatch.setattr(f"reliamq.{name}", TIMEOUT_SECONDS)

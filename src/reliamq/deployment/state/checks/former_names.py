@@ -61,7 +61,7 @@ async def find_former_names(layout: Layout, state: DeploymentState, databases: D
             statuses |= await _read_statuses(layout, broker, state, [key for key in groups if key[0] in names])
             registrations += await read_registrations(broker)
 
-    own_id = (await identify_service(layout.app, may_write=False)).database_id if registrations else ""
+    own_id = (await identify_service(databases, may_write=False)).database_id if registrations else ""
     moved = {key for other in registrations if own_id and other.database_id != own_id for key in other.groups} & groups
     is_networked = layout.app.get_backend().capabilities.networked
     live = {key for key in groups - moved if _has_consumers(key, statuses.get(key, []), registrations, is_networked)}

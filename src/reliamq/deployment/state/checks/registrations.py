@@ -10,21 +10,27 @@ from reliamq.deployment.registry.sessions import read_current_snapshot
 from reliamq.deployment.registry.snapshot import Snapshot
 from reliamq.deployment.state.layout import ConfiguredBroker
 from reliamq.runtime.errors import summarize_error
-from reliamq.spi import KeepsMetadata, ReliamqError
+from reliamq.spi import BrokerUnavailable, KeepsMetadata, ReliamqError
 
 __all__ = ["read_registrations", "read_snapshots"]
 
 logger = logging.getLogger("reliamq.deployment")
 
 
-async def read_snapshots(broker: ConfiguredBroker) -> Sequence[Snapshot]:
-    """Return the registry of a broker, or both during a migration. An unreadable one is skipped."""
+async def read_snapshots(broker: ConfiguredBroker, *, raises_outage: bool = False) -> Sequence[Snapshot]:
+    """Return the registry of a broker, or both during a migration. An unreadable one is skipped.
+
+    Raises:
+        BrokerUnavailable: With `raises_outage`, the current broker does not respond.
+    """
     snapshots = []
     for member in broker.members:
         if isinstance(member, KeepsMetadata):
             try:
                 snapshots.append(await read_current_snapshot(member))
             except ReliamqError as error:  # the heartbeat reports a missing permission
+                if raises_outage and isinstance(error, BrokerUnavailable) and member is broker.members[0]:
+                    raise
                 logger.debug("cannot read the metadata of %s: %s", member.url, summarize_error(error))
     return snapshots
 

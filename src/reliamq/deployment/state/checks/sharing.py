@@ -11,12 +11,14 @@ from math import inf
 
 from reliamq.brokers import open_group_reader
 from reliamq.deployment.registry.entries import Registration
-from reliamq.deployment.registry.service import identify_service, share_origin
+from reliamq.deployment.registry.service import identify_service, read_database_id, share_origin
 from reliamq.deployment.registry.snapshot import HEARTBEAT_SECONDS, Observed
 from reliamq.deployment.state.checks.registrations import read_registrations, read_snapshots
 from reliamq.deployment.state.layout import ConfiguredBroker, Layout
+from reliamq.maintenance import JobRun
 from reliamq.runtime.errors import summarize_error
-from reliamq.spi import Finding, Severity, return_topic
+from reliamq.spi import BrokerUnavailable, Finding, Severity, return_topic
+from reliamq.stores import Databases
 from reliamq.stores.lock_table.checkpoint_state import is_outbox
 from reliamq.topics.groups import GroupKey
 
@@ -39,7 +41,7 @@ COPIED_OUTBOX = (
 )
 
 
-async def find_shared_groups(layout: Layout) -> Sequence[Finding]:
+async def find_shared_groups(layout: Layout, databases: Databases) -> Sequence[Finding]:
     """Return a finding for each group with handlers that a worker with another database is running now."""
     findings: list[Finding] = []
     for broker in layout.brokers:
@@ -48,7 +50,7 @@ async def find_shared_groups(layout: Layout) -> Sequence[Finding]:
         if registrations := [
             found for found in registrations if found.database_id and not groups.isdisjoint(found.groups)
         ]:
-            own_id = (await identify_service(layout.app, may_write=False)).database_id
+            own_id = (await identify_service(databases, may_write=False)).database_id
             findings += await _confirm_with_members(layout, broker, groups, registrations, own_id)
     return findings
 
@@ -112,9 +114,14 @@ class SharingDetector:
         self._shared_at: dict[GroupKey, float] = {}
         self._logged_at: dict[GroupKey, float] = {}
 
-    async def check(self) -> None:
+    async def check(self, run: JobRun) -> None:
         """Log the shared groups. This takes a few seconds if another database's worker has just stopped."""
-        await self._find_shared(self._groups)
+        own_id = await read_database_id(run.databases)
+        for broker in self._layout.brokers:
+            try:
+                await self._find_shared(broker, self._groups, own_id)
+            except BrokerUnavailable as error:  # the other brokers are still checked
+                run.record_error(error)
 
     async def is_shared(self, group: GroupKey) -> bool:
         """Return whether a process with another database has been writing a checkpoint. This raises no error."""
@@ -124,20 +131,23 @@ class SharingDetector:
             return True
 
         try:
-            return key in await self._find_shared([key])
+            async with self._layout.app.create_databases() as databases:  # a checkpoint must not wait for a job
+                service = await identify_service(databases)
+            return any([await self._find_shared(broker, [key], service.database_id) for broker in self._layout.brokers])
         except Exception as error:  # in doubt, a loss is reported
             logger.debug("cannot check whether a group is shared: %s", summarize_error(error))
             return False
 
-    async def _find_shared(self, groups: Collection[GroupKey]) -> Collection[GroupKey]:
-        own_id = (await identify_service(self._layout.app)).database_id
+    async def _find_shared(
+        self, broker: ConfiguredBroker, groups: Collection[GroupKey], own_id: str
+    ) -> Collection[GroupKey]:
         self._database_id = self._database_id or own_id
         if not own_id or own_id != self._database_id:  # the database was replaced while this process was running
             return ()
 
         deadline = time.monotonic() + RENEWAL_SECONDS
         while True:
-            conflicts = await self._read_conflicts(groups)
+            conflicts = await self._read_conflicts(broker, groups)
             shared = {
                 group
                 for group, entries in conflicts.items()
@@ -153,17 +163,15 @@ class SharingDetector:
             await asyncio.sleep(POLL_SECONDS)
 
     async def _read_conflicts(
-        self, groups: Collection[GroupKey]
+        self, broker: ConfiguredBroker, groups: Collection[GroupKey]
     ) -> Mapping[GroupKey, Sequence[Observed[Registration]]]:
         """Return the registrations with another database for each group, however old they are."""
-        conflicts: dict[GroupKey, Sequence[Observed[Registration]]] = {}
-        for broker in self._layout.brokers:
-            topics = {spec.name for spec in broker.specs}
-            if its_groups := [group for group in groups if group[0] in topics]:
-                entries = [entry for found in await read_snapshots(broker) for entry in found.registrations.values()]
-                for group in its_groups:
-                    conflicts[group] = [entry for entry in entries if self._is_conflicting(entry.value, group)]
-        return conflicts
+        topics = {spec.name for spec in broker.specs}
+        groups = [group for group in groups if group[0] in topics]
+        snapshots = await read_snapshots(broker, raises_outage=True) if groups else ()
+
+        entries = [entry for snapshot in snapshots for entry in snapshot.registrations.values()]
+        return {group: [entry for entry in entries if self._is_conflicting(entry.value, group)] for group in groups}
 
     def _is_conflicting(self, registration: Registration, group: GroupKey) -> bool:
         if registration.database_id in ("", self._database_id):

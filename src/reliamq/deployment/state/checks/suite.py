@@ -56,7 +56,7 @@ async def run_checks(layout: Layout, databases: Databases, *, with_partitions: b
     if databases.has_outbox:
         checks = {"earlier deployments": read_state, "former brokers": check_brokers, "former names": check_names}
     if databases.settings.database is not None:
-        checks["shared groups"] = lambda: find_shared_groups(layout)
+        checks["shared groups"] = lambda: find_shared_groups(layout, databases)
     checks["moved topics"] = lambda: find_moved_topics(layout)
     checks["start positions"] = check_starts
     if with_partitions:

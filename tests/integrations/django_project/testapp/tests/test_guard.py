@@ -28,8 +28,9 @@ from reliamq.idempotency import TransactionGuard
 from reliamq.idempotency.tables import key_of
 from reliamq.spi import ConfigurationError, EffectBusy, HandlerSignatureError, ProcessedId, TransactionRequired
 from tests.support.early_commits import EARLY_COMMITS
+from tests.support.jobs import run_job
+from tests.support.local_app import working
 from tests.support.timeouts import TIMEOUT_SECONDS
-from tests.support.waiting import eventually
 
 ID = ProcessedId("orders", "accounting", "OrderPlaced", "100% ü")
 MINUTE = timedelta(minutes=1)
@@ -41,10 +42,14 @@ async def guard() -> AsyncIterator[AtomicGuard]:
         yield AtomicGuard(engine, app.alias, app.settings, MINUTE)
 
 
-async def open_until(is_done: Callable[[], bool]) -> None:
-    """Open the guard as a worker does."""
+async def open_as_worker() -> None:
     async with open_guard(app.settings, app.alias, MINUTE):
-        await eventually(lambda: anyio.to_thread.run_sync(is_done))
+        pass
+
+
+async def clean_inbox() -> None:
+    async with working(app):
+        await run_job(app, "inbox-cleaning")
 
 
 def apply(then: Callable[[], object] = lambda: None) -> bool:
@@ -377,7 +382,7 @@ class GuardTests(Case):
         old = [{**key_of(ID), "message_id": str(end), "expires_at": end} for end in (1, month)]
         sql(insert(TABLES["processed"]).values(old))
 
-        anyio.run(open_until, lambda: len(sql(select(TABLES["processed"]))) < 2)
+        anyio.run(clean_inbox)
 
         assert [row.expires_at for row in sql(select(TABLES["processed"]))] == [month]
 
@@ -389,4 +394,4 @@ class GuardTests(Case):
 
     def test_a_database_without_autocommit_is_refused(self) -> None:
         with database_with(AUTOCOMMIT=False), pytest.raises(ConfigurationError, match="AUTOCOMMIT"):
-            anyio.run(open_until, lambda: True)
+            anyio.run(open_as_worker)

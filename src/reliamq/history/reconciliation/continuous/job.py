@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, closing
+from contextlib import AsyncExitStack, closing
 from datetime import timedelta
 from functools import partial
 
@@ -18,14 +18,14 @@ from reliamq.history.reconciliation.reconciler import Reconciler
 from reliamq.history.tracking.observation import BACKGROUND_SCAN_SECONDS
 from reliamq.history.tracking.spool import Spool
 from reliamq.history.tracking.tracker import Tracker, open_tracker
+from reliamq.maintenance import Job, JobRun
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.outage_log import OutageLog
-from reliamq.runtime.polling import poll
-from reliamq.runtime.tasks import background_tasks
+from reliamq.spi import ConfigurationError
 from reliamq.stores.history_tables import is_unusable
 from reliamq.stores.lock_table.locks import RECONCILIATION_LOCK, SqlLock
 
-__all__ = ["reconciling"]
+__all__ = ["reconciliation_job"]
 
 logger = logging.getLogger("reliamq.history")
 
@@ -39,14 +39,13 @@ DUE_FRACTION = 0.9
 """A round is due slightly early, so that the process that ran the last one does not miss its next turn."""
 
 
-def reconciling(context: HistoryContext) -> AbstractAsyncContextManager[None]:
-    """Take part in continuous reconciliation during the block. The application must be open. Errors are logged."""
-    runner = _Runner(context)
-    polling = poll(runner.check_all, context.settings.reconcile.every.total_seconds(), runner.log_error)
-    return background_tasks(polling, name="reliamq reconciliation")
+def reconciliation_job(context: HistoryContext) -> Job:
+    """Return the job that takes part in continuous reconciliation. The application must be open while it runs."""
+    every = context.settings.reconcile.every.total_seconds()
+    return Job("reconciliation", _Rounds(context).check_all, every=every, timeout=every + 600)
 
 
-class _Runner:
+class _Rounds:
     def __init__(self, context: HistoryContext) -> None:
         self._context = context
         self._interval = context.settings.reconcile.every.total_seconds()
@@ -54,19 +53,20 @@ class _Runner:
         self._outage_log = OutageLog(logger)
         self._unchecked_log = OutageLog(logger)
 
-    async def check_all(self) -> float:
-        """Run a round for each outbox that is due, close the connections, and return the seconds to pause."""
+    async def check_all(self, run: JobRun) -> float:
+        """Run a round for each outbox that is due, and return the seconds to pause."""
         with closing(Spool()) as spool:
-            async with open_tracker(self._context, spool) as tracker:
+            async with open_tracker(self._context, spool, run.databases) as tracker:
                 tracker.observer.scan_limit = BACKGROUND_SCAN_SECONDS
                 create_reconciler = partial(Reconciler, self._context, tracker, spool, skips_external=True)
                 tenants = await tracker.sources.tenants()
                 self._interval = self._interval_for(len(tenants))
                 for tenant in tenants:
+                    run.record_progress()
                     try:
                         await self._check(tenant, tracker, create_reconciler)
                     except Exception as error:  # one tenant's failure must not affect the others
-                        self.log_error(error, tenant)
+                        run.record_error(_with_remedy(error), tenant)
 
                 if tracker.gaps:
                     self._outage_log.warning("reconciliation is incomplete: %s", "; ".join(tracker.gaps))
@@ -79,12 +79,6 @@ class _Runner:
         if "every" in settings.model_fields_set:
             return settings.every.total_seconds()
         return max(settings.every.total_seconds(), min(SECONDS_PER_TENANT * outboxes, MAX_PAUSE_SECONDS))
-
-    def log_error(self, error: Exception, tenant: str | None = None) -> None:
-        """Log why a round has failed."""
-        subject = "" if tenant is None else f" tenant '{tenant}'"
-        fix = "add the history tables with a migration, and grant access" if is_unusable(error) else "retrying later"
-        self._outage_log.warning("cannot reconcile%s; %s: %s", subject, fix, summarize_error(error))
 
     async def _check(self, tenant: str | None, tracker: Tracker, create_reconciler: Callable[[], Reconciler]) -> None:
         source = await tracker.sources.own(tenant)
@@ -125,3 +119,9 @@ class _Runner:
 
         age = abs(stored.now - stored.checked_at)  # the clock may have stepped back
         return age >= DUE_FRACTION * self._interval
+
+
+def _with_remedy(error: Exception) -> Exception:
+    if not is_unusable(error):
+        return error
+    return ConfigurationError(f"add the history tables with a migration, and grant access: {summarize_error(error)}")
