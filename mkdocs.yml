@@ -135,6 +135,7 @@ nav:
           - reference/api/testing.md
   - Internals:
       - internals/architecture.md
+      - internals/control-plane.md
       - internals/writing-a-backend.md
       - reference/api/spi.md
       - reference/api/logkit.md

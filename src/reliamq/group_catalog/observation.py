@@ -90,6 +90,6 @@ async def observe(backend: Backend, topics: Sequence[str]) -> Observation | None
         # The identity comes last, because groups that a wipe has removed would otherwise look deleted on purpose
         identity = await identify(backend)
     except (ReliamqError, OSError) as error:
-        logger.debug("cannot read the identity of %s, so its URL is used: %s", backend.url, summarize_error(error))
+        logger.warning("cannot read the identity of %s, so its URL is used: %s", backend.url, summarize_error(error))
         identity = BY_URL + masked(backend.url)
     return Observation(backend, identity, listings)

@@ -15,6 +15,7 @@ from reliamq.group_catalog.observation import identify
 from reliamq.parts.data_loss import broker_losses
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.holds import HeldBack
+from reliamq.runtime.outage_log import OutageLog
 from reliamq.runtime.tasks import end_tasks
 from reliamq.settings import masked
 from reliamq.spi import (
@@ -49,6 +50,7 @@ class RestoringPublisher:
         self.gathering_rounds = publisher.gathering_rounds
         self._publisher = publisher
         self._recorder = recorder
+        self._outage_log = OutageLog(logger)
         self._brokers = {spec.name: broker for broker in brokers for spec in broker.specs}
         self._in_doubt: dict[str | None, ConfiguredBroker] = {}
         self._checks: dict[str | None, asyncio.Task[None]] = {}
@@ -148,8 +150,8 @@ class RestoringPublisher:
                 if not await recorder.sync_broker(broker) and len(broker.members) == 1:
                     return
                 await recorder.store()
-        except Exception as error:  # the relay reports the outage
-            logger.debug("cannot check whether %s was wiped: %s", member.url, summarize_error(error))
+        except Exception as error:  # the next batch tries again
+            self._outage_log.warning("cannot check whether %s was wiped: %s", member.url, summarize_error(error))
         else:
             if reported_losses == broker_losses.count:  # otherwise the identity may be older than the loss
                 self._in_doubt.pop(broker.name, None)
