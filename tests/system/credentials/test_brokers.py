@@ -16,7 +16,8 @@ import trustme
 
 from reliamq import BrokerUnavailable, ConfigurationError, Credentials, Reliamq, Settings
 from reliamq.backends import open_backend
-from reliamq_rabbitmq.audit.management import ManagementClient, open_management
+from reliamq.brokers.maintenance import sharing_clients
+from reliamq_rabbitmq.audit.management import ManagementClient, borrow_management, open_management
 from reliamq_rabbitmq.settings import read_settings
 from tests.support.broker_app import Order
 from tests.support.servers.cluster import certificate_with_key, free_ports
@@ -25,6 +26,7 @@ from tests.support.servers.own_redis import PORTS, OwnServer
 from tests.support.servers.process import ServerProcess
 from tests.support.servers.rabbitmq import RabbitmqCluster
 from tests.support.servers.redis import RedisServers
+from tests.support.waiting import eventually
 from tests.system.credentials.shop import NEW_PASSWORD, OLD_PASSWORD, Account, Shop, replace_file
 
 pytestmark = pytest.mark.anyio
@@ -213,6 +215,29 @@ async def test_the_password_of_rabbitmq_rotates(
 
         async with open_management(read_settings(broker, {})) as management:
             assert isinstance(management, ManagementClient)
+
+
+@pytest.mark.full("system")
+@pytest.mark.xdist_group("rabbitmq")
+async def test_maintenance_jobs_send_the_new_password_to_the_management_api(
+    rabbitmq: RabbitmqCluster, password_file: Path
+) -> None:
+    async def can_list_nodes() -> bool:
+        async with borrow_management(settings) as management:
+            return isinstance(management, ManagementClient) and bool(await management.nodes())
+
+    with rabbitmq.user() as name:
+        rabbitmq.evaluate(f'rabbit_auth_backend_internal:set_tags(<<"{name}">>, [monitoring], <<"t">>)')
+        options = {"password_file": str(password_file), "management_url": rabbitmq.management_url}
+        settings = read_settings(as_user(rabbitmq.url, name), options)
+
+        async with sharing_clients():
+            for password in (OLD_PASSWORD, "the next password"):
+                rabbitmq.evaluate(
+                    f'rabbit_auth_backend_internal:change_password(<<"{name}">>, <<"{password}">>, <<"t">>)'
+                )
+                replace_file(password_file, password)
+                await eventually(can_list_nodes)
 
 
 # --- NATS ------------------------------------------------------------------------------------------------------------
