@@ -54,16 +54,20 @@ class MaintenanceRunner:
         """Describe the jobs whose last run has failed or timed out. Any thread may call this."""
         return sorted({problem for scheduled in self._scheduled.copy() if (problem := scheduled.problem)})
 
-    def keeping_engines(self) -> AbstractAsyncContextManager[object]:
-        """Keep the shared engines open during the block. Otherwise they are closed after each use."""
-        return self._engines.use()
+    @asynccontextmanager
+    async def sharing_connections(self) -> AsyncIterator[None]:
+        """Keep the shared engines and broker clients open, and let the block read through those clients."""
+        async with self._engines.use(), self._clients.use() as clients:
+            with clients.activated():
+                yield
 
     @asynccontextmanager
     async def connected(self, brokers: Brokers) -> AsyncIterator[None]:
         """Keep the shared engines and broker clients open during the block. They connect in the background."""
         async with self._engines.use() as engines, self._clients.use() as clients, AsyncExitStack() as stack:
-            with otel.quiet(), clients.activated():
-                await stack.enter_async_context(background_tasks(connect_maintenance_clients(brokers)))
+            if self._create_databases(engines).has_outbox:  # without a database, no job reads a broker
+                with otel.quiet(), clients.activated():
+                    await stack.enter_async_context(background_tasks(connect_maintenance_clients(brokers)))
 
             async with self.running([Job("idle-connections", lambda _: engines.close_idle(), every=60.0)]):
                 yield
@@ -71,9 +75,8 @@ class MaintenanceRunner:
     @asynccontextmanager
     async def _open_run(self) -> AsyncIterator[JobRun]:
         with otel.quiet():
-            async with self.databases() as databases, self._clients.use() as clients:
-                with clients.activated():
-                    yield JobRun(databases)
+            async with self.sharing_connections(), self.databases() as databases:
+                yield JobRun(databases)
 
     @asynccontextmanager
     async def databases(self) -> AsyncIterator[Databases]:

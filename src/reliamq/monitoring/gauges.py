@@ -94,7 +94,7 @@ async def poll_gauges(
     jobs = [Job(table.job, partial(_read_databases, table), every=POLL_INTERVAL_SECONDS) for table in tables]
 
     try:
-        async with maintenance.keeping_engines(), maintenance.running(jobs), anyio.create_task_group() as tasks:
+        async with maintenance.sharing_connections(), maintenance.running(jobs), anyio.create_task_group() as tasks:
             by_broker = brokers.split(specs)
             gauges = _BrokerGauges(by_broker, health)
             for name, (backend, broker_specs) in by_broker.items():
