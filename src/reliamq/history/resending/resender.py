@@ -105,8 +105,9 @@ class OutboxResender(Resender):
             return
 
         keep = operator_event_retention(self._context.settings)
-        record = partial(EventRecord.from_message, Event.REPAIRED, group=self._group, keep=keep)
+        messages = confirmed.values()
+        events = [EventRecord.from_message(Event.REPAIRED, message, self._group, keep) for message in messages]
         try:
-            await add_events(self._source, [record(message) for message in confirmed.values()])
+            await add_events(self._source, events)
         except DATABASE_ERRORS as error:  # the repair itself matters more than its record
             self.recording_error = error

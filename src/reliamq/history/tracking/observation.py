@@ -63,7 +63,7 @@ class _SpooledIds:
 
     def find_pending(self, ids: Sequence[str]) -> Mapping[str, bool]:
         """Return those of `ids` that are pending, and whether each is being retried."""
-        retrying = self._retrying.intersection(ids) if self._retrying else ()
+        retrying = self._retrying.intersection(ids)
         return {message_id: message_id in retrying for message_id in self._pending.intersection(ids)}
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import AsyncIterator, Mapping, Sequence
 from datetime import datetime, timedelta
+from operator import itemgetter
 from typing import NamedTuple
 
 from sqlalchemy import func, literal, null, or_, select
@@ -82,14 +83,15 @@ async def load_sent_messages(source: Source, references: Sequence[Reference]) ->
     columns = [literal(0) if name == "attempts" else sent[name] for name in COLUMNS]
     ids = dict(references)
 
-    query = select(sent.position, func.length(sent.body).label("size")).where(sent.position.in_(ids))
+    query = select(sent.position, func.length(sent.body)).where(sent.position.in_(ids))
     async with source.reading.connect() as connection:
-        sizes = {row.position: row.size for row in await connection.execute(query)}
+        sizes = (await connection.execute(query.order_by(sent.position))).all()
 
-    for positions in split_by_size(sorted(sizes), lambda position: sizes[position]):
+    for batch in split_by_size(sizes, itemgetter(1)):
+        positions = [position for position, _ in batch]
         page = select(*columns).where(sent.position.in_(positions)).order_by(sent.position)
         async with source.reading.connect() as connection:
-            rows = map(outbox_row, await connection.execute(page))
+            rows = map(outbox_row, (await connection.execute(page)).all())
 
         yield {
             row.position: row.message if source.tenant is None else of_tenant(source.tenant, row.message)

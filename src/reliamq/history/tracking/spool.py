@@ -65,16 +65,13 @@ class _Collection:
         self._spool = spool
         self._connection = spool.connection
         self._list = next(spool.list_numbers)
-
-
-class _CountedCollection(_Collection):
-    _length = 0
+        self._length = 0
 
     def __len__(self) -> int:
         return self._length
 
 
-class IdSet(_CountedCollection):
+class IdSet(_Collection):
     """A set of message ids."""
 
     def __contains__(self, message_id: str) -> bool:
@@ -98,6 +95,9 @@ class IdSet(_CountedCollection):
         self._length -= self._connection.execute("DELETE FROM member WHERE list = ? AND id = ?", row).rowcount
 
     def intersection(self, ids: Sequence[str]) -> set[str]:
+        if not self:
+            return set()
+
         query = f"SELECT id FROM member WHERE list = ? AND id IN ({_placeholders(ids)})"  # noqa: S608
         found = self._connection.execute(query, (self._list, *map(_encode, ids)))
         return {_decode(message_id) for (message_id,) in found}
@@ -111,23 +111,26 @@ class IdSet(_CountedCollection):
 
 
 class DeadLetterIndex(_Collection):
-    """The ids and types of dead letters, with the Unix times at which they died."""
+    """The ids and types of dead letters, with the Unix times at which they died. Its length counts each version."""
 
     def extend(self, records: Iterable[DeadLetterRecord]) -> None:
         rows = [
             (self._list, _encode(record.message.id), _encode(record.message.type), record.died_at.timestamp())
             for record in records
         ]
-        self._connection.executemany("INSERT OR REPLACE INTO dead VALUES (?, ?, ?, ?)", rows)
+        self._length += self._connection.executemany("INSERT OR REPLACE INTO dead VALUES (?, ?, ?, ?)", rows).rowcount
 
     def find(self, message_type: str, ids: Sequence[str]) -> Mapping[str, float]:
         """Return those of `ids` that have a dead letter of this type or of none, with their times."""
+        if not self:
+            return {}
+
         query = f"SELECT id, died_at FROM dead WHERE list = ? AND type IN (?, x'') AND id IN ({_placeholders(ids)})"  # noqa: S608
         found = self._connection.execute(query, (self._list, _encode(message_type), *map(_encode, ids)))
         return {_decode(message_id): died_at for message_id, died_at in found}
 
 
-class ReferenceList(_CountedCollection):
+class ReferenceList(_Collection):
     """References with distinct positions. They can be added in any order, and are read in the order of positions."""
 
     def extend(self, references: Iterable[Reference]) -> None:
@@ -148,7 +151,7 @@ class SpooledMessage(NamedTuple):
     message: Message
 
 
-class MessageList(_CountedCollection):
+class MessageList(_Collection):
     """Messages with Unix times, in the order in which they were added. Later copies of a message are left out."""
 
     def add(self, message: Message, at: float) -> None:
