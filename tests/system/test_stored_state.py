@@ -39,8 +39,8 @@ EXPRESSIONS = {
 }
 """Sentinels that have no distinctive text, and the tables themselves."""
 SHARED_BY_STORES = "reliamq/stores/history_access.py"
-EXPORTED_CONSTANTS = {"RECONCILIATION_LOCK", "REFRESH_SECONDS", "SAGA_PREFIX"}
-"""An opaque name, a duration, and the documented start of a saga's group."""
+EXPORTED_CONSTANTS = {"RECONCILIATION_LOCK", "REFRESH_SECONDS"}
+"""An opaque name and a duration."""
 
 
 @cache
