@@ -124,7 +124,7 @@ async def find_retired(state: DeploymentState, seen: Observation, groups: Collec
     try:
         tags = await read_tags(seen.backend)
     except ReliamqError as error:  # an unwanted group does less harm than a missing one
-        logger.debug("cannot read the retired groups from %s: %s", seen.url, summarize_error(error))
+        logger.warning("cannot read the retired groups from %s: %s", seen.url, summarize_error(error))
         return set()
 
     return {

@@ -36,6 +36,7 @@ LOGGER_NAMES = (
     "reliamq.kafka",
     "reliamq.locks",
     "reliamq.logkit",
+    "reliamq.maintenance",
     "reliamq.nats",
     "reliamq.outbox",
     "reliamq.pausing",
