@@ -16,10 +16,10 @@ import trustme
 
 from reliamq import BrokerUnavailable, ConfigurationError, Credentials, Reliamq, Settings
 from reliamq.backends import open_backend
-from reliamq.brokers.maintenance import sharing_clients
 from reliamq_rabbitmq.audit.management import ManagementClient, borrow_management, open_management
 from reliamq_rabbitmq.settings import read_settings
 from tests.support.broker_app import Order
+from tests.support.jobs import runner_of
 from tests.support.servers.cluster import certificate_with_key, free_ports
 from tests.support.servers.nats import OwnNats, run_nats
 from tests.support.servers.own_redis import PORTS, OwnServer
@@ -231,7 +231,7 @@ async def test_maintenance_jobs_send_the_new_password_to_the_management_api(
         options = {"password_file": str(password_file), "management_url": rabbitmq.management_url}
         settings = read_settings(as_user(rabbitmq.url, name), options)
 
-        async with sharing_clients():
+        async with runner_of(Reliamq()).sharing_connections():
             for password in (OLD_PASSWORD, "the next password"):
                 rabbitmq.evaluate(
                     f'rabbit_auth_backend_internal:change_password(<<"{name}">>, <<"{password}">>, <<"t">>)'

@@ -10,7 +10,7 @@
  *   src/reliamq/logkit/member.py     Member._rebalance
  *   src/reliamq/logkit/history.py    History
  *   src/reliamq/logkit/catalog.py    surviving_progress
- *   src/reliamq/logkit/partition.py  Progress.rewound_to, Partition.packed
+ *   src/reliamq/logkit/partition.py  CommittedState.rewound_to, Partition.packed
  *   src/reliamq_nats/truncation.py   find_truncation
  *   src/reliamq_nats/records.py      Reader.newest_read
  *
