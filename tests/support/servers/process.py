@@ -77,12 +77,16 @@ class ServerProcess:
             self.kill()
 
     def pause(self) -> None:
-        """Send SIGSTOP. The server keeps its connections, and does not reply."""
-        self._send(signal.SIGSTOP)
+        """Send SIGSTOP, and wait until it has taken effect. The server keeps its connections, and does not reply."""
+        if process := self._process():
+            process.suspend()
+            # One thread receives the signal. Until it is scheduled, the others still answer requests.
+            wait_until(lambda: process.status() == psutil.STATUS_STOPPED, STOP_SECONDS)
 
     def resume(self) -> None:
         """Send SIGCONT."""
-        self._send(signal.SIGCONT)
+        if process := self._process():
+            process.resume()
 
     def log_tail(self, characters: int = 4000) -> str:
         """Return the end of the log."""
@@ -95,10 +99,6 @@ class ServerProcess:
                 process.send_signal(number)
                 # The main thread becomes a zombie while other threads still hold the ports and file locks.
                 wait_until(lambda: not is_running(process) and process.num_threads() <= 1, STOP_SECONDS)
-
-    def _send(self, number: signal.Signals) -> None:
-        if process := self._process():
-            process.send_signal(number)
 
     def _process(self) -> psutil.Process | None:
         try:
