@@ -82,6 +82,10 @@ class KafkaBackend(NetworkBackend[KafkaSettings]):
         """See `reliamq.spi.ScansPending`."""
         return await list_pending(self.settings, groups, new_listing)
 
+    async def connect_maintenance_client(self) -> None:
+        """See `reliamq.brokers.maintenance.HasMaintenanceClient`."""
+        await list_groups(self.settings, ())  # the jobs of an idle process fetch from the leader of the group table
+
     async def read_identity(self) -> str:
         """Return the identity of the cluster's data; see `reliamq.spi.KnowsIdentity`."""
         return await read_identity(self.settings)

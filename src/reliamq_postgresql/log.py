@@ -12,7 +12,7 @@ from reliamq.logkit import Extent, Note, Record, Refused
 from reliamq.logkit.history import History
 from reliamq.parts.credentials import CredentialSource
 from reliamq.parts.paging import PAGE
-from reliamq.runtime.client_cache import active_cache
+from reliamq.runtime.client_cache import in_maintenance_job
 from reliamq.runtime.tasks import gather_all
 from reliamq.spi import BrokerUnavailable, RejectionReason
 from reliamq_postgresql import audit, statements
@@ -44,7 +44,7 @@ class PostgresqlLog:
 
     async def _query(self, statement: str, *values: object) -> list[Any]:
         """Run a read. All maintenance jobs together use one connection at a time, and leave the others to messages."""
-        async with nullcontext() if active_cache() is None else self._maintenance_lock:
+        async with self._maintenance_lock if in_maintenance_job() else nullcontext():
             return await self._pool.run(statement, *values)
 
     async def create(self, topics: Sequence[str]) -> None:

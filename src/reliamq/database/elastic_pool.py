@@ -20,6 +20,7 @@ from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection
 from reliamq.database.dialect_hooks import wrap_method
 from reliamq.database.sqlalchemy_internals import await_in_listener, empty_entry, run_in_greenlet
 from reliamq.parts.closing import close_in_time
+from reliamq.runtime.client_cache import in_maintenance_job
 
 __all__ = ["ElasticPool"]
 
@@ -35,8 +36,9 @@ class ElasticPool:
         engine: An engine that has not connected yet. For an async engine, pass its `sync_engine`.
 
     Attributes:
-        soft_limit: Beyond this many connections, checkouts queue for a free one, and the pool grows only when the
-            queue has not moved for two seconds. None means no wait. Only an async engine can have a limit.
+        soft_limit: Beyond this many connections, checkouts queue for a free one, and the pool grows only when there
+            has been no checkout for two seconds. Only maintenance jobs wait for the connection of a job. None means no
+            wait. Only an async engine can have a limit.
     """
 
     def __init__(self, engine: Engine) -> None:
@@ -47,8 +49,11 @@ class ElasticPool:
         self._lock = threading.Lock()
         self._returned_at: dict[ConnectionPoolEntry, float] = {}  # for each open connection; infinite while in use
         self._pending_checkouts = 0
+        self._last_checkout_at = -math.inf
+        self._held_by_jobs: set[ConnectionPoolEntry] = set()
         self._queue = asyncio.Lock()
-        self._next_return: asyncio.Event | None = None
+        self._job_queue = asyncio.Lock()
+        self._next_change: asyncio.Event | None = None
 
         # The first event of a checkout comes after the pool has decided to grow. A pool subclass would have to be
         # chosen in `open_engine`, where it would either be a public option or slow down every engine's checkouts
@@ -86,44 +91,55 @@ class ElasticPool:
                 logger.debug("an idle database connection was already broken: %r", error)
 
     def _check_out(self, connect: Callable[[], PoolProxiedConnection]) -> PoolProxiedConnection:
-        if self._queue.locked() or self._is_at_limit():
-            await_in_listener(self._wait_for_return())
+        queue = self._job_queue if in_maintenance_job() else self._queue
+        if queue.locked() or self._is_at_limit():
+            await_in_listener(self._wait_for_return(queue))
 
+        self._last_checkout_at = time.monotonic()
         with self._lock:
             self._pending_checkouts += 1
         try:
             return connect()
         except BaseException:
-            self._wake_queue()  # otherwise each waiting checkout would report an outage later than the previous one
+            self._wake_queues()  # otherwise each waiting checkout would report an outage later than the previous one
             raise
         finally:
             with self._lock:
                 self._pending_checkouts -= 1
 
     def _is_at_limit(self) -> bool:
-        return self.soft_limit is not None and self._pool.checkedout() >= max(self.soft_limit, len(self._returned_at))
+        if self.soft_limit is None:
+            return False
 
-    async def _wait_for_return(self) -> None:
-        async with self._queue:
-            with anyio.move_on_after(GROWTH_DELAY_SECONDS):
+        limit = self.soft_limit if in_maintenance_job() else self.soft_limit + len(self._held_by_jobs)
+        return self._pool.checkedout() >= max(limit, len(self._returned_at))
+
+    async def _wait_for_return(self, queue: asyncio.Lock) -> None:
+        async with queue:
+            with anyio.move_on_after(self._last_checkout_at + GROWTH_DELAY_SECONDS - time.monotonic()):
                 while self._is_at_limit():
-                    self._next_return = asyncio.Event()
-                    await self._next_return.wait()
+                    self._next_change = self._next_change or asyncio.Event()
+                    await self._next_change.wait()
 
     def _note_checkout(self, _connection: object, entry: ConnectionPoolEntry, _proxy: object) -> None:
         self._returned_at[entry] = math.inf
+        if in_maintenance_job():
+            self._held_by_jobs.add(entry)
+            self._wake_queues()
 
     def _note_return(self, _connection: object, entry: ConnectionPoolEntry) -> None:
+        self._held_by_jobs.discard(entry)
         if entry.dbapi_connection is None:
             self._returned_at.pop(entry, None)
         else:
             self._returned_at[entry] = time.monotonic()
-        self._wake_queue()
+        self._wake_queues()
 
-    def _wake_queue(self) -> None:
-        if self._next_return is not None:
-            self._next_return.set()
-            self._next_return = None
+    def _wake_queues(self) -> None:
+        if self._next_change is not None:
+            self._next_change.set()
+            self._next_change = None
 
     def _forget(self, _connection: object, entry: ConnectionPoolEntry) -> None:
         self._returned_at.pop(entry, None)
+        self._held_by_jobs.discard(entry)

@@ -18,7 +18,7 @@ from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.sharing import Instance
 from reliamq.runtime.tasks import keep_until_it_ends, run_shielded
 
-__all__ = ["ClientCache", "active_cache", "borrow"]
+__all__ = ["ClientCache", "active_cache", "borrow", "in_maintenance_job"]
 
 logger = logging.getLogger("reliamq.backends")
 
@@ -35,6 +35,11 @@ def active_cache() -> ClientCache | None:
     """Return the cache of the current task, or None outside a maintenance job."""
     cache = _active.get()
     return cache if cache is not None and cache.is_open else None
+
+
+def in_maintenance_job() -> bool:
+    """Return whether the current task does housekeeping, for which other work must not wait."""
+    return active_cache() is not None
 
 
 def borrow(
@@ -97,12 +102,15 @@ class ClientCache:
         with self._using(key, instance):
             yield await instance.wait_until_open()
 
-    async def aclose(self) -> None:
-        """Close all clients, even if the caller is cancelled."""
-        self.is_open = False
+    def clear(self) -> None:
+        """Evict all clients."""
         while self._clients:
             self._close_if_unused(*self._clients.popitem())
 
+    async def aclose(self) -> None:
+        """Close all clients, even if the caller is cancelled."""
+        self.is_open = False
+        self.clear()
         if self._closing:
             await run_shielded(asyncio.wait(self._closing.copy()))
 

@@ -1,7 +1,7 @@
-"""Keeps requests that wait for replicas or for the controller off the connections of a shared admin client.
+"""Keeps slow requests off the main connections of a shared admin client.
 
 A broker handles the requests of a connection one at a time, and a timeout closes the connection. A request that waits
-for a failed replica would therefore hold up and fail the requests of all other users.
+for a failed replica or for the controller would therefore hold up and fail the requests of all other users.
 """
 
 from __future__ import annotations
@@ -16,8 +16,10 @@ from aiokafka.protocol.admin import (
     DeleteGroupsRequest,
     DeleteRecordsRequest,
 )
+from aiokafka.protocol.fetch import FetchRequest
 from aiokafka.protocol.produce import ProduceRequest
 
+from reliamq.runtime.client_cache import in_maintenance_job
 from reliamq_kafka.wire.offsets import StableOffsetsRequest
 from reliamq_kafka.wire.private.client import connections_of
 
@@ -33,6 +35,8 @@ RARE_REQUESTS = (
 """Each of these gets a new connection, which is closed afterwards."""
 APPEND_GROUP = ConnectionGroup.COORDINATION + 1
 """Appends keep their connection. They are frequent, and all go to the only partition of the metadata topic."""
+MAINTENANCE_GROUP = APPEND_GROUP + 1
+"""The fetches of maintenance jobs keep their connection too. They may read a whole backlog from disk."""
 
 
 class SlowRequests:
@@ -47,11 +51,16 @@ class SlowRequests:
     async def _route(self, broker: int, request: Any, *, group: int = ConnectionGroup.DEFAULT) -> Any:
         if isinstance(request, RARE_REQUESTS):
             return await self._send_on_new_connection(broker, request)
-        return await self._send(broker, request, group=APPEND_GROUP if isinstance(request, ProduceRequest) else group)
+
+        if isinstance(request, ProduceRequest):
+            group = APPEND_GROUP
+        elif isinstance(request, FetchRequest) and in_maintenance_job():
+            group = MAINTENANCE_GROUP
+        return await self._send(broker, request, group=group)
 
     async def _send_on_new_connection(self, broker: int, request: Any) -> Any:
         # The numbers are reused, because the client keeps an entry for each.
-        group = next(number for number in count(APPEND_GROUP + 1) if number not in self._busy_groups)
+        group = next(number for number in count(MAINTENANCE_GROUP + 1) if number not in self._busy_groups)
         self._busy_groups.add(group)
         try:
             return await self._send(broker, request, group=group)

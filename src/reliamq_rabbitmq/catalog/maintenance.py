@@ -12,7 +12,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
 from typing import NamedTuple
 
-from reliamq.runtime.client_cache import active_cache, borrow
+from reliamq.runtime.client_cache import borrow, in_maintenance_job
 from reliamq_rabbitmq.catalog.topology import require_metadata_store
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel_pool import ChannelPool, open_channel_pool
@@ -37,7 +37,7 @@ def borrow_connections(settings: RabbitmqSettings) -> AbstractAsyncContextManage
 @asynccontextmanager
 async def borrow_reading_connection(settings: RabbitmqSettings, purpose: str) -> AsyncIterator[Connection]:
     """Provide a connection on which the caller publishes nothing."""
-    if active_cache() is None:
+    if not in_maintenance_job():
         async with open_connection(settings, purpose) as connection:
             yield connection
     else:
@@ -48,7 +48,7 @@ async def borrow_reading_connection(settings: RabbitmqSettings, purpose: str) ->
 @asynccontextmanager
 async def borrow_pool(settings: RabbitmqSettings, purpose: str) -> AsyncIterator[ChannelPool]:
     """Provide a pool for a caller that publishes. Reading a journal does that too."""
-    if active_cache() is None:
+    if not in_maintenance_job():
         async with open_channel_pool(settings, purpose) as pool:
             yield pool
     else:

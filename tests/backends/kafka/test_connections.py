@@ -13,6 +13,7 @@ from aiokafka.conn import AIOKafkaConnection
 from aiokafka.protocol.fetch import FetchRequest
 
 from reliamq import BrokerUnavailable
+from reliamq.runtime.client_cache import ClientCache
 from reliamq.spi import GroupSpec, TopicSpec
 from reliamq_kafka.backend import KafkaBackend
 from reliamq_kafka.settings import KafkaSettings
@@ -28,8 +29,8 @@ from tests.support.waiting import eventually
 pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("kafka"), pytest.mark.usefixtures("kafka_connections_closed")]
 
 GROUPS = 4
-CLIENTS_PER_PROCESS = 3
-"""The admin client, the publisher's producer and the producer of checkpoints."""
+CLIENTS_PER_PROCESS = 4
+"""The admin client, its reads for maintenance jobs, the publisher's producer and the producer of checkpoints."""
 
 
 @pytest.mark.full
@@ -85,6 +86,35 @@ async def test_a_request_that_waits_for_replicas_does_not_hold_up_others(
         stalled.cancel()
         await asyncio.wait({stalled})
         assert not waiting[0].connected()
+
+
+async def test_a_slow_read_of_a_maintenance_job_does_not_hold_up_others(
+    settings: KafkaSettings, topic: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    send = AIOKafkaConnection.send
+    replies = []
+
+    def stall_fetches(connection, request, expect_response=True):
+        if not isinstance(request, FetchRequest):
+            return send(connection, request, expect_response)
+
+        waiting_fetch = FetchRequest(20_000, 1000, 1000, 0, [(topic, [(0, 0, 1000)])])
+        replies.append(asyncio.ensure_future(send(connection, waiting_fetch)))
+        return replies[-1]
+
+    monkeypatch.setattr(AIOKafkaConnection, "send", stall_fetches)
+
+    async with shared_admin(settings) as admin:
+        log = await admin.only_log(topic)
+        with ClientCache().activated():
+            stalled = asyncio.create_task(admin.read_batches(log, 0, 1000))
+        await eventually(lambda: replies)
+
+        assert await admin.only_log(topic) == log
+        assert not replies[0].done()
+
+        stalled.cancel()
+        await asyncio.wait({stalled})
 
 
 @pytest.mark.parametrize("ending", ["error", "cancellation"])

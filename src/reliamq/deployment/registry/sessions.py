@@ -17,7 +17,7 @@ from reliamq.deployment.registry.entries import Role, Service
 from reliamq.deployment.registry.heartbeat import Heartbeat, Usage
 from reliamq.deployment.registry.snapshot import Snapshot, read_snapshot
 from reliamq.deployment.registry.watcher import Watcher
-from reliamq.runtime.client_cache import active_cache
+from reliamq.runtime.client_cache import in_maintenance_job
 from reliamq.runtime.polling import poll
 from reliamq.runtime.tasks import end_tasks, keep_until_it_ends
 from reliamq.spi import Backend, KeepsMetadata
@@ -41,7 +41,7 @@ async def read_current_snapshot(backend: KeepsMetadata) -> Snapshot:
     """Read a broker's entries now. A maintenance job refreshes the running watcher, instead of connecting."""
     key = (asyncio.get_running_loop(), id(backend))
     for watchers in _shared_watchers.copy().values():
-        if key in watchers and active_cache() is not None:
+        if key in watchers and in_maintenance_job():
             return await watchers[key].refresh()
     return await read_snapshot(backend)
 
