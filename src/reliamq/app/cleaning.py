@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Awaitable, Callable
 
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncEngine
@@ -40,12 +41,16 @@ async def clean_lease_table(run: JobRun) -> None:
     settings = run.databases.settings
     engine = await run.databases.main_engine('effects="lease"')
     keep = settings.worker.processed_window.total_seconds()
-    await clean_lease_store(TableCleaner(engine, placed(lease, settings.tables), keep=keep), run)
+    await _delete_all(run, TableCleaner(engine, placed(lease, settings.tables), keep=keep).delete_expired)
 
 
 async def clean_lease_store(store: Cleanable, run: JobRun) -> None:
     """Delete the expired leases in a store."""
-    while await store.clean(limit=CHUNK) == CHUNK:
+    await _delete_all(run, lambda limit: store.clean(limit=limit))
+
+
+async def _delete_all(run: JobRun, delete_batch: Callable[[int], Awaitable[int]]) -> None:
+    while await delete_batch(CHUNK) == CHUNK:
         run.record_progress()
         await asyncio.sleep(PAUSE_SECONDS)
 
@@ -54,7 +59,7 @@ async def require_write_access(store: TransactionGuard | SqlLeaseStore) -> None:
     """Wait until a store responds, and raise NotPermitted if handlers could never commit an effect to it."""
     while True:
         try:
-            await store.clean(limit=0)
+            await store.clean(limit=0)  # checks the access, and deletes nothing
             return
         except (SQLAlchemyError, OSError, StoreUnavailable) as error:
             logger.warning("cannot check the access to processed ids; retrying later: %s", summarize_error(error))

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from reliamq.brokers.groups import Unavailable, list_groups
 from reliamq.brokers.single import SingleBroker
 from reliamq.runtime.errors import summarize_error
+from reliamq.runtime.log_throttle import LogThrottle
 from reliamq.settings import masked
 from reliamq.spi import Backend, ConfigurationError, GroupListing, KnowsIdentity, ReliamqError
 
@@ -20,6 +21,8 @@ logger = logging.getLogger("reliamq.deployment")
 IDENTITY_TIMEOUT_SECONDS = 5.0
 BY_URL = "url:"
 """Starts the stand-in for the identity of a broker that does not reveal one to this user."""
+
+_warnings = LogThrottle(3600.0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,9 +63,14 @@ async def identify(backend: Backend) -> str:
             async with asyncio.timeout(IDENTITY_TIMEOUT_SECONDS):
                 return await backend.read_identity()
         except ConfigurationError as error:
-            logger.debug("cannot read the identity of %s, so its URL is used: %s", backend.url, summarize_error(error))
+            _warn_of_unknown_identity(backend, error)
 
     return BY_URL + masked(backend.url)
+
+
+def _warn_of_unknown_identity(backend: Backend, error: Exception) -> None:
+    if _warnings.admit((backend.url, type(error).__name__)):
+        logger.warning("cannot read the identity of %s, so its URL is used: %s", backend.url, summarize_error(error))
 
 
 def is_same_broker(identity: str, urls: Sequence[str], current_identity: str, current_url: str) -> bool:
@@ -90,6 +98,6 @@ async def observe(backend: Backend, topics: Sequence[str]) -> Observation | None
         # The identity comes last, because groups that a wipe has removed would otherwise look deleted on purpose
         identity = await identify(backend)
     except (ReliamqError, OSError) as error:
-        logger.warning("cannot read the identity of %s, so its URL is used: %s", backend.url, summarize_error(error))
+        _warn_of_unknown_identity(backend, error)
         identity = BY_URL + masked(backend.url)
     return Observation(backend, identity, listings)

@@ -3,22 +3,26 @@
 import asyncio
 import logging
 import random
+import time
 from contextlib import suppress
 from functools import partial
+from unittest.mock import AsyncMock
 
 import pytest
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncSession
 
-from reliamq import Reliamq, Settings, Tenant
+from reliamq import Reliamq, Settings, Tenant, outbox
 from reliamq.cli.probe import probe, write_health_file
 from reliamq.database import READING, open_engine
 from reliamq.maintenance import Job
+from reliamq.spi import NotPermitted
 from reliamq.telemetry.pages import health_pages
 from tests.support.jobs import run_job, runner_of
 from tests.support.local_app import Order, app as app, broker as broker, working
 from tests.support.outbox import running
 from tests.support.tenants import sql
+from tests.support.timeouts import TIMEOUT_SECONDS
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
@@ -93,13 +97,14 @@ async def test_a_job_that_ignores_its_cancellation_is_reported_while_others_run(
     assert logged(caplog)[0] == "job 'stuck' has made no progress for 0.05 s: cancelling it"
 
 
+@pytest.mark.usefixtures("virtual_time")
 async def test_progress_extends_the_timeout(app):
     async def work(run):
         for _ in range(20):
-            run.active_at += 60  # what `record_progress` does, without depending on the speed of the machine
-            await asyncio.sleep(0.005)
+            await asyncio.sleep(40)
+            run.record_progress()
 
-    async with runner_of(app).running([manual_job("backlog", work, timeout=0.05)]):
+    async with runner_of(app).running([manual_job("backlog", work, timeout=60)]):
         await run_job(app, "backlog")
         assert app.health().warnings == ()
 
@@ -209,3 +214,56 @@ async def test_a_job_that_holds_sqlites_write_lock_blocks_no_reading_job(app, mo
 
     async with runner_of(app).running([Job("write", write, every=60), manual_job("read", read, trigger=has_lock)]):
         assert await eventually(lambda: results) == [1]
+
+
+def holding_a_connection(tenant, has_connection):
+    async def hang(run):
+        async with (await run.databases.engine(tenant)).connect():
+            has_connection.set()
+            await asyncio.Event().wait()
+
+    return Job("stuck", hang, every=3600, timeout=3600)
+
+
+async def test_a_tenants_relay_does_not_wait_for_the_connection_of_a_job(broker, postgresql_url, monkeypatch):
+    monkeypatch.setattr("reliamq.database.elastic_pool.GROWTH_DELAY_SECONDS", 3600)
+    app = Reliamq(Settings(broker=broker), tenants=lambda: [Tenant("acme", database=postgresql_url)])
+    orders, handled = add_handler(app)
+    has_connection = asyncio.Event()
+    job = holding_a_connection("acme", has_connection)
+
+    async with app, running(app.run_relay, app.run_worker), runner_of(app).running([job]):
+        await has_connection.wait()
+        async with asyncio.timeout(TIMEOUT_SECONDS), app.transaction(tenant="acme") as session:
+            outbox.add(session, orders, Order(number=1))
+
+        assert await eventually(lambda: handled) == [1]
+
+
+@pytest.mark.usefixtures("virtual_time")
+async def test_a_job_does_not_wait_for_a_connection_that_has_long_been_in_use(app):
+    has_connection = asyncio.Event()
+    waits = []
+
+    async def connect(run):
+        started = time.monotonic()
+        async with (await run.databases.engine(None)).connect():
+            waits.append(time.monotonic() - started)
+
+    async with runner_of(app).running([holding_a_connection(None, has_connection), manual_job("other", connect)]):
+        await has_connection.wait()
+        await asyncio.sleep(10)
+        await run_job(app, "other")
+
+    assert waits == [pytest.approx(0, abs=0.5)]
+
+
+async def test_a_denied_broker_identity_is_warned_of_once(app, caplog, monkeypatch):
+    denied = NotPermitted(app.backend.url, "read the identity", "grant it")
+    monkeypatch.setattr(type(app.backend), "read_identity", AsyncMock(side_effect=denied))
+    add_handler(app)
+
+    async with app:
+        await run_job(app, "deployment-state")
+
+    assert caplog.text.count("cannot read the identity of") == 1

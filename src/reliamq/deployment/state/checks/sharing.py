@@ -135,7 +135,7 @@ class SharingDetector:
                 service = await identify_service(databases)
             return any([await self._find_shared(broker, [key], service.database_id) for broker in self._layout.brokers])
         except Exception as error:  # in doubt, a loss is reported
-            logger.debug("cannot check whether a group is shared: %s", summarize_error(error))
+            logger.warning("cannot check whether a group is shared: %s", summarize_error(error))
             return False
 
     async def _find_shared(
