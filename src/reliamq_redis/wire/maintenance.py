@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
+import socket
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 from redis.exceptions import ResponseError
 
-from reliamq.runtime.client_cache import active_cache, borrow
+from reliamq.runtime.client_cache import borrow, in_maintenance_job
 from reliamq_redis.settings import Deployment, RedisSettings
 from reliamq_redis.wire.pool import WritePool
 from reliamq_redis.wire.records import pairs_of
@@ -19,16 +21,25 @@ __all__ = ["borrow_pool", "borrow_servers"]
 
 
 class _PipelinedServers(Servers):
+    resolved: frozenset[object] = frozenset()
+    """What the host name of a standalone server stood for when this client connected."""
+
     async def call(self, key: str, *command: Any) -> Any:
         return await self.submit(await self.locate(key), *command, parse=True)
 
 
-_open_pipelined = partial(open_servers, create=_PipelinedServers)
+@asynccontextmanager
+async def _open_pipelined(settings: RedisSettings) -> AsyncIterator[_PipelinedServers]:
+    resolved = await _resolve(settings)
+    async with open_servers(settings, create=_PipelinedServers) as opened:
+        servers = cast("_PipelinedServers", opened)
+        servers.resolved = resolved
+        yield servers
 
 
 def borrow_servers(settings: RedisSettings) -> AbstractAsyncContextManager[Servers]:
     """Provide the shared client in a maintenance job, and a new one elsewhere. Raises the errors of `open_servers`."""
-    if active_cache() is None:
+    if not in_maintenance_job():
         return open_servers(settings)
     return borrow(_open_pipelined, settings, partial(_reaches_primaries, settings))
 
@@ -44,13 +55,27 @@ async def borrow_pool(settings: RedisSettings) -> AsyncIterator[WritePool]:
             await pool.close()
 
 
-async def _reaches_primaries(settings: RedisSettings, servers: Servers) -> bool:
+async def _reaches_primaries(settings: RedisSettings, servers: _PipelinedServers) -> bool:
     """Return False after a failover, because a former primary still answers reads."""
     if settings.deployment is Deployment.SENTINEL:
         servers.invalidate()  # an isolated primary does not know that it has been replaced
+    elif (resolved := await _resolve(settings)) and resolved.isdisjoint(servers.resolved):
+        return False
 
     for address in await servers.primaries():
         with suppress(ResponseError):  # some proxies do not support the command
             if pairs_of(await servers.submit(address, "HELLO")).get("role") == b"replica":
                 return False
     return True
+
+
+async def _resolve(settings: RedisSettings) -> frozenset[object]:
+    """Return the socket addresses of a standalone server, or none if they are unknown."""
+    if settings.deployment is not Deployment.STANDALONE:
+        return frozenset()
+
+    try:
+        entries = await asyncio.get_running_loop().getaddrinfo(*settings.addresses[0], type=socket.SOCK_STREAM)
+    except OSError:  # an open connection still works, and a new one reports the error
+        return frozenset()
+    return frozenset(address for *_, address in entries)

@@ -17,6 +17,7 @@ from reliamq.deployment.state.layout import ConfiguredBroker, Layout
 from reliamq.deployment.state.restoring import describe_groups, restore_groups
 from reliamq.group_catalog.observation import Observation, observe
 from reliamq.group_catalog.queries import find_deleted, find_lacking, find_retired
+from reliamq.runtime.client_cache import active_cache
 from reliamq.runtime.errors import summarize_error
 from reliamq.spi import Backend, BrokerUnavailable, ConfigurationError
 from reliamq.stores.progress_table.deployment_state import AppRecord, DeploymentState
@@ -93,9 +94,11 @@ class Recorder:
         topics = [spec.name for spec in broker.specs if spec.foreign is None]
         topics += [name for name in former_topics if state.topics[name].groups and name not in topics]
 
-        current, *previous = broker.members
-        found = await asyncio.gather(observe(current, topics), *(_observe_briefly(old, topics) for old in previous))
-        observations = [changes.recognize(state, seen) for seen in found if seen is not None]
+        observations = await _observe_members(state, broker, topics)
+        if (cache := active_cache()) is not None and self._may_be_replaced(state, observations):
+            # The groups and the identity may have come over different connections, one of them to the former server
+            cache.clear()
+            observations = await _observe_members(state, broker, topics)
         is_complete = len(observations) == len(broker.members)
 
         deleted = find_deleted(state, observations)
@@ -110,6 +113,14 @@ class Recorder:
         # The other broker of a migration may still have a group
         self._unstored[broker.name] = _SyncResult(broker, observations, deleted if is_complete else (), retired)
         return is_complete
+
+    def _may_be_replaced(self, state: DeploymentState, observations: Sequence[Observation]) -> bool:
+        """Return whether a broker has a new identity, or has lost a group since the last round."""
+        if any(seen.identity != self.identities.get(seen.url, seen.identity) for seen in observations):
+            return True
+
+        deleted = [state.find_group(*key) for key in find_deleted(state, observations)]
+        return any(group is not None and group.brokers for group in deleted)
 
     async def _restore(self, broker: ConfiguredBroker, seen: Observation, groups: set[GroupKey]) -> Observation:
         try:
@@ -175,6 +186,15 @@ class Recorder:
                 self.database_error = error
             else:
                 self.database_error = None
+
+
+async def _observe_members(
+    state: DeploymentState, broker: ConfiguredBroker, topics: Sequence[str]
+) -> list[Observation]:
+    """Observe the members of a broker that respond."""
+    current, *previous = broker.members
+    found = await asyncio.gather(observe(current, topics), *(_observe_briefly(old, topics) for old in previous))
+    return [changes.recognize(state, seen) for seen in found if seen is not None]
 
 
 async def _observe_briefly(backend: Backend, topics: Sequence[str]) -> Observation | None:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import logging
 import shutil
+from contextlib import nullcontext
+from functools import partial
 from pathlib import Path
 
 import anyio
@@ -11,11 +13,13 @@ import pytest
 
 from reliamq import Reliamq, Settings, Tenant
 from reliamq.app import Internals, broker_optional
+from reliamq.runtime.client_cache import borrow
 from tests.core.checkpoints.conftest import BROKERS, restorable_params
 from tests.core.deployment.state.support import Order, Service, broker_in, logged
 from tests.support.broker_app import Broker
 from tests.support.brokers import broker
 from tests.support.databases import MYSQL, database_url
+from tests.support.jobs import run_job, runner_of
 from tests.support.outbox import running
 from tests.support.tenants import sql
 from tests.support.waiting import eventually
@@ -112,6 +116,34 @@ async def test_neither_another_url_nor_a_wipe_is_a_change_of_broker(tmp_path, ca
     assert await shop.groups() == {"mail", "billing"}
     assert not logged(caplog, "former broker")
     assert not (await shop.app.status()).findings
+
+
+@pytest.mark.parametrize("stale_read", ["list_groups", "read_identity"])
+async def test_groups_are_restored_although_one_connection_still_leads_to_the_replaced_broker(
+    tmp_path, monkeypatch, stale_read
+):
+    """RabbitMQ lists its groups over HTTP, and has its identity read over AMQP."""
+    await Service(tmp_path, "billing", handles=["billing"]).start()
+    shop = Service(tmp_path, handles=["mail"], broker=broker_in(tmp_path, "new"))
+    behind_the_url = Service(tmp_path).app.backend
+
+    def connect(_):
+        return nullcontext(behind_the_url)
+
+    async def read(name, *arguments):
+        async with borrow(connect, None) if name == stale_read else connect(None) as backend:
+            return await getattr(backend, name)(*arguments)
+
+    for name in ("list_groups", "read_identity"):
+        monkeypatch.setattr(shop.app.backend, name, partial(read, name))
+
+    async with shop.app, runner_of(shop.app).sharing_connections():
+        await run_job(shop.app, "deployment-state")
+        assert await shop.groups() == {"mail"}
+
+        behind_the_url = Service(tmp_path, broker=broker_in(tmp_path, "new")).app.backend
+        await run_job(shop.app, "deployment-state")
+        assert await shop.groups() == {"mail", "billing"}
 
 
 @pytest.mark.full
