@@ -43,19 +43,26 @@ Reference = tuple[int, str]
 
 
 class Spool:
-    """A private SQLite database, which creates its file only when it outgrows its cache of 2 MB.
+    """A private SQLite database, which opens for its first entry, and creates a file only beyond 2 MB.
 
     Reading or writing a page takes at most milliseconds, so it runs in the event loop.
     """
 
     def __init__(self) -> None:
-        self.connection = sqlite3.connect("")
-        self.connection.executescript(SCHEMA)
         self.list_numbers = count()
+        self._connection: sqlite3.Connection | None = None
+
+    @property
+    def connection(self) -> sqlite3.Connection:
+        if self._connection is None:
+            self._connection = sqlite3.connect("")
+            self._connection.executescript(SCHEMA)
+        return self._connection
 
     def close(self) -> None:
         """Delete all collections, and the file."""
-        self.connection.close()
+        if self._connection is not None:
+            self._connection.close()
 
 
 class _Collection:
@@ -63,12 +70,19 @@ class _Collection:
 
     def __init__(self, spool: Spool) -> None:
         self._spool = spool
-        self._connection = spool.connection
         self._list = next(spool.list_numbers)
         self._length = 0
 
     def __len__(self) -> int:
         return self._length
+
+    @property
+    def _connection(self) -> sqlite3.Connection:
+        return self._spool.connection
+
+    def _insert(self, statement: str, rows: Sequence[tuple[object, ...]]) -> None:
+        if rows:
+            self._length += self._connection.executemany(statement, rows).rowcount
 
 
 class IdSet(_Collection):
@@ -79,6 +93,9 @@ class IdSet(_Collection):
 
     def __sub__(self, other: IdSet) -> IdSet:
         difference = IdSet(self._spool)
+        if not self:
+            return difference
+
         difference._length = self._connection.execute(
             "INSERT INTO member SELECT ?, id FROM member AS own WHERE list = ? "
             "AND NOT EXISTS (SELECT 1 FROM member WHERE list = ? AND id = own.id)",
@@ -105,7 +122,7 @@ class IdSet(_Collection):
     def pages(self) -> Iterator[Sequence[str]]:
         query = "SELECT id FROM member WHERE list = ? AND id > ? ORDER BY id LIMIT ?"
         after = b""
-        while rows := self._connection.execute(query, (self._list, after, PAGE)).fetchall():
+        while self and (rows := self._connection.execute(query, (self._list, after, PAGE)).fetchall()):
             yield [_decode(message_id) for (message_id,) in rows]
             (after,) = rows[-1]
 
@@ -118,7 +135,7 @@ class DeadLetterIndex(_Collection):
             (self._list, _encode(record.message.id), _encode(record.message.type), record.died_at.timestamp())
             for record in records
         ]
-        self._length += self._connection.executemany("INSERT OR REPLACE INTO dead VALUES (?, ?, ?, ?)", rows).rowcount
+        self._insert("INSERT OR REPLACE INTO dead VALUES (?, ?, ?, ?)", rows)
 
     def find(self, message_type: str, ids: Sequence[str]) -> Mapping[str, float]:
         """Return those of `ids` that have a dead letter of this type or of none, with their times."""
@@ -135,12 +152,12 @@ class ReferenceList(_Collection):
 
     def extend(self, references: Iterable[Reference]) -> None:
         rows = [(self._list, position, _encode(message_id)) for position, message_id in references]
-        self._length += self._connection.executemany("INSERT OR IGNORE INTO reference VALUES (?, ?, ?)", rows).rowcount
+        self._insert("INSERT OR IGNORE INTO reference VALUES (?, ?, ?)", rows)
 
     def pages(self) -> Iterator[Sequence[Reference]]:
         query = "SELECT position, id FROM reference WHERE list = ? AND position > ? ORDER BY position LIMIT ?"
         after = -1
-        while rows := self._connection.execute(query, (self._list, after, PAGE)).fetchall():
+        while self and (rows := self._connection.execute(query, (self._list, after, PAGE)).fetchall()):
             yield [(position, _decode(message_id)) for position, message_id in rows]
             after, _ = rows[-1]
 
