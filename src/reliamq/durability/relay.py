@@ -24,7 +24,7 @@ from reliamq.durability.recent_losses import checkpoints_in
 from reliamq.durability.reporting import DetectorFailures, LossReporters
 from reliamq.runtime.backoff import RetryDelay
 from reliamq.runtime.polling import poll
-from reliamq.runtime.tasks import background_tasks
+from reliamq.runtime.tasks import background_tasks, gather_all
 from reliamq.spi import KeepsCheckpoints, Message
 from reliamq.stores import Databases
 from reliamq.stores.lock_table.checkpoint_state import outbox_group
@@ -93,7 +93,7 @@ class RelayCheckpoints:
                 yield
 
             with anyio.move_on_after(SHUTDOWN_SECONDS):
-                await asyncio.gather(*(monitor.finish() for monitor in self._monitors))
+                await gather_all(monitor.finish() for monitor in self._monitors)
                 while databases.has_tenants and self._active_outboxes:
                     await self._advance(outboxes)
 

@@ -1,11 +1,15 @@
 """A relay reports a restored database or broker, although no worker runs."""
 
+import asyncio
 import logging
+import time
+from contextlib import suppress
 
 import anyio
 import pytest
 
 from reliamq import Tenant, outbox
+from reliamq.durability.checkpoints.monitor import CheckpointMonitor
 from reliamq.spi import NotPermitted
 from tests.core.history.reconciling import Order, Service
 from tests.support.servers.restorable import RestorableFile
@@ -142,3 +146,29 @@ async def test_several_relays_and_services_on_one_topic_report_nothing(tmp_path,
             tasks.start_soon(run, name)
 
     assert [record.getMessage() for record in caplog.records if record.levelno >= logging.ERROR] == []
+
+
+async def test_a_relay_stops_cleanly_if_both_timeouts_of_its_last_checkpoint_expire_at_once(tmp_path, monkeypatch):
+    attempts = []
+
+    async def finish_late(monitor):
+        attempts.append(monitor)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(0.2):
+                time.sleep(0.3)  # noqa: ASYNC251  # a busy event loop
+                while True:
+                    await asyncio.sleep(0)
+
+    monkeypatch.setattr("reliamq.durability.relay.SHUTDOWN_SECONDS", 0.2)
+    monkeypatch.setattr(CheckpointMonitor, "finish", finish_late)
+    shop = publisher(tmp_path)
+    stop = anyio.Event()
+
+    async with shop.app:
+        relay = asyncio.create_task(shop.app.run_relay(stop))
+        await keep_busy(shop, rounds=2)
+        stop.set()
+        outcome = await asyncio.gather(relay, return_exceptions=True)
+
+    assert attempts
+    assert outcome == [None]
