@@ -120,8 +120,16 @@ class ManagementError(Exception):
 class ManagementClient:
     """Queries the management API at one `http(s)://host:port`. Any node reports on the whole cluster."""
 
-    def __init__(self, client: httpx.AsyncClient, settings: RabbitmqSettings, login: Login, address: str) -> None:
+    def __init__(
+        self,
+        client: httpx.AsyncClient,
+        transport: httpx.AsyncBaseTransport,
+        settings: RabbitmqSettings,
+        login: Login,
+        address: str,
+    ) -> None:
         self._client = client
+        self._transport = transport
         self._settings = settings
         self._login = login
         self._address = address
@@ -148,8 +156,10 @@ class ManagementClient:
         with suppress(httpx.HTTPError):  # the next read connects again, and reports a lasting failure
             while True:
                 await asyncio.sleep(KEEPALIVE_SECONDS)
+                request = self._client.build_request("HEAD", f"{self._address}/")
                 async with self._lock:
-                    await self._client.head(f"{self._address}/")
+                    response = await self._transport.handle_async_request(request)  # the client would log it at INFO
+                    await response.aread()
         self._has_failed = True
 
     async def nodes(self) -> list[Node]:
@@ -263,14 +273,18 @@ async def open_management(settings: RabbitmqSettings) -> AsyncIterator[Managemen
     """
     login = await current_login(settings)
     seconds = settings.request_timeout_seconds
+    transport = httpx.AsyncHTTPTransport(verify=_ssl_context(settings), trust_env=False)
     async with httpx.AsyncClient(
         auth=(login.user, login.password),
-        verify=_ssl_context(settings),
+        transport=transport,
         timeout=httpx.Timeout(seconds, connect=min(seconds, CONNECT_SECONDS)),
         trust_env=False,  # so that no proxy from the environment sees the password
     ) as client:
         # Try all addresses concurrently, because each would time out behind a firewall that drops packets
-        checks = [ManagementClient(client, settings, login, address).check_access() for address in settings.management]
+        checks = [
+            ManagementClient(client, transport, settings, login, address).check_access()
+            for address in settings.management
+        ]
         results = await asyncio.gather(*checks)
         errors = [result for result in results if isinstance(result, ManagementError)]
         available = [result for result in results if isinstance(result, ManagementClient)]
