@@ -8,11 +8,12 @@ import pytest
 from reliamq_rabbitmq.audit.management import borrow_management
 from tests.backends.rabbitmq.conftest import settings_for
 from tests.support.servers.cluster import free_ports
-from tests.support.servers.own_redis import PORTS
 from tests.support.servers.proxy import Proxy
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq")]
+
+PORTS = range(11_000, 12_000)
 
 
 async def test_keepalives_reuse_the_connection_and_are_not_logged(rabbitmq, settings, monkeypatch, caplog):
