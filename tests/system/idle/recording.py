@@ -30,7 +30,7 @@ def record_to(path: Path) -> None:
     def audit(event: str, arguments: tuple) -> None:
         if event == "socket.connect":
             record(f"connection to {arguments[1]}")
-        elif event == "sqlite3.connect":
+        elif event == "sqlite3.connect" and arguments[0]:  # without a name, it is the scratch space of a spool
             record(f"connection to {arguments[0]}")
 
     def recorded(function, kind: str):
