@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from reliamq.app import Internals
 from reliamq.cli.arguments import HealthFile, HealthPort, LogFormatOption, LogLevelOption, MetricsPort, Target
 
 if TYPE_CHECKING:
@@ -79,6 +78,7 @@ def run(
 
 def _check_selection(app: Reliamq, groups: list[str], topics: list[str]) -> None:
     """Exit with code 2 if a group or topic selects no handler."""
+    from reliamq.app import Internals
     from reliamq.cli.terminal import fail
     from reliamq.spi import ConfigurationError
 
