@@ -15,7 +15,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable, Sequence
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, closing
 from contextvars import copy_context
 from datetime import timedelta
 from math import inf
@@ -38,6 +38,7 @@ from reliamq.consuming.prefetch import PrefetchLimit
 from reliamq.consuming.settlement import Settler
 from reliamq.parts.pause import until_reached
 from reliamq.runtime.outage_log import OutageLog
+from reliamq.runtime.read_ahead import Account, delivery_account
 from reliamq.settings import WorkerSettings
 from reliamq.spi import DeadLetters, Subscription, TellsJoined
 from reliamq.telemetry.errors import is_sensitive
@@ -111,9 +112,13 @@ class Consumer:
         if self._pipeline.largest_batch > self._settings.prefetch:
             logger.warning(BATCH_TOO_LARGE, self._label, self._settings.prefetch, self._pipeline.largest_batch)
 
+        with closing(delivery_account()) as account:
+            await self._subscribe_and_consume(account, stop)
+
+    async def _subscribe_and_consume(self, account: Account, stop: anyio.Event) -> None:
         # When the subscription closes, even on cancellation, unsettled messages go to other consumers
         async with self._subscription_context as subscription:
-            in_flight = InFlightSet(subscription, self._settings, self._label)
+            in_flight = InFlightSet(subscription, self._settings, self._label, account)
             hooks = HookRunner(self._hooks, self._isolation, self._threads)
             settler = Settler(subscription, self._dead_letters, in_flight, self._observer, hooks)
             downloads = ByteBudget(self._settings.prefetch_bytes)

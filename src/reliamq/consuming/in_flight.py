@@ -10,6 +10,7 @@ from collections.abc import Callable, Hashable, Iterable, Sequence
 import anyio
 
 from reliamq.consuming.time_limit import TimeLimit
+from reliamq.runtime.read_ahead import Account
 from reliamq.settings import WorkerSettings
 from reliamq.spi import BrokerUnavailable, Delivery, Settlement, Subscription
 
@@ -35,19 +36,25 @@ class InFlight:
 class InFlightSet:
     """All deliveries that a consumer has received and not yet settled."""
 
-    def __init__(self, subscription: Subscription, settings: WorkerSettings, label: str) -> None:
+    def __init__(self, subscription: Subscription, settings: WorkerSettings, label: str, account: Account) -> None:
         self._subscription = subscription
         self.settings = settings
         self.label = label
         self._entries: dict[Hashable, InFlight] = {}
         self._size = 0
+        self._account = account
+        self._has_own_limit = "prefetch_bytes" in settings.model_fields_set
         self._changed = asyncio.Event()
         self._added = asyncio.Event()
 
     @property
     def room(self) -> tuple[int, int]:
         """How many more messages, and how many more bytes, the consumer may receive (C10)."""
-        return self.settings.prefetch - len(self._entries), self.settings.prefetch_bytes - self._size
+        size = self.settings.prefetch_bytes - self._size
+        if not self._has_own_limit:
+            # All consumers may be waiting for messages when a backlog arrives
+            size = min(size, self._account.room, self._account.even_share)
+        return self.settings.prefetch - len(self._entries), size
 
     def __len__(self) -> int:
         return len(self._entries)
@@ -58,6 +65,7 @@ class InFlightSet:
         for entry in added:
             self._entries[entry.delivery.receipt] = entry
             self._size += entry.delivery.message.size
+        self._account.hold(self._size)
         self._added.set()
         return added
 
@@ -66,6 +74,7 @@ class InFlightSet:
         for settlement in settlements:
             if self._entries.pop(settlement.delivery.receipt, None) is not None:
                 self._size -= settlement.delivery.message.size
+        self._account.hold(self._size)
         self._changed.set()
 
     async def wait_for_room(self) -> None:

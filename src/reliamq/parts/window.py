@@ -21,6 +21,8 @@ from collections import deque
 from collections.abc import Iterator, Sequence
 from typing import Generic, TypeVar
 
+from reliamq.runtime.read_ahead import Account
+
 __all__ = ["Entry", "Room", "Window"]
 
 Content = TypeVar("Content")
@@ -144,6 +146,7 @@ class Window(Generic[Content]):
         # The number and the total size of the messages that are not in flight
         self._kept = 0
         self._kept_bytes = 0
+        self._account: Account | None = None  # if a subclass sets one, it follows `_kept_bytes`
         self.version = 0
 
     # --- hooks for subclasses --------------------------------------------------------------------------------------
@@ -205,6 +208,8 @@ class Window(Generic[Content]):
         for key in list(self._holds):
             self._take_requeued(key, room, now)
         self._take_ready(room, now)
+        if self._account is not None:
+            self._account.hold(self._kept_bytes)
         return room.taken
 
     def _deliver(self, entry: Entry[Content], room: Room[Content]) -> None:
@@ -378,3 +383,5 @@ class Window(Generic[Content]):
     def _count_buffered(self, entry: Entry[Content]) -> None:
         self._kept += 1
         self._kept_bytes += entry.size
+        if self._account is not None:
+            self._account.hold(self._kept_bytes)
