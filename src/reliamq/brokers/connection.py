@@ -156,7 +156,7 @@ class BackgroundConnection(Generic[T]):
 async def wait_for_first_attempts(connections: Collection[BackgroundConnection[Any]], seconds: float) -> None:
     """Start all connections, and wait up to `seconds` for their first attempts."""
     with anyio.move_on_after(seconds):
-        await asyncio.gather(*(connection.wait_for_first_attempt() for connection in connections))
+        await gather_all(connection.wait_for_first_attempt() for connection in connections)
 
 
 @asynccontextmanager

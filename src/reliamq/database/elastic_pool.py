@@ -1,4 +1,4 @@
-"""Keeps the pool of a SQLAlchemy engine small, for processes that use many databases.
+"""Keeps the pool of a SQLAlchemy engine as small as its load allows.
 
 SQLAlchemy never closes an idle connection, and opens another one whenever two uses overlap, however briefly.
 """
@@ -18,6 +18,8 @@ from sqlalchemy import Engine, QueuePool, event
 from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection
 
 from reliamq.database.dialect_hooks import wrap_method
+from reliamq.database.native.blocking import run_blocking, sleep_blocking
+from reliamq.database.server_limit import retry_while_full
 from reliamq.database.sqlalchemy_internals import await_in_listener, empty_entry, run_in_greenlet
 from reliamq.parts.closing import close_in_time
 from reliamq.runtime.client_cache import in_maintenance_job
@@ -34,6 +36,7 @@ class ElasticPool:
 
     Args:
         engine: An engine that has not connected yet. For an async engine, pass its `sync_engine`.
+        waits_for_server: Whether a checkout waits while the server has too many connections, instead of failing.
 
     Attributes:
         soft_limit: Beyond this many connections, checkouts queue for a free one, and the pool grows only when there
@@ -41,11 +44,11 @@ class ElasticPool:
             wait. Only an async engine can have a limit.
     """
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: Engine, *, waits_for_server: bool = False) -> None:
         self.soft_limit: int | None = None
 
         self._dialect = engine.dialect
-        self._pool = cast("QueuePool", engine.pool)
+        self._waits_for_server = waits_for_server
         self._lock = threading.Lock()
         self._returned_at: dict[ConnectionPoolEntry, float] = {}  # for each open connection; infinite while in use
         self._pending_checkouts = 0
@@ -55,28 +58,36 @@ class ElasticPool:
         self._job_queue = asyncio.Lock()
         self._next_change: asyncio.Event | None = None
 
-        # The first event of a checkout comes after the pool has decided to grow. A pool subclass would have to be
-        # chosen in `open_engine`, where it would either be a public option or slow down every engine's checkouts
-        wrap_method(self._pool, "connect", self._check_out)
+        self._engine = engine
+        self._attach()
         event.listen(engine, "checkout", self._note_checkout)
         event.listen(engine, "checkin", self._note_return)
         event.listen(engine, "close", self._forget)
         event.listen(engine, "detach", self._forget)
 
-    async def close_idle(self, seconds: float) -> None:
-        """Close the connections that have been unused for this long. Errors are only logged."""
-        if connections := self._take_idle(seconds):
+    def _attach(self) -> None:
+        self._pool = cast("QueuePool", self._engine.pool)
+        # The first event of a checkout comes after the pool has decided to grow. A pool subclass would have to be
+        # chosen in `open_engine`, where it would either be a public option or slow down every engine's checkouts
+        wrap_method(self._pool, "connect", self._check_out_or_wait if self._waits_for_server else self._check_out)
+
+    async def close_idle(self, seconds: float, *, keep: int = 0) -> None:
+        """Close the connections that have been unused for this long, until `keep` are left. Errors are only logged."""
+        if self._pool is not self._engine.pool:  # the application has called `dispose`
+            self._attach()
+        elif connections := self._take_idle(seconds, keep):
             run = run_in_greenlet if self._dialect.is_async else asyncio.to_thread
             await close_in_time(run(self._close, connections), "an idle database connection")
 
-    def _take_idle(self, seconds: float) -> list[Any]:
+    def _take_idle(self, seconds: float, keep: int) -> list[Any]:
         """Remove idle connections from their pool entries, which reconnect at their next checkout."""
         connections = []
         with self._lock:
             if self._pending_checkouts:  # an entry that such a checkout has chosen still looks idle
                 return []
 
-            for entry, returned_at in self._returned_at.copy().items():
+            latest_first = sorted(self._returned_at.copy().items(), key=lambda item: -item[1])
+            for entry, returned_at in latest_first[keep:]:
                 if time.monotonic() - returned_at >= seconds:
                     connections.append(entry.dbapi_connection)
                     empty_entry(entry)
@@ -89,6 +100,20 @@ class ElasticPool:
                 self._dialect.do_close(connection)
             except Exception as error:  # driver errors have no common base class
                 logger.debug("an idle database connection was already broken: %r", error)
+
+    def _check_out_or_wait(self, connect: Callable[[], PoolProxiedConnection]) -> PoolProxiedConnection:
+        async def check_out() -> PoolProxiedConnection:
+            return self._check_out(connect)
+
+        async def sleep(seconds: float) -> None:
+            # The entry that has failed to connect is now first in the pool, where it hides the open connections
+            self._close(self._take_idle(0, keep=0))
+            if self._dialect.is_async:
+                await_in_listener(asyncio.sleep(seconds))
+            else:
+                await sleep_blocking(seconds)
+
+        return run_blocking(retry_while_full(check_out, sleep))
 
     def _check_out(self, connect: Callable[[], PoolProxiedConnection]) -> PoolProxiedConnection:
         queue = self._job_queue if in_maintenance_job() else self._queue

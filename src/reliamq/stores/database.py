@@ -14,9 +14,11 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq import idempotency, outbox
 from reliamq.database import create_alone, create_missing_tables, lasting_faults, open_engine, open_sync_engine
+from reliamq.database.elastic_pool import ElasticPool
 from reliamq.database.native import NativePool, NativeSource
 from reliamq.database.session_engines import isolate_sessions
 from reliamq.database.session_state.hooks import SetupFailed
+from reliamq.database.sqlite import is_in_memory
 from reliamq.runtime.errors import summarize_error
 from reliamq.settings import Settings
 from reliamq.spi import ConfigurationError, NotPermitted
@@ -37,19 +39,23 @@ class Database:
         url: The database URL, or None if neither the tenant nor the settings name a database.
         pool_size: See `reliamq.database.open_engine`.
         hooks: Set up each new connection.
-        stays_busy: See `reliamq.database.open_engine`.
+
+    Attributes:
+        waits_for_server: Whether new pools wait while the server has too many connections. A web request should, but
+            a handler's message can wait on the broker.
     """
 
-    def __init__(self, url: str | None, *, pool_size: int, hooks: ConnectHooks, stays_busy: bool = False) -> None:
+    def __init__(self, url: str | None, *, pool_size: int, hooks: ConnectHooks) -> None:
         self.url = url
+        self.waits_for_server = False
 
         self._pool_size = pool_size
         self._hooks = hooks
-        self._stays_busy = stays_busy
         self._stack = AsyncExitStack()
         self._engine: AsyncEngine | None = None
         self._sync_engine: Engine | None = None
         self._native_pools: dict[str, NativePool] = {}
+        self._elastic_pools: list[ElasticPool] = []
         self._is_closed = False
         # A test client may run each request in a new event loop
         self._reservations: WeakKeyDictionary[asyncio.AbstractEventLoop, asyncio.Semaphore] = WeakKeyDictionary()
@@ -57,7 +63,7 @@ class Database:
     async def session_engine(self) -> AsyncEngine:
         """Return the engine for async sessions. Raises the errors of `reliamq.database.open_engine`."""
         if self._engine is None:
-            opening = open_engine(self._require_url(), stays_busy=self._stays_busy, pool_size=self._pool_size)
+            opening = open_engine(self._require_url(), stays_busy=True, pool_size=self._pool_size)
             self._engine = await self._stack.enter_async_context(opening)
             self._configure(self._engine.sync_engine)
             if self._is_closed:  # work for a removed tenant can still use the engine, but it pools no connections
@@ -70,7 +76,11 @@ class Database:
         if connection_class not in self._native_pools:
             hooks = self._hooks.get(connection_class, ())
             opening = NativePool.open(
-                self._require_url(), connection_class, self._pool_size, stays_busy=self._stays_busy, hooks=hooks
+                self._require_url(),
+                connection_class,
+                self._pool_size,
+                hooks=hooks,
+                waits_for_server=self.waits_for_server,
             )
             self._native_pools[connection_class] = await self._stack.enter_async_context(opening)
             if self._is_closed:
@@ -81,7 +91,7 @@ class Database:
     def sync_engine(self) -> Engine:
         """Return the engine for threads. Raises the errors of `session_engine`."""
         if self._sync_engine is None:
-            opening = open_sync_engine(self._require_url(), stays_busy=self._stays_busy, pool_size=self._pool_size)
+            opening = open_sync_engine(self._require_url(), stays_busy=True, pool_size=self._pool_size)
             with ExitStack() as stack:
                 self._sync_engine = stack.enter_context(opening)
                 self._configure(self._sync_engine)
@@ -132,6 +142,13 @@ class Database:
         except Exception as error:  # an outage must not prevent the start, and each transaction reports it
             logger.warning("cannot check the on_connect hooks: %s", summarize_error(error))
 
+    async def close_idle(self, seconds: float, *, keep: int = 0) -> None:
+        """Close the connections that have been unused for this long, until each pool has `keep` left."""
+        for native_pool in self._native_pools.values():
+            native_pool.close_idle(seconds, keep=keep)
+        for pool in self._elastic_pools:
+            await pool.close_idle(seconds, keep=keep)
+
     async def close(self) -> None:
         """Close the idle connections now, and the others when they are returned."""
         self._is_closed = True
@@ -140,6 +157,8 @@ class Database:
     def _configure(self, engine: Engine) -> None:
         """Prepare a new engine for sessions."""
         isolate_sessions(engine, self._hooks.get(SESSION_CONNECTION, ()))
+        if not is_in_memory(engine.url):
+            self._elastic_pools.append(ElasticPool(engine, waits_for_server=self.waits_for_server))
 
     def _require_url(self) -> str:
         if self.url is None:

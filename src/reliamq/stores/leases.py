@@ -49,12 +49,12 @@ async def open_lease_store(settings: Settings) -> AsyncIterator[IdempotencyStore
         async with _lease_server(settings, settings.leases).idempotency_store(remember=remember) as store:
             yield store
     else:
-        from reliamq.database import open_engine
         from reliamq.database.idle_transactions import end_idle_transactions
         from reliamq.database.planner import always_use_indexes
+        from reliamq.database.shrinking import open_shrinking_engine
         from reliamq.idempotency import SqlLeaseStore
 
-        async with open_engine(require_database(settings, 'effects="lease"')) as engine:
+        async with open_shrinking_engine(require_database(settings, 'effects="lease"')) as engine:
             end_idle_transactions(engine)
             always_use_indexes(engine)
             yield SqlLeaseStore(engine, remember=remember, tables=settings.tables)
@@ -67,12 +67,12 @@ async def open_locks(settings: Settings) -> AsyncIterator[DistributedLock | None
         async with _lease_server(settings, settings.leases).lock() as lock:
             yield lock
     elif settings.database is not None:
-        from reliamq.database import open_engine
         from reliamq.database.idle_transactions import end_idle_transactions
         from reliamq.database.planner import always_use_indexes
+        from reliamq.database.shrinking import open_shrinking_engine
         from reliamq.stores.lock_table.locks import SqlLock
 
-        async with open_engine(settings.database) as engine:
+        async with open_shrinking_engine(settings.database) as engine:
             end_idle_transactions(engine)
             always_use_indexes(engine)
             yield SqlLock(engine, tables=settings.tables)

@@ -30,12 +30,12 @@ async def open_rate_limit_store(
         yield None
         return
 
-    from reliamq.database import open_engine
     from reliamq.database.idle_transactions import end_idle_transactions
+    from reliamq.database.shrinking import open_shrinking_engine
     from reliamq.stores.lock_table.rate_limits import SqlRateLimitStore
 
     # A separate engine, because handlers' transactions may hold every connection of theirs
-    async with open_engine(require_database(settings, "a rate limit")) as engine:
+    async with open_shrinking_engine(require_database(settings, "a rate limit")) as engine:
         end_idle_transactions(engine)
         store = SqlRateLimitStore(engine, clock, settings.tables)
         await store.check_permissions()

@@ -43,7 +43,9 @@ class SingleDatabase(Databases):
 
     async def prepare(self, create_tables: Callable[[], Awaitable[None]]) -> None:
         if self.has_outbox:
-            await create_tables()
+            from reliamq.database.server_limit import retry_while_full
+
+            await retry_while_full(create_tables)
 
     async def create_tables(self, tenant: str | None) -> None:
         from reliamq.stores.database import create_tables_in
@@ -91,8 +93,8 @@ class SingleDatabase(Databases):
         self.check_tenant("transaction: tenant", tenant)
 
         if self._session_source is None:
-            database = self._new_database("a transaction")
-            self._stack.push_async_callback(database.close)
+            database = await self._stack.enter_async_context(self._open_database("a transaction"))
+            database.waits_for_server = True
             self._session_source = database
 
         return self._session_source
@@ -106,8 +108,7 @@ class SingleDatabase(Databases):
     ) -> AsyncIterator[EffectGuard]:
         from reliamq.idempotency.inbox import add_native_drivers
 
-        database = self._new_database('effects="transaction"')
-        try:
+        async with self._open_database('effects="transaction"') as database:
             engine = await database.session_engine()
             sync_engine = database.sync_engine() if in_threads else None
             sources = {name: await database.native_source(name) for name in connection_classes}
@@ -117,8 +118,6 @@ class SingleDatabase(Databases):
             await database.check_hooks()
 
             yield add_native_drivers(create_guard(engine, sync_engine), sources)
-        finally:
-            await database.close()
 
     def native_guard(self, inbox: EffectGuard, connection_class: str) -> EffectGuard:
         from reliamq.idempotency.native_guard import NativeGuard
@@ -141,11 +140,18 @@ class SingleDatabase(Databases):
     def is_in_main_database(self) -> bool:
         return True
 
-    def _new_database(self, feature: str) -> Database:
+    @asynccontextmanager
+    async def _open_database(self, feature: str) -> AsyncIterator[Database]:
+        from reliamq.database.shrinking import shrinking
         from reliamq.stores.database import Database
 
         url = require_database(self.settings, feature)
-        return Database(url, pool_size=self.settings.database_pool_size, hooks=self._hooks, stays_busy=True)
+        database = Database(url, pool_size=self.settings.database_pool_size, hooks=self._hooks)
+        try:
+            with shrinking(database):
+                yield database
+        finally:
+            await database.close()
 
     @asynccontextmanager
     async def _open_outbox(self) -> AsyncIterator[OutboxClaims]:

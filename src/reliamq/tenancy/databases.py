@@ -16,6 +16,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq import idempotency
 from reliamq.database import has_table, open_engine
+from reliamq.database.server_limit import retry_while_full
 from reliamq.outbox.table import outbox_tables
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.tasks import background_tasks
@@ -65,7 +66,7 @@ class TenantDatabases(Databases):
     async def prepare(self, create_tables: Callable[[], Awaitable[None]]) -> None:
         tenant_dbs = await self._list()
         _warn_of_fallback_tenants(tenant_dbs)
-        await self._create_shared_tables()
+        await retry_while_full(self._create_shared_tables)
 
         if failures := _describe_failures(await for_each_tenant(tenant_dbs, TenantDatabase.prepare)):
             logger.warning("starting although some tenants are unavailable: %s", failures)
@@ -127,8 +128,9 @@ class TenantDatabases(Databases):
             raise self._directory.refresh_error
 
         tenant_db = self._directory.require(name)
+        tenant_db.database.waits_for_server = True
         if self._prepared.get(name) is not tenant_db:  # a tenant that is newer than this process may have no tables
-            await tenant_db.prepare()
+            await retry_while_full(tenant_db.prepare)
             self._prepared[name] = tenant_db
 
         return tenant_db

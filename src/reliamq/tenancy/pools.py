@@ -9,12 +9,9 @@ from __future__ import annotations
 
 import asyncio
 
-from sqlalchemy import Engine
 from sqlalchemy.ext.asyncio import AsyncEngine
 
-from reliamq.database.elastic_pool import ElasticPool
 from reliamq.database.shared_engines import SharedEngine, close_idle_connections, share_engine
-from reliamq.database.sqlite import is_in_memory
 from reliamq.stores.contract import ConnectHooks
 from reliamq.stores.database import Database
 from reliamq.stores.engine_cache import EngineCache
@@ -41,7 +38,6 @@ class DatabasePools(Database):
         self.background_slots = asyncio.Semaphore(max(1, min(MAX_BACKGROUND_TASKS, pool_size - 1)))
 
         self._cache = cache
-        self._elastic_pools: list[ElasticPool] = []
         # A test client may run each request in a new event loop
         self._shared: dict[asyncio.AbstractEventLoop, SharedEngine] = {}
 
@@ -62,16 +58,7 @@ class DatabasePools(Database):
         shared.set_soft_limit(max(1, self.tenant_count))
         return shared.engine
 
-    async def close_idle(self, seconds: float) -> None:
-        """Close the connections that have been unused for this long."""
-        for native_pool in self._native_pools.values():
-            native_pool.close_idle(seconds)
-        for pool in self._elastic_pools:
-            await pool.close_idle(seconds)
-        if self.url is not None:
+    async def close_idle(self, seconds: float, *, keep: int = 0) -> None:
+        await super().close_idle(seconds, keep=keep)
+        if self.url is not None and not keep:
             await close_idle_connections(self.url, seconds)
-
-    def _configure(self, engine: Engine) -> None:
-        super()._configure(engine)
-        if not is_in_memory(engine.url):
-            self._elastic_pools.append(ElasticPool(engine))

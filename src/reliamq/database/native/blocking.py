@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Coroutine
 from typing import Any, TypeVar, cast
 
-__all__ = ["run_blocking"]
+__all__ = ["run_blocking", "sleep_blocking"]
 
 T = TypeVar("T")
 
@@ -19,3 +20,8 @@ def run_blocking(coroutine: Coroutine[Any, Any, T]) -> T:
 
     coroutine.close()
     raise RuntimeError("a synchronous database driver tried to wait for the event loop")
+
+
+async def sleep_blocking(seconds: float) -> None:
+    """Sleep in a coroutine that `run_blocking` runs."""
+    time.sleep(seconds)  # noqa: ASYNC251  # there is no event loop

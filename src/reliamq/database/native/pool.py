@@ -22,9 +22,10 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.database.connecting import IS_BEHIND_POOLER
 from reliamq.database.credentials import has_provider
-from reliamq.database.engines import MAX_IDLE_CONNECTIONS, open_engine, open_sync_engine
-from reliamq.database.native.blocking import run_blocking
+from reliamq.database.engines import open_engine, open_sync_engine
+from reliamq.database.native.blocking import run_blocking, sleep_blocking
 from reliamq.database.native.link import Link
+from reliamq.database.server_limit import retry_while_full
 from reliamq.database.session_state.hooks import Hooks, run_hooks
 from reliamq.database.session_state.tracking import ChangeLog, SessionState
 from reliamq.database.stale_plans import PoolExpiry
@@ -68,9 +69,9 @@ async def _wait_for(semaphore: asyncio.Semaphore | threading.Semaphore, seconds:
 class NativePool:
     """The connections of one driver. With a synchronous engine, the coroutines block and are thread-safe."""
 
-    def __init__(self, engine: AsyncEngine | Engine, size: int, max_idle: int, hooks: Hooks = ()) -> None:
+    def __init__(self, engine: AsyncEngine | Engine, size: int, hooks: Hooks, waits_for_server: bool) -> None:
         self.url = engine.url
-        self._max_idle = max_idle
+        self._waits_for_server = waits_for_server
         self._engine = engine
         self._size = size
         self._hooks = hooks
@@ -83,7 +84,7 @@ class NativePool:
     @classmethod
     @asynccontextmanager
     async def open(
-        cls, url: str, connection_class: str, size: int, *, stays_busy: bool = True, hooks: Hooks = ()
+        cls, url: str, connection_class: str, size: int, *, hooks: Hooks = (), waits_for_server: bool = False
     ) -> AsyncIterator[NativePool]:
         """Open a pool without connecting. Connections that are in use on exit are closed when they are released.
 
@@ -91,21 +92,22 @@ class NativePool:
             url: The database URL. A driver in it is ignored.
             connection_class: `asyncpg.Connection`, `psycopg.AsyncConnection` or `psycopg.Connection`.
             size: The maximum number of connections.
-            stays_busy: See `reliamq.database.open_engine`.
             hooks: Are called with each new connection.
+            waits_for_server: Whether `acquire` waits while the server has too many connections, instead of failing.
         """
         require_postgresql(url, connection_class)
         if has_provider(url):
             raise ConfigurationError(f"{connection_class} is not available for Django's database; use Django's ORM")
         url = SCHEME.sub(f"postgresql+{connection_class.partition('.')[0]}://", url, count=1)
-        max_idle = size if stays_busy else MAX_IDLE_CONNECTIONS
 
         async with AsyncExitStack() as stack:
+            engine: AsyncEngine | Engine
             if connection_class == "psycopg.Connection":
-                pool = cls(stack.enter_context(open_sync_engine(url, pool_size=size)), size, max_idle, hooks)
+                engine = stack.enter_context(open_sync_engine(url, pool_size=size))
             else:
-                pool = cls(await stack.enter_async_context(open_engine(url, pool_size=size)), size, max_idle, hooks)
+                engine = await stack.enter_async_context(open_engine(url, pool_size=size))
 
+            pool = cls(engine, size, hooks, waits_for_server)
             stack.callback(pool._close)
             yield pool
 
@@ -146,17 +148,17 @@ class NativePool:
             )
 
         try:
-            return self._take_idle() or await self._connect()
+            return self._take_idle() or await self._connect_or_wait()
         except BaseException:
             self._slots.release()
             raise
 
     def release(self, link: Link, error: BaseException | None = None) -> None:
-        """Take a connection back, or close it if it is not reusable or not needed. `error` has ended its use."""
+        """Take a connection back, or close it if it is not reusable. `error` has ended its use."""
         if error is not None and self._expiry.note_error(error, link.connected_at):
             self.close_idle()
 
-        if self._is_reusable(link) and len(self._idle) < self._max_idle:
+        if self._is_reusable(link):
             link.is_reused = True
             link.released_at = time.monotonic()
             self._idle.append(link)
@@ -175,9 +177,9 @@ class NativePool:
             return False
         return not self._expiry.is_expired(link.connected_at)
 
-    def close_idle(self, seconds: float = 0.0) -> None:
-        """Close the connections that have been idle for at least this long."""
-        for link in self._idle.copy():
+    def close_idle(self, seconds: float = 0.0, *, keep: int = 0) -> None:
+        """Close the connections that have been idle for at least this long, except for the latest `keep`."""
+        for link in list(reversed(self._idle))[keep:]:
             if time.monotonic() - link.released_at < seconds:
                 continue
             try:
@@ -195,6 +197,14 @@ class NativePool:
             return self._idle.pop()  # the most recently used connection has its statements prepared
         except IndexError:
             return None
+
+    async def _connect_or_wait(self) -> Link:
+        async def connect() -> Link:
+            return self._take_idle() or await self._connect()
+
+        if not self._waits_for_server:
+            return await self._connect()
+        return await retry_while_full(connect, sleep_blocking if isinstance(self._engine, Engine) else asyncio.sleep)
 
     async def _connect(self) -> Link:
         link, is_behind_pooler = await self._open_link()

@@ -9,6 +9,7 @@ import zlib
 
 from sqlalchemy import URL
 
+from reliamq.database.server_limit import SPARE_CONNECTIONS
 from reliamq.outbox.table import outbox_tables
 from reliamq.settings import RelaySettings, TableSettings
 
@@ -29,24 +30,7 @@ HAS_LISTENER = f"""EXISTS (
   SELECT FROM pg_stat_activity WHERE datname = current_database() AND application_name = '{LISTENER_NAME}'
 )"""  # a constant
 
-HAS_SPARE_CONNECTIONS = """(
-  SELECT bool_and(allowed < 0 OR allowed - used >= greatest(5, allowed / 5))
-  FROM (
-    SELECT
-      count(*) AS of_server,
-      count(*) FILTER (WHERE datname = current_database()) AS of_database,
-      count(*) FILTER (WHERE usename = session_user) AS of_role
-    FROM pg_stat_activity
-    WHERE datname IS NOT NULL AND usename IS NOT NULL
-  ) AS sessions,
-  LATERAL (
-    VALUES
-      (current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int, of_server),
-      ((SELECT datconnlimit FROM pg_database WHERE datname = current_database()), of_database),
-      ((SELECT rolconnlimit FROM pg_roles WHERE rolname = session_user), of_role)
-  ) AS limits (allowed, used)
-)"""
-"""The condition that a fifth of the server's, the database's and the role's connections is free, and at least five."""
+HAS_SPARE_CONNECTIONS = f"(({SPARE_CONNECTIONS['postgresql']}) >= 0)"
 
 NO_SPARE_CONNECTIONS = "the database has few free connections"
 
