@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 
 from reliamq.brokers.contract import Brokers
 from reliamq.runtime.errors import summarize_error
+from reliamq.runtime.tasks import gather_all
 from reliamq.spi import Backend, ConfigurationError, GroupListing, ListsGroups, ReliamqError, TopicSpec, return_topic
 
 __all__ = [
@@ -74,7 +75,7 @@ async def _list_all(brokers: Brokers, topics: Iterable[str]) -> Mapping[str, Gro
             listings |= _failed([topic], "this application does not know the topic's broker; define the topic in it")
 
     requests = [list_broker_groups(backends[index], names) for index, names in topics_by_backend.items()]
-    for found in await asyncio.gather(*requests):
+    for found in await gather_all(requests):
         listings |= found
     return listings
 

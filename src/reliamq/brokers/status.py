@@ -36,12 +36,12 @@ class BrokerStatus:
 
 @asynccontextmanager
 async def open_group_reader(
-    backend: Backend, specs: Sequence[TopicSpec]
+    backend: Backend, specs: Sequence[TopicSpec], *, select: Callable[[Sequence[TopicSpec]], Sequence[TopicSpec]] = list
 ) -> AsyncIterator[Callable[[], Awaitable[Sequence[GroupStatus] | None]]]:
     """Yield a function that returns the status of the groups on one broker, or None if it cannot report any.
 
     The function connects on its first call. It may raise BrokerUnavailable or NotPermitted, and must not be called
-    again after an error.
+    again after an error. `select` chooses the topics for each call.
     """
     seconds = STATUS_TIMEOUT_SECONDS + sum(len(spec.groups) for spec in specs)
     reader: StatusReader | None = None
@@ -54,7 +54,7 @@ async def open_group_reader(
         try:
             async with asyncio.timeout(seconds):
                 reader = reader or await stack.enter_async_context(backend.status())
-                return await reader.read(specs)
+                return await reader.read(select(specs))
         except TimeoutError as error:
             raise BrokerUnavailable(backend.url, f"it did not report its status within {seconds:g} s") from error
 

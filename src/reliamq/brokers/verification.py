@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
+from reliamq.runtime.progress import reporting_progress
 from reliamq.settings import Settings
 from reliamq.spi import WORKER_NUMBER, Backend, Capabilities, Durability, DurabilityError, Finding, Severity, TopicSpec
 
@@ -55,8 +56,12 @@ async def verify_durability(
     Raises:
         DurabilityError: The broker is less durable than required.
     """
+    subject = "the topics" if name is None else f"the topics of broker '{name}'"
     async with backend.storage() as storage:
-        found = [*await storage.declare(specs), *await storage.audit(specs)]
+        async with reporting_progress(f"step 1 of 2: declaring {subject}", logger.info):
+            found = list(await storage.declare(specs))
+        async with reporting_progress(f"step 2 of 2: auditing {subject}", logger.info):
+            found += await storage.audit(specs)
 
         capabilities = backend.capabilities
         if not specs and default_durability(capabilities) < required <= capabilities.durability:

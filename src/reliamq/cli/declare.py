@@ -11,7 +11,8 @@ import typer
 from reliamq.cli.application import load_shared_app
 from reliamq.cli.arguments import Json, Target
 from reliamq.cli.runner import run_async
-from reliamq.cli.terminal import escape_controls, fail
+from reliamq.cli.terminal import escape_controls, fail, print_notice
+from reliamq.runtime.progress import reporting_progress
 
 __all__ = ["declare"]
 
@@ -28,10 +29,17 @@ def declare(
     Exit code 1: the broker is less durable than required, so the application would not start. Exit code 2: a server is
     unreachable, or a permission or a migration is missing.
     """
-    from reliamq.operations.declaration import declare_all, find_missing  # it loads SQLAlchemy
+    from reliamq.operations.declaration import Declaration, declare_all, find_missing  # it loads SQLAlchemy
 
     app = load_shared_app(target)
-    result = run_async(lambda: find_missing(app) if dry_run else declare_all(app))
+
+    async def run() -> Declaration:
+        if dry_run:
+            return await find_missing(app)
+        async with reporting_progress("declaring the topics, groups and tables", print_notice):
+            return await declare_all(app)
+
+    result = run_async(run)
 
     if as_json:
         resources = [asdict(resource) for resource in result.resources]

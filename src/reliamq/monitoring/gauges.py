@@ -99,11 +99,18 @@ async def poll_gauges(
             gauges = _BrokerGauges(by_broker, health)
             for name, (backend, broker_specs) in by_broker.items():
                 source = "the broker" if name is None else f"broker '{name}'"
-                connect = partial(open_group_reader, backend, broker_specs)
+                connect = partial(open_group_reader, backend, broker_specs, select=_needed_topics)
                 tasks.start_soon(poll_source, source, connect, partial(gauges.update, name), 0)
             await anyio.sleep_forever()
     finally:
         metrics_registry.replace([*BROKER_METRICS, *(metric for table in tables for metric in table.metrics)], ())
+
+
+def _needed_topics(specs: Sequence[TopicSpec]) -> Sequence[TopicSpec]:
+    """Return the topics to read now. Without metrics, one topic shows whether the broker responds."""
+    if metrics_registry.enabled:
+        return specs
+    return [spec for spec in specs if spec.groups and spec.foreign is None][:1] or specs
 
 
 def outbox_delay_factor(databases: Databases) -> float:
