@@ -15,7 +15,7 @@ import anyio
 from reliamq.handlers import Handler
 from reliamq.handlers.connections import connection_name
 from reliamq.handlers.handler import CALL_GUARD, call_of, connection_class_of
-from reliamq.handlers.repeatable import RepeatableGuard
+from reliamq.handlers.repeatable import THREADS, RepeatableGuard
 from reliamq.maintenance import Job, MaintenanceRunner
 from reliamq.runtime.text import describe_duration
 from reliamq.settings import Settings
@@ -121,7 +121,7 @@ class Guards:
                 store = self.lease_store or await stack.enter_async_context(open_lease_store(self.settings))
                 worker = self.settings.worker
                 for name, guard_class in lease_guards.items():
-                    leases = guard_class(store, lease=worker.lease, keep=worker.processed_window)
+                    leases = guard_class(store, lease=worker.lease, keep=worker.processed_window, threads=THREADS)
                     guards[name] = self.databases.scope_leases(await stack.enter_async_context(leases))
 
                 clean_leases = clean_lease_table if self._has_leases_in_database else partial(clean_lease_store, store)
@@ -223,6 +223,7 @@ class Guards:
                 engine,
                 sync_engine,
                 keep=self.settings.worker.processed_window,
+                threads=max(THREADS, self.settings.database_pool_size),
                 wait=self.settings.worker.lease,
                 idle=timeout + (THREAD_IDLE_MARGIN if in_threads else IDLE_MARGIN),
                 tables=self.settings.tables,

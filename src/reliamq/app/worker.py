@@ -13,6 +13,7 @@ import anyio
 from reliamq.app.environment import Environment
 from reliamq.app.features import Features
 from reliamq.app.guards import Guards
+from reliamq.app.limiters import Limiters
 from reliamq.app.registry import Registry
 from reliamq.brokers import brokers_of, check_open_file_limit, is_external, open_when_available, with_external_topics
 from reliamq.brokers.composite import CompositeBackend, Source
@@ -101,6 +102,7 @@ class Worker:
         self._databases = databases
         self._registry = registry
         self._guards = guards
+        self._limiters = Limiters(guards)
         self._extensions = features.extensions
         self._maintenance = maintenance
         self._reporters = reporters
@@ -259,6 +261,7 @@ class Worker:
             group,
             self._registry.handlers[key],
             guards=guards,
+            slots_of=partial(self._limiters.slots_of, record_wait=observer.waited),
             providers=providers,
             middleware=self._registry.middleware,
             scope=self._databases.scope,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Sequence
+from functools import partial
 
 from reliamq.consuming.byte_budget import ByteBudget
 from reliamq.consuming.crash_isolation import CrashIsolation
@@ -48,6 +49,7 @@ class AttemptRunner:
         self._outage_log = OutageLog(logger)
         self._start = self._start_with_download if pipeline.has_downloads else self._start_now
         self.downloads = downloads
+        self.is_halted = False  # no further handler starts, because the group is paused or the consumer is stopping
 
     async def run(self, entry: InFlight, limit: TimeLimit) -> Disposition:
         """Handle a message, if this consumer still owns it, and return its disposition."""
@@ -70,7 +72,7 @@ class AttemptRunner:
         if isinstance(disposition, Ack):
             return disposition
         # A client library may turn our cancellation into an error, which is not the message's failure (C8)
-        if entry.lost or is_stopped():
+        if entry.lost or limit.is_withdrawn or is_stopped():
             return Release(entry.delivery)
         return disposition or self._pipeline.on_timeout(entry.delivery, limit)
 
@@ -85,7 +87,8 @@ class AttemptRunner:
             limit.expired = True  # also on shutdown: a thread keeps running, and must not handle the remaining messages
             if is_stopped():
                 raise
-            logger.warning("a batch of %d messages was interrupted; handling them one at a time", len(entries))
+            if not limit.is_withdrawn:
+                logger.warning("a batch of %d messages was interrupted; handling them one at a time", len(entries))
             return False
         finally:
             for entry in entries:
@@ -109,6 +112,7 @@ class AttemptRunner:
 
             if any(entry.lost or not self._subscription.may_start(entry.delivery) for entry in entries):
                 return False
+            limit.may_start = partial(self._may_still_start, entries)
             limit.enter()
             return await self._pipeline.run_batch(items, limit)
         finally:
@@ -155,6 +159,7 @@ class AttemptRunner:
         if entry.lost or not self._subscription.may_start(delivery):
             return Release(delivery)
 
+        limit.may_start = partial(self._may_still_start, (entry,))
         limit.enter()
         try:
             return await self._pipeline.run(delivery, limit)
@@ -164,6 +169,12 @@ class AttemptRunner:
             # The attempt was not cancelled: a client library raised this, for example after losing its connection
             failure = RuntimeError(f"the handler raised {describe(error)} by itself")
             return self._pipeline.on_error(delivery, failure, limit)
+
+    def _may_still_start(self, entries: Sequence[InFlight]) -> bool:
+        """Return False if a wait for a slot would delay a halt, a revocation or a message that must run alone."""
+        if self.is_halted or (self._isolation.barrier is not None and not entries[0].delivery.crashes):
+            return False
+        return all(self._subscription.may_start(entry.delivery) for entry in entries)
 
     async def _record_start(self, delivery: Delivery) -> bool:
         """Record on the broker that the handler starts, and return whether this consumer still owns the message."""

@@ -131,7 +131,7 @@ class BatchDispatcher(Dispatcher):
             await self._collect(batch, waker, task)
 
         limit = TimeLimit(task)
-        if len(batch.entries) > 1 or self._halted:
+        if len(batch.entries) > 1 or self._attempts.is_halted:
             attempt = self._handle_batch(batch, limit)
         else:
             attempt = self._handle(first, limit, time.monotonic())
@@ -148,7 +148,7 @@ class BatchDispatcher(Dispatcher):
 
         try:
             self._queue.offer(batch.admit, batch.keys, time.monotonic())
-            while batch.is_open and not self._halted and min(self._in_flight.room) > 0:
+            while batch.is_open and not self._attempts.is_halted and min(self._in_flight.room) > 0:
                 await self._wait_for_work(waker, task)
                 self._queue.offer(batch.admit, batch.keys, time.monotonic())
         except asyncio.CancelledError:
@@ -169,10 +169,10 @@ class BatchDispatcher(Dispatcher):
 
         self._running += 1
         try:
-            is_done = not self._halted and await self._attempts.run_batch(batch.entries, batch.items, limit)
+            is_done = not self._attempts.is_halted and await self._attempts.run_batch(batch.entries, batch.items, limit)
         finally:
             self._running -= 1
-            self._finish(batch, is_done=is_done)
+            self._finish(batch, is_done=is_done, is_withdrawn=limit.is_withdrawn)
 
         if is_done and self._observer.has_metrics:
             for entry in batch.entries:
@@ -181,12 +181,12 @@ class BatchDispatcher(Dispatcher):
             for entry in batch.entries:
                 self._observer.report(limit, Ack(entry.delivery))
 
-    def _finish(self, batch: _PendingBatch, *, is_done: bool) -> None:
+    def _finish(self, batch: _PendingBatch, *, is_done: bool, is_withdrawn: bool = False) -> None:
         """Acknowledge a batch, requeue its messages to run one at a time, or release them after a halt (C8)."""
         if is_done:
             for entry in batch.entries:
                 self._settler.add(Ack(entry.delivery))
-        elif self._halted or is_stopped():
+        elif is_withdrawn or self._attempts.is_halted or is_stopped():
             successors = [entry for key in batch.keys for entry in self._queue.take_back(key)]
             self._release([*batch.entries, *successors])
         else:
@@ -194,6 +194,8 @@ class BatchDispatcher(Dispatcher):
 
         for key in batch.keys:
             self._queue.finish(key)
+        if is_withdrawn:
+            self.release_ready()
 
     def _wake_all(self) -> None:
         while self._idle_tasks:

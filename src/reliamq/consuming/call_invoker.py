@@ -16,6 +16,7 @@ from typing import Any, Protocol
 from reliamq.consuming.admission import Admission
 from reliamq.consuming.inputs import Copied, Input, NotCopied
 from reliamq.consuming.invoker import HandlerInvoker, check_finished
+from reliamq.consuming.slots import Slots
 from reliamq.consuming.time_limit import CALL, TimeLimit
 from reliamq.handlers import Handler, Providers
 from reliamq.handlers.handler import Arguments, ExternalCall
@@ -62,6 +63,8 @@ class CallInvoker(HandlerInvoker):
         leases: The guard of `call=`.
         providers: The values that the application provides, by type.
         admission: The circuit breaker and the rate limit, which apply to the attempt as a whole.
+        slots: The connections for its transactions.
+        call_slots: The threads for its call.
     """
 
     def __init__(
@@ -72,8 +75,12 @@ class CallInvoker(HandlerInvoker):
         leases: EffectGuard,
         providers: Providers,
         admission: Admission | None,
+        slots: Slots,
+        call_slots: Slots,
     ) -> None:
-        super().__init__(handler, guard, _with_result(handler.arguments(providers), call.result_parameter), admission)
+        arguments = _with_result(handler.arguments(providers), call.result_parameter)
+        super().__init__(handler, guard, arguments, admission, slots)
+        self._call_slots = call_slots
         self._external = call.handler
         self._external_arguments = call.handler.arguments(providers)
         self._leases = leases
@@ -85,12 +92,12 @@ class CallInvoker(HandlerInvoker):
         run_handler = super().run
 
         async def call_and_commit(lease: HeldLease) -> None:
-            if await self._is_processed(identity):
+            if await self._is_processed(identity, limit):
                 return
 
             limit.enter()
             message = model.take()
-            result = await self._make_call(message, delivery, limit, lease)
+            result = await self._call_slots.run(limit, self._make_call, message, delivery, limit, lease)
             await lease.confirm()
 
             if not await run_handler(Copied((message, result)), delivery, limit):
@@ -109,17 +116,14 @@ class CallInvoker(HandlerInvoker):
             self._calls_with_conflict[identity] = calls
             raise EffectBusy(timedelta(seconds=1), str(error)) from error
 
-    async def _is_processed(self, identity: ProcessedId) -> bool:
+    async def _is_processed(self, identity: ProcessedId, limit: TimeLimit) -> bool:
         """Return whether the inbox has the message, by inserting its id and rolling back.
 
         Unlike a query, the insert waits for a commit that is still in progress, and fails if the database could not
         store the result. The guard also confirms the replication of a duplicate, as it does for any handler.
         """
         try:
-            if self._is_async:
-                await self._guard.apply(identity, _roll_back_async)
-            else:
-                await self._guard.apply_in_thread(identity, _roll_back)
+            await self._apply(identity, _roll_back_async if self._is_async else _roll_back, limit)
         except _NotProcessed:
             return False
         return True

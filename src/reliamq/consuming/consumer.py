@@ -136,7 +136,7 @@ class Consumer:
 
                 health = self._observer.health
                 receiver = Receiver(subscription, in_flight, settler, dispatcher, health, self._pauses, limit)
-                await self._consume(receiver, dispatcher, stop)
+                await self._consume(receiver, dispatcher, in_flight, stop)
 
                 settle_seconds = max(MIN_SETTLE_SECONDS, self._settings.stop_deadline.total_seconds())
                 with anyio.move_on_after(settle_seconds) as timeout:
@@ -171,6 +171,8 @@ class Consumer:
                 health.not_live = self._threads.restart_reason(is_stalled=health.is_stalled)
                 if in_flight:
                     health.has_work()
+                    if in_flight.waits_for_slots:
+                        health.discount(HEARTBEAT_SECONDS)
 
                 await asyncio.sleep(HEARTBEAT_SECONDS)
 
@@ -199,7 +201,9 @@ class Consumer:
                 self._suspension.update(is_paused=True)
                 in_flight.cancel_harmless_attempts(self._pipeline.is_transactional)
 
-    async def _consume(self, receiver: Receiver, dispatcher: Dispatcher, stop: anyio.Event) -> None:
+    async def _consume(
+        self, receiver: Receiver, dispatcher: Dispatcher, in_flight: InFlightSet, stop: anyio.Event
+    ) -> None:
         async with anyio.create_task_group() as handler_tasks:
             for _ in range(self._concurrency):
                 handler_tasks.start_soon(dispatcher.work)
@@ -212,6 +216,7 @@ class Consumer:
                 receiving.cancel_scope.cancel()
 
             dispatcher.close()
+            in_flight.recheck_waits()
             handler_tasks.cancel_scope.deadline = anyio.current_time() + self._settings.stop_deadline.total_seconds()
 
         if not stop.is_set():

@@ -35,7 +35,6 @@ class Dispatcher:
         self._idle_tasks: list[asyncio.Event] = []
         self._running = 0
         self._closed = False
-        self._halted = False  # no task starts another message, because the group is paused or the consumer is stopping
 
     @property
     def idle(self) -> bool:
@@ -53,13 +52,13 @@ class Dispatcher:
 
     def prepare_for_fetch(self) -> None:
         """End a halt, and accept the keys whose messages were requeued, because the next fetch may return them."""
-        self._halted = False
+        self._attempts.is_halted = False
         self._queue.unblock_keys()
 
     def add(self, received: Iterable[InFlight]) -> None:
         """Queue each delivery, or release it if an earlier message with its key was requeued."""
         for entry in received:
-            if self._halted or self._queue.is_blocked(entry):
+            if self._attempts.is_halted or self._queue.is_blocked(entry):
                 self._release([entry])
             elif self._queue.add(entry) and self._idle_tasks:
                 self._idle_tasks.pop().set()
@@ -72,7 +71,7 @@ class Dispatcher:
 
     def halt(self) -> None:
         """Release all queued deliveries, and any that arrive before `prepare_for_fetch`."""
-        self._halted = True
+        self._attempts.is_halted = True
         self._release(self._queue.clear())
         self._attempts.downloads.refuse_waiting()
 
@@ -117,6 +116,8 @@ class Dispatcher:
             if type(disposition) is not Ack and is_requeued(disposition):
                 self._release(self._queue.take_back(entry.key))
             self._queue.finish(entry.key)
+            if limit.is_withdrawn:  # a revocation also waits for queued deliveries
+                self.release_ready()
 
             if observer.has_metrics:
                 observer.count(delivery.message, limit, disposition, began)

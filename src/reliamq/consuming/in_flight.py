@@ -56,6 +56,11 @@ class InFlightSet:
             size = min(size, self._account.room, self._account.even_share)
         return self.settings.prefetch - len(self._entries), size
 
+    @property
+    def waits_for_slots(self) -> bool:
+        """Whether there are attempts, and all of them wait for slots that other consumers hold."""
+        return {entry.limit.is_waiting for entry in self._entries.values() if entry.limit is not None} == {True}
+
     def __len__(self) -> int:
         return len(self._entries)
 
@@ -121,6 +126,12 @@ class InFlightSet:
             if entry.limit is not None and (not entry.limit.handler_ran or is_transactional(entry.delivery)):
                 entry.lost = True
                 entry.limit.stop_now()
+
+    def recheck_waits(self) -> None:
+        """Withdraw the attempts that wait for a slot and may no longer start."""
+        for entry in self._entries.values():
+            if entry.limit is not None:
+                entry.limit.recheck_wait()
 
     async def watch_attempts(self) -> None:
         """Cancel each attempt that exceeds its time limit. Runs until cancelled."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Awaitable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextvars import copy_context
 from dataclasses import dataclass
 from functools import partial
@@ -13,6 +13,7 @@ from typing import Any, Protocol, cast
 from reliamq.consuming.admission import Admission
 from reliamq.consuming.context import run_in_context
 from reliamq.consuming.inputs import Input
+from reliamq.consuming.slots import Slots
 from reliamq.consuming.time_limit import HANDLER, TimeLimit
 from reliamq.handlers import Batch, Handler
 from reliamq.handlers.fingerprints import compute_fingerprint, with_fingerprint
@@ -78,7 +79,9 @@ class HandlerInvoker:
         retries: How many failures and crashes come before its last attempt.
     """
 
-    def __init__(self, handler: Handler, guard: EffectGuard, arguments: Arguments, admission: Admission | None) -> None:
+    def __init__(
+        self, handler: Handler, guard: EffectGuard, arguments: Arguments, admission: Admission | None, slots: Slots
+    ) -> None:
         self.handler = handler
         self.admission = admission
         self.retries = handler.retry.attempts - 1
@@ -86,6 +89,7 @@ class HandlerInvoker:
         self._seconds = handler.timeout.total_seconds()
         self._is_async = handler.is_async
         self._guard = guard
+        self._slots = slots
         self._batch_guard = cast(BatchGuard, guard)  # registration refuses batches with any other transaction guard
         self._is_native = connection_class_of(handler) is not None
         self._needs_guard = handler.effects != "repeatable" or not self._is_async
@@ -110,16 +114,21 @@ class HandlerInvoker:
 
         if not self._needs_guard:
             return self._call(taken, passed, limit, None)
-        if self._is_async:
-            return self._guard.apply(self._identity(delivery), partial(self._call, taken, passed, limit))
-        return self._guard.apply_in_thread(self._identity(delivery), partial(self._call_sync, taken, passed, limit))
+
+        call = self._call if self._is_async else self._call_sync
+        return self._apply(self._identity(delivery), partial(call, taken, passed, limit), limit)
 
     def run_batch(self, batch: Sequence[BatchItem], limit: TimeLimit) -> Awaitable[bool]:
         """Run the handler for several messages. If one of them is a duplicate, this returns False or raises."""
         first, *others = [self._identity(item.delivery) for item in batch]
+        call = self._call_batch if self._is_async else self._call_batch_sync
+        return self._apply(first, partial(call, batch, others, limit), limit)
+
+    def _apply(self, identity: ProcessedId, effect: Callable[[Any], Any], limit: TimeLimit) -> Awaitable[bool]:
+        """Wait for a slot, and pass an effect to the guard. The effect is async if the handler is."""
         if self._is_async:
-            return self._guard.apply(first, partial(self._call_batch, batch, others, limit))
-        return self._guard.apply_in_thread(first, partial(self._call_batch_sync, batch, others, limit))
+            return self._slots.run(limit, self._guard.apply, identity, effect)
+        return self._slots.run(limit, self._guard.apply_in_thread, identity, effect)
 
     def _identity(self, delivery: Delivery) -> ProcessedId:
         handler = self.handler

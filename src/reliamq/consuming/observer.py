@@ -106,6 +106,7 @@ class Observer:
         self._attempts = {name: _Measurements() for name in (*types, names.OTHER)}
         self._spans = find_spans()
         self._progress_at = 0.0
+        self._wait_seconds = 0.0
         self.has_metrics = metrics_registry.enabled
         self.has_traces = self._spans is not None
         self._on_attempt = on_attempt
@@ -113,6 +114,7 @@ class Observer:
 
         if self.has_metrics:
             metrics_registry.increment(names.LEASES_LOST, self._labels, 0)
+            metrics_registry.increment(names.SLOT_WAIT, self._labels, 0)
             for name in self._attempts:
                 self._count(name, _Measurements())
 
@@ -165,6 +167,10 @@ class Observer:
         """Record time in which the group was paused, or a circuit breaker held its messages back."""
         metrics_registry.increment(names.PAUSED, self._labels, seconds)
 
+    def waited(self, seconds: float) -> None:
+        """Record that an attempt has waited for a connection or a thread."""
+        self._wait_seconds += seconds
+
     def lost_leases(self, number: int) -> None:
         """Record acknowledgements that arrived after their lease had expired."""
         metrics_registry.increment(names.LEASES_LOST, self._labels, number)
@@ -180,6 +186,9 @@ class Observer:
         """Add the measurements since the last call to the metrics registry."""
         if self._progress_at and metrics_registry.enabled:
             metrics_registry.set_max(names.GROUP_PROGRESS, self._labels, self._progress_at)
+        if self._wait_seconds:
+            metrics_registry.increment(names.SLOT_WAIT, self._labels, self._wait_seconds)
+            self._wait_seconds = 0.0
         for name, attempts in self._attempts.items():
             if attempts.seconds:
                 self._count(name, attempts)

@@ -1,7 +1,7 @@
 """Handles one message: routes it to its handler, decodes it, runs the handler, and decides its disposition.
 
-From the outside in, a call passes through: scope, admission, the user's middleware, the idempotency guard, the handler.
-If a middleware skips the handler or swallows its error, the attempt fails.
+From the outside in, a call passes through: scope, admission, the user's middleware, a slot, the idempotency guard, the
+handler. If a middleware skips the handler or swallows its error, the attempt fails.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from reliamq.consuming.rate_limiter import RateLimitStore
 from reliamq.consuming.replay import EXTERNAL_HEADER, describe_missing_handler
 from reliamq.consuming.retry import Disposition, after_crashes, after_failure, describe
 from reliamq.consuming.scope import Scope
+from reliamq.consuming.slots import Slots
 from reliamq.consuming.time_limit import MIDDLEWARE, TimeLimit
 from reliamq.consuming.unknown import UnknownTypes
 from reliamq.consuming.unwrapping import Unwrapper
@@ -66,6 +67,7 @@ class Pipeline:
         group: The consumer group.
         handlers: The group's handlers for the topic.
         guards: The idempotency guard for each value of `effects=`, and for `call=`.
+        slots_of: Returns the slots for a handler, and those for its external call.
         providers: The values that handlers can take as parameters, by type.
         middleware: The user's middleware, outermost first.
         scope: Sets up context, such as the tenant, around each attempt.
@@ -85,6 +87,7 @@ class Pipeline:
         handlers: Sequence[Handler],
         *,
         guards: Mapping[str, EffectGuard],
+        slots_of: Callable[[Handler], tuple[Slots, Slots]],
         providers: Mapping[type, object],
         middleware: Sequence[Middleware] = (),
         scope: Scope | None = None,
@@ -126,10 +129,11 @@ class Pipeline:
 
             guard = guards[guard_name(handler)]
             admission = create_admission(handler, guard, rate_limits, self._clock)
+            slots, call_slots = slots_of(handler)
             if (call := call_of(handler)) is None:
-                invoker = HandlerInvoker(handler, guard, handler.arguments(providers), admission)
+                invoker = HandlerInvoker(handler, guard, handler.arguments(providers), admission, slots)
             else:
-                invoker = CallInvoker(handler, call, guard, guards[CALL_GUARD], providers, admission)
+                invoker = CallInvoker(handler, call, guard, guards[CALL_GUARD], providers, admission, slots, call_slots)
 
             message_types = [type_name(model) for model in models_of(handler)]
             self._invokers |= dict.fromkeys(message_types, invoker)

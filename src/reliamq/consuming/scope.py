@@ -17,6 +17,10 @@ class Scope(Protocol):
         """Return the scope of a message, or None. Only messages with equal keys share a batch. This must not raise."""
         ...
 
+    def database_url(self) -> str | None:
+        """Within `run`, return the database of the current scope, or None if it has none."""
+        ...
+
     async def run(self, delivery: Delivery, call_next: Callable[[], Awaitable[None]]) -> None:
         """Await `call_next()` once within the scope of a message, or raise. A batch passes its first delivery."""
         ...

@@ -7,6 +7,7 @@ lease or a thread, and afterwards for the commit. Those waits have their own lim
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from math import inf
 from time import monotonic
 from typing import Any
@@ -17,6 +18,8 @@ __all__ = ["CALL", "HANDLER", "MIDDLEWARE", "TimeLimit", "clear_cancellations", 
 
 OVERHEAD_SECONDS = 90.0
 """How long an attempt may take before its handler, and again after it. A connection pool times out sooner."""
+RECHECK_SECONDS = 0.2
+"""How often an attempt that waits for a slot checks whether it may still start."""
 HANDLER = "the handler"
 CALL = "the external call"
 MIDDLEWARE = "a middleware"
@@ -37,15 +40,22 @@ class TimeLimit:
         thread_effects: The handler's `effects` while it runs in a thread, and otherwise empty.
         has_no_handler: The message was skipped, because the group has no handler for its type.
         upcast_type: The type of a message after it was unwrapped and upcast, and otherwise empty.
+        may_start: Returns whether the handler may still start after a wait for a slot.
+        is_waiting: Whether the attempt waits for a slot.
+        is_withdrawn: The attempt was stopped in that wait, because `may_start` returned False.
     """
 
     __slots__ = (
         "_deadline",
+        "_recheck_at",
         "call_seconds",
         "calls",
         "expired",
         "handler_ran",
         "has_no_handler",
+        "is_waiting",
+        "is_withdrawn",
+        "may_start",
         "phase",
         "phase_began",
         "seconds",
@@ -67,6 +77,10 @@ class TimeLimit:
         self.thread_effects = ""
         self.has_no_handler = False
         self.upcast_type = ""
+        self.may_start: Callable[[], bool] | None = None
+        self.is_waiting = False
+        self.is_withdrawn = False
+        self._recheck_at = inf
 
     def enter(self, phase: str = "", seconds: float | None = None) -> None:
         """Start a phase with a new time limit, which is `OVERHEAD_SECONDS` by default."""
@@ -87,6 +101,32 @@ class TimeLimit:
         """Stop the attempt if its deadline has passed. `now` is in monotonic seconds."""
         if now >= self._deadline:
             self.stop_now()
+        elif self.is_waiting and now >= self._recheck_at:
+            self._recheck_at = now + RECHECK_SECONDS
+            self.recheck_wait()
+
+    def begin_wait(self) -> None:
+        """Record that the attempt waits for a slot. After an external call, giving up would repeat the call."""
+        self.enter(seconds=inf if self.handler_ran else None)  # the holders of the slots have time limits
+        self.is_waiting = True
+        self._recheck_at = self.phase_began + RECHECK_SECONDS
+
+    def recheck_wait(self) -> None:
+        """From another task, stop the attempt if it waits for a slot and may no longer start."""
+        if self.is_waiting and self._must_withdraw():
+            self.is_withdrawn = True
+            self.stop_now()
+
+    def resume(self) -> bool:
+        """Start a new time limit after the wait for a slot. Return False if the attempt must end instead."""
+        if self._must_withdraw():
+            self.is_withdrawn = True
+            self.expired = True
+        self.enter()
+        return not self.expired
+
+    def _must_withdraw(self) -> bool:
+        return not self.handler_ran and self.may_start is not None and not self.may_start()
 
     def as_error(self) -> TimeoutError:
         """Return an error that says which phase took too long."""

@@ -10,13 +10,16 @@ import anyio.to_thread
 
 from reliamq.spi import ProcessedId
 
-__all__ = ["RepeatableGuard"]
+__all__ = ["THREADS", "RepeatableGuard"]
+
+THREADS = 64
+"""How many plain `def` handlers each guard of a worker runs at once."""
 
 
 class RepeatableGuard:
     """Runs handlers with `effects="repeatable"` on every delivery, without deduplication."""
 
-    def __init__(self, *, threads: int = 64) -> None:
+    def __init__(self, *, threads: int = THREADS) -> None:
         self._threads = anyio.CapacityLimiter(threads)
 
     async def apply(self, identity: ProcessedId, effect: Callable[[Any], Awaitable[None]]) -> bool:

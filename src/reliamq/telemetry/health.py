@@ -95,6 +95,10 @@ class ComponentHealth:
         """Record that some work was completed."""
         self._active_at = time.monotonic()
 
+    def discount(self, seconds: float) -> None:
+        """Leave time that was spent waiting for other components out of the time without progress."""
+        self._active_at = min(self._active_at + seconds, time.monotonic())
+
     def why_not_ready(self) -> Iterator[str]:
         """Yield the reason why the component is not ready, if there is one."""
         now = time.monotonic()

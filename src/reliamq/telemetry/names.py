@@ -68,6 +68,7 @@ EFFECT_DELAY = Metric(
 )
 LEASES_LOST = Metric("reliamq.leases.lost", "counter", "{message}", "Acknowledgements sent after the lease expired")
 PAUSED = Metric("reliamq.paused", "counter", "s", "Time a group was paused by an operator or a circuit breaker")
+SLOT_WAIT = Metric("reliamq.slot.wait", "counter", "s", "Time that attempts waited for a connection or a thread")
 GROUP_PROGRESS = Metric("reliamq.group.last_progress", "gauge", "s", "Unix time at which a group last made progress")
 CLAIMS_LOST = Metric("reliamq.outbox.claims.lost", "counter", "{claim}", "Relay claims that outlasted their lease")
 RELAY_PROGRESS = Metric("reliamq.outbox.last_progress", "gauge", "s", "Unix time at which a relay last sent a row")

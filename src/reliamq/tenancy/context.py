@@ -33,6 +33,11 @@ class TenantScope:
         """Return the name of a message's tenant, so that a batch never mixes tenants."""
         return delivery.message.headers.get(TENANT_HEADER)
 
+    def database_url(self) -> str | None:
+        """Return the database of the current tenant, or None if the message names no tenant."""
+        tenant_db = CURRENT.get()
+        return None if tenant_db is None else tenant_db.database.url
+
     async def run(self, delivery: Delivery, call_next: Callable[[], Awaitable[None]]) -> None:
         """Await `call_next()` with the tenant of the message as the current one.
 
