@@ -3,12 +3,15 @@
 import json
 import logging
 import time
-from collections.abc import AsyncGenerator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Collection, Mapping, Sequence
 from datetime import UTC, datetime
 from functools import partial
 
 from reliamq.logkit import Extent, Note, Record
+from reliamq.logkit.combiner import Combiner
+from reliamq.logkit.fast_paths import FastPaths, for_each
 from reliamq.logkit.history import History, Truncation
+from reliamq.runtime.read_ahead import Account
 from reliamq.runtime.retrying import retry
 from reliamq.spi import BrokerUnavailable, ConfigurationError, Foreign
 from reliamq_nats import audit
@@ -45,6 +48,8 @@ class NatsLog:
         self._nats = Connection(settings)
         self._reader = Reader(self._nats)
         self.history = _History(self._nats, self._reader)
+        self.fast_paths = _FastPaths(self, self._nats, self._reader)
+        self._note_reads = Combiner(self._read_notes)
 
     @property
     def largest(self) -> int:
@@ -58,13 +63,8 @@ class NatsLog:
         # Sequence numbers start at the current time in microseconds, so that a recreated stream reuses none
         common = {"first_seq": time.time_ns() // 1000, "num_replicas": self._settings.replicas, "allow_direct": True}
         limit = {"max_bytes": self._settings.max_bytes or -1, "discard": "new"}
-        streams = {
-            NOTES_STREAM: {"subjects": [f"{NOTE_PREFIX}>"], "max_msgs_per_subject": 1},
-            **{STREAM_PREFIX + topic: {"subjects": [_subject_of(topic, "*")], **limit} for topic in topics},
-        }
 
-        await self._nats.connected()  # an unreachable server is reported without retries
-        for name, config in streams.items():
+        async def create_stream(name: str, **config: object) -> None:
             await retry(
                 partial(self._create_if_missing, name, {"name": name, "storage": "file", **common, **config}),
                 when=lambda error: isinstance(error, BrokerUnavailable),
@@ -72,6 +72,14 @@ class NatsLog:
                 max_wait=CREATION_SECONDS,
                 max_delay=1.0,
             )
+
+        await self._nats.connected()  # an unreachable server is reported without retries
+        await create_stream(NOTES_STREAM, subjects=[f"{NOTE_PREFIX}>"], max_msgs_per_subject=1)
+        await for_each(
+            self,
+            lambda topic: create_stream(STREAM_PREFIX + topic, subjects=[_subject_of(topic, "*")], **limit),
+            topics,
+        )
 
     async def _create_if_missing(self, name: str, config: Mapping[str, object]) -> None:
         """Create a stream. The notes get a size limit only if the account requires one: full notes stop the workers."""
@@ -109,33 +117,7 @@ class NatsLog:
         return await self._reader.read(STREAM_PREFIX + topic, _subject_of(topic, share), after)
 
     async def measure(self, topic: str, share: int, after: int) -> Extent:
-        info = await self._nats.stream_info(STREAM_PREFIX + topic)
-        end = info["state"]["last_seq"]
-        now = datetime.fromisoformat(info["ts"]).timestamp()
-        if after >= end:
-            return Extent(0, None, end, now)
-
-        count, first_at = await self._measure_subject(STREAM_PREFIX + topic, _subject_of(topic, share), after)
-        return Extent(count, first_at, end, now)
-
-    async def _measure_subject(self, stream: str, subject: str, after: int) -> tuple[int, float | None]:
-        """Return how many messages match a subject after a position, and when the first of them was stored.
-
-        The stream leader reports whether there are any. Only a direct get can count them, and a stale replica may serve
-        it, so the count can briefly be too low, but is never wrongly 0.
-        """
-        first = await self._nats.call(f"STREAM.MSG.GET.{stream}", NO_MESSAGE, seq=after + 1, next_by_subj=subject)
-        if not first:
-            return 0, None
-
-        request = json.dumps({"seq": after + 1, "next_by_subj": subject, "batch": 1}).encode()
-        (response,) = await self._nats.request_all([(f"{self._nats.api}.DIRECT.GET.{stream}", request, None)])
-        headers = {} if isinstance(response, Exception) else response.headers or {}
-        if "Nats-Time-Stamp" not in headers and headers.get("Status") != "404":
-            self._nats.parse_reply(response)  # raises the error
-
-        count = int(headers.get("Nats-Num-Pending", 0)) + 1
-        return count, datetime.fromisoformat(first["message"]["time"]).timestamp()
+        return (await self.fast_paths.measure(topic, [(share, after)]))[0]
 
     async def trim(self, topic: str, share: int, position: int, stored_before: float) -> None:
         stream = STREAM_PREFIX + topic
@@ -147,6 +129,9 @@ class NatsLog:
         await self._nats.call(f"STREAM.PURGE.{stream}", filter=subject, seq=first_kept)
 
     async def notes(self, pattern: str, limit: int) -> Sequence[Note]:
+        if limit and "*" not in pattern:
+            return [note for note in await self._note_reads.call(pattern.partition(".")[0], pattern) if note]
+
         await self._nats.confirm_notes_leader()  # only a leader answers these requests
         get = partial(
             self._nats.call, f"STREAM.MSG.GET.{NOTES_STREAM}", NO_STREAM, NO_MESSAGE, next_by_subj=NOTE_PREFIX + pattern
@@ -164,12 +149,14 @@ class NatsLog:
         return scan(self._nats, pattern)
 
     async def notes_at(self, places: Sequence[str]) -> Sequence[Note]:
-        notes = await get_all(self._nats, [{"last_by_subj": NOTE_PREFIX + place} for place in places])
-        return [note for note in notes if note]
+        return [note for note in await self._read_notes("", places) if note]
+
+    async def _read_notes(self, _kind: str, places: Sequence[str]) -> Sequence[Note | None]:
+        return await get_all(self._nats, [{"last_by_subj": NOTE_PREFIX + place} for place in places])
 
     async def count(self, pattern: str) -> int:
         await self._nats.confirm_notes_leader()
-        count, _ = await self._measure_subject(NOTES_STREAM, NOTE_PREFIX + pattern, 0)
+        count, _ = await _measure_subject(self._nats, NOTES_STREAM, NOTE_PREFIX + pattern, 0)
         return count
 
     async def write(self, notes: Sequence[Note]) -> Sequence[int | None]:
@@ -178,7 +165,41 @@ class NatsLog:
         return [reply.get("seq", note.revision) if reply else None for note, reply in zip(notes, replies, strict=True)]
 
     async def aclose(self) -> None:
+        await self._note_reads.aclose()
         await self._nats.client.close()
+
+
+class _FastPaths(FastPaths):
+    """Reads within the budget, and asks for the state of a stream once for all its partitions."""
+
+    def __init__(self, log: NatsLog, connection: Connection, reader: Reader) -> None:
+        super().__init__(log)
+        self._nats = connection
+        self._reader = reader
+
+    async def read(
+        self, topic: str, partition: int, after: int, account: Account, until: float | None
+    ) -> Sequence[Record]:
+        # Pulls stay short, because only their expiry shows that the consumer and its server still work
+        return await self._reader.read(STREAM_PREFIX + topic, _subject_of(topic, partition), after, account)
+
+    async def measure(self, topic: str, positions: Sequence[tuple[int, int]]) -> Sequence[Extent]:
+        stream = STREAM_PREFIX + topic
+        info = await self._nats.stream_info(stream)
+        end = info["state"]["last_seq"]
+        now = datetime.fromisoformat(info["ts"]).timestamp()
+
+        return [
+            Extent(*await _measure_subject(self._nats, stream, _subject_of(topic, partition), after), end, now)
+            if after < end and info["state"]["messages"]
+            else Extent(0, None, end, now)
+            for partition, after in positions
+        ]
+
+    async def find_expired(self, topic: str, partitions: Collection[int], stored_before: float) -> Collection[int]:
+        state = (await self._nats.stream_info(STREAM_PREFIX + topic))["state"]
+        has_expired = state["messages"] and datetime.fromisoformat(state["first_ts"]).timestamp() <= stored_before
+        return partitions if has_expired else ()
 
 
 class _History(History):
@@ -199,6 +220,26 @@ class _History(History):
 
     async def exists(self, topic: str) -> bool:
         return bool(await self._nats.stream_info(STREAM_PREFIX + topic, NO_STREAM))
+
+
+async def _measure_subject(nats: Connection, stream: str, subject: str, after: int) -> tuple[int, float | None]:
+    """Return how many messages match a subject after a position, and when the first of them was stored.
+
+    The stream leader reports whether there are any. Only a direct get can count them, and a stale replica may serve
+    it, so the count can briefly be too low, but is never wrongly 0.
+    """
+    first = await nats.call(f"STREAM.MSG.GET.{stream}", NO_MESSAGE, seq=after + 1, next_by_subj=subject)
+    if not first:
+        return 0, None
+
+    request = json.dumps({"seq": after + 1, "next_by_subj": subject, "batch": 1}).encode()
+    (response,) = await nats.request_all([(f"{nats.api}.DIRECT.GET.{stream}", request, None)])
+    headers = {} if isinstance(response, Exception) else response.headers or {}
+    if "Nats-Time-Stamp" not in headers and headers.get("Status") != "404":
+        nats.parse_reply(response)  # raises the error
+
+    count = int(headers.get("Nats-Num-Pending", 0)) + 1
+    return count, datetime.fromisoformat(first["message"]["time"]).timestamp()
 
 
 def _build_write_request(note: Note, api: str) -> Request:

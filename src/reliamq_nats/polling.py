@@ -11,23 +11,22 @@ from reliamq_nats.connection import NO_MESSAGE, Connection
 POLL_SECONDS = 0.25
 POLLS = 12
 MAX_MESSAGES = 100
-MAX_BYTES = 2 * 2**20
 
 
-async def poll(nats: Connection, stream: str, subject: str, after: int) -> dict[int, Msg]:
+async def poll(nats: Connection, stream: str, subject: str, after: int, max_bytes: int) -> dict[int, Msg]:
     """Return the next messages of a subject by sequence number, or nothing if none arrives within a few seconds."""
     for _ in range(POLLS):
-        if messages := await _stored_after(nats, stream, subject, after):
+        if messages := await _stored_after(nats, stream, subject, after, max_bytes):
             return messages
         await asyncio.sleep(POLL_SECONDS)
 
     return {}
 
 
-async def _stored_after(nats: Connection, stream: str, subject: str, after: int) -> dict[int, Msg]:
+async def _stored_after(nats: Connection, stream: str, subject: str, after: int, max_bytes: int) -> dict[int, Msg]:
     messages: dict[int, Msg] = {}
     size = 0
-    while len(messages) < MAX_MESSAGES and size < MAX_BYTES:
+    while len(messages) < MAX_MESSAGES and size < max_bytes:
         reply = await nats.call(f"STREAM.MSG.GET.{stream}", NO_MESSAGE, seq=after + 1, next_by_subj=subject)
         if not reply:
             break

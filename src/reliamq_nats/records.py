@@ -14,6 +14,7 @@ from pydantic_core import from_json
 
 from reliamq.logkit import Record, Refused
 from reliamq.parts.pause import wait_for_event
+from reliamq.runtime.read_ahead import Account
 from reliamq.spi import BrokerUnavailable, RejectionReason
 from reliamq.spi.messages import is_structured
 from reliamq_nats.connection import Connection
@@ -26,6 +27,9 @@ KEY_HEADER = "ce-partitionkey"
 TOO_MANY_CONSUMERS = 10026  # a JetStream error code
 PULL_BATCH_SIZE = 500
 PULL_ATTEMPTS = 10
+FIRST_PULL_BYTES = 128 * 2**10
+"""Limits a new consumer, because its share of the budget shrinks while the worker acquires more partitions."""
+MAX_OVERSIZED_PULLS = 8
 NANOSECONDS = 10**9
 STORAGE_FULL_ERROR = re.compile("maximum (bytes|messages)|insufficient|resource limits")
 TOO_LARGE_ERROR = re.compile("exceeds maximum")
@@ -71,6 +75,7 @@ class Reader:
         # The name and delivery count of idle consumers, by position. Several groups can be at the same position.
         self._idle_consumers: dict[object, list[tuple[str, int]]] = {}
         self._batch = PULL_BATCH_SIZE
+        self._oversized_pulls = asyncio.Semaphore(MAX_OVERSIZED_PULLS)
         self._polled = set[str]()
         self._newest: dict[tuple[str, tuple[str, ...]], int] = {}
 
@@ -78,27 +83,32 @@ class Reader:
         """Return the latest storage time in the last batch that was read, in Unix nanoseconds."""
         return self._newest.get((stream, subjects), 0)
 
-    async def read(self, stream: str, subject: str, after: int) -> list[Record]:
+    async def read(self, stream: str, subject: str, after: int, account: Account | None = None) -> list[Record]:
         """Return the next records of one of reliamq's own logs."""
         partition = int(subject.rpartition(".")[2])
-        messages = await self.messages(stream, (subject,), after)
+        messages = await self.messages(stream, (subject,), after, account)
         return [_decode_record(message, partition, position) for position, message in messages.items()]
 
-    async def messages(self, stream: str, subjects: tuple[str, ...], after: int) -> dict[int, Msg]:
+    async def messages(
+        self, stream: str, subjects: tuple[str, ...], after: int, account: Account | None = None
+    ) -> dict[int, Msg]:
         """Return the next messages of a stream by sequence number.
 
         Args:
             stream: The name of the stream.
             subjects: The subject filters. If empty, all subjects are read.
             after: The sequence number after which to read.
+            account: Limits the size of the result. The first message is returned whatever its size.
         """
-        found = await self._fetch(stream, subjects, after)
+        found = await self._fetch(stream, subjects, after, account)
         if found:
             # After a change of leader, the clock may have gone back, so the last message need not be the latest
             self._newest[stream, subjects] = max(int(parse_metadata(message)[2]) for message in found.values())
         return found
 
-    async def _fetch(self, stream: str, subjects: tuple[str, ...], after: int) -> dict[int, Msg]:
+    async def _fetch(
+        self, stream: str, subjects: tuple[str, ...], after: int, account: Account | None
+    ) -> dict[int, Msg]:
         name, delivered = self._take_consumer((stream, subjects, after))
         for attempt in range(PULL_ATTEMPTS):
             if attempt or not name:  # the stream's leader may have changed, although this connection has not
@@ -108,15 +118,23 @@ class Reader:
                 tolerated = [TOO_MANY_CONSUMERS] if can_poll else []
                 consumer = await self.create_consumer(stream, subjects, after, *tolerated)
                 if not consumer:
-                    return await self._poll(stream, subjects[0] if subjects else ">", after)
+                    return await self._poll(stream, subjects[0] if subjects else ">", after, self._max_bytes(account))
 
                 name = consumer["name"]
                 server_limit = consumer["config"].get("max_batch")  # from the server's max_request_batch
                 self._batch = min(PULL_BATCH_SIZE, server_limit or PULL_BATCH_SIZE)
 
             # Statuses: 404 no messages, 408 request expired, 409 max_bytes reached or a conflict, 503 no responders
-            found, status = _without_gap(await self._pull(stream, name), delivered)
-            if status in ("404", "408") or len(found) == self._batch or (found and status == "409"):
+            batch = self._batch
+            max_bytes = self._max_bytes(account, is_first=not delivered)
+            messages = await self._pull(stream, name, batch, max_bytes)
+            if messages and _is_oversized(messages[0]):
+                batch = 1
+                async with self._oversized_pulls:
+                    messages = await self._pull(stream, name, batch, self._max_bytes(None))
+
+            found, status = _without_gap(messages, delivered)
+            if status in ("404", "408") or len(found) == batch or (found and status == "409"):
                 idle = self._idle_consumers.setdefault((stream, subjects, max(found, default=after)), [])
                 idle.append((name, delivered + len(found)))
             if found or status in ("404", "408"):
@@ -129,6 +147,16 @@ class Reader:
 
         raise BrokerUnavailable(self._nats.url, f"no consumer of stream {stream} responds")
 
+    def _max_bytes(self, account: Account | None, *, is_first: bool = False) -> int:
+        """Return the size limit of a pull. All waiting pulls may be answered at once, so they get half the budget.
+
+        That is less than the 64 MiB of pending data at which a server disconnects a slow consumer.
+        """
+        largest = 2 * self._nats.client.max_payload
+        if account is None:
+            return largest
+        return max(1, min(account.room, account.even_share // 2, FIRST_PULL_BYTES if is_first else largest))
+
     def _take_consumer(self, position: object) -> tuple[str, int]:
         """Return an idle consumer at a position and its delivery count. The name is empty if there is none."""
         idle = self._idle_consumers.pop(position, [("", 0)])
@@ -136,7 +164,7 @@ class Reader:
             self._idle_consumers[position] = idle[:-1]
         return idle[-1]
 
-    async def _poll(self, stream: str, subject: str, after: int) -> dict[int, Msg]:
+    async def _poll(self, stream: str, subject: str, after: int, max_bytes: int) -> dict[int, Msg]:
         if stream not in self._polled:
             self._polled.add(stream)
             logger.warning(
@@ -145,7 +173,7 @@ class Reader:
                 stream,
             )
 
-        return await poll(self._nats, stream, subject, after)
+        return await poll(self._nats, stream, subject, after, max_bytes)
 
     async def create_consumer(self, stream: str, subjects: Sequence[str], after: int, *expected: int) -> dict[str, Any]:
         """Create an ephemeral consumer, and return its info. The result is empty for an `expected` error code."""
@@ -160,14 +188,13 @@ class Reader:
         }
         return await self._nats.call(f"CONSUMER.CREATE.{stream}", *expected, stream_name=stream, config=config)
 
-    async def _pull(self, stream: str, name: str) -> list[Msg]:
+    async def _pull(self, stream: str, name: str, batch: int, max_bytes: int) -> list[Msg]:
         """Send one pull request, and return its messages. With `no_wait`, the server waits only for the first."""
         client = await self._nats.connected()
         messages: list[Msg] = []
         complete = asyncio.Event()
-        batch = self._batch
         subject = f"{self._nats.api}.CONSUMER.MSG.NEXT.{stream}.{name}"
-        request = {"batch": batch, "max_bytes": 2 * client.max_payload, "no_wait": True, "expires": 3 * NANOSECONDS}
+        request = {"batch": batch, "max_bytes": max_bytes, "no_wait": True, "expires": 3 * NANOSECONDS}
 
         async def on_message(message: Msg) -> None:
             messages.append(message)
@@ -190,6 +217,11 @@ def parse_metadata(message: Msg) -> list[str]:
     """Return a delivery's stream sequence, consumer sequence and timestamp (nanoseconds) from its reply subject."""
     tokens = message.reply.split(".")
     return tokens[5:8] if len(tokens) == 9 else tokens[7:10]
+
+
+def _is_oversized(reply: Msg) -> bool:
+    """Return whether this is the status by which the server refuses a message that exceeds the pull's `max_bytes`."""
+    return not reply.reply and "Exceeds MaxBytes" in (reply.headers or {}).get("Description", "")
 
 
 def _without_gap(messages: list[Msg], delivered: int) -> tuple[dict[int, Msg], str]:

@@ -12,8 +12,8 @@ from reliamq_postgresql.audit import STANDBY_NAMES
 from reliamq_postgresql.log import PostgresqlLog
 from reliamq_postgresql.pool import Replication
 
-IDLE_CONNECTIONS = 3
-"""Routes, checkpoints and maintenance jobs may each need a connection at the same moment."""
+IDLE_CONNECTIONS = 2
+"""One for the maintenance jobs, and one for heartbeats, routes, checkpoints and the next message."""
 
 
 @dataclass(eq=False)

@@ -14,6 +14,7 @@ import re
 import time
 from collections.abc import Mapping
 from math import inf
+from typing import NamedTuple
 
 from reliamq.parts.pause import wait_for_event
 from reliamq.runtime.outage_log import OutageLog
@@ -25,7 +26,7 @@ from reliamq_postgresql.pool import Pool, Session
 logger = logging.getLogger("reliamq.postgresql")
 
 MAX_WAIT_SECONDS = 5.0
-"""How long a reader waits for new records."""
+"""How long a reader waits for new records, unless it has a deadline of its own."""
 POLL_SECONDS = 2.0
 POOLER_POLL_SECONDS = 0.1
 """The polling interval behind a pooler such as PgBouncer, through which no notifications arrive."""
@@ -38,6 +39,17 @@ BUSY_POLL_SECONDS = 0.01
 PAUSE_SECONDS = 0.003
 """The commits during this pause after a notification share the next one."""
 DETAILED = re.compile(r"\S+( \d{1,5}:\d{1,19})+", re.ASCII)
+
+
+class _Waiter(NamedTuple):
+    partition: int
+    position: int
+    connects: int | None  # if set, the wait ends when the pool has connected again
+    result: asyncio.Future[int | Exception | None]
+
+    def wake(self, result: int | Exception | None) -> None:
+        if not self.result.done():
+            self.result.set_result(result)
 
 
 class Notifier:
@@ -54,7 +66,7 @@ class Notifier:
         self._listener: Session | None = None
         self._wakeup = asyncio.Event()
         self._ends: dict[str, dict[int, int]] = {}  # the last positions of the topics that are read
-        self._waiters: dict[asyncio.Future[int | Exception], tuple[str, int, int]] = {}
+        self._waiters: dict[str, list[_Waiter]] = {}  # by topic
         self._unannounced: dict[tuple[str, int | None], float] = {}  # when each partition grew without a notification
         self._last_detailed: tuple[int, str] | None = None  # the process and the topic of the previous notification
 
@@ -70,7 +82,7 @@ class Notifier:
             payloads = [payload for topic, ends in self._unsent.items() for payload in _payloads(topic, ends)]
             self._unsent = {}
             try:
-                await self._pool.run(statements.NOTIFY, payloads)
+                await self._pool.run(statements.NOTIFY, payloads, urgent=True)
             except (BrokerUnavailable, ConfigurationError) as error:
                 self._failure_log.warning("cannot notify readers, so they will find the messages by polling: %s", error)
             await asyncio.sleep(PAUSE_SECONDS)
@@ -84,41 +96,51 @@ class Notifier:
             if end >= known.get(partition, 0):
                 known[partition] = end
                 self._unannounced.pop((topic, partition), None)
-        self._wake_readers({topic: known})
+        self._wake_readers(topic)
 
-    async def wait_for_records(self, topic: str, partition: int, position: int) -> int | None:
-        """Wait until a partition ends beyond a position, and return its end, or None after `MAX_WAIT_SECONDS`."""
+    async def wait_for_records(
+        self, topic: str, partition: int, position: int, until: float | None = None
+    ) -> int | None:
+        """Wait until a partition ends beyond a position, and return its end, or None after `MAX_WAIT_SECONDS`.
+
+        With `until`, return None at that monotonic time instead, or in the first poll after a reconnect.
+        """
         if topic not in self._ends:
             if not self._ends:
                 self._watch_task = asyncio.create_task(self._watch())
             self._ends[topic] = {}
+            self._waiters[topic] = []
             self._wakeup.set()
 
         if (end := self._ends[topic].get(partition, 0)) > position:
             return end
 
-        waiter: asyncio.Future[int | Exception] = asyncio.get_running_loop().create_future()
-        self._waiters[waiter] = topic, partition, position
+        loop = asyncio.get_running_loop()
+        waiter = _Waiter(partition, position, None if until is None else self._pool.connects, loop.create_future())
+        timer = loop.call_later(MAX_WAIT_SECONDS if until is None else until - time.monotonic(), waiter.wake, None)
+        self._waiters[topic].append(waiter)
         try:
-            await asyncio.wait([waiter], timeout=MAX_WAIT_SECONDS)
+            result = await waiter.result
         finally:
-            del self._waiters[waiter]
+            timer.cancel()
+            self._waiters[topic].remove(waiter)
 
-        result = waiter.result() if waiter.done() else None
         if isinstance(result, Exception):
             raise result
         return result
 
-    def _wake_readers(self, ends: Mapping[str, Mapping[int, int]]) -> None:
-        """Wake the readers whose partition ends beyond their position. `ends` is by topic and partition."""
-        for waiter, (topic, partition, position) in self._waiters.items():
-            if topic in ends and not waiter.done() and (end := ends[topic].get(partition, 0)) > position:
-                waiter.set_result(end)
+    def _wake_readers(self, topic: str) -> None:
+        ends = self._ends[topic]
+        for waiter in self._waiters[topic]:
+            if (end := ends.get(waiter.partition, 0)) > waiter.position:
+                waiter.wake(end)
+            elif waiter.connects not in (None, self._pool.connects):
+                waiter.wake(None)
 
     def _fail_readers(self, error: Exception) -> None:
-        for waiter in self._waiters:
-            if not waiter.done():
-                waiter.set_result(error)
+        for waiters in self._waiters.values():
+            for waiter in waiters:
+                waiter.wake(error)
 
     async def _watch(self) -> None:
         while True:
@@ -129,7 +151,8 @@ class Notifier:
             except Exception as error:  # each waiting reader raises it
                 self._fail_readers(error)
             else:
-                self._wake_readers(self._ends)
+                for topic in self._ends:
+                    self._wake_readers(topic)
 
             if started_at < max(self._unannounced.values(), default=-inf) + BUSY_SECONDS:
                 interval = BUSY_POLL_SECONDS

@@ -2,8 +2,9 @@
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+import time
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
@@ -20,6 +21,10 @@ logger = logging.getLogger("reliamq.postgresql")
 CONNECT_SECONDS = 5.0
 STATEMENT_SECONDS = 10.0
 CLOSE_SECONDS = 2.0
+IDLE_SECONDS = 30.0
+"""A connection beyond those that the pool keeps is closed after this time without a statement."""
+BACKGROUND_WAIT_SECONDS = 1.0
+"""How long a statement that is not urgent waits for a kept connection, before it may open another."""
 
 CLIENT_ERRORS = (asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.InternalClientError, OSError)
 URL_ERRORS = (
@@ -90,11 +95,13 @@ class Session:
     Attributes:
         connection: The asyncpg connection, once it is open.
         direct: Whether there is no pooler such as PgBouncer in between, so that prepared statements and `LISTEN` work.
+        used_at: The monotonic time at which it returned to the pool.
     """
 
     def __init__(self, log_warning: Callable[[str], None]) -> None:
         self.connection: Any = None
         self.direct = False
+        self.used_at = 0.0
         self._log_warning = log_warning
         self._needs_transaction = False
         self._replication_cancelled = False
@@ -182,7 +189,7 @@ class Session:
 
 
 class Pool:
-    """Opens connections on demand.
+    """Opens connections on demand, and closes those that are no longer needed.
 
     Args:
         url: The URL without secrets, for errors.
@@ -199,12 +206,23 @@ class Pool:
         self._source = source
         self._dsns = list(dsns)
         self._slots = asyncio.Semaphore(size)
-        self._idle: list[Session] = []
+        # Urgent statements queue here and not for the slots, so that a heartbeat does not wait behind all of them
+        self._urgent_slots = asyncio.Semaphore(size)
+        self._kept = 1
+        self._background_slots = asyncio.Semaphore(self._kept)
+        self._idle: list[Session] = []  # the most recently used is last, and is used next
+        self._shrink_timer: asyncio.TimerHandle | None = None
         self._closing: set[asyncio.Task[None]] = set()
         self._replication = replication
         self._listener: Session | None = None
         self._warning_throttle = LogThrottle()
         self.connects = 0
+
+    def keep(self, count: int) -> None:
+        """Never shrink below this many connections."""
+        while self._kept < count:
+            self._kept += 1
+            self._background_slots.release()
 
     def _log_warning(self, message: str) -> None:
         """Log a warning of the server. Some come with every transaction, so they are rate limited."""
@@ -260,20 +278,21 @@ class Pool:
                 if not dsns or not host_failed or not isinstance(error, BrokerUnavailable):
                     raise
 
-    async def run(self, statement: str, *values: object, durable: bool = False) -> list[Any]:
+    async def run(self, statement: str, *values: object, durable: bool = False, urgent: bool = False) -> list[Any]:
         """Run a statement in its own transaction, and return its rows. If the call is cancelled, it may have committed.
 
         Args:
             statement: The SQL.
             *values: Its parameters.
             durable: Whether it is a write that must be replicated, if replication is required.
+            urgent: Whether messages wait for it, so that the pool grows at once if no connection is free.
 
         Raises:
             CommitInDoubt: The statement may have committed.
             BrokerUnavailable: In all other cases, the statement had no effect.
             ConfigurationError: The statement had no effect.
         """
-        async with self._slots:
+        async with self._urgent_slots if urgent else self._background_slot(), self._slots:
             self._idle = [session for session in self._idle if not session.connection.is_closed()]
             session = self._idle.pop() if self._idle else await self.connect()
 
@@ -290,8 +309,33 @@ class Pool:
                     self._discard_unused()
                 raise
 
+            session.used_at = time.monotonic()
             self._idle.append(session)
+            if self._shrink_timer is None:
+                self._shrink()
             return rows
+
+    @asynccontextmanager
+    async def _background_slot(self) -> AsyncIterator[None]:
+        """Keep the periodic statements of an idle process from growing the pool whenever they coincide."""
+        has_slot = False
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(BACKGROUND_WAIT_SECONDS):
+                    has_slot = await self._background_slots.acquire()
+            yield
+        finally:
+            if has_slot:
+                self._background_slots.release()
+
+    def _shrink(self) -> None:
+        """Close the surplus connections that have been idle for long enough, and set a timer for the next."""
+        self._shrink_timer = None
+        while len(self._idle) > self._kept:
+            if (left := self._idle[0].used_at + IDLE_SECONDS - time.monotonic()) > 0:
+                self._shrink_timer = asyncio.get_running_loop().call_later(left, self._shrink)
+                return
+            self.discard(self._idle.pop(0))
 
     async def _run_replicated(self, session: Session, statement: str, *values: object) -> list[Any]:
         before = await session.replication_state()
@@ -318,6 +362,8 @@ class Pool:
         closing.add_done_callback(self._closing.discard)
 
     async def aclose(self) -> None:
+        if self._shrink_timer is not None:
+            self._shrink_timer.cancel()
         while self._idle:
             self.discard(self._idle.pop())
         await asyncio.gather(*self._closing)

@@ -1,71 +1,66 @@
-"""Reads several partitions in one statement. An append usually wakes many readers at once, each for a few records."""
+"""Reads and measures several partitions in one statement. An append usually wakes many readers at once."""
 
-import asyncio
+import time
+from collections.abc import Collection, Sequence
+from contextlib import nullcontext
+from math import inf
 from operator import attrgetter
-from typing import NamedTuple
 
 from pydantic_core import from_json
 
-from reliamq.logkit import Record
-from reliamq.runtime.tasks import end_tasks
+from reliamq.logkit import Extent, Log, Record
+from reliamq.logkit.combiner import Combiner
+from reliamq.logkit.fast_paths import FastPaths
+from reliamq.runtime.read_ahead import Account
 from reliamq_postgresql import statements
+from reliamq_postgresql.notifications import Notifier
 from reliamq_postgresql.pool import Pool
+from reliamq_postgresql.queries import Queries
 
 MAX_PARTITIONS_PER_STATEMENT = 16
 """Bounds the size of a result, which must arrive within the statement timeout."""
+MAX_BYTES_PER_PARTITION = 2 * 2**20
+ACTIVE_SECONDS = 10.0
 
 
-class _Request(NamedTuple):
-    partition: int
-    after: int
-    result: asyncio.Future[list[Record] | Exception]
+class Reader(FastPaths):
+    """See `FastPaths`."""
 
+    concurrency = 128  # concurrent calls share their statements
 
-class Reader:
-    """Combines the reads of one topic that begin in the same iteration of the event loop."""
-
-    def __init__(self, pool: Pool) -> None:
+    def __init__(self, log: Log, pool: Pool, notifier: Notifier, queries: Queries) -> None:
+        super().__init__(log)
         self._pool = pool
-        self._unsent: dict[str, list[_Request]] = {}  # by topic
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._notifier = notifier
+        self._queries = queries
+        self._reads = Combiner(self._fetch, MAX_PARTITIONS_PER_STATEMENT)
+        self._found_at = -inf
 
-    async def read(self, topic: str, partition: int, after: int) -> list[Record]:
-        """Return the next records of a partition, without waiting for new ones. Raises the errors of `Pool.run`."""
-        requests = self._unsent.get(topic)
-        if requests is None or len(requests) == MAX_PARTITIONS_PER_STATEMENT:
-            requests = []
-            self._unsent[topic] = requests
-            # A separate task, so that cancelling one reader does not affect the others
-            task = asyncio.create_task(self._answer(topic, requests))
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
+    @property
+    def is_active(self) -> bool:
+        """Whether records were read within the last `ACTIVE_SECONDS`."""
+        return time.monotonic() < self._found_at + ACTIVE_SECONDS
 
-        request = _Request(partition, after, asyncio.get_running_loop().create_future())
-        requests.append(request)
+    async def read(
+        self, topic: str, partition: int, after: int, account: Account | None, until: float | None
+    ) -> Sequence[Record]:
+        end = await self._notifier.wait_for_records(topic, partition, after, until)
+        if end is None:
+            return ()
 
-        result = await request.result
-        if isinstance(result, Exception):
-            raise result
-        return result
+        max_bytes = min(max(1, account.room), MAX_BYTES_PER_PARTITION) if account else MAX_BYTES_PER_PARTITION
+        with account.reserving(max_bytes) if account else nullcontext():
+            (records,) = await self._reads.call(topic, (partition, after, max_bytes))
 
-    async def _answer(self, topic: str, requests: list[_Request]) -> None:
-        if self._unsent.get(topic) is requests:
-            del self._unsent[topic]
+        if not records:  # all records up to the end have been trimmed
+            await self._notifier.wait_for_records(topic, partition, end)
+        return records
 
-        results: list[list[Record] | Exception]
-        try:
-            results = [*await self._fetch(topic, requests)]
-        except Exception as error:  # each reader raises it
-            results = [error] * len(requests)
-
-        for request, result in zip(requests, results, strict=True):
-            if not request.result.cancelled():
-                request.result.set_result(result)
-
-    async def _fetch(self, topic: str, requests: list[_Request]) -> list[list[Record]]:
-        partitions = [request.partition for request in requests]
-        positions = [request.after for request in requests]
-        rows = await self._pool.run(statements.READ, topic, partitions, positions)
+    async def _fetch(self, topic: str, requests: Sequence[tuple[int, int, int]]) -> list[list[Record]]:
+        partitions, positions, limits = zip(*requests, strict=True)
+        rows = await self._pool.run(statements.READ, topic, partitions, positions, limits, urgent=self.is_active)
+        if rows:
+            self._found_at = time.monotonic()
 
         records: list[list[Record]] = [[] for _ in requests]
         for index, position, key, attributes, body in rows:
@@ -74,6 +69,17 @@ class Reader:
         # Sorted here, because the server would write a large result to disk in order to sort it
         return [sorted(found, key=attrgetter("position")) for found in records]
 
+    async def measure(self, topic: str, positions: Sequence[tuple[int, int]]) -> Sequence[Extent]:
+        results = await self._queries.combined(statements.MEASURE, [(topic, *position) for position in positions])
+        return [Extent(*row) for (row,) in results]
+
+    async def find_expired(self, topic: str, partitions: Collection[int], stored_before: float) -> Collection[int]:
+        extents = await self.measure(topic, [(partition, 0) for partition in partitions])
+        return [
+            partition
+            for partition, extent in zip(partitions, extents, strict=True)
+            if extent.first_at is not None and extent.first_at <= stored_before
+        ]
+
     async def aclose(self) -> None:
-        """Cancel the statements that are still running. Their readers must have ended."""
-        await end_tasks(list(self._tasks))
+        await self._reads.aclose()

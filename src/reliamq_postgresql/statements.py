@@ -41,10 +41,10 @@ FROM ends
 END_POSITIONS = "SELECT topic, share, last_position FROM reliamq_share WHERE topic = ANY ($1::text[])"
 NOTIFY = "SELECT pg_notify('reliamq_broker', payload) FROM unnest($1::text[]) AS payload"
 
-# For each requested partition, up to 500 records, ending with the one that reaches 2 MiB
+# For each requested partition, up to 500 records, ending with the one that reaches its size limit
 READ = """
 SELECT request.ordinal - 1, position, key, attributes, body
-FROM unnest($2::smallint[], $3::bigint[]) WITH ORDINALITY AS request (share, after, ordinal)
+FROM unnest($2::smallint[], $3::bigint[], $4::bigint[]) WITH ORDINALITY AS request (share, after, max_bytes, ordinal)
 CROSS JOIN LATERAL (
   SELECT *, sum(size) OVER (ORDER BY position) - size AS before
   FROM (
@@ -55,21 +55,25 @@ CROSS JOIN LATERAL (
     LIMIT 500
   ) AS next
 ) AS sized
-WHERE before < 2097152
+WHERE before < max_bytes
 """
 
 MEASURE = f"""
 SELECT
+  request.ordinal - 1,
   coalesce(last_number - number + 1, 0),
   position::float8 / 1e6,
   coalesce(last_position, 0),
   now::float8 / 1e6
 FROM (SELECT {NOW} AS now) AS clock
-LEFT JOIN reliamq_share ON topic = $1 AND share = $2
-LEFT JOIN (
+CROSS JOIN unnest($1::text[], $2::smallint[], $3::bigint[]) WITH ORDINALITY AS request (topic, share, after, ordinal)
+LEFT JOIN LATERAL (
+  SELECT last_position, last_number FROM reliamq_share WHERE topic = request.topic AND share = request.share LIMIT 1
+) AS last ON true
+LEFT JOIN LATERAL (
   SELECT position, number
   FROM reliamq_record
-  WHERE topic = $1 AND share = $2 AND position > $3
+  WHERE topic = request.topic AND share = request.share AND position > request.after
   ORDER BY position
   LIMIT 1
 ) AS first ON true
@@ -91,11 +95,27 @@ WITH removed AS (
 SELECT count(*) FROM removed
 """
 
-MATCHING = "FROM reliamq_note WHERE place BETWEEN $1 AND $2 AND place LIKE $3"
-NOTES = f"SELECT place, content, revision {MATCHING} ORDER BY revision LIMIT $4"
-NOTES_AFTER = f"SELECT place, content, revision {MATCHING} AND place > $4 ORDER BY place LIMIT $5"
-NOTES_AT = "SELECT place, content, revision FROM reliamq_note WHERE place = ANY ($1::text[])"
-COUNT = f"SELECT count(*) {MATCHING}"
+PATTERNS = """
+unnest($1::text[], $2::text[], $3::text[], $4::bigint[]) WITH ORDINALITY AS request (low, high, pattern, most, ordinal)
+"""
+MATCHING = "FROM reliamq_note WHERE place BETWEEN low AND high AND place LIKE pattern"
+NOTES = f"""
+SELECT ordinal - 1, place, content, revision
+FROM {PATTERNS} CROSS JOIN LATERAL (SELECT * {MATCHING} ORDER BY revision LIMIT most) AS found
+"""
+COUNT = f"SELECT ordinal - 1, (SELECT count(*) FROM (SELECT {MATCHING} LIMIT most) AS found) FROM {PATTERNS}"
+NOTES_AT = """
+SELECT ordinal - 1, place, content, revision
+FROM unnest($1::text[]) WITH ORDINALITY AS request (wanted, ordinal)
+CROSS JOIN LATERAL (SELECT * FROM reliamq_note WHERE place = wanted LIMIT 1) AS found
+"""
+NOTES_AFTER = """
+SELECT place, content, revision
+FROM reliamq_note
+WHERE place BETWEEN $1 AND $2 AND place LIKE $3 AND place > $4
+ORDER BY place
+LIMIT $5
+"""
 
 # Like positions, revisions are timestamps in microseconds, so they reflect the order of writes and are never reused.
 # With a plain equality in the joins, a plan that was made for an empty table would scan the whole index
@@ -133,4 +153,30 @@ replaced AS (
 )
 SELECT *, {DURABLE_COMMIT}
 FROM (TABLE changed UNION ALL TABLE removed UNION ALL TABLE added UNION ALL TABLE replaced) AS done
+"""
+
+# Replaces unrelated notes. It skips locked rows, so that it cannot deadlock, and one group cannot block the others.
+# For each note it returns the new revision, if any, and whether the note had the wanted revision at the start.
+REPLACE_UNLOCKED = f"""
+WITH given AS (
+  SELECT *
+  FROM unnest($1::text[], $2::bytea[], $3::bigint[]) WITH ORDINALITY AS given (place, content, wanted, number)
+),
+locked AS MATERIALIZED (
+  SELECT given.*
+  FROM given
+  CROSS JOIN LATERAL (
+    SELECT FROM reliamq_note WHERE place = given.place AND revision = wanted FOR NO KEY UPDATE SKIP LOCKED
+  ) AS note
+),
+changed AS (
+  UPDATE reliamq_note AS old
+  SET content = locked.content, revision = greatest(revision + 1, {NOW} + number)
+  FROM locked
+  WHERE old.place = ANY (ARRAY[locked.place]) AND revision = wanted
+  RETURNING number, revision
+)
+SELECT revision, wanted = (SELECT revision FROM reliamq_note WHERE place = given.place), {DURABLE_COMMIT}
+FROM given LEFT JOIN changed USING (number)
+ORDER BY number
 """

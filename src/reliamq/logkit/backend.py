@@ -10,12 +10,14 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, Self
 
+from reliamq.logkit.balance import Balance
 from reliamq.logkit.catalog import LogStorage, add_partitions, read_declaration
 from reliamq.logkit.checkpoints import LogCheckpoints
 from reliamq.logkit.contract import ForeignStream, Log
 from reliamq.logkit.dead_letters import LogDeadLetters
 from reliamq.logkit.declarations import Declarations, RedeclaringStorage
 from reliamq.logkit.external import ExternalAwareStatus, ExternalAwareStorage, ExternalLog
+from reliamq.logkit.fast_paths import for_each
 from reliamq.logkit.groups import delete_group, list_groups
 from reliamq.logkit.identity import read_identity
 from reliamq.logkit.member import Member
@@ -25,6 +27,7 @@ from reliamq.logkit.publisher import LogPublisher
 from reliamq.logkit.settings import LogSettings
 from reliamq.logkit.status import LogStatus
 from reliamq.logkit.subscription import LogSubscription
+from reliamq.logkit.ticker import Ticker
 from reliamq.parts.backend import check_lease
 from reliamq.parts.closing import close_in_time
 from reliamq.parts.pending import Listing, NewListing, TopicGroup
@@ -69,6 +72,7 @@ class LogBackend:
     def __post_init__(self) -> None:
         self._logs = dict[asyncio.AbstractEventLoop, Log]()
         self._users = Counter[asyncio.AbstractEventLoop]()
+        self._shared_by_members = dict[asyncio.AbstractEventLoop, tuple[Ticker, Balance]]()
         self._declarations = Declarations()
 
     @asynccontextmanager
@@ -84,6 +88,7 @@ class LogBackend:
             self._users[loop] -= 1
             if not self._users[loop]:
                 del self._users[loop], self._logs[loop]
+                self._shared_by_members.pop(loop, None)
                 await close_in_time(log.aclose(), self.url)
 
     def _log_of(self, log: Log, topic: str) -> Log:
@@ -123,7 +128,8 @@ class LogBackend:
         check_lease(topic, group, lease)
         async with self._log() as log:
             redeclare = partial(self._redeclaring(log).redeclare, topic, group)
-            member = Member(self._log_of(log, topic), self.url, topic, group, self.settings, redeclare)
+            ticker, balance = self._shared_by_members.setdefault(asyncio.get_running_loop(), (Ticker(), Balance()))
+            member = Member(self._log_of(log, topic), self.url, topic, group, self.settings, redeclare, ticker, balance)
             subscription = LogSubscription(member, group, lease, self.settings.member_timeout_seconds)
             async with present(member, subscription.watch(), name=member.label):
                 yield subscription
@@ -174,7 +180,8 @@ class LogBackend:
     async def count_partitions(self, topics: Sequence[str]) -> Mapping[str, int]:
         """Return the number of partitions of each existing topic; see `reliamq.spi.AddsPartitions`."""
         async with self._log() as log:
-            return {topic: found.partitions for topic in topics if (found := await read_declaration(log, topic))}
+            declarations = await for_each(log, partial(read_declaration, log), topics)
+            return {topic: found.partitions for topic, found in zip(topics, declarations, strict=True) if found}
 
     async def add_partitions(self, topic: str, count: int, *, dry_run: bool = False) -> None:
         """Raise the number of partitions of a topic; see `reliamq.spi.AddsPartitions`."""
@@ -184,7 +191,8 @@ class LogBackend:
     async def list_groups(self, topics: Sequence[str]) -> Mapping[str, GroupListing]:
         """List the groups that any application has declared; see `reliamq.spi.ListsGroups`."""
         async with self._log() as log:
-            return {topic: await list_groups(self._log_of(log, topic), topic) for topic in topics}
+            listings = await for_each(log, lambda topic: list_groups(self._log_of(log, topic), topic), topics)
+            return dict(zip(topics, listings, strict=True))
 
     async def delete_group(self, topic: str, group: str) -> None:
         """Delete a group that has no live consumer; see `reliamq.spi.DeletesGroups`."""

@@ -7,6 +7,7 @@ from math import ceil
 
 from reliamq.logkit.codec import decode_name, encode_name, pack, place_of, unpack_values
 from reliamq.logkit.contract import Log, Note, PagedNotes
+from reliamq.logkit.fast_paths import fast_paths_of, for_each
 from reliamq.logkit.history import Truncation, history_of
 from reliamq.logkit.partition import CommittedState
 from reliamq.logkit.partition_counts import check_partition_count, partition_findings
@@ -89,12 +90,14 @@ async def read_progress(log: Log, topic: str, group: str, partitions: Collection
 
     The name of the group must already be encoded.
     """
-    # The notes are read individually, because a broker may never finish listing notes that keep changing
-    notes: list[Note] = []
-    for place in [f"progress.{encode_name(topic)}.{group}.{partition}" for partition in partitions]:
-        notes += await log.notes(place, 1) or [Note(place, CommittedState().packed(), 0)]
+    # The notes are read by key, because a broker may never finish listing notes that keep changing
+    places = [f"progress.{encode_name(topic)}.{group}.{partition}" for partition in partitions]
+    if isinstance(log, PagedNotes):
+        found = {note.place: note for note in await log.notes_at(places)}
+    else:
+        found = {note.place: note for place in places for note in await log.notes(place, 1)}
 
-    return notes
+    return [found.get(place) or Note(place, CommittedState().packed(), 0) for place in places]
 
 
 async def surviving_progress(log: Log, topic: str, note: Note) -> tuple[CommittedState, Truncation | None]:
@@ -107,7 +110,11 @@ async def surviving_progress(log: Log, topic: str, note: Note) -> tuple[Committe
 
 async def trim(log: Log, topic: str, partitions: Collection[int], now: float) -> None:
     """Delete the records that every group has finished and that are older than the retention (C9)."""
-    if (declaration := await read_declaration(log, topic)) is None:
+    if not partitions or (declaration := await read_declaration(log, topic)) is None:
+        return
+
+    partitions = await fast_paths_of(log).find_expired(encode_name(topic), partitions, now - declaration.retention)
+    if not partitions:
         return
 
     notes = [await read_progress(log, topic, group, partitions) for group in declaration.groups]
@@ -156,18 +163,17 @@ class LogStorage:
     async def declare(self, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
         _check_partition_counts(topics)
         await self._log.create([encode_name(spec.name) for spec in topics])
+        return [finding for findings in await for_each(self._log, self._declare, topics) for finding in findings]
 
-        findings: list[Finding] = []
-        for spec in topics:
-            declaration = await self._declare_topic(spec)
-            self._partition_counts[spec.name] = declaration.partitions
-            for group in spec.groups:
-                await self._store_name(spec.name, group.name)
-                if encode_name(group.name) not in declaration.groups:
-                    await self._declare_group(spec.name, group, declaration.partitions)
-            findings += self._differences(spec, declaration)
+    async def _declare(self, spec: TopicSpec) -> Sequence[Finding]:
+        declaration = await self._declare_topic(spec)
+        self._partition_counts[spec.name] = declaration.partitions
+        for group in spec.groups:
+            await self._store_name(spec.name, group.name)
+            if encode_name(group.name) not in declaration.groups:
+                await self._declare_group(spec.name, group, declaration.partitions)
 
-        return findings
+        return list(self._differences(spec, declaration))
 
     async def _declare_topic(self, spec: TopicSpec) -> TopicDeclaration:
         """Create the note of a topic, or raise its limits. Retry if another process has written it first."""
@@ -210,7 +216,7 @@ class LogStorage:
 
     async def audit(self, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
         _check_partition_counts(topics)
-        findings = [finding for spec in topics for finding in await self._audit(spec)]
+        findings = [finding for of_topic in await for_each(self._log, self._audit, topics) for finding in of_topic]
         return list(dict.fromkeys(findings))  # the findings of a server are repeated for each topic
 
     async def _audit(self, spec: TopicSpec) -> Sequence[Finding]:

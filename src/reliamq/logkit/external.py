@@ -6,6 +6,7 @@ from dataclasses import replace
 from reliamq.logkit.catalog import LogStorage
 from reliamq.logkit.codec import encode_name, place_of, record_of
 from reliamq.logkit.contract import END_OF_LOG, Extent, ForeignStream, Log, Note, Record
+from reliamq.logkit.fast_paths import for_each
 from reliamq.logkit.history import history_of
 from reliamq.logkit.partition import CommittedState
 from reliamq.logkit.status import LogStatus
@@ -116,5 +117,8 @@ class ExternalAwareStatus:
         self._open_external = open_external
 
     async def read(self, topics: Sequence[TopicSpec]) -> Sequence[GroupStatus]:
-        logs = [(spec, self._open_external(spec.name, spec.foreign) if spec.foreign else self._log) for spec in topics]
-        return [status for spec, log in logs for status in await LogStatus(log).read([spec])]
+        return [status for statuses in await for_each(self._log, self._read_topic, topics) for status in statuses]
+
+    async def _read_topic(self, spec: TopicSpec) -> Sequence[GroupStatus]:
+        log = self._open_external(spec.name, spec.foreign) if spec.foreign else self._log
+        return await LogStatus(log).read_topic(spec)

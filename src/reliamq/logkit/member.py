@@ -7,18 +7,19 @@ its own entry with a periodic heartbeat. It acquires unassigned partitions up to
 import asyncio
 import logging
 import os
-import random
 import socket
 import time
 import uuid
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+from reliamq.logkit.balance import Balance, GroupView
 from reliamq.logkit.catalog import read_declaration, trim
 from reliamq.logkit.codec import encode_name, pack, place_of, unpack_values
 from reliamq.logkit.contract import END_OF_LOG, Log, Note
 from reliamq.logkit.ownership import Ownership
 from reliamq.logkit.settings import LogSettings
+from reliamq.logkit.ticker import Ticker
 from reliamq.parts.closing import CLOSE_SECONDS
 from reliamq.parts.presence import Presence
 from reliamq.runtime.tasks import background_tasks, end_tasks, run_shielded
@@ -27,6 +28,10 @@ from reliamq.spi import BrokerUnavailable, ConfigurationError
 logger = logging.getLogger("reliamq.logkit")
 
 HEARTBEATS_PER_TIMEOUT = 10
+QUIET_HEARTBEATS = 3
+"""A consumer without messages reads the note in every heartbeat, but renews its entry in only one of this many."""
+JOINING_HEARTBEATS = 2
+"""A new consumer swaps no place for this long, because its worker may still be joining other groups."""
 REBALANCE_POLL_SECONDS = 0.05
 """The minimum interval between heartbeats while partitions are being reassigned."""
 SAFE_TIMEOUT_FRACTION = 0.7
@@ -40,7 +45,7 @@ Members = dict[str, dict[str, Any]]
 
 
 def live_members(note: Note, now: float) -> Members:
-    """Return the live consumers in the order in which they joined, each with `until` and `shares`."""
+    """Return the live consumers in the order that decides their quotas, each with `until` and `shares`."""
     return {name: entry for name, entry in unpack_values(note)["members"].items() if entry["until"] > now}
 
 
@@ -54,6 +59,8 @@ class Member(Presence):
         group: The name of the group.
         settings: The session timeout and the trim interval.
         redeclare: Declares the topic and the group again if the broker has lost them.
+        ticker: Shared by all consumers of the log.
+        balance: Shared by all consumers of the log.
     """
 
     def __init__(
@@ -64,12 +71,17 @@ class Member(Presence):
         group: str,
         settings: LogSettings,
         redeclare: Callable[[], Awaitable[None]],
+        ticker: Ticker,
+        balance: Balance,
     ) -> None:
         super().__init__(f"group '{group}' on '{topic}'", logger, ())
         self._log = log
         self._url = url
         self._topic = topic
         self._settings = settings
+        self._ticker = ticker
+        self._balance = balance
+        self._interval = settings.member_timeout_seconds / HEARTBEATS_PER_TIMEOUT
         self._name = f"{socket.gethostname()}-{os.getpid()}-{uuid.uuid4().hex[:8]}"
         self._place = place_of("group", topic, group)
         self.ownership = Ownership(log, topic, group, self, redeclare)
@@ -79,6 +91,7 @@ class Member(Presence):
         self._clock_offset = 0.0
         self._renewed_at = -float("inf")
         self._surplus_since = 0.0
+        self._may_swap_at = 0.0
 
     @property
     def is_sure(self) -> bool:
@@ -97,9 +110,13 @@ class Member(Presence):
 
         try:
             async with background_tasks(self._trim_periodically()):
-                while not self.is_idle():  # noqa: ASYNC110  # each iteration polls the broker
-                    await asyncio.sleep(await self._heartbeat())
+                while not self.is_idle():
+                    if await self._heartbeat():
+                        await self._ticker.wait(self._interval)
+                    else:
+                        await self._ticker.wait(REBALANCE_POLL_SECONDS, jitter=2 * REBALANCE_POLL_SECONDS)
         finally:
+            self._balance.forget(self._place)
             await run_shielded(self._leave())
 
     async def _read_declaration(self) -> None:
@@ -115,16 +132,14 @@ class Member(Presence):
         if not self._clock_offset or time.monotonic() - asked_at < 1:  # a slow response would set this clock back
             self._clock_offset = extent.now - time.monotonic()
 
-    async def _heartbeat(self) -> float:
-        """Run one heartbeat, and return the seconds until the next."""
+    async def _heartbeat(self) -> bool:
+        """Run one heartbeat. Return False if partitions are being reassigned, so that the next must follow soon."""
         try:
-            if not await self._rebalance():
-                return REBALANCE_POLL_SECONDS * random.uniform(1, 3)  # noqa: S311  # jitter, not a secret
+            return await self._rebalance()
         except (BrokerUnavailable, ConfigurationError) as error:  # handlers may be running, so the partitions are kept
             self.joined = self.is_sure
             self.fail(self.label, error)
-
-        return self._settings.member_timeout_seconds / HEARTBEATS_PER_TIMEOUT
+            return True
 
     async def _rebalance(self) -> bool:
         """Renew this consumer's entry, and acquire or revoke partitions. Return whether it now has its exact quota."""
@@ -151,15 +166,22 @@ class Member(Presence):
         listed = entry.get("shares")
         self.ownership.drop([partition for partition in partitions.values() if partition.number not in (listed or ())])
 
-        members = {**live_members(notes[0], began + self._clock_offset), self._name: {"shares": list(partitions)}}
+        if not entry:
+            self._may_swap_at = began + JOINING_HEARTBEATS * self._interval
+
+        live = live_members(notes[0], began + self._clock_offset)
+        live[self._name] = {"shares": list(partitions), "worker": self._balance.worker}
+        members = self._balanced(live, began)
         quota = count // len(members) + (list(members).index(self._name) < count % len(members))
         unassigned = set(range(count)).difference(*(member["shares"] for member in members.values()))
         assigned = sorted([*partitions, *sorted(unassigned)[: max(0, quota - len(partitions))]])
 
-        if assigned != listed or began - self._renewed_at > timeout / HEARTBEATS_PER_TIMEOUT / 2:
-            members[self._name] = {"until": began + self._clock_offset + timeout, "shares": assigned}
+        if assigned != listed or members is not live or self._is_renewal_due(began):
+            members[self._name] |= {"until": began + self._clock_offset + timeout, "shares": assigned}
             if not all(await self._log.write([Note(self._place, pack({"members": members}), notes[0].revision)])):
                 return False
+            if not self.is_sure:  # deliveries have been waiting for this renewal
+                self.changed.set()
             self._renewed_at = began
             self.joined = True
             self._confirmed_until = members[self._name]["until"]
@@ -169,11 +191,39 @@ class Member(Presence):
             self.had_share = True
 
         await self._revoke(len(partitions) - quota)
-        await self.ownership.store(list(partitions.values()))
+        await self.ownership.maintain()
         return len(assigned) == len(partitions) == quota
+
+    def _balanced(self, members: Members, now: float) -> Members:
+        """Return the consumers, or a copy in another order if this worker takes over a partition; see `.balance`."""
+        self._observe(members)
+        if now < self._may_swap_at or (index := self._balance.find_swap(self._place)) is None:
+            return members
+
+        names = list(members)
+        names[names.index(self._name)] = names[index]
+        names[index] = self._name
+        swapped = {name: members[name] for name in names}
+        self._observe(swapped)  # before the write, because the other groups decide in the meantime
+        return swapped
+
+    def _observe(self, members: Members) -> None:
+        # Version 0.3 stores no worker, but its names begin with the host and the process id
+        workers = tuple(entry.get("worker") or name.rpartition("-")[0] for name, entry in members.items())
+        self._balance.observe(self._place, GroupView(self._partition_count, workers))
+
+    def _is_renewal_due(self, now: float) -> bool:
+        if not self.joined or self.ownership.written_at > self._renewed_at or self.handed():
+            return now - self._renewed_at > self._interval / 2
+
+        period = QUIET_HEARTBEATS * self._interval
+        return now // period != self._renewed_at // period  # all quiet consumers renew in the same heartbeat
 
     async def _revoke(self, surplus: int) -> None:
         """Pause `surplus` partitions, and release each as soon as it has no unsettled deliveries."""
+        if surplus <= 0 and not self._surplus_since:
+            return
+
         now = time.monotonic()
         self._surplus_since = (self._surplus_since or now) if surplus > 0 else 0.0
         is_waiting = (now - self._surplus_since) % REVOKE_RETRY_SECONDS < REVOKE_WAIT_SECONDS
@@ -211,7 +261,7 @@ class Member(Presence):
 
     async def _trim_periodically(self) -> None:
         while True:
-            await asyncio.sleep(self._settings.trim_interval_seconds)
+            await self._ticker.wait(self._settings.trim_interval_seconds)
             try:
                 await self._sync_clock()
                 await trim(

@@ -9,10 +9,12 @@ import logging
 import time
 import uuid
 from collections.abc import Awaitable, Callable, Collection, Sequence
+from math import ceil, inf
 
 from reliamq.logkit.catalog import read_progress, surviving_progress
 from reliamq.logkit.codec import encode_name, unpack_record
 from reliamq.logkit.contract import Log, Note, Record
+from reliamq.logkit.fast_paths import fast_paths_of
 from reliamq.logkit.history import history_of
 from reliamq.logkit.partition import PERIOD_SECONDS, RETURN_EARLY_SECONDS, CommittedState, Partition
 from reliamq.logkit.tombstones import read_tombstone
@@ -25,6 +27,8 @@ from reliamq.spi import BrokerUnavailable, ConfigurationError
 logger = logging.getLogger("reliamq.logkit")
 
 RETRY_BATCH_SIZE = 16  # small, because each retry may be large
+PERIODS_PER_WRITE = 45
+"""A quiet partition stores its period only this rarely. After a crash, the next owner checks these periods again."""
 PROGRESS_LOST = "the stored progress is older than the last confirmed write"
 TRUNCATED = "messages that the group had already read are gone, so it resumes after the last surviving one"
 
@@ -35,6 +39,7 @@ class Ownership:
     Attributes:
         partitions: The partitions, by number.
         readers: The tasks that read partitions. Each is listed until it has ended.
+        written_at: The monotonic time at which the last commit began.
     """
 
     def __init__(
@@ -46,6 +51,8 @@ class Ownership:
         self._member = member
         self.partitions = dict[int, Partition]()
         self.readers = dict[asyncio.Task[None], Partition]()
+        self.written_at = -inf
+        self._fast_paths = fast_paths_of(log)
         self._writing = asyncio.Lock()
         self._redeclare = redeclare
         self._history = history_of(log)
@@ -102,7 +109,16 @@ class Ownership:
         for reader, partition in self.readers.items():
             if partition in partitions and self.partitions.get(partition.number) is partition:
                 del self.partitions[partition.number]
+                partition.account.close()
                 reader.cancel()
+
+    async def maintain(self) -> None:
+        """Commit the progress that no settlement has, and resume the readers for which other buffers have made room."""
+        for partition in self.partitions.values():
+            partition.wake_reader()
+
+        if changed := [partition for partition in self.partitions.values() if partition.written < partition.version]:
+            await self.store(changed)
 
     async def store(self, partitions: Collection[Partition]) -> Collection[Partition]:
         """Commit the progress of partitions, together with all other pending commits. Return the lost partitions."""
@@ -121,6 +137,7 @@ class Ownership:
     async def _write(self, partitions: Sequence[Partition]) -> None:
         versions = [partition.version for partition in partitions]
         now = time.monotonic()
+        self.written_at = now
         notes = [
             Note(partition.place, partition.packed(now + partition.clock), partition.revision)
             for partition in partitions
@@ -205,7 +222,7 @@ class Ownership:
                     await self._verify(partition)
 
                 epoch = self._history.epoch()
-                records = await self._log.read(encode_name(self._topic), partition.number, partition.read_after)
+                records = await self._fetch(partition, is_verified=epoch == verified_epoch)
                 newest = self._history.newest_read(encode_name(self._topic), partition.number)
                 # After a reconnect, the records may not follow those in the window
                 if self._history.epoch() != verified_epoch:
@@ -215,6 +232,7 @@ class Ownership:
                     return
 
                 self._accept(partition, records, newest)
+                del records  # they would stay in memory during the next wait, outside the budget
                 has_failed = False
                 backoff.reset()
                 while partition.progress.period <= (
@@ -227,6 +245,14 @@ class Ownership:
                 self._member.fail(f"partition {partition.number} of {self._member.label}", error)
                 has_failed = True
                 await asyncio.sleep(backoff.longer())
+
+    async def _fetch(self, partition: Partition, *, is_verified: bool) -> Sequence[Record]:
+        """Read the next records. Unless something depends on an empty result, wait until the next period is due."""
+        due = partition.progress.period * PERIOD_SECONDS - RETURN_EARLY_SECONDS - partition.clock
+        # A whole second, so that all partitions wake together
+        until = ceil(due) if is_verified and not partition.progress.suspects else None
+        topic = encode_name(self._topic)
+        return await self._fast_paths.read(topic, partition.number, partition.read_after, partition.account, until)
 
     def _accept(self, partition: Partition, records: Sequence[Record], newest: int) -> None:
         """Add records to the window of a partition. `newest` is the latest storage time among them."""
@@ -256,7 +282,8 @@ class Ownership:
         if not notes:
             can_skip = period < last and not await self._log.count(f"{partition.retries}.*.*")
             partition.progress.period = last if can_skip else period + 1
-            partition.version += 1
+            if partition.progress.period // PERIODS_PER_WRITE != period // PERIODS_PER_WRITE:
+                partition.version += 1
             return
 
         results = await self._log.append(encode_name(self._topic), [unpack_record(note) for note in notes])

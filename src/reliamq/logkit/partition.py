@@ -18,6 +18,7 @@ from reliamq.logkit.codec import RETRY_ATTRIBUTE, message_of, pack, record_of, r
 from reliamq.logkit.contract import Note, Record
 from reliamq.logkit.tombstones import Tombstone
 from reliamq.parts.window import Entry, Room, Window
+from reliamq.runtime.read_ahead import buffer_account
 from reliamq.spi import Message, Retry
 
 MAX_UNCOMMITTED = 1_000
@@ -109,6 +110,8 @@ class Partition(Window[Message]):
         owner: The owner id with which the partition was acquired.
         clock: The broker's time minus the monotonic time.
         pending_retries: The notes of long retries that are not stored yet.
+        account: The buffer's part of the process's read-ahead budget. The owner closes it.
+        drained: Clear while the reader waits for room in the buffer.
     """
 
     def __init__(
@@ -126,6 +129,9 @@ class Partition(Window[Message]):
         self.retiring = False
         self.settled = asyncio.Event()
         self.drained = asyncio.Event()
+        self.drained.set()
+        self.account = buffer_account()
+        self._account = self.account
         self._tombstone = tombstone  # of an earlier group with the same name
         self._unread = deque(progress.open)
         self._open = dict[int, None]()
@@ -142,7 +148,13 @@ class Partition(Window[Message]):
             len(self._ready) < READ_AHEAD
             and len(self._open) < MAX_BUFFERED_MESSAGES
             and self._kept_bytes < MAX_BUFFERED_BYTES
+            and self.account.room > (self._kept_bytes // 2 if self._ready else 0)  # avoids many tiny reads
         )
+
+    def wake_reader(self) -> None:
+        """Let the reader continue if the buffer has room again."""
+        if not self.drained.is_set() and self.wants_more:
+            self.drained.set()
 
     @property
     def read_to(self) -> int:
@@ -208,8 +220,7 @@ class Partition(Window[Message]):
 
     def take(self, room: Room[Message], *, now: float) -> Sequence[Entry[Message]]:
         taken = super().take(room, now=now)
-        if self.wants_more:
-            self.drained.set()
+        self.wake_reader()
         return taken
 
     def note(self, entry: Entry[Message]) -> None:

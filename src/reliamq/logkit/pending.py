@@ -7,10 +7,12 @@ its note is deleted. Reading the progress, the notes and the logs in this order 
 from bisect import bisect_right
 from collections.abc import Mapping, Sequence
 from contextlib import aclosing
+from functools import partial
 
 from reliamq.logkit.catalog import read_declaration, read_progress, scan_notes, surviving_progress
 from reliamq.logkit.codec import encode_name, message_of, place_of, retry_state_of, unpack_record
 from reliamq.logkit.contract import END_OF_LOG, Log, Record
+from reliamq.logkit.fast_paths import fast_paths_of, for_each
 from reliamq.logkit.partition import CommittedState
 from reliamq.parts.pending import NewListing, TopicGroup
 from reliamq.spi import PendingListing
@@ -20,7 +22,8 @@ async def list_pending(
     log: Log, backlog_log: Log, groups: Sequence[TopicGroup], new_listing: NewListing
 ) -> Mapping[TopicGroup, PendingListing]:
     """See `reliamq.spi.ListsPending.list_pending`. The messages themselves are read from `backlog_log`."""
-    declarations = {topic: await read_declaration(log, topic) for topic in {topic for topic, _ in groups}}
+    topics = list(dict.fromkeys(topic for topic, _ in groups))
+    declarations = dict(zip(topics, await for_each(log, partial(read_declaration, log), topics), strict=True))
     return {
         (topic, group): await _GroupLister(log, backlog_log, topic, group, new_listing()).read(declaration.partitions)
         for topic, group in groups
@@ -45,9 +48,8 @@ class _GroupLister:
         self._now = (await self._log.measure(self._log_name, 0, END_OF_LOG)).now
         await self._add_long_retries()
 
-        extents = [
-            await self._log.measure(self._log_name, partition, state.top) for partition, state in enumerate(stored)
-        ]
+        tops = [(partition, progress.top) for partition, progress in enumerate(stored)]
+        extents = await fast_paths_of(self._log).measure(self._log_name, tops)
         counts = [extent.count + len(progress.open) for extent, progress in zip(extents, stored, strict=True)]
         if self._listing.may_read(sum(counts)):
             for partition, progress in enumerate(stored):

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from reliamq.logkit.catalog import TopicDeclaration, read_declaration, read_progress, surviving_progress
 from reliamq.logkit.codec import encode_name, place_of
 from reliamq.logkit.contract import Log
+from reliamq.logkit.fast_paths import fast_paths_of, for_each
 from reliamq.logkit.member import live_members
 from reliamq.spi import GroupStatus, MemberStatus, TopicSpec
 
@@ -16,14 +17,14 @@ class LogStatus:
         self._log = log
 
     async def read(self, topics: Sequence[TopicSpec]) -> Sequence[GroupStatus]:
-        found = [
-            (spec, declaration) for spec in topics if (declaration := await read_declaration(self._log, spec.name))
-        ]
-        groups = [(spec.name, group.name, declaration) for spec, declaration in found for group in spec.groups]
+        return [status for statuses in await for_each(self._log, self.read_topic, topics) for status in statuses]
+
+    async def read_topic(self, spec: TopicSpec) -> Sequence[GroupStatus]:
+        declaration = await read_declaration(self._log, spec.name)
         return [
-            await self._read_group(topic, group, declaration)
-            for topic, group, declaration in groups
-            if encode_name(group) in declaration.groups
+            await self._read_group(spec.name, group.name, declaration)
+            for group in spec.groups
+            if declaration is not None and encode_name(group.name) in declaration.groups
         ]
 
     async def _read_group(self, topic: str, group: str, declaration: TopicDeclaration) -> GroupStatus:
@@ -31,15 +32,12 @@ class LogStatus:
         notes = await read_progress(log, topic, encode_name(group), range(declaration.partitions))
         stored = [(await surviving_progress(log, topic, note))[0] for note in notes]
 
-        unread = 0
-        oldest_times: list[float] = []
-        for partition, progress in enumerate(stored):
-            extent = await log.measure(encode_name(topic), partition, progress.top)
-            oldest = await log.measure(encode_name(topic), partition, progress.finished) if progress.open else extent
-            unread += extent.count
-            now = extent.now
-            if oldest.first_at is not None:
-                oldest_times.append(oldest.first_at)
+        tops = [(partition, progress.top) for partition, progress in enumerate(stored)]
+        unfinished = [(partition, progress.finished) for partition, progress in enumerate(stored) if progress.open]
+        extents = await fast_paths_of(log).measure(encode_name(topic), [*tops, *unfinished])
+        unread = sum(extent.count for extent in extents[: len(tops)])
+        oldest_times = [extent.first_at for extent in extents if extent.first_at is not None]
+        now = extents[-1].now
 
         long_retries = await log.count(place_of("retry", topic, group, None, None, None))
         short_retries = sum(due > now for progress in stored for _, _, _, _, due, *_ in progress.attempts.values())

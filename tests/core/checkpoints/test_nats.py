@@ -169,8 +169,8 @@ class DelayedPull:
         self.may_return = anyio.Event()
         pull = Reader._pull
 
-        async def delayed_pull(reader, stream, name):
-            messages = await pull(reader, stream, name)
+        async def delayed_pull(reader, *arguments):
+            messages = await pull(reader, *arguments)
             records = [message for message in messages if message.reply]
             if not records or not self.is_armed or self.has_records.is_set():
                 return messages
