@@ -91,6 +91,7 @@ jobs:
           - registry
           - object-store
           - tracing
+          - scale
           - core
           - integrations
           - system

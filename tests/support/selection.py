@@ -27,7 +27,7 @@ CLUSTER_PARTS = ("kafka", "rabbitmq", "redis", "valkey", "nats")
 PARTS = (
     *CLUSTER_PARTS,
     *("postgresql", "mysql", "mariadb"),
-    *("upgrade", "migration", "browser", "tutorial", "registry", "object-store", "tracing"),
+    *("upgrade", "migration", "browser", "tutorial", "registry", "object-store", "tracing", "scale"),
     *("core", "integrations", "system"),
 )
 OPTIONAL_SERVERS = {"mysql": "mysql", "valkey": "valkey", "apicurio": "registry", "seaweedfs": "object-store"}

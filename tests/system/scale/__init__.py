@@ -1,0 +1,1 @@
+"""A system of real size, which the part `scale` tests and `benchmarks.scale` measures."""
