@@ -1,8 +1,9 @@
-"""Measures the main job with reliamq and its peers.
+"""Measures the main job with reliamq and its peers, and what many topics and processes cost.
 
-A complete run takes about 30 minutes on two slow cores, and needs an idle machine. It replaces the results in
-build/benchmarks, and writes docs/about/performance.md and the figures in README.md. A quick run, or a run of selected
-parts, writes only to build/benchmarks-partial. To compare chosen contestants, use `python -m benchmarks.job`.
+A complete run takes about an hour on two slow cores, and needs an idle machine. It replaces the results in
+build/benchmarks, and writes docs/about/performance.md and the figures in README.md. A run of only parts of `scale`
+replaces their results and their sections of that page. Any other run writes only to build/benchmarks-partial. To
+compare chosen contestants, use `python -m benchmarks.job`.
 """
 
 from __future__ import annotations
@@ -23,8 +24,9 @@ from tests import ROOT
 
 from benchmarks import page, readme, summary
 from benchmarks.figures import Figures
-from benchmarks.parts import PARTS, stopping_afterwards
+from benchmarks.parts import GROUPS, MAIN_PARTS, PARTS, SCALE_PARTS, stopping_afterwards
 from benchmarks.results import NotPublishable, Result, Results, Run
+from benchmarks.scale.sections import SECTIONS
 
 COMPLETE_FOLDER = ROOT / "build" / "benchmarks"
 PARTIAL_FOLDER = ROOT / "build" / "benchmarks-partial"
@@ -33,14 +35,15 @@ CLEANUP_SECONDS = 20
 
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m benchmarks", description=__doc__)
-    parser.add_argument("parts", nargs="*", metavar="PART", help=f"any of {', '.join(PARTS)}; by default all")
+    parser.add_argument("parts", nargs="*", metavar="PART", help=f"any of {', '.join(GROUPS)}; by default all")
     modes = parser.add_mutually_exclusive_group()
     modes.add_argument("--quick", action="store_true", help="check that the parts run; writes only to build/")
-    modes.add_argument("--page", action="store_true", help="only write the page, from the last complete run")
+    modes.add_argument("--draft", action="store_true", help="also run on a busy machine; writes only to build/")
+    modes.add_argument("--page", action="store_true", help="only write the page, from the saved results")
 
     arguments = parser.parse_args()
-    if unknown := [part for part in arguments.parts if part not in PARTS]:
-        parser.error(f"there is no part {', '.join(unknown)}; choose from {', '.join(PARTS)}")
+    if unknown := [part for part in arguments.parts if part not in GROUPS]:
+        parser.error(f"there is no part {', '.join(unknown)}; choose from {', '.join(GROUPS)}")
     if arguments.page and arguments.parts:
         parser.error("--page measures nothing, so it takes no parts")
     if arguments.page and not Results.read(COMPLETE_FOLDER):
@@ -49,9 +52,7 @@ def parse_arguments() -> argparse.Namespace:
 
 
 def measure(run: Run, parts: Sequence[str], folder: Path, quick: bool) -> None:
-    """Replace the results in a folder. Each part has a result, even if it fails or the run is interrupted."""
-    if folder.exists():
-        shutil.rmtree(folder)
+    """Replace these parts' results in a folder. Each has a result, even if it fails or the run is interrupted."""
     for name in parts:
         Result.of(run, Figures(), failure="the run was interrupted").save(folder / f"{name}.json")
 
@@ -90,28 +91,42 @@ def _interrupt(process: subprocess.Popen[bytes]) -> None:
         process.kill()
 
 
-def main() -> None:
-    # A background job inherits an ignored SIGINT, and would pass that on to the parts
-    signal.signal(signal.SIGINT, signal.default_int_handler)
-    arguments = parse_arguments()
-    is_partial = arguments.quick or bool(arguments.parts)
-    folder = PARTIAL_FOLDER if is_partial else COMPLETE_FOLDER
-
-    if not arguments.page:
-        run = Run.start()
-        if not is_partial:
-            run.check_idle()
-        measure(run, arguments.parts or list(PARTS), folder, arguments.quick)
-
-    results = Results.read(folder)
-    print(f"\n{summary.render(results)}\n")
-    if is_partial:
-        print(f"Wrote {page.write_draft(results, folder)}")
+def publish(results: Results, *, only_scale: bool) -> None:
+    if only_scale:
+        headings = page.update_scale(results, ROOT / "docs")
+        print(f"Wrote the sections of docs/{page.PAGE} whose parts have all finished: {', '.join(headings) or 'none'}")
     else:
         print(f"Wrote {page.write(results, ROOT / 'docs')}")
         readme.update(results, ROOT / "README.md")
 
-    if failures := results.failures():
+
+def main() -> None:
+    # A background job inherits an ignored SIGINT, and would pass that on to the parts
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    arguments = parse_arguments()
+    parts = list(dict.fromkeys(part for name in arguments.parts or PARTS for part in GROUPS[name]))
+    only_scale = SCALE_PARTS.keys() >= set(parts)
+    is_draft = arguments.quick or arguments.draft or (bool(arguments.parts) and not only_scale)
+    folder = PARTIAL_FOLDER if is_draft else COMPLETE_FOLDER
+
+    if not arguments.page:
+        run = Run.start()
+        if not is_draft:
+            run.check_idle()
+        if folder.exists() and (is_draft or not only_scale):
+            shutil.rmtree(folder)
+        measure(run, parts, folder, arguments.quick)
+
+    results = Results.read(folder)
+    selected = results.only(parts)
+    tables = [block for section in SECTIONS for block in section(selected) if block.startswith(("#", "|"))]
+    print(f"\n{page.join([summary.render(selected), *tables])}")
+    if is_draft:
+        print(f"Wrote {page.write_draft(results, folder)}")
+    else:
+        publish(results, only_scale=not selected.only(MAIN_PARTS))
+
+    if failures := selected.failures():
         sys.exit("\n".join(failures))
 
 

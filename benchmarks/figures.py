@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import statistics
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 
 from benchmarks.measuring import Reading
@@ -23,6 +23,7 @@ class Figures(dict[str, list[float]]):
 
     absent: why a contestant has no figures, by its name.  versions: those of the servers, by their names.
     samples: the single measurements of each round, by label, for percentiles.
+    violations: the requirements that reliamq did not meet, although it has figures.
     """
 
     def __init__(
@@ -31,10 +32,12 @@ class Figures(dict[str, list[float]]):
         absent: Mapping[str, str] | None = None,
         versions: Mapping[str, str] | None = None,
         samples: Mapping[str, list[list[float]]] | None = None,
+        violations: Iterable[str] = (),
     ) -> None:
         super().__init__(values or {})
         self.absent, self.versions = dict(absent or {}), dict(versions or {})
         self.samples = dict(samples or {})
+        self.violations = list(violations)
 
     def add(self, label: str, value: float) -> None:
         self.setdefault(label, []).append(value)

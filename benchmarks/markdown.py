@@ -30,7 +30,13 @@ def median(values: Sequence[float] | None) -> str:
     return rounded(statistics.median(values)) if values else "–"
 
 
-def percentiles(figures: Figures, label: str) -> list[str]:
-    """Return the rounded p50 and p99 of a label's samples, or dashes if nothing was measured."""
-    values = (figures.percentile(label, percent) for percent in (50, 99))
+def version_list(versions: Iterable[str]) -> str:
+    """Return a sentence for `paragraph`, in which no name is separated from its version."""
+    unbreakable = sorted((version.replace(" ", "\N{NO-BREAK SPACE}") for version in versions), key=str.lower)
+    return f"Versions: {', '.join(unbreakable)}." if unbreakable else ""
+
+
+def percentiles(figures: Figures, label: str, percents: Sequence[int] = (50, 99)) -> list[str]:
+    """Return rounded percentiles of a label's samples, or dashes if nothing was measured."""
+    values = (figures.percentile(label, percent) for percent in percents)
     return ["–" if value is None else rounded(value) for value in values]

@@ -5,28 +5,36 @@ The prose describes methods only. Every outcome is in a table, so the page is tr
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import re
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from benchmarks import capacity, plot, production
+from benchmarks import plot, production
 from benchmarks.figures import MIN_ROUNDS, Figures, spread
 from benchmarks.job import contestants
 from benchmarks.job.contestants import Contestant
 from benchmarks.job.workload import (
     CALLERS,
+    COMMITS,
     CONCURRENCY,
+    CPU,
     FIXED_RATE,
     IDLE_LATENCY,
     LATENCIES,
     MAX_PENDING,
-    REPEATED_TURNS,
+    ONE_KEY_THROUGHPUT,
+    RELAY,
+    SERVER,
     THROUGHPUT,
     TOTAL_CPU,
+    WAL_BYTES,
+    WORKER,
     Load,
 )
-from benchmarks.markdown import bullets, median, paragraph, percentiles, table
-from benchmarks.parts import BROKERS
+from benchmarks.markdown import bullets, median, paragraph, percentiles, table, version_list
+from benchmarks.parts import BROKERS, MAIN_PARTS
 from benchmarks.results import Results
+from benchmarks.scale.sections import SECTIONS
 
 PAGE = "about/performance.md"
 PICTURE = "pictures/performance.svg"
@@ -40,19 +48,48 @@ def write(results: Results, folder: Path) -> Path:
     Raises:
         NotPublishable: The results do not meet the conditions for publication. Nothing was written.
     """
-    results.check_publishable()
+    results.only(MAIN_PARTS).check_publishable()
+    _check_idle(results)
     return write_draft(results, folder)
 
 
 def write_draft(results: Results, folder: Path) -> Path:
     """Like `write`, but for any results."""
-    sections = (_introduction, _main_job, _one_process, _brokers, capacity.section, _production, _switches, _method)
-    blocks = [block for section in (*sections, _this_run) for block in section(results) if block]
+    main = results.only(MAIN_PARTS) or results
+    sections = (_introduction, _main_job, _one_process, _brokers, _costs, _production, _switches, _method, _this_run)
+    blocks = [block for section in sections for block in section(main)]
+    blocks += [block for section in SECTIONS for block in section(results)]
 
-    for name, text in ((PICTURE, plot.svg(results["job"].figures)), (PAGE, "\n\n".join(blocks) + "\n")):
+    for name, text in ((PICTURE, plot.svg(results["job"].figures)), (PAGE, join(blocks))):
         (folder / name).parent.mkdir(exist_ok=True)
         (folder / name).write_text(text, "utf-8")
     return folder / PAGE
+
+
+def update_scale(results: Results, folder: Path) -> list[str]:
+    """Rewrite each section on scale whose parts all have figures, and return their headings.
+
+    Raises:
+        NotPublishable: A result is from a busy machine. Nothing was written.
+    """
+    _check_idle(results)
+    finished = {part for part, result in results.items() if not result.failure}
+    updated = {section.heading: join(section(results)) for section in SECTIONS if finished.issuperset(section.parts)}
+
+    existing = re.split(r"\n(?=## )", (folder / PAGE).read_text("utf-8"))
+    texts = {text.partition("\n")[0]: text for text in existing} | updated
+    on_scale = [texts.pop(section.heading) for section in SECTIONS if section.heading in texts]
+    (folder / PAGE).write_text("\n".join([*texts.values(), *on_scale]), "utf-8")
+    return list(updated)
+
+
+def join(blocks: Iterable[str]) -> str:
+    return "\n\n".join(filter(None, blocks)) + "\n"
+
+
+def _check_idle(results: Results) -> None:
+    for result in results.values():
+        result.run.check_idle()
 
 
 def _throughput(figures: Figures, contestant: Contestant) -> str:
@@ -78,7 +115,7 @@ def _introduction(results: Results) -> Iterator[str]:
         This page compares reliamq with other libraries, in the [deployment](../operations/deployment.md) that the
         manual recommends. To make your own application faster, see [Tuning](../operations/tuning.md).""")
     yield paragraph(f"""
-        All figures are from one run of `make bench` on {results.run.started.partition(" ")[0]}, with at least
+        Unless a section says otherwise, figures are from one run of `make bench` on {results.run.date}, with at least
         {MIN_ROUNDS} rounds. Clients and servers shared one otherwise idle machine: {results.run.machine}. Rates depend
         heavily on the machine, so rely on the ratios. A figure is the median of its rounds, and parentheses show the
         minimum and the maximum. p50 and p99 cover the orders of all rounds.""")
@@ -146,6 +183,35 @@ def _brokers(results: Results) -> Iterator[str]:
     yield table(("Broker", "Orders per second", *LATENCY_COLUMNS), rows)
 
 
+def _costs(results: Results) -> Iterator[str]:
+    figures = results["job"].figures
+    libraries = {
+        "SQLAlchemy on psycopg": contestants.SESSION,
+        "asyncpg": contestants.ASYNCPG,
+        "asyncpg, `Batch()`": contestants.BATCH,
+        "Django": contestants.DJANGO,
+    }
+    metrics = {
+        "PostgreSQL CPU, ms": CPU[SERVER],
+        "Commits": COMMITS,
+        "WAL, bytes": WAL_BYTES,
+        "Relay CPU, ms": CPU[RELAY],
+        "Worker CPU, ms": CPU[WORKER],
+        "Orders per second with one key": ONE_KEY_THROUGHPUT,
+    }
+    rows = [
+        (title, *(median(figures.get(contestant.label(metric))) for metric in metrics.values()))
+        for title, contestant in libraries.items()
+    ]
+
+    yield "## The cost of an order"
+    yield paragraph("""
+        This is the measured cost of one order under full load. The database's share includes the application's two
+        inserts and PostgreSQL's work as the broker. More workers do not raise the rate of one
+        [key](../concepts/ordering.md).""")
+    yield table(("reliamq with", *metrics), rows)
+
+
 def _production(results: Results) -> Iterator[str]:
     figures = results["production"].figures
     cpu = figures.ratios(production.PRODUCTION.label(TOTAL_CPU), production.DEFAULT.label(TOTAL_CPU))
@@ -188,7 +254,7 @@ def _switches(results: Results) -> Iterator[str]:
 
 def _method(results: Results) -> Iterator[str]:
     load = Load()
-    yield "## Method"
+    yield "## How the main job is measured"
     yield bullets(
         """**Rounds.** The contestants take turns, and ratios are computed within each round. Each turn has new
         processes, a new database and a warm-up. Times are PostgreSQL's commit timestamps. A contestant has figures only
@@ -212,14 +278,5 @@ def _method(results: Results) -> Iterator[str]:
 
 
 def _this_run(results: Results) -> Iterator[str]:
-    repeated = [
-        f"In the part `{part}`, `{label.partition(': ')[2]}` failed one turn, and repeated it."
-        for part, result in results.items()
-        for label in result.figures
-        if label.startswith(REPEATED_TURNS)
-    ]
-    yield bullets(*results.failures(), *repeated)
-
-    versions = {f"{name} {version}" for result in results.values() for name, version in result.versions.items()}
-    unbreakable = sorted((version.replace(" ", "\N{NO-BREAK SPACE}") for version in versions), key=str.lower)
-    yield paragraph(f"Versions: {', '.join(unbreakable)}.")
+    yield bullets(*results.failures(), *results.repetitions())
+    yield paragraph(version_list(results.versions()))

@@ -17,7 +17,7 @@ from pathlib import Path
 
 from tests.support.servers.__main__ import KINDS
 
-from benchmarks.results import Result, Run
+from benchmarks.results import Result, Run, installed_versions
 
 
 @dataclass(frozen=True)
@@ -45,7 +45,7 @@ def _job_on(broker: str) -> Part:
     return Part("benchmarks.job.comparison:measure_broker", 600, broker, (broker,))
 
 
-PARTS = {
+MAIN_PARTS = {
     "job": Part("benchmarks.job.comparison:measure_peers", 2400),
     "production": Part("benchmarks.production:measure", 480),
     "kafka": _job_on("kafka"),
@@ -54,6 +54,27 @@ PARTS = {
     "redis": _job_on("redis"),
     "switches": Part("benchmarks.switches:measure", 240, "redis"),
 }
+"""Their figures are compared with each other, so they are published only from one run."""
+
+_IDLE = {
+    f"idle-{broker}": Part("benchmarks.scale.idle:measure", 900, arguments=(broker,))
+    for broker in ("redis", "kafka", "rabbitmq", "postgresql")
+}
+_SYSTEM = {
+    f"system-{broker}": Part("benchmarks.scale.system:measure", 1500, arguments=(broker,))
+    for broker in ("redis", "kafka", "rabbitmq")
+}
+SCALE_PARTS = {
+    **_IDLE,
+    "fairness": Part("benchmarks.scale.fairness:measure", 600),
+    "neighbors": Part("benchmarks.scale.neighbors:measure", 900),
+    **_SYSTEM,
+}
+"""Each has its own servers and its own basis of comparison, so it can be measured and published separately."""
+
+PARTS = MAIN_PARTS | SCALE_PARTS
+GROUPS = {"scale": list(SCALE_PARTS), "idle": list(_IDLE), "system": list(_SYSTEM)} | {name: [name] for name in PARTS}
+"""The parts that each name on the command line selects."""
 
 
 @contextmanager
@@ -69,6 +90,8 @@ def main(name: str, file: str, run: str, *flags: str) -> None:
     logging.disable()
     part = PARTS[name]
     figures = pkgutil.resolve_name(part.function)(*part.arguments, quick="--quick" in flags)
+    if name in MAIN_PARTS:
+        figures.versions |= installed_versions()
 
     Result.of(Run(**json.loads(run)), figures).save(Path(file))
 

@@ -7,6 +7,7 @@ from pathlib import Path
 from benchmarks.job import contestants
 from benchmarks.job.workload import FIXED_RATE, LATENCIES, THROUGHPUT
 from benchmarks.markdown import median, paragraph, percentiles, table
+from benchmarks.parts import MAIN_PARTS
 from benchmarks.results import Results
 
 START = "<!-- written by make bench -->"
@@ -21,6 +22,7 @@ def update(results: Results, file: Path) -> None:
         NotPublishable: The results do not meet the conditions for publication.
         ValueError: The file does not contain both markers.
     """
+    results = results.only(MAIN_PARTS)
     results.check_publishable()
     before, start, rest = file.read_text("utf-8").partition(START)
     _, end, after = rest.partition(END)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import platform
+from collections.abc import Collection
 from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime
 from importlib import metadata
@@ -50,6 +51,10 @@ class Run:
         machine = f"{platform.system()} on {platform.machine()} with {os.cpu_count()} cores and {gibibytes:.0f} GiB"
         return cls(f"{datetime.now(UTC):%Y-%m-%d %H:%M:%S}", machine, busy_percent)
 
+    @property
+    def date(self) -> str:
+        return self.started.partition(" ")[0]
+
     def check_idle(self) -> None:
         """Raise `NotPublishable` unless the machine was idle at the start."""
         if self.busy_percent > MAX_BUSY_PERCENT:
@@ -70,6 +75,7 @@ class Result:
         absent: Why a contestant has no figures, by its name.
         versions: The versions of servers and libraries, by name.
         failure: Why the whole part has no figures.
+        violations: The requirements that reliamq did not meet, although it has figures.
     """
 
     run: Run
@@ -78,12 +84,12 @@ class Result:
     absent: dict[str, str] = field(default_factory=dict)
     versions: dict[str, str] = field(default_factory=dict)
     failure: str = ""
+    violations: list[str] = field(default_factory=list)
 
     @classmethod
     def of(cls, run: Run, figures: Figures, *, failure: str = "") -> Self:
-        """Return the result of a part that has run in this environment."""
-        versions = figures.versions | _installed_versions()
-        return cls(run, dict(figures), figures.samples, figures.absent, versions, failure)
+        """Return the result of a part."""
+        return cls(run, dict(figures), figures.samples, figures.absent, figures.versions, failure, figures.violations)
 
     @classmethod
     def read(cls, file: Path) -> Self:
@@ -122,13 +128,16 @@ class Results(dict[str, Result]):
     def run(self) -> Run:
         return next(iter(self.values())).run
 
+    def only(self, parts: Collection[str]) -> Self:
+        return type(self)({part: result for part, result in self.items() if part in parts})
+
     def check_publishable(self) -> None:
         """Raise `NotPublishable` unless every figure has enough rounds, from one run that began on an idle machine."""
+        if "job" not in self or not self["job"].figures:
+            raise NotPublishable("the part `job` has no figures; fix the cause, and run `make bench` again")
         if len({result.run for result in self.values()}) > 1:
             raise NotPublishable("the results are from different runs; run `make bench` again")
         self.run.check_idle()
-        if not self["job"].figures:
-            raise NotPublishable("the part `job` has no figures; fix the cause, and run `make bench` again")
 
         for part, result in self.items():
             figures = result.figures
@@ -139,17 +148,30 @@ class Results(dict[str, Result]):
                     )
 
     def failures(self) -> list[str]:
-        """Return a sentence for each part and each contestant that has no figures."""
+        """Return a sentence for each part and each contestant that has no figures, and for each violation."""
         sentences = []
         for part, result in self.items():
             if result.failure:
                 sentences.append(f"The part `{part}` has no figures: {result.failure}.")
             for contestant, cause in result.absent.items():
                 sentences.append(f"In the part `{part}`, `{contestant}` has no figures: {cause}.")
+            sentences += [f"The part `{part}` failed a check: {violation}." for violation in result.violations]
         return sentences
 
+    def repetitions(self) -> list[str]:
+        """Return a sentence for each contestant that repeated a turn."""
+        return [
+            f"In the part `{part}`, `{label.partition(': ')[2]}` failed one turn, and repeated it."
+            for part, result in self.items()
+            for label in result.figures
+            if label.startswith(REPEATED_TURNS)
+        ]
 
-def _installed_versions() -> dict[str, str]:
+    def versions(self) -> set[str]:
+        return {f"{name} {version}" for result in self.values() for name, version in result.versions.items()}
+
+
+def installed_versions() -> dict[str, str]:
     versions = {"Python": platform.python_version()}
     for name in (*LIBRARIES, *CLIENTS, *PEERS):
         for distribution in metadata.distributions(name=name):

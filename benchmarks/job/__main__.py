@@ -20,11 +20,13 @@ from tests import ROOT
 from benchmarks.figures import Figures, spread
 from benchmarks.job import workload
 from benchmarks.job.comparison import QUICK, Schedule, compare
-from benchmarks.job.contestants import ON_POSTGRESQL, Contestant
+from benchmarks.job.contestants import BESIDE_IDLE_TOPICS, ON_POSTGRESQL, Contestant
 from benchmarks.markdown import percentiles
 from benchmarks.parts import BROKERS, stopping_afterwards
 
-BY_NAME = {contestant.name: contestant for contestant in ON_POSTGRESQL if contestant.version == "today"}
+BY_NAME = {
+    contestant.name: contestant for contestant in (*ON_POSTGRESQL, BESIDE_IDLE_TOPICS) if contestant.version == "today"
+}
 COMPARED = (workload.THROUGHPUT, workload.IDLE_LATENCY, workload.TOTAL_CPU)
 
 

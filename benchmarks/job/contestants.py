@@ -51,6 +51,7 @@ class Contestant:
 
 SESSION = Contestant("session", "reliamq (default)", _RELIAMQ, phases=tuple(PHASES))
 PRODUCTION = Contestant("production", "reliamq, production profile", _RELIAMQ, {"profile": "production"})
+BESIDE_IDLE_TOPICS = Contestant("idle-topics", "reliamq", f"{_PACKAGE}.idle_topics:IdleTopicsJob", phases=("full",))
 PGQUEUER_SESSION = Contestant("pgqueuer-session", "pgqueuer", _PGQUEUER, {"library": "session"})
 
 _ON_ASYNCPG = {"library": "session", "driver": "asyncpg"}

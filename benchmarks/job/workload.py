@@ -15,6 +15,9 @@ MAX_PENDING = 256
 """Callers wait while this many orders have no effect yet, so that the rate is one that the whole path sustains."""
 FIXED_RATE = 50
 """The mean number of orders per second in the phase with a fixed rate."""
+IDLE_TOPICS = 99
+QUIET_SECONDS = 3
+"""One contestant has this many further topics, whose last message was this long before its turn."""
 
 PRODUCER = "producer"
 RELAY = "relay"

@@ -231,13 +231,17 @@ class RabbitmqCluster(Cluster):
                 continue
         return _request(last, path, method, body)
 
+    def with_new_virtual_host(self) -> Self:
+        """Return these servers with a new virtual host."""
+        view = copy.copy(self)
+        view.virtual_host = secrets.token_hex(8)
+        self.call(f"vhosts/{view.virtual_host}", "PUT")  # its creator gets all permissions
+        return view
+
     @contextmanager
     def isolated(self) -> Iterator[Self]:
         """Yield these servers with a new virtual host, which is deleted with its contents at the end."""
-        view = copy.copy(self)
-        view.virtual_host = secrets.token_hex(8)
-
-        self.call(f"vhosts/{view.virtual_host}", "PUT")  # its creator gets all permissions
+        view = self.with_new_virtual_host()
         try:
             self.synchronize()
             yield view

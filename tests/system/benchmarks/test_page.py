@@ -16,6 +16,7 @@ from benchmarks.job.workload import CONNECTIONS, CPU, IDLE_LATENCY, LATENCIES, R
 from benchmarks.measuring import Reading
 from benchmarks.parts import BROKERS, PARTS
 from benchmarks.results import NotPublishable, Result, Results, Run
+from benchmarks.scale import idle, system
 
 from tests import ROOT
 
@@ -75,21 +76,43 @@ def test_one_run_measures_every_ratio_of_the_summary(tmp_path: Path) -> None:
     assert len(summary.render(Results.read(tmp_path)).splitlines()) == len(summary.RATIOS)
 
 
-def test_the_limits_are_calculated_from_the_costs(tmp_path: Path) -> None:
-    figures = job_figures()
-    costs = {CPU["PostgreSQL"]: 2, CPU["worker"]: 0.5, CPU["relay"]: 0.25}
-    connections = {CONNECTIONS["producer"]: 16, CONNECTIONS["relay"]: 4, CONNECTIONS["worker"]: 20}
-    figures |= {ASYNCPG.label(metric): [value] * 5 for metric, value in (costs | connections).items()}
-    store(tmp_path, "job", figures)
+def test_a_section_on_scale_is_rewritten_once_all_its_parts_have_finished(tmp_path: Path) -> None:
+    store(tmp_path, "job", job_figures())
+    store(tmp_path, "neighbors", Figures())
+    original = write_page(tmp_path)
+    figures = Figures({f"{idle.CPU}: reliamq": [3], f"{idle.CPU}: last release": [20]})
+    later = replace(RUN, started="2026-02-02 10:00:00")
 
-    limits = write_page(tmp_path).partition("| Limit |")[2].splitlines()[2:6]
+    for broker in idle.PEERS:
+        assert (tmp_path / page.PAGE).read_text("utf-8") == original
+        store(tmp_path, f"idle-{broker}", figures, run=later)
+        page.update_scale(Results.read(tmp_path).only(PARTS.keys() - {"job", "neighbors"}), tmp_path)
 
-    assert [line.split(" | ")[2] for line in limits] == [
-        "500 orders/s",
-        "32,000 orders/s",
-        "3 workers with 20 each",
-        "4,000 orders/s",
-    ]
+    text = (tmp_path / page.PAGE).read_text("utf-8")
+    assert cells_after(text, "Kafka", "reliamq")[:2] == ["3.00", "0.15"]
+    assert "`make bench PARTS=idle` on 2026-02-02" in unwrapped(text)
+    assert "`make bench` on 2026-01-01" in unwrapped(text)
+    assert text == write_page(tmp_path)
+
+
+def test_a_section_on_scale_is_not_published_from_a_busy_machine(tmp_path: Path) -> None:
+    store(tmp_path, "job", job_figures())
+    store(tmp_path, "fairness", Figures(), run=replace(RUN, busy_percent=60))
+
+    for publish in (page.write, page.update_scale):
+        with pytest.raises(NotPublishable, match="not idle"):
+            publish(Results.read(tmp_path), tmp_path)
+
+
+def test_a_violation_is_reported_beside_the_figures(tmp_path: Path) -> None:
+    figures = Figures({f"{system.FAILED_REQUESTS}: backlog": [2]}, violations=["2 requests failed"])
+    store(tmp_path, "job", job_figures())
+    store(tmp_path, "system-redis", figures)
+
+    text = write_page(tmp_path)
+
+    assert cells_after(text, "Redis, 100 topics", "backlog")[1] == "2"
+    assert "The part `system-redis` failed a check: 2 requests failed." in unwrapped(text)
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from pathlib import Path
 
-import psutil
 import pytest
 
 from reliamq_redis.settings import read_settings
@@ -14,10 +13,8 @@ from tests.backends.redis.helpers import declare
 from tests.backends.redis.test_publishing import confirm_and_kill
 from tests.integrations.proving.test_prove import BROKEN
 from tests.integrations.proving.test_prove_cluster import kill_broker
-from tests.support.broker_app import Service
 from tests.support.brokers import on_redis
 from tests.support.servers.redis import RedisServers
-from tests.support.waiting import wait_until
 from tests.system.soak.checks import (
     RecordProperty,
     assert_detects_broken_rule,
@@ -26,8 +23,6 @@ from tests.system.soak.checks import (
 
 pytestmark = [pytest.mark.soak, pytest.mark.anyio, pytest.mark.timeout(7200)]
 KINDS = ("redis", "valkey")
-IDLE_SECONDS = 30.0
-MAX_CPU_FRACTION = 0.01
 
 
 @pytest.fixture(params=[pytest.param(kind, marks=pytest.mark.xdist_group(kind)) for kind in KINDS])
@@ -66,15 +61,3 @@ async def test_a_hundred_clean_stops_under_load(servers: RedisServers, tmp_path:
 
 async def test_a_minute_of_rebalances(servers: RedisServers, tmp_path: Path) -> None:
     await rebalance_repeatedly(on_redis(servers), tmp_path, f"soak-{time.time_ns()}", seconds=60, messages=6_000)
-
-
-def test_an_idle_worker_uses_less_than_one_percent_of_a_core(servers: RedisServers, tmp_path: Path) -> None:
-    service = Service(on_redis(servers), tmp_path, f"soak-{time.time_ns()}")
-    service.publish({"number": 1, "account": "a"})
-    with service.worker() as worker:
-        wait_until(lambda: service.lines("done") == [1])
-        time.sleep(5)
-        process = psutil.Process(worker.pid)
-        before = sum(process.cpu_times()[:2])
-        time.sleep(IDLE_SECONDS)
-        assert sum(process.cpu_times()[:2]) - before < MAX_CPU_FRACTION * IDLE_SECONDS

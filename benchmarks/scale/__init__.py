@@ -1,0 +1,1 @@
+"""What many topics and processes cost. The service and its harness are those of `tests.system.scale`."""

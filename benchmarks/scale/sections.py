@@ -1,0 +1,173 @@
+"""The page's sections on scale. Each depends only on its own parts, and says when and where they were measured."""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+
+from tests.system.scale import scenario
+from tests.system.scale.database import MAX_CONNECTIONS, SLOW_SECONDS
+
+from benchmarks.figures import MIN_ROUNDS, Figures, rounded, spread
+from benchmarks.job.workload import IDLE_TOPICS, QUIET_SECONDS, THROUGHPUT, TOTAL_CPU
+from benchmarks.markdown import bullets, median, paragraph, percentiles, table, version_list
+from benchmarks.parts import BROKERS, GROUPS
+from benchmarks.results import Results
+from benchmarks.scale import fairness, idle, neighbors, system
+from benchmarks.scale.versions import RELEASED, VERSIONS
+
+TITLES = BROKERS | {"postgresql": "PostgreSQL"}
+
+
+@dataclass(frozen=True)
+class Section:
+    """A section with the results of one of the `GROUPS` of parts."""
+
+    heading: str
+    group: str
+    body: Callable[[Results], Iterator[str]]
+
+    @property
+    def parts(self) -> Sequence[str]:
+        return GROUPS[self.group]
+
+    def __call__(self, results: Results) -> Iterator[str]:
+        """Yield its blocks, or nothing if none of its parts has run."""
+        if not (own := results.only(self.parts)):
+            return
+
+        runs = sorted({f"on {result.run.date}, on {result.run.machine}" for result in own.values()})
+        yield self.heading
+        yield from self.body(own)
+        yield bullets(*own.failures(), *own.repetitions())
+        source = f"Measured with `make\N{NO-BREAK SPACE}bench\N{NO-BREAK SPACE}PARTS={self.group}`"
+        yield paragraph(f"{source} {', and '.join(runs)}. {version_list(own.versions())}")
+
+
+def _count(values: Sequence[float] | None) -> str:
+    return f"{statistics.median(values):,.0f}" if values else "–"
+
+
+def _phase_cells(figures: Figures, phase: str) -> Iterator[str]:
+    for metric in (system.REQUESTS, system.FAILED_REQUESTS, system.WRONG_EFFECTS, system.PEAK_CONNECTIONS):
+        yield _count(figures.get(f"{metric}: {phase}"))
+    for metric in (system.RESPONSE_TIMES, system.LATENCIES):
+        yield " / ".join(percentiles(figures, f"{metric}: {phase}"))
+
+    shares = figures.get(f"{system.SHARES}: {phase}")
+    yield f"{min(shares):.2f}–{max(shares):.2f}" if shares else "–"
+
+
+def _system(results: Results) -> Iterator[str]:
+    size = scenario.REAL
+    rows = [
+        (f"{TITLES[broker]}, {topics} topics", phase, *_phase_cells(results[f"system-{broker}"].figures, phase))
+        for broker, topics in size.topics.items()
+        for phase in (scenario.STEADY, scenario.BACKLOG, scenario.RESTART, scenario.RESTARTED)
+    ]
+    counts = ("Requests", "Failed", "Lost, duplicated or reordered", "Peak connections")
+    times = ("Response p50 / p99, ms", "Latency p50 / p99, ms")
+
+    yield paragraph(f"""
+        {size.web_processes} FastAPI processes with their embedded relays and {size.workers} workers share one
+        PostgreSQL with `max_connections = {MAX_CONNECTIONS}`, as an ordinary role. They have the production profile,
+        and one transactional handler for each topic. Redis has a replica. Kafka and RabbitMQ have one node, with the
+        replication and `durability` settings to match. All other settings are the defaults. The processes and servers
+        compete for one machine's cores, which lengthens the times.""")
+    yield table(("Broker", "Phase", *counts, *times, "A worker's messages ÷ the mean"), rows)
+    yield bullets(
+        f"""**Steady traffic** is {size.rate:g} requests per second, spread evenly over the topics. It continues through
+        all phases, and no request is retried. The scenario runs once on each broker.""",
+        f"""**The backlog** is kept at {scenario.BACKLOG_PER_WORKER * size.workers:,} messages whose handlers hold their
+        connections for {SLOW_SECONDS} s. Meanwhile, {size.clients} concurrent clients send two bursts of requests, and
+        one more web process starts. The latency includes the wait in the backlog.""",
+        f"""**The rolling restart** replaces one worker and {size.web_processes // size.workers} web processes at a
+        time. The old ones stop when the new ones are ready.""",
+    )
+
+
+def _fairness(results: Results) -> Iterator[str]:
+    figures = results["fairness"].figures
+    rows = [
+        (
+            name,
+            percentiles(figures, f"{fairness.ALONE}: {name}")[0],
+            *percentiles(figures, f"{fairness.BESIDE}: {name}", (50, 100)),
+            median(figures.get(f"{fairness.SLOW_THROUGHPUT}: {name}")),
+        )
+        for name in VERSIONS
+    ]
+
+    yield paragraph(f"""
+        One worker runs on Redis. {len(fairness.SLOW_TOPICS)} topics have a backlog, and handlers that
+        hold their connections for {SLOW_SECONDS} s. Another topic has a fast handler, and gets {fairness.MESSAGES}
+        messages at random times, about {fairness.RATE} per second. The table has their latency.""")
+    yield table(("Version", "p50 without the backlog, ms", "p50, ms", "Maximum, ms", "Slow messages per second"), rows)
+
+
+def _idle_cells(figures: Figures, name: str, metrics: Sequence[str]) -> Iterator[str]:
+    for metric in metrics:
+        values = figures.get(f"{metric}: {name}")
+        yield _count(values) if metric in (idle.DATABASE_CONNECTIONS, idle.BROKER_CONNECTIONS) else median(values)
+
+        if metric == metrics[0]:
+            (released,) = figures.get(f"{metric}: {RELEASED}", [0])
+            yield rounded(values[0] / released) if values and released else "–"
+
+
+def _idle_table(results: Results, *metrics: str, with_peers: bool) -> str:
+    """Return a table in which the first metric is also divided by that of the last release."""
+    rows = [
+        (TITLES[broker], name, *_idle_cells(results[f"idle-{broker}"].figures, name, metrics))
+        for broker, peer in idle.PEERS.items()
+        for name in ((*VERSIONS, peer) if with_peers else VERSIONS)
+    ]
+    return table(("Broker", "Library", metrics[0], f"÷ {RELEASED}", *metrics[1:]), rows)
+
+
+def _idle(results: Results) -> Iterator[str]:
+    size = idle.REAL
+    costs = (idle.CPU, idle.STATEMENTS, idle.DATABASE_CONNECTIONS, idle.BROKER_CONNECTIONS)
+
+    yield paragraph(f"""
+        The service has {size.topics} topics, and runs as `reliamq run --relay --health-file` with the production
+        profile: a supervisor, a worker and a relay. Each topic gets one message. {size.settling_seconds:g} s later, the
+        three libraries are measured side by side for {size.seconds:g} s. The CPU time excludes the servers. Kafka has
+        three nodes, RabbitMQ has one, and Redis has a replica.""")
+    yield _idle_table(results, *costs, with_peers=True)
+    yield paragraph("""
+        The peers do less. Each is one process with empty handlers, and without a relay, an inbox, reconciliation or
+        health checks. FastStream uses no database.""")
+    yield paragraph(f"""
+        The first start creates the topics and tables, and ends when the service is ready. The first message comes from
+        a separate web process after the {size.settling_seconds + size.seconds:g} quiet seconds. Both are single
+        measurements. The last column is the median of the next {idle.OTHER_TOPICS} messages, each on a topic that was
+        still quiet. Latency runs from commit to commit.""")
+    yield _idle_table(results, idle.FIRST_START, idle.FIRST_MESSAGE, idle.OTHER_FIRST_MESSAGES, with_peers=False)
+
+
+def _neighbors(results: Results) -> Iterator[str]:
+    figures = results["neighbors"].figures
+    rows = [
+        (
+            name,
+            *(spread(figures.get(contestant.label(THROUGHPUT), [])) for contestant in (alone, beside)),
+            *(spread(figures.ratios(beside.label(metric), alone.label(metric))) for metric in (THROUGHPUT, TOTAL_CPU)),
+        )
+        for name, (alone, beside) in neighbors.PAIRS.items()
+    ]
+
+    yield paragraph(f"""
+        This is the first row of [the main job](#the-main-job), in {MIN_ROUNDS} rounds, with and without {IDLE_TOPICS}
+        further topics in the same processes. Each of those has a handler, and got its only message {QUIET_SECONDS} s
+        before the warm-up.""")
+    yield table(("Version", "Orders per second alone", "Beside idle topics", "÷ alone", "CPU per order, ÷ alone"), rows)
+
+
+SECTIONS = (
+    Section("## Many topics and processes", "system", _system),
+    Section("## A fast topic beside slow ones", "fairness", _fairness),
+    Section("## An idle service", "idle", _idle),
+    Section("## The main job beside idle topics", "neighbors", _neighbors),
+)
