@@ -245,6 +245,7 @@ class Reliamq(Lifecycle):
                 connect=self._open_publisher,
                 health=self._health,
                 reporters=self._loss_reporters,
+                may_stand_by=self._may_stand_by and store is None,
                 stop=stop,
             )
 

@@ -6,8 +6,8 @@ in a lower layer, and get a `reliamq.extensions.AppContext` instead.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Collection, Mapping, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Collection, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, contextmanager
 from typing import TYPE_CHECKING, Any
 
 from reliamq.app.application import Reliamq
@@ -77,6 +77,15 @@ class Internals:
     def set_relay_only(self) -> None:
         """Declare, before opening, that this process neither creates nor decodes messages, and so needs no schemas."""
         self._app._is_relay_only = True
+
+    @contextmanager
+    def allowing_standby(self) -> Iterator[None]:
+        """Let a relay that starts during the block stand by while those of other web processes are active."""
+        self._app._may_stand_by = True
+        try:
+            yield
+        finally:
+            self._app._may_stand_by = False
 
     async def load_schema_ids(self) -> None:
         """Look up the schema ids for publishing, without opening the application."""

@@ -90,6 +90,7 @@ class Lifecycle(Declarations):
         self._connect_hooks: dict[str, list[Callable[[Any], object]]] = {}
         self._is_broker_optional = False
         self._is_relay_only = False
+        self._may_stand_by = False
 
         # Set while the application is open
         self._stack: AsyncExitStack | None = None

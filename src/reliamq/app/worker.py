@@ -131,6 +131,8 @@ class Worker:
             await self._open_topics(stack)
             await stack.enter_async_context(self._databases)
             await self._databases.start_refreshing()
+            with otel.quiet():
+                await self._databases.share_main_engine()
             await stack.enter_async_context(self._maintenance.connected(self._brokers))
 
             # Before the guards, whose task group would wrap a ConfigurationError in an exception group
@@ -203,7 +205,7 @@ class Worker:
             return
 
         monitor = self._database_monitor
-        await stack.enter_async_context(polling_pauses(self._settings, self._pause_states, monitor.record_response))
+        await stack.enter_async_context(polling_pauses(self._databases, self._pause_states, monitor.record_response))
         if not url.startswith("sqlite"):  # a local file is equally reachable for every worker
             await stack.enter_async_context(monitor.running(url))
 

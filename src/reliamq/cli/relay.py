@@ -85,6 +85,7 @@ class _CountingStore:
         self._store = store
         self.claim = store.claim
         self.clean = store.clean
+        self._peek = getattr(store, "_peek", None)  # see `reliamq.outbox.quiet`
         self._confirmed = 0
         self._rejected = 0
 

@@ -23,12 +23,17 @@ from reliamq.database.server_limit import retry_while_full
 from reliamq.database.sqlalchemy_internals import await_in_listener, empty_entry, run_in_greenlet
 from reliamq.parts.closing import close_in_time
 from reliamq.runtime.client_cache import in_maintenance_job
+from reliamq.runtime.priority import is_low_priority
 
 __all__ = ["ElasticPool"]
 
 logger = logging.getLogger("reliamq.database")
 
 GROWTH_DELAY_SECONDS = 2.0
+
+
+def _waits_for_jobs() -> bool:
+    return in_maintenance_job() or is_low_priority()
 
 
 class ElasticPool:
@@ -40,8 +45,8 @@ class ElasticPool:
 
     Attributes:
         soft_limit: Beyond this many connections, checkouts queue for a free one, and the pool grows only when there
-            has been no checkout for two seconds. Only maintenance jobs wait for the connection of a job. None means no
-            wait. Only an async engine can have a limit.
+            has been no checkout for two seconds. Only maintenance jobs and work of low priority wait for the connection
+            of a job. None means no wait. Only an async engine can have a limit.
     """
 
     def __init__(self, engine: Engine, *, waits_for_server: bool = False) -> None:
@@ -116,7 +121,7 @@ class ElasticPool:
         return run_blocking(retry_while_full(check_out, sleep))
 
     def _check_out(self, connect: Callable[[], PoolProxiedConnection]) -> PoolProxiedConnection:
-        queue = self._job_queue if in_maintenance_job() else self._queue
+        queue = self._job_queue if _waits_for_jobs() else self._queue
         if queue.locked() or self._is_at_limit():
             await_in_listener(self._wait_for_return(queue))
 
@@ -136,7 +141,7 @@ class ElasticPool:
         if self.soft_limit is None:
             return False
 
-        limit = self.soft_limit if in_maintenance_job() else self.soft_limit + len(self._held_by_jobs)
+        limit = self.soft_limit if _waits_for_jobs() else self.soft_limit + len(self._held_by_jobs)
         return self._pool.checkedout() >= max(limit, len(self._returned_at))
 
     async def _wait_for_return(self, queue: asyncio.Lock) -> None:

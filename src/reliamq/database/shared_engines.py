@@ -11,6 +11,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.database.elastic_pool import ElasticPool
 from reliamq.database.engines import open_background_engine
+from reliamq.database.shrinking import shrinking
 from reliamq.database.sqlite import is_in_memory
 
 __all__ = ["SharedEngine", "close_idle_connections", "share_engine"]
@@ -42,6 +43,8 @@ async def share_engine(url: str) -> AsyncIterator[SharedEngine]:
         stack = AsyncExitStack()
         engine = await stack.enter_async_context(open_background_engine(url))
         pool = None if is_in_memory(engine.url) else ElasticPool(engine.sync_engine)
+        if pool is not None and engine.dialect.name != "sqlite":
+            stack.enter_context(shrinking(pool))
         _engines[key] = SharedEngine(engine, pool, stack)
         _engines[key].set_soft_limit(1)
 

@@ -13,6 +13,7 @@ from reliamq.durability.reporting import DetectorFailures, LossReporters
 from reliamq.parts.data_loss import DatabaseLoss
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.polling import poll
+from reliamq.runtime.priority import low_priority
 from reliamq.spi import EffectGuard
 from reliamq.stores import Databases
 
@@ -47,7 +48,8 @@ class CommitVerifier:
             action = "verify the latest commits" + ("" if tenant is None else f" of tenant '{tenant}'")
             try:
                 async with asyncio.timeout(VERIFY_TIMEOUT_SECONDS):
-                    loss = await commits.verify()
+                    with low_priority():
+                        loss = await commits.verify()
             except Exception as error:  # the next round tries again
                 self._failures.add(action, error)
                 continue

@@ -16,7 +16,6 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.brokers import Brokers
 from reliamq.brokers.composite import members_of
-from reliamq.database import open_engine
 from reliamq.durability.checkpoints import CheckpointMonitor
 from reliamq.durability.checkpoints.monitor import BUSY_INTERVAL_SECONDS, IDLE_WRITE_SECONDS, SHUTDOWN_SECONDS
 from reliamq.durability.checkpoints.outboxes import OutboxCheckpoints
@@ -78,10 +77,11 @@ class RelayCheckpoints:
 
         async with AsyncExitStack() as stack:
             stack.callback(self._reporters.flush)
+            stack.callback(self._monitors.clear)
 
             main = None
             if settings.database is not None:
-                engine = await stack.enter_async_context(open_engine(settings.database))
+                engine = await databases.loop_engine("a checkpoint")
                 main = DatabaseCheckpoints(engine, settings.tables) if databases.has_tenants else None
                 await stack.enter_async_context(
                     background_tasks(self._run_monitors(engine), name="reliamq checkpoints")

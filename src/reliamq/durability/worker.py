@@ -62,10 +62,9 @@ async def monitoring_checkpoints(
 
             database = None
             if settings.database is not None:
-                from reliamq.database import open_engine
                 from reliamq.stores.lock_table.checkpoints import DatabaseCheckpoints  # it loads SQLAlchemy
 
-                engine = await stack.enter_async_context(open_engine(settings.database))
+                engine = await databases.loop_engine("a checkpoint")
                 database = DatabaseCheckpoints(engine, settings.tables, broker.url)
                 losses.main = DatabaseCheckpoints(engine, settings.tables)
 

@@ -44,7 +44,7 @@ class RecentCommits:
     """
 
     def __init__(self, engine: AsyncEngine, table: Table, *, keep: float) -> None:
-        self._engine = engine
+        self.engine = engine
         self._table = table
         self._keep = keep
         self._commits: deque[_Commit] = deque(maxlen=MAX_COMMITS)
@@ -71,7 +71,7 @@ class RecentCommits:
         if not commits:
             return None
 
-        async with self._engine.execution_options(**{READING: True}).connect() as connection:
+        async with self.engine.execution_options(**{READING: True}).connect() as connection:
             missing = await self._missing(connection, commits)
             loss = await self._describe(connection, missing) if missing else None
 

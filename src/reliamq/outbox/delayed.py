@@ -171,6 +171,11 @@ class LaterRows:
             async with self._open_reader() as reader:
                 return (await reader.execute(self._seconds_until_due)).all()
 
+    @property
+    def next_due_query(self) -> Select[Any] | None:
+        """The query for the seconds until the first row is due, or None unless the last poll could read the table."""
+        return self._seconds_until_due if self._table_exists else None
+
     @cached_property
     def _seconds_until_due(self) -> Select[Any]:
         first = select(self._row.due_at).order_by(self._row.due_at).limit(1)  # min() may read every row

@@ -54,7 +54,7 @@ from reliamq.telemetry import names
 from reliamq.telemetry.health import ComponentHealth
 from reliamq.telemetry.registry import metrics_registry
 
-__all__ = ["Relay"]
+__all__ = ["Relay", "sleep_until_set"]
 
 logger = logging.getLogger("reliamq.outbox")
 T = TypeVar("T")
@@ -184,9 +184,13 @@ class Relay:
         while not stop.is_set():
             await self._drain(self.name, stop, cleans=True)
             if backoff_seconds := self._backoff.sleep_seconds():
-                await _sleep(backoff_seconds, stop)
+                await sleep_until_set(backoff_seconds, stop)
             else:
-                await _sleep(self._idle_seconds(), stop, wakeup)
+                await self._wait_for_rows(stop, wakeup)
+
+    async def _wait_for_rows(self, stop: anyio.Event, wakeup: Wakeup) -> None:
+        """Sleep after an empty claim, until the next claim is due."""
+        await sleep_until_set(self._idle_seconds(), stop, wakeup)
 
     def _open_wakeup(self) -> AbstractContextManager[Wakeup]:
         """Return a context manager for the `Wakeup` that ends the sleep of an idle relay."""
@@ -200,7 +204,7 @@ class Relay:
         """Act as a second relay while there is a backlog, so that one task can claim while the other is sending."""
         while not stop.is_set():
             self._backlog.clear()
-            await _sleep(None, stop, self._backlog)
+            await sleep_until_set(None, stop, self._backlog)
             await self._drain(f"{self.name}/2", stop, cleans=False)
 
     async def _drain(self, owner: str, stop: anyio.Event, *, cleans: bool) -> None:
@@ -214,7 +218,7 @@ class Relay:
             if relayed == 0:
                 return
             if relayed is None:  # keep retrying, because no other relay can send the buckets that `owner` has leased
-                await _sleep(delay.longer(), stop)
+                await sleep_until_set(delay.longer(), stop)
             else:
                 delay.reset()
 
@@ -231,6 +235,7 @@ class Relay:
             server = "broker" if isinstance(error, BrokerUnavailable) else "database"
             self._outage_log.warning("the relay waits for the %s: %s", server, error)
             self._health.problem = "it waits for the database or the broker"
+            self._health.failed_at = time.monotonic()
             return None
 
         if self._is_full(rows):
@@ -329,6 +334,8 @@ class Relay:
         if confirmed:
             self._health.made_progress()
             metrics_registry.set_max(names.RELAY_PROGRESS, (), time.time())
+        if len(confirmed) < len(rows):
+            self._health.failed_at = time.monotonic()
         if unconfirmed:
             self._unsent_log.warning(NOT_SENT, len(unconfirmed), len(rows), unconfirmed[0].detail)
 
@@ -365,11 +372,12 @@ def _is_caused_by_message(rejection: Rejection) -> bool:
     return rejection.reason.judges_message and not isinstance(rejection.cause, NotPermitted)
 
 
-async def _sleep(seconds: float | None, *events: anyio.Event | asyncio.Event | Wakeup) -> None:
-    """Sleep until any of the events is set, or for at most `seconds` unless that is None."""
+async def sleep_until_set(seconds: float | None, *events: anyio.Event | asyncio.Event | Wakeup) -> bool:
+    """Sleep until any of the events is set, or for at most `seconds` unless that is None. Return False on timeout."""
     waiters = [asyncio.ensure_future(event.wait()) for event in events]
     try:
-        await asyncio.wait(waiters, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
+        done, _ = await asyncio.wait(waiters, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
+        return bool(done)
     finally:
         for waiter in waiters:
             waiter.cancel()

@@ -12,6 +12,7 @@ import time
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from math import inf
 from typing import Any
 
 from sqlalchemy import Delete, Update, case, delete, false, func, select, update
@@ -33,7 +34,7 @@ from reliamq.outbox.sent import ReplayRequest, SentRows
 from reliamq.outbox.settlement import release_leases, settle_unchanged
 from reliamq.outbox.table import BUCKETS, OutboxTables, add_missing_leases, outbox_tables
 from reliamq.outbox.transaction_settings import set_idle_timeout
-from reliamq.outbox.wakeup import was_woken
+from reliamq.outbox.wakeup import is_woken, was_woken
 from reliamq.parts.replays import as_replayed
 from reliamq.settings import DEFAULT_TABLES, TableSettings
 from reliamq.spi import CLAIM_BYTES, ConfigurationError, KeptWindow, OutboxRow, OutboxStatus, ParkedRow, Rejection
@@ -90,6 +91,7 @@ class SqlOutboxStore:
         self._clock_steps = ClockSteps(engine, self._tables)
 
         self._idle = True
+        self._has_peeked = False
         self._replays = 0
         self._permissions_checked = False
 
@@ -105,9 +107,13 @@ class SqlOutboxStore:
         await self._check_permissions()
         if self._sent is not None:
             await self._sent.check()
-        await self._clock_steps.correct(lease.total_seconds())
-        await self._later.move_due()
-        await self._claims.prepare(idle=self._idle)
+
+        # After slow polling these checks are often due, and would delay the first message. The next claim runs them
+        if not (self._has_peeked and is_woken(self._tables.settings)):
+            await self._clock_steps.correct(lease.total_seconds())
+            await self._later.move_due()
+            await self._claims.prepare(idle=self._idle)
+        self._has_peeked = False
 
         rows: Sequence[OutboxRow] = []
         seconds = 0.0
@@ -122,6 +128,22 @@ class SqlOutboxStore:
         self._idle = not rows
         self._linger.record_claim(rows, limit=limit, max_bytes=max_bytes, seconds=seconds)
         return rows
+
+    async def _peek(self, lease_seconds: float) -> tuple[bool, float]:
+        """Poll for `reliamq.outbox.quiet`, usually with one statement.
+
+        Returns:
+            Whether any row is pending, even if it cannot be claimed now, and the seconds until a delayed one is due.
+        """
+        until_due = self._later.next_due_query
+        if until_due is None or not isinstance(self._claims, PostgresqlClaims):
+            return False, 0.0
+
+        await self._clock_steps.correct(lease_seconds)
+        await self._claims.prepare(idle=True)
+        has_rows, seconds = await self._claims.peek(until_due)
+        self._has_peeked = True
+        return has_rows, inf if seconds is None else seconds
 
     @property
     def _expects_few(self) -> bool:

@@ -7,12 +7,12 @@ import logging
 import time
 from collections.abc import AsyncIterator, Collection
 from contextlib import asynccontextmanager
-from functools import partial
 from typing import TYPE_CHECKING
 
 from reliamq.runtime.clock import Clock
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.polling import poll
+from reliamq.runtime.priority import low_priority
 from reliamq.runtime.tasks import background_tasks
 from reliamq.schedules.schedule import Schedule
 from reliamq.settings import Settings
@@ -69,8 +69,14 @@ async def running_schedules(
         schedule.backlogs.clear()
         schedule.is_starting = True
 
-    step = partial(_add_to_all_outboxes, schedules, databases, settings, clock)
     delay = 0.0
+
+    async def step() -> float:
+        nonlocal delay
+        with low_priority(when=delay == MAX_SLEEP_SECONDS):  # no run is due
+            delay = await _add_to_all_outboxes(schedules, databases, settings, clock)
+        return delay
+
     if not databases.has_tenants:  # an unavailable tenant must not delay the start
         try:
             delay = await step()

@@ -119,7 +119,8 @@ class RelaySettings(Section):
     Attributes:
         batch: The maximum number of rows in a claim.
         batch_bytes: The total body size at which no further row is added to a claim.
-        poll: The polling interval while the outbox is empty.
+        poll: The polling interval while the outbox is empty. Unless it is set, a quiet relay polls less often while
+            notifications work.
         listen: Whether commits wake the relays of other processes, through PostgreSQL's notifications. Unless it is
             set, they do wherever that is possible, except behind a connection pooler. `true` requires them, and `false`
             turns them off. Producers read it too.

@@ -107,6 +107,7 @@ class Databases(ABC):
         self._hooks = hooks or {}
         self._cache = cache
         self._engines: dict[str, AsyncEngine] = {}
+        self._shared: AsyncEngine | None = None
         self._stack = AsyncExitStack()
 
     async def __aenter__(self) -> Self:
@@ -125,14 +126,35 @@ class Databases(ABC):
 
     async def engine_at(self, url: str) -> AsyncEngine:
         """Return the engine of any database. Raises the errors of `reliamq.database.open_engine`."""
-        from reliamq.database import open_engine
+        from reliamq.database.shrinking import open_shrinking_engine
 
         if self._cache is not None:
             return await self._cache.get(url)
 
         if url not in self._engines:
-            self._engines[url] = await self._stack.enter_async_context(open_engine(url))
+            self._engines[url] = await self._stack.enter_async_context(open_shrinking_engine(url))
         return self._engines[url]
+
+    async def share_main_engine(self) -> None:
+        """Make `main_engine` and `loop_engine` return the engine of the maintenance jobs, where that is safe.
+
+        It is not with tenants, whose blocked queries can fill that pool. On SQLite, there is no connection to save.
+        """
+        url = self.settings.database
+        if url is None or url.startswith("sqlite") or self.has_tenants:
+            return
+
+        from reliamq.database.shared_engines import share_engine
+
+        self._shared = (await self._stack.enter_async_context(share_engine(url))).engine
+        self._engines[url] = self._shared
+
+    async def loop_engine(self, feature: str) -> AsyncEngine:
+        """Return an engine of the main database for one background loop: the shared one, or else a new one."""
+        from reliamq.database import open_engine
+
+        url = require_database(self.settings, feature)
+        return self._shared or await self._stack.enter_async_context(open_engine(url))
 
     # --- tables ----------------------------------------------------------------------------------------------------
 

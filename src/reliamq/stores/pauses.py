@@ -13,12 +13,13 @@ from typing import TYPE_CHECKING
 from reliamq.consuming.pause_state import Paused, PauseState
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.polling import poll
+from reliamq.runtime.priority import low_priority
 from reliamq.runtime.tasks import background_tasks
 from reliamq.runtime.text import visible
 from reliamq.settings import Settings
 from reliamq.spi import ConfigurationError, NotPermitted
 from reliamq.spi.arguments import need
-from reliamq.stores.contract import require_database
+from reliamq.stores.contract import Databases, require_database
 
 if TYPE_CHECKING:  # it loads SQLAlchemy
     from reliamq.stores.lock_table.pauses import SqlPauses
@@ -41,7 +42,6 @@ async def open_pauses(settings: Settings) -> AsyncIterator[SqlPauses]:
     from reliamq.database import open_engine
     from reliamq.stores.lock_table.pauses import SqlPauses
 
-    # A separate engine, because handlers' transactions may hold every connection of theirs
     async with open_engine(url) as engine:
         yield SqlPauses(engine, settings.tables)
 
@@ -88,21 +88,24 @@ class Pauses:
 
 @asynccontextmanager
 async def polling_pauses(
-    settings: Settings, states: Mapping[str, PauseState], on_success: Callable[[], None]
+    databases: Databases, states: Mapping[str, PauseState], on_success: Callable[[], None]
 ) -> AsyncIterator[None]:
     """Update the pause state of each group from the database: once before the block, and every second during it.
 
     Args:
-        settings: The application's settings.
+        databases: The worker's databases.
         states: The pause state of each group. They stay unchanged while the database cannot be read.
         on_success: Called after each successful read.
     """
-    async with open_pauses(settings) as store:
-        poller = _PausePoller(store, states, on_success)
-        delay = await poller.refresh()
+    from reliamq.stores.lock_table.pauses import SqlPauses
 
-        async with background_tasks(poll(poller.refresh, POLL_SECONDS, initial_delay=delay)):
-            yield
+    # Not the handlers' engine, because their transactions may hold every connection of it
+    store = SqlPauses(await databases.loop_engine("pausing a group"), databases.settings.tables)
+    poller = _PausePoller(store, states, on_success)
+    delay = await poller.refresh()
+
+    async with background_tasks(poll(poller.refresh, POLL_SECONDS, initial_delay=delay)):
+        yield
 
 
 class _PausePoller:
@@ -115,7 +118,8 @@ class _PausePoller:
     async def refresh(self) -> float:
         """Update the pause states, and return the seconds until the next poll."""
         try:
-            paused = await self._store.read(self._states)
+            with low_priority():
+                paused = await self._store.read(self._states)
         except Exception as error:  # the worker keeps running, and polls again later
             if not self._is_failing:
                 logger.warning("cannot read the paused groups; keeping their current state: %s", summarize_error(error))

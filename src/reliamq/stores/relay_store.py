@@ -15,6 +15,7 @@ class WithoutCleaning:
 
     def __init__(self, store: OutboxClaims) -> None:
         self._store = store
+        self._peek = getattr(store, "_peek", None)  # see `reliamq.outbox.quiet`
 
     async def claim(self, relay: str, **options: Any) -> Sequence[OutboxRow]:
         """See `reliamq.spi.OutboxClaims.claim`."""

@@ -117,7 +117,12 @@ class SingleDatabase(Databases):
                 await source.pool.check_options()
             await database.check_hooks()
 
-            yield add_native_drivers(create_guard(engine, sync_engine), sources)
+            guard = create_guard(engine, sync_engine)
+            # So that the verification takes no connection from handlers. A hook may change which table they write to
+            if guard.commits is not None and self._shared is not None and not self._hooks:
+                guard.commits.engine = self._shared
+
+            yield add_native_drivers(guard, sources)
 
     def native_guard(self, inbox: EffectGuard, connection_class: str) -> EffectGuard:
         from reliamq.idempotency.native_guard import NativeGuard
@@ -165,10 +170,17 @@ class _SingleRelay:
         self.health = ComponentHealth("the relay")
 
     async def run(self, publishing: AbstractAsyncContextManager[Publisher], stop: anyio.Event) -> None:
-        from reliamq.outbox import Relay
+        from reliamq.outbox.quiet import QuietRelay
+        from reliamq.outbox.wakeup import is_listening
+
+        settings = self._settings
+        has_explicit_poll = "poll" in settings.relay.model_fields_set
+
+        def may_slow_down() -> bool:
+            return not has_explicit_poll and is_listening(settings.database, settings.tables)
 
         async with self._open_outbox() as store, publishing as publisher:
-            relay = Relay(store, publisher, pulse=self.health, **relay_options(self._settings))
+            relay = QuietRelay(store, publisher, may_slow_down, pulse=self.health, **relay_options(settings))
             await relay.run(stop)
 
 

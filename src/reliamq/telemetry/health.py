@@ -62,6 +62,7 @@ class ComponentHealth:
         problem: Why the component cannot work now, or None. It must not quote errors, as probes are unauthenticated.
         stop_reason: Set once the component is stopping or has stopped. It takes precedence over `problem`.
         not_live: Why the component cannot recover without a restart of the process, or None.
+        failed_at: When a relay last failed to send a row, in seconds on the monotonic clock.
     """
 
     def __init__(self, label: str, stall_timeout: float = STALL_TIMEOUT, problem: str = "it is starting") -> None:
@@ -69,6 +70,7 @@ class ComponentHealth:
         self.problem: str | None = problem
         self.stop_reason: str | None = None
         self.not_live: str | None = None
+        self.failed_at = -inf
         self._stall_timeout = stall_timeout
         self._active_at = -inf
         self._busy_at = -inf

@@ -15,7 +15,7 @@ from typing import Any, Literal, TypeVar
 
 import anyio
 
-from reliamq.app import Reliamq, broker_optional, databases_of
+from reliamq.app import Internals, Reliamq, broker_optional, databases_of
 from reliamq.runtime.backoff import RestartDelay
 from reliamq.runtime.tasks import end_tasks
 from reliamq.spi import ConfigurationError
@@ -93,6 +93,7 @@ class LifespanRunner:
 
         async with AsyncExitStack() as stack:
             if self._owns_app and self._relay == "here" and databases_of(app).has_outbox:
+                stack.enter_context(Internals(app).allowing_standby())
                 await stack.enter_async_context(_run_in_background("relay", app.run_relay))
             if self._owns_app and self._worker == "here":
                 await stack.enter_async_context(_run_in_background("worker", app.run_worker))

@@ -15,6 +15,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from reliamq import Reliamq, Settings, Tenant, outbox
 from reliamq.cli.probe import probe, write_health_file
 from reliamq.database import READING, open_engine
+from reliamq.database.shared_engines import share_engine
 from reliamq.maintenance import Job
 from reliamq.spi import NotPermitted
 from reliamq.telemetry.pages import health_pages
@@ -225,6 +226,11 @@ def holding_a_connection(tenant, has_connection):
     return Job("stuck", hang, every=3600, timeout=3600)
 
 
+async def has_connections(url, count):
+    others = "datname = current_database() AND backend_type = 'client backend' AND pid <> pg_backend_pid()"
+    return await sql(url, f"SELECT count(*) FROM pg_stat_activity WHERE {others}") == [count]
+
+
 async def test_a_tenants_relay_does_not_wait_for_the_connection_of_a_job(broker, postgresql_url, monkeypatch):
     monkeypatch.setattr("reliamq.database.elastic_pool.GROWTH_DELAY_SECONDS", 3600)
     app = Reliamq(Settings(broker=broker), tenants=lambda: [Tenant("acme", database=postgresql_url)])
@@ -232,12 +238,45 @@ async def test_a_tenants_relay_does_not_wait_for_the_connection_of_a_job(broker,
     has_connection = asyncio.Event()
     job = holding_a_connection("acme", has_connection)
 
-    async with app, running(app.run_relay, app.run_worker), runner_of(app).running([job]):
+    async with app, share_engine(postgresql_url) as shared, runner_of(app).running([job]):
         await has_connection.wait()
-        async with asyncio.timeout(TIMEOUT_SECONDS), app.transaction(tenant="acme") as session:
-            outbox.add(session, orders, Order(number=1))
+        await shared.pool.close_idle(0)
+        await eventually(partial(has_connections, postgresql_url, 1))
 
-        assert await eventually(lambda: handled) == [1]
+        async with running(app.run_relay, app.run_worker):
+            async with asyncio.timeout(TIMEOUT_SECONDS), app.transaction(tenant="acme") as session:
+                outbox.add(session, orders, Order(number=1))
+
+            assert await eventually(lambda: handled) == [1]
+
+
+@pytest.mark.full
+async def test_loops_share_the_connection_of_jobs_but_a_checkpoint_does_not_wait(postgresql_url, tmp_path, monkeypatch):
+    monkeypatch.setattr("reliamq.database.shrinking.IDLE_SECONDS", 0.5)
+    monkeypatch.setattr("reliamq.durability.checkpoints.monitor.IDLE_READ_SECONDS", 3600)
+    app = Reliamq(Settings(broker=f"embedded:///{tmp_path}/broker.db", database=postgresql_url))
+    orders = app.topic("orders", Order)
+    has_connection = asyncio.Event()
+    latest = "SELECT max(token) FROM reliamq_lock WHERE name ~ '^reliamq-checkpoint/[0-9a-f]+$'"
+
+    @app.handler(orders, group="billing", effects="repeatable")
+    async def bill(order: Order) -> None: ...
+
+    async def read_checkpoint(above=0):
+        (token,) = await sql(postgresql_url, latest)
+        return token if token and token > above else None
+
+    async with app, running(app.run_worker):
+        first = await eventually(read_checkpoint)
+        await eventually(partial(has_connections, postgresql_url, 1))
+
+        monkeypatch.setattr("reliamq.database.elastic_pool.GROWTH_DELAY_SECONDS", 3600)
+        async with runner_of(app).running([holding_a_connection(None, has_connection)]):
+            await has_connection.wait()
+            await orders.publish(Order(number=1))
+            await eventually(partial(read_checkpoint, first))
+
+        await eventually(partial(has_connections, postgresql_url, 1))
 
 
 @pytest.mark.usefixtures("virtual_time")

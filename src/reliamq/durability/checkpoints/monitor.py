@@ -16,6 +16,7 @@ from reliamq.durability.reporting import DatabaseLossReporter, DetectorFailures
 from reliamq.parts.data_loss import DatabaseLoss, report_data_loss
 from reliamq.runtime.backoff import RetryDelay
 from reliamq.runtime.errors import summarize_error
+from reliamq.runtime.priority import low_priority
 from reliamq.runtime.tasks import background_tasks
 from reliamq.spi import BrokerUnavailable, Checkpoints, KeepsCheckpoints
 from reliamq.stores.lock_table.checkpoint_state import DatabaseState
@@ -120,7 +121,9 @@ class CheckpointMonitor:
             try:
                 async with self._backend.checkpoints() as self._broker:
                     while True:
-                        if await self._check(self._broker):
+                        with low_priority(when=self._has_read_broker and not self._active_groups()):
+                            has_succeeded = await self._check(self._broker)
+                        if has_succeeded:
                             backoff.reset()
                         else:
                             await asyncio.sleep(backoff.longer())

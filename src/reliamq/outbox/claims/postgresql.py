@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime
-from functools import cache
+from functools import cache, lru_cache
 from typing import Any
 
 from sqlalchemy import (
@@ -38,7 +38,7 @@ from reliamq.outbox.claims.rows import (
     bytes_before,
     exclusion_parameters,
 )
-from reliamq.outbox.claims.watermarks import LowWatermarks, watermark_of
+from reliamq.outbox.claims.watermarks import LowWatermarks, first_pending, watermark_of
 from reliamq.outbox.table import BUCKETS
 from reliamq.outbox.transaction_settings import set_local
 
@@ -91,6 +91,13 @@ class PostgresqlClaims:
         """See `reliamq.outbox.claims.Claims.has_sendable_rows`."""
         parameters = {"watermarks": self._watermarks.positions, **exclusion_parameters(excluded)}
         return await connection.scalar(_any_sendable_row(self._rows, bool(excluded)), parameters) is not None
+
+    async def peek(self, other: Select[Any]) -> tuple[bool, Any]:
+        """Return whether any row is pending, and the value of another query, from one statement."""
+        async with self.autocommit.connect() as connection:
+            found = await connection.execute(_peek(self._rows, other), {"watermarks": self._watermarks.positions})
+        has_rows, value = found.one()
+        return has_rows, value
 
     async def lease(
         self, connection: AutocommitConnection, relay: str, seconds: float, excluded: Sequence[str], *, take_half: bool
@@ -151,6 +158,11 @@ def _any_sendable_row(rows: Rows, has_excluded: bool) -> Select[Any]:
     bucket = func.generate_series(0, BUCKETS - 1).table_valued("number", name="bucket").render_derived()
     first = _first(rows, bucket.c.number, has_excluded).limit(1).lateral("first")
     return select(first.c.position).select_from(bucket.join(first, true())).limit(1)
+
+
+@lru_cache(maxsize=16)
+def _peek(rows: Rows, other: Select[Any]) -> Executable:
+    return select(first_pending(rows).exists(), other.scalar_subquery())
 
 
 @cache

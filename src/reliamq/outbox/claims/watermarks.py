@@ -41,7 +41,7 @@ from reliamq.outbox.autocommit import Autocommit, AutocommitConnection
 from reliamq.outbox.claims.rows import Rows
 from reliamq.outbox.table import BUCKETS
 
-__all__ = ["LowWatermarks", "watermark_of"]
+__all__ = ["LowWatermarks", "first_pending", "watermark_of"]
 
 REFRESH_SECONDS = 0.2
 """How often a busy relay advances its watermarks."""
@@ -129,6 +129,9 @@ class LowWatermarks:
             self._full_scan_at = now
             await self._scan_below(connection)
 
+        if min(self.positions) > self._last:  # they cannot advance before another row is claimed
+            return
+
         if (horizon := self._horizon) is not None:
             if horizon.writers & await _writers(connection, self._rows):
                 return
@@ -140,14 +143,14 @@ class LowWatermarks:
     async def _scan_below(self, connection: AutocommitConnection) -> None:
         """Reset all watermarks if a row is pending below any of them."""
         known = self.positions
-        found = await connection.execute(_first_pending(self._rows), {"watermarks": [0] * BUCKETS})
+        found = await connection.execute(first_pending(self._rows), {"watermarks": [0] * BUCKETS})
         if any(position < known[bucket] for bucket, position in found):  # requeued, replayed, or the sequence restarted
             self.reset()
 
     async def _advance(self, connection: AutocommitConnection, limit: int) -> None:
         """Advance each watermark to its bucket's first row, but not beyond the position `limit`."""
         known = self.positions
-        rows = await connection.execute(_first_pending(self._rows), {"watermarks": known})
+        rows = await connection.execute(first_pending(self._rows), {"watermarks": known})
         found = dict(map(tuple, rows))
         if self.positions is known:  # otherwise the watermarks were reset in the meantime
             # New rows may still appear at `limit` and above
@@ -159,7 +162,7 @@ async def _writers(connection: AutocommitConnection, rows: Rows) -> frozenset[st
 
 
 @cache
-def _first_pending(rows: Rows) -> Select[Any]:
+def first_pending(rows: Rows) -> Select[Any]:
     """Return a query for the position of each bucket's first pending row at or above its watermark."""
     bucket = func.generate_series(0, BUCKETS - 1).table_valued("number", name="bucket").render_derived()
     row = rows.row

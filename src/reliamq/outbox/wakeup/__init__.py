@@ -11,7 +11,7 @@ from reliamq.outbox.wakeup.commits import (
     destination_of as destination_of,
     wake_relays as wake_relays,
 )
-from reliamq.outbox.wakeup.listener import listening as listening
+from reliamq.outbox.wakeup.listener import is_listening as is_listening, listening as listening
 from reliamq.outbox.wakeup.local import (
     Wakeup as Wakeup,
     is_woken as is_woken,

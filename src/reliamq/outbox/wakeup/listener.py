@@ -24,7 +24,7 @@ from reliamq.runtime.tasks import background_tasks
 from reliamq.settings import DEFAULT_TABLES, TableSettings
 from reliamq.spi import ConfigurationError
 
-__all__ = ["listening"]
+__all__ = ["is_listening", "listening"]
 
 logger = logging.getLogger("reliamq.outbox")
 RECONNECT_DELAYS = {"first": 0.5, "ceiling": 10.0}
@@ -35,6 +35,13 @@ BEHIND_POOLER = (
     "the relay only polls, because the database is behind a pooler such as PgBouncer; if the pooler is in session "
     "mode, set relay.listen = true"
 )
+
+_subscribed: list[tuple[str, TableSettings]] = []
+
+
+def is_listening(url: str | None, tables: TableSettings) -> bool:
+    """Return whether this process is subscribed to the notifications of an outbox now."""
+    return (url, tables) in _subscribed
 
 
 @asynccontextmanager
@@ -54,7 +61,7 @@ async def listening(
     if url.startswith("postgres"):
         async with (
             open_engine(url, pool_size=1) as engine,
-            background_tasks(_Listener(engine, tables, is_required).run()),
+            background_tasks(_Listener(engine, url, tables, is_required).run()),
         ):
             yield
     elif is_required:
@@ -65,8 +72,9 @@ async def listening(
 
 
 class _Listener:
-    def __init__(self, engine: AsyncEngine, tables: TableSettings, is_required: bool) -> None:
+    def __init__(self, engine: AsyncEngine, url: str, tables: TableSettings, is_required: bool) -> None:
         self._engine = engine.execution_options(isolation_level="AUTOCOMMIT")
+        self._outbox = (url, tables)
         self._channel = channel_of(tables)
         self._wake = partial(wake_local_relays, tables)
         self._is_required = is_required
@@ -114,10 +122,14 @@ class _Listener:
 
         self._delay.reset()
         self._wake()  # messages may have been committed while disconnected
-        while True:
-            await receive()
-            if not await self._may_keep(connection):
-                return
+        _subscribed.append(self._outbox)
+        try:
+            while True:
+                await receive()
+                if not await self._may_keep(connection):
+                    return
+        finally:
+            _subscribed.remove(self._outbox)
 
     async def _may_keep(self, connection: AsyncConnection) -> bool:
         has_spare = (await connection.exec_driver_sql(f"SELECT {HAS_SPARE_CONNECTIONS}")).scalar()

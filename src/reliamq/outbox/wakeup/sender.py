@@ -10,9 +10,13 @@ import logging
 import os
 import threading
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from math import inf
-from typing import Any
+from typing import Any, Protocol
 from weakref import WeakKeyDictionary
+
+from sqlalchemy import Engine
 
 from reliamq.database import open_sync_engine
 from reliamq.database.connecting import IS_BEHIND_POOLER
@@ -22,7 +26,7 @@ from reliamq.runtime.errors import summarize_error
 from reliamq.settings import TableSettings
 from reliamq.telemetry import otel
 
-__all__ = ["Sender", "close_senders", "sender_for", "senders_of"]
+__all__ = ["Sender", "close_senders", "replacing_sender", "sender_for", "senders_of"]
 
 logger = logging.getLogger("reliamq.outbox")
 
@@ -31,10 +35,20 @@ MAX_PAUSE_SECONDS = 0.016
 """The commits during a pause share the next notification. The pause doubles for as long as there are such commits."""
 CHECK_SECONDS = 4.0
 """How often a sender checks that its connection is still wanted. DROP DATABASE waits five seconds for it to close."""
-IDLE_SECONDS = 60.0
+IDLE_SECONDS = 45.0
 """The connection is closed, and the thread ends, after this long without a commit."""
 FORK_WAIT_SECONDS = 2.0
 RECONNECT_DELAYS = {"first": 0.5, "ceiling": 30.0}
+
+
+class Notifier(Protocol):
+    """A `Sender`, or its replacement."""
+
+    url: str
+    tables: TableSettings
+
+    def notify(self, location: str = "", *, delay: float = 0.0, repeat_after: float = 0.0) -> None:
+        """See `Sender.notify`."""
 
 
 class Sender:
@@ -50,6 +64,7 @@ class Sender:
         self.url = url
         self.tables = tables
         self._is_required = is_required
+        self._engine: Engine | None = None
 
         self._changed = threading.Condition(threading.Lock())
         self._locations: set[str] = set()
@@ -129,7 +144,12 @@ class Sender:
 
     def _connect_and_send(self) -> str | None:
         """Send notifications until the sender is idle or closed. Otherwise, return why it has stopped."""
-        with open_sync_engine(self.url, pool_size=1) as engine, engine.connect() as connection:
+        if self._engine is None:
+            # A closed engine pools no connections. It is reused, because its first connection takes much longer
+            with open_sync_engine(self.url, pool_size=1) as engine:
+                self._engine = engine
+
+        with self._engine.connect() as connection:
             is_behind_pooler = connection.info[IS_BEHIND_POOLER]
             if is_behind_pooler and not self._is_required:
                 return "the database is behind a pooler"
@@ -206,19 +226,40 @@ def _finish_greenlets() -> None:
 
 _threads: WeakKeyDictionary[threading.Thread, Sender] = WeakKeyDictionary()
 _senders: dict[tuple[str, TableSettings, bool], Sender] = {}
+_replacements: list[Notifier] = []
 if hasattr(os, "register_at_fork"):  # a forked child has none of the threads, and their locks may be held
     os.register_at_fork(before=_finish_greenlets, after_in_child=_senders.clear)
+    os.register_at_fork(after_in_child=_replacements.clear)
 
 
-def sender_for(url: str, tables: TableSettings, is_required: bool) -> Sender:
+@contextmanager
+def replacing_sender(replacement: Notifier) -> Iterator[None]:
+    """Pass the notifications of an outbox to `replacement` during the block, and close the sender's connection."""
+    _replacements.append(replacement)
+    for sender in list(_senders.values()):
+        if (sender.url, sender.tables) == (replacement.url, replacement.tables):
+            sender.close()
+
+    try:
+        yield
+    finally:
+        _replacements.remove(replacement)
+
+
+def sender_for(url: str, tables: TableSettings, is_required: bool) -> Notifier:
     """Return this process's sender for an outbox. See `Sender` for the arguments."""
+    for replacement in tuple(_replacements):
+        if (replacement.url, replacement.tables) == (url, tables):
+            return replacement
+
     key = url, tables, is_required
     return _senders.get(key) or _senders.setdefault(key, Sender(*key))
 
 
-def senders_of(tables: TableSettings | None) -> list[Sender]:
+def senders_of(tables: TableSettings | None) -> list[Notifier]:
     """Return the senders for the outboxes with this prefix and schema that this process has written to, or all."""
-    return [sender for sender in list(_senders.values()) if tables in (None, sender.tables)]
+    senders = {*_replacements, *(sender_for(*key) for key in list(_senders))}
+    return [sender for sender in senders if tables in (None, sender.tables)]
 
 
 def close_senders(url: str) -> None:

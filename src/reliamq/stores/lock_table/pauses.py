@@ -6,13 +6,17 @@ import asyncio
 from collections.abc import AsyncIterator, Collection, Mapping
 from contextlib import asynccontextmanager, suppress
 from datetime import UTC, datetime
+from functools import lru_cache
 
-from sqlalchemy import delete, select
+from sqlalchemy import Executable, Table, delete, literal, select
 from sqlalchemy.exc import DBAPIError, IntegrityError
+from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.consuming.pause_state import Paused
 from reliamq.database import now_seconds, permanent_errors
 from reliamq.database.urls import shown
+from reliamq.outbox.autocommit import reader_of
+from reliamq.settings import TableSettings
 from reliamq.spi import ConfigurationError
 from reliamq.stores.lock_table.access import LockTable
 
@@ -23,6 +27,13 @@ READ_TIMEOUT_SECONDS = 10.0
 WRITE_TIMEOUT_SECONDS = 70.0  # on SQLite, a write waits up to a minute for handlers' transactions
 
 
+@lru_cache(maxsize=16)
+def _select_paused(table: Table, groups: tuple[str, ...]) -> Executable:
+    row = table.c
+    names = [literal(PREFIX + group) for group in groups]  # a plain list would be an expanding parameter
+    return select(row.name, row.owner, row.until).where(row.name.in_(names)).order_by(row.name)
+
+
 class SqlPauses(LockTable):
     """The paused groups in a SQL database.
 
@@ -30,22 +41,30 @@ class SqlPauses(LockTable):
     StoreUnavailable. After StoreUnavailable or a cancellation, a change may or may not have been made.
     """
 
+    def __init__(self, engine: AsyncEngine, tables: TableSettings) -> None:
+        super().__init__(engine, tables)
+        self._open_reader = reader_of(engine)
+        self._has_table = False
+
     async def read(self, groups: Collection[str]) -> Mapping[str, Paused]:
         """Return those of the groups that are paused. If the table is missing, none is."""
-        table = self._table
-        query = select(table).where(table.c.name.in_([PREFIX + group for group in groups])).order_by(table.c.name)
+        query = _select_paused(self._table, tuple(groups))
+        # The reader needs no ping and no transaction, but closes its connection after each error
+        connect = self._open_reader if self._has_table and groups else self._reading.connect
 
-        async with self._translating_errors(READ_TIMEOUT_SECONDS), self._reading.connect() as connection:
+        async with self._translating_errors(READ_TIMEOUT_SECONDS), connect() as connection:
             try:
                 rows = await connection.execute(query)
             except DBAPIError as error:
+                self._has_table = False
                 if self._is_missing(error):
                     return {}
                 raise
 
+        self._has_table = True
         return {
-            row.name.removeprefix(PREFIX): Paused(datetime.fromtimestamp(row.until, UTC), row.owner or "")
-            for row in rows
+            name.removeprefix(PREFIX): Paused(datetime.fromtimestamp(until, UTC), owner or "")
+            for name, owner, until in rows
         }
 
     async def add(self, group: str, by: str) -> bool:

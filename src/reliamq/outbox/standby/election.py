@@ -1,0 +1,176 @@
+"""Decides when a relay is active.
+
+A relay becomes active when it gets a slot. If it fails to send, it gives the slot up, but keeps trying until other
+relays hold all slots. So the relays take turns during an outage of the broker, instead of all becoming active.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from contextlib import asynccontextmanager
+from typing import Any
+
+import anyio
+from sqlalchemy.exc import SQLAlchemyError
+
+from reliamq.database import open_engine
+from reliamq.database.shared_engines import share_engine
+from reliamq.outbox.standby.slots import SLOTS, BehindPooler, Slots
+from reliamq.outbox.wakeup.forwarder import Forwarder
+from reliamq.runtime.backoff import with_jitter
+from reliamq.runtime.errors import summarize_error
+from reliamq.runtime.outage_log import OutageLog
+from reliamq.runtime.tasks import background_tasks, end_tasks
+from reliamq.settings import TableSettings
+from reliamq.telemetry.health import ComponentHealth
+
+__all__ = ["run_when_elected"]
+
+logger = logging.getLogger("reliamq.outbox")
+
+ROUND_SECONDS = 1.0
+TIMEOUT_SECONDS = 10.0
+MIN_TERM_ROUNDS = 5
+"""Even a failing relay keeps a new slot for this long, so that its predecessor sees that it has been replaced."""
+FAILING_SECONDS = 15.0
+"""A relay counts as failing for this long after a failure, which covers its backoff and its next attempt."""
+HANDICAP_SECONDS = 60.0
+HANDICAP_ROUNDS = 2
+"""For `HANDICAP_SECONDS` after a failure, a standby relay leaves a free slot to the others for this many rounds."""
+OUTAGE_STATES = ("08", "28", "3D", "53", "55", "57")
+"""The SQLSTATE classes of a refused or lost connection, and of a timeout."""
+
+RunRelay = Callable[[anyio.Event, bool], Awaitable[None]]
+
+
+async def run_when_elected(
+    relay: RunRelay, url: str, tables: TableSettings, deployment: str, health: ComponentHealth, stop: anyio.Event
+) -> None:
+    """Alternate between standby and relaying until `stop` is set. If an election is impossible, only relay.
+
+    Args:
+        relay: Relays until its event is set. Its second argument is whether other relays may stand by for it.
+        url: The PostgreSQL database.
+        tables: The prefix and schema of the outbox.
+        deployment: Is equal for relays that can replace each other.
+        health: The relay's health.
+        stop: Ends the call.
+    """
+    async with share_engine(url) as shared, open_engine(url, pool_size=1) as own:
+        slots = Slots(shared.engine, own, tables, deployment)
+        election = _Election(slots, health)
+        forwarder = Forwarder(shared.engine, url, tables)
+
+        async def end_term(has_ended: anyio.Event) -> None:
+            await _until(stop, election.wait_until_replaced())
+            has_ended.set()
+            await slots.release()  # a successor need not wait for the last batch
+
+        try:
+            while not stop.is_set():
+                async with forwarder.running():
+                    await _until(stop, election.wait_until_elected())
+                if stop.is_set():
+                    return
+
+                has_ended = anyio.Event()
+                async with background_tasks(end_term(has_ended), name="reliamq relay election"):
+                    await relay(has_ended, election.is_possible)
+                forwarder.notify()  # the last commits have woken a relay that was stopping
+        finally:
+            await slots.release()
+
+
+class _Election:
+    def __init__(self, slots: Slots, health: ComponentHealth) -> None:
+        self.is_possible = True
+        self._slots = slots
+        self._health = health
+        self._outage_log = OutageLog(logger)
+
+    async def wait_until_elected(self) -> None:
+        """Return when the relay must become active."""
+        rounds_with_free_slot = 0
+        is_announced = False
+
+        while True:
+            free = None
+            is_candidate = False
+            async with self._round():
+                free = await self._slots.count_free()
+                rounds_with_free_slot = rounds_with_free_slot + 1 if free else 0
+                has_handicap = time.monotonic() < self._health.failed_at + HANDICAP_SECONDS
+                is_candidate = rounds_with_free_slot > (HANDICAP_ROUNDS if has_handicap else 0)
+                if is_candidate:
+                    await self._slots.take()
+
+            # If no relay is able to take a slot, the messages must still be sent
+            is_needed = is_candidate and free == SLOTS and rounds_with_free_slot > 1
+            if self._slots.is_held or is_needed or not self.is_possible:
+                logger.info("the relay of this process is active")
+                return
+
+            self._health.problem = "it waits for the database" if free is None else None
+            if free == 0 and not is_announced:
+                is_announced = True
+                logger.info("the relay of this process is on standby, because %d others are active", SLOTS)
+            await asyncio.sleep(with_jitter(ROUND_SECONDS, 0.1))
+
+    async def wait_until_replaced(self) -> None:
+        """Hold a slot while the relay works, and return when other relays hold all slots."""
+        started_at = time.monotonic()
+        rounds = 0
+
+        while self.is_possible:
+            await asyncio.sleep(ROUND_SECONDS)
+            rounds += 1
+            has_failed = self._health.failed_at > max(started_at, time.monotonic() - FAILING_SECONDS)
+            is_failing = rounds >= MIN_TERM_ROUNDS and (has_failed or self._health.problem is not None)
+
+            async with self._round():
+                if self._slots.is_held:
+                    await (self._slots.release() if is_failing else self._slots.renew())
+                elif not await self._slots.count_free():
+                    return
+                elif not is_failing:
+                    await self._slots.take()
+
+        await anyio.sleep_forever()
+
+    @asynccontextmanager
+    async def _round(self) -> AsyncIterator[None]:
+        """Handle the errors of the block. An outage activates no relay, which would only need more connections."""
+        try:
+            async with asyncio.timeout(TIMEOUT_SECONDS):
+                yield
+        except Exception as error:
+            await self._slots.release()
+            if _is_outage(error):
+                self._outage_log.warning("the election of relays waits for the database: %s", summarize_error(error))
+                return
+
+            self.is_possible = False
+            level = logging.INFO if isinstance(error, BehindPooler) else logging.WARNING
+            logger.log(level, "cannot elect relays, so this one never stands by: %s", summarize_error(error))
+
+
+def _is_outage(error: Exception) -> bool:
+    state = getattr(getattr(error, "orig", None), "sqlstate", None)
+    return isinstance(error, SQLAlchemyError | OSError) and (state is None or state.startswith(OUTAGE_STATES))
+
+
+async def _until(stop: anyio.Event, work: Coroutine[Any, Any, None]) -> None:
+    """Run `work`, and cancel it when `stop` is set."""
+    working = asyncio.create_task(work)
+    stopping = asyncio.create_task(stop.wait())
+    try:
+        await asyncio.wait([working, stopping], return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        with anyio.CancelScope(shield=True):
+            await end_tasks([working, stopping])
+
+    if not working.cancelled():
+        working.result()

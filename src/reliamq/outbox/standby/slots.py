@@ -1,0 +1,100 @@
+"""The slots of the active relays, which are PostgreSQL's advisory locks.
+
+The server frees the slot of a killed process at once, and that of a frozen or unreachable one when its session has been
+idle for a few seconds. Unlike a row with a lease, this writes nothing, and is not affected by a restore.
+"""
+
+from __future__ import annotations
+
+from hashlib import sha256
+
+from sqlalchemy import BigInteger, case, cast, func, literal, select
+from sqlalchemy.dialects.postgresql import OID
+from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
+
+from reliamq.database import name_of
+from reliamq.database.connecting import IS_BEHIND_POOLER
+from reliamq.outbox.autocommit import Autocommit
+from reliamq.outbox.table import outbox_tables
+from reliamq.runtime.priority import low_priority
+from reliamq.runtime.tasks import run_shielded
+from reliamq.settings import TableSettings
+
+__all__ = ["SLOTS", "BehindPooler", "Slots"]
+
+SLOTS = 2
+SESSION_TIMEOUT = "4s"
+SESSION_NAME = "reliamq active relay"
+
+
+class BehindPooler(Exception):
+    """The database is behind a pooler, whose clients may share their sessions."""
+
+
+class Slots:
+    """One relay's view of the slots. Its methods raise database errors, after which the caller must `release`.
+
+    Args:
+        shared: The engine on which the slots are counted.
+        own: An engine that is connected only while this relay holds a slot.
+        tables: The prefix and schema of the outbox.
+        deployment: Only relays with the same value compete for the same slots.
+    """
+
+    def __init__(self, shared: AsyncEngine, own: AsyncEngine, tables: TableSettings, deployment: str) -> None:
+        self._shared = shared
+        self._reader = Autocommit(shared)
+        self._own = own.execution_options(isolation_level="AUTOCOMMIT")
+        self._connection: AsyncConnection | None = None
+        self._is_direct = False
+
+        # With the table's id, because the same name is another outbox for a role with another search path
+        table = cast(cast(func.to_regclass(name_of(outbox_tables(tables).message)), OID), BigInteger)
+        digests = [int.from_bytes(sha256(f"{slot}/{deployment}".encode()).digest()[:7]) for slot in range(SLOTS)]
+        keys = [literal(digest, BigInteger) + func.coalesce(table, 0) for digest in digests]
+
+        self._are_free = select(*[func.pg_try_advisory_xact_lock_shared(key) for key in keys])
+        self._take_first = select(
+            case(*[(func.pg_try_advisory_lock(key), True) for key in keys], else_=False),
+            func.set_config("idle_session_timeout", SESSION_TIMEOUT, False),
+            func.set_config("application_name", SESSION_NAME, False),
+        )
+
+    @property
+    def is_held(self) -> bool:
+        """Whether this relay had a slot at its last statement."""
+        return self._connection is not None
+
+    async def count_free(self) -> int:
+        """Return the number of free slots. Raises BehindPooler."""
+        with low_priority():
+            if not self._is_direct:
+                async with self._shared.connect() as connection:
+                    if connection.info[IS_BEHIND_POOLER]:
+                        raise BehindPooler("the database is behind a pooler")
+                self._is_direct = True
+
+            async with self._reader.connect() as reader:
+                return sum((await reader.execute(self._are_free)).one())
+
+    async def take(self) -> None:
+        """Take a slot, unless other relays were faster."""
+        self._connection = await self._own.connect()
+        if not await self._connection.scalar(self._take_first):
+            await self.release()
+
+    async def renew(self) -> None:
+        """Keep the server from ending the session that holds the slot."""
+        if self._connection is not None:
+            await self._connection.exec_driver_sql("SELECT 1")
+
+    async def release(self) -> None:
+        """Free this relay's slot, if it has one, by closing the connection."""
+        if (connection := self._connection) is not None:
+            self._connection = None
+            await run_shielded(_disconnect(connection))
+
+
+async def _disconnect(connection: AsyncConnection) -> None:
+    await connection.invalidate()
+    await connection.close()

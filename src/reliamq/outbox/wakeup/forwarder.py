@@ -1,0 +1,95 @@
+"""Notifies the relays of other processes through a connection that this process keeps open anyway.
+
+It takes the place of the sender, which needs a connection of its own, and has to reopen it after a quiet period.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from math import inf
+
+from sqlalchemy import func, select
+from sqlalchemy.ext.asyncio import AsyncEngine
+
+from reliamq.outbox.autocommit import Autocommit
+from reliamq.outbox.wakeup.channel import channel_of
+from reliamq.outbox.wakeup.local import Wakeup
+from reliamq.outbox.wakeup.sender import MAX_PAUSE_SECONDS, MIN_PAUSE_SECONDS, replacing_sender
+from reliamq.runtime.errors import summarize_error
+from reliamq.runtime.outage_log import OutageLog
+from reliamq.runtime.priority import low_priority
+from reliamq.runtime.tasks import background_tasks
+from reliamq.settings import TableSettings
+
+__all__ = ["Forwarder"]
+
+logger = logging.getLogger("reliamq.outbox")
+
+TIMEOUT_SECONDS = 10.0
+SHUTDOWN_SECONDS = 1.0
+RETRY_SECONDS = 0.5
+
+
+class Forwarder:
+    """Sends the notifications of an outbox without tenants, from the current event loop.
+
+    Args:
+        engine: The shared engine of the PostgreSQL database.
+        url: That database, as the settings name it.
+        tables: The prefix and schema of the outbox.
+    """
+
+    def __init__(self, engine: AsyncEngine, url: str, tables: TableSettings) -> None:
+        self.url = url
+        self.tables = tables
+        self._autocommit = Autocommit(engine)
+        self._statement = select(func.pg_notify(channel_of(tables), ""))
+        self._wakeup = Wakeup(tables)
+        self._due_at = -inf
+        self._sent_at = -inf
+        self._outage_log = OutageLog(logger)
+
+    def notify(self, location: str = "", *, delay: float = 0.0, repeat_after: float = 0.0) -> None:
+        """Have notifications sent from now until both delays have passed. This is thread-safe, and does no I/O."""
+        self._due_at = max(self._due_at, time.monotonic() + max(delay, repeat_after))
+        self._wakeup.notify()
+
+    @asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        """Announce the commits of this process during the block."""
+        async with background_tasks(self._run(), name="reliamq notifications"):
+            with replacing_sender(self):
+                yield
+
+        if self._due_at > self._sent_at:
+            await self._send(SHUTDOWN_SECONDS)
+
+    async def _run(self) -> None:
+        pause = MIN_PAUSE_SECONDS
+        while True:
+            await self._wakeup.wait()
+            await asyncio.sleep(pause if await self._send(TIMEOUT_SECONDS) else RETRY_SECONDS)
+
+            if self._due_at > self._sent_at:
+                pause = min(2 * pause, MAX_PAUSE_SECONDS)
+                self._wakeup.notify()
+            else:
+                pause = MIN_PAUSE_SECONDS
+
+    async def _send(self, seconds: float) -> bool:
+        started = time.monotonic()
+        is_sent = True
+        try:
+            with low_priority():
+                async with asyncio.timeout(seconds), self._autocommit.connect() as connection:
+                    await connection.execute(self._statement)
+        except Exception as error:  # the caller has committed already
+            is_sent = False
+            self._outage_log.warning("cannot notify the relays, so they poll for messages: %s", summarize_error(error))
+
+        self._sent_at = started
+        return is_sent
