@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any
 
-from sqlalchemy import Row, insert, select, update
+from sqlalchemy import Row, case, insert, select, update
 from sqlalchemy.ext.asyncio import AsyncConnection
 
 from reliamq.database import now_seconds
@@ -33,3 +34,12 @@ class ProgressTable(HistoryTable):
         change = update(table).filter_by(name=name).values(state=state, checked_at=checked_at)
         if not (await connection.execute(change)).rowcount:
             await self._insert(connection, name, state)
+
+    async def _put_many(self, connection: AsyncConnection, states: Mapping[str, str]) -> None:
+        """Write several rows, with one statement if they all exist."""
+        table = self._tables.progress
+        change = update(table).where(table.c.name.in_(list(states)))
+        change = change.values(state=case(states, value=table.c.name), checked_at=now_seconds())
+        if (await connection.execute(change)).rowcount < len(states):
+            for name, state in states.items():
+                await self._put(connection, name, state)

@@ -20,6 +20,7 @@ __all__ = ["ObservedGroup", "ObservedTopic", "ReconciliationRows", "StoredProgre
 PROGRESS_ROW = "reconciliation/progress"
 STATUS_ROW = "reconciliation/status"
 TOPIC_PREFIX = "reconciliation/topic/"
+TOPICS_PER_STATEMENT = 100
 
 T = TypeVar("T")
 
@@ -116,8 +117,9 @@ class ReconciliationRows(ProgressTable):
         async def put_all(connection: AsyncConnection) -> None:
             await self._put(connection, PROGRESS_ROW, progress)
             await self._put(connection, STATUS_ROW, json.dumps(asdict(status)), renews_time=renews_status)
-            for name, topic in topics.items():
-                await self._put(connection, TOPIC_PREFIX + name, _encode_topic(topic))
+            states = [(TOPIC_PREFIX + name, _encode_topic(topic)) for name, topic in topics.items()]
+            for start in range(0, len(states), TOPICS_PER_STATEMENT):
+                await self._put_many(connection, dict(states[start : start + TOPICS_PER_STATEMENT]))
 
         await self._write(put_all, outbox_tables(self._settings).sent)
 
