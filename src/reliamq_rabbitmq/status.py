@@ -15,8 +15,10 @@ from collections import Counter
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
+from itertools import chain
 
-from aiormq.exceptions import ChannelNotFoundEntity
+from aiormq.exceptions import ChannelAccessRefused, ChannelNotFoundEntity
+from pamqp.commands import Exchange, Queue
 
 from reliamq.runtime.backoff import RetryDelay
 from reliamq.spi import GroupStatus, MemberStatus, TopicSpec
@@ -32,7 +34,8 @@ from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel import Channel, Received
 from reliamq_rabbitmq.wire.channel_pool import ChannelPool
 from reliamq_rabbitmq.wire.client import Connection
-from reliamq_rabbitmq.wire.connection import await_reply, temporary_channel, translate_errors
+from reliamq_rabbitmq.wire.concurrency import map_concurrently
+from reliamq_rabbitmq.wire.connection import await_replies, await_reply, temporary_channel, translate_errors
 from reliamq_rabbitmq.wire.frames import Outgoing
 
 __all__ = ["GroupStats", "QueueStats", "RabbitmqStatus", "open_status"]
@@ -144,10 +147,38 @@ class RabbitmqStatus:
 
     async def read_groups(self, topics: Sequence[TopicSpec], *, with_ids: bool = False) -> Sequence[GroupStats]:
         """Return the counts of each declared group and its consumers' reports, optionally with message ids."""
-        found = [await self._read_group(spec, group.name) for spec in topics for group in spec.groups]
-        groups = [group for group in found if group.queues]
+        wanted = [(spec, group.name) for spec in topics for group in spec.groups]
+        known = await self._read_known_groups(wanted)
+
+        async def read(key: tuple[TopicSpec, str]) -> GroupStats:
+            spec, group = key
+            return known.get((spec.name, group)) or await self._read_group(spec, group)
+
+        groups = [group for group in await map_concurrently(self._connection, read, wanted) if group.queues]
         await self._collect_reports([group for group in groups if group.has_consumers], with_ids=with_ids)
         return groups
+
+    async def _read_known_groups(self, groups: Sequence[tuple[TopicSpec, str]]) -> Mapping[tuple[str, str], GroupStats]:
+        """Read all groups with a cached number of partitions at once. Return none if any of them has changed."""
+        markers = []
+        queues: dict[tuple[str, str], list[str]] = {}
+        for spec, group in groups:
+            if count := self._partition_counts.get((spec.name, group)):
+                markers.append(names.partition_count_exchange(spec.name, group, count))
+                queues[spec.name, group] = [
+                    names.source_queue(spec.name, group, partition, spec.foreign) for partition in range(count)
+                ]
+        if not queues:
+            return {}
+
+        try:
+            async with temporary_channel(self._connection, self._settings) as channel:
+                lookups = [Exchange.Declare(exchange=marker, passive=True) for marker in markers]
+                await await_replies(channel, lookups, self._settings.request_timeout_seconds)
+                stats = await self._read_queues(channel, list(chain.from_iterable(queues.values())))
+        except (ChannelNotFoundEntity, ChannelAccessRefused):  # `_read_group` handles these
+            return {}
+        return {key: GroupStats(*key, [stats[queue] for queue in queues[key]]) for key in queues}
 
     async def _read_group(self, spec: TopicSpec, group: str) -> GroupStats:
         topic = spec.name
@@ -178,16 +209,24 @@ class RabbitmqStatus:
         """Return the broker's counts for these queues, or an empty sequence if any of them does not exist."""
         try:
             async with temporary_channel(self._connection, self._settings) as channel:
-                return [await self._read_queue(channel, queue) for queue in queues]
+                return list((await self._read_queues(channel, queues)).values())
         except ChannelNotFoundEntity as error:
             if NO_QUEUE not in str(error):
                 raise
             return ()
 
-    async def _read_queue(self, channel: Channel, queue: str) -> QueueStats:
+    async def _read_queues(self, channel: Channel, queues: Sequence[str]) -> dict[str, QueueStats]:
         asked_at = time.monotonic()
-        reply = await await_reply(channel.queue_declare(queue, passive=True), self._settings.request_timeout_seconds)
-        return QueueStats(reply.message_count or 0, reply.consumer_count or 0, time.monotonic() - asked_at)
+        lookups = [Queue.Declare(queue=queue, passive=True) for queue in queues]
+        replies = await await_replies(channel, lookups, self._settings.request_timeout_seconds)
+        seconds = time.monotonic() - asked_at
+
+        stats: dict[str, QueueStats] = {}
+        for queue, reply in zip(queues, replies, strict=True):
+            stats[queue] = QueueStats(reply.message_count or 0, reply.consumer_count or 0, seconds)
+            if len(queues) > 1 and stats[queue].may_have_timed_out:  # that was the time for all queues
+                stats |= await self._read_queues(channel, [queue])
+        return stats
 
     async def _collect_reports(self, groups: Sequence[GroupStats], *, with_ids: bool) -> None:
         """Request a report from each consumer of these groups, and add the reports to the groups."""
@@ -195,15 +234,23 @@ class RabbitmqStatus:
             return
 
         by_exchange = {names.members_exchange(group.topic, group.name): group for group in groups}
+        awaited = set(by_exchange)
         all_reported = asyncio.Event()
 
         def on_report(received: Received) -> None:
             try:
                 report = ConsumerReport.decode(received.body)
-                by_exchange[report.exchange].reports.append(report)
+                group = by_exchange[report.exchange]
+                group.reports.append(report)
             except (ValueError, TypeError, KeyError) as error:
                 logger.warning("ignoring a malformed status report: %r", error)
-            if all(group.all_reported for group in groups):
+                return
+
+            if group.all_reported:
+                awaited.discard(report.exchange)
+            else:
+                awaited.add(report.exchange)
+            if not awaited:
                 all_reported.set()
 
         queue = f"reliamq.status-{uuid.uuid4()}"

@@ -1,25 +1,30 @@
 """Declares topics and groups on RabbitMQ.
 
 Existing queues and exchanges are never weakened or deleted. Differences from the requested topology are reported (S1).
+
+The nodes need time to save new queues, and then to learn of new bindings. So all topics pass through each phase
+together, and share both waits.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Sequence
+import random
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass, field
 
 from aiormq.exceptions import AMQPError, ChannelAccessRefused, ChannelLockedResource, ChannelPreconditionFailed
 
-from reliamq.spi import Durability, Finding, Foreign, Severity, TopicSpec, return_topic
+from reliamq.spi import Durability, Finding, Severity, TopicSpec, return_topic
 from reliamq_rabbitmq.audit.audit import AuditResult, audit
 from reliamq_rabbitmq.audit.external import check_type
 from reliamq_rabbitmq.audit.partitions import partition_findings
 from reliamq_rabbitmq.catalog.declarations import Declarations
 from reliamq_rabbitmq.catalog.external import check_external_options, check_external_topic
 from reliamq_rabbitmq.catalog.facts import TopicFacts, lock_topic, merge_records, read_facts, write_facts
-from reliamq_rabbitmq.catalog.group_declaration import declare_group
+from reliamq_rabbitmq.catalog.group_declaration import bind_group
 from reliamq_rabbitmq.catalog.names import check_specs, others_exchange, partition_queue
-from reliamq_rabbitmq.catalog.propagation import wait_for_other_nodes
+from reliamq_rabbitmq.catalog.propagation import wait_for_other_nodes, wait_for_queue_registration
 from reliamq_rabbitmq.catalog.topology import (
     PREDECLARED_EXCHANGE,
     count_partitions,
@@ -29,6 +34,7 @@ from reliamq_rabbitmq.catalog.topology import (
 )
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.client import Connection
+from reliamq_rabbitmq.wire.concurrency import map_concurrently
 from reliamq_rabbitmq.wire.connection import (
     LIMIT_REACHED,
     await_reply,
@@ -38,6 +44,27 @@ from reliamq_rabbitmq.wire.connection import (
 )
 
 __all__ = ["RabbitmqStorage", "open_storage"]
+
+
+@dataclass(slots=True)
+class _Progress:
+    """What the earlier phases of a topic's declaration pass to the later ones.
+
+    Attributes:
+        facts: The topic's record, unless the topic is external.
+        partitions: The number of partitions of each group that this user may see. 0 for a new external group.
+        unbound: The groups whose queues this user has declared, and has to bind.
+        has_new_queues: Whether this process or another may have just created a queue.
+        mismatch: Set if a queue or exchange has other arguments, which ends the topic's declaration.
+    """
+
+    spec: TopicSpec
+    facts: TopicFacts | None = None
+    partitions: dict[str, int] = field(default_factory=dict)
+    unbound: list[str] = field(default_factory=list)
+    has_new_queues: bool = False
+    has_new_groups: bool = False
+    mismatch: Finding | None = None
 
 
 class RabbitmqStorage:
@@ -57,21 +84,19 @@ class RabbitmqStorage:
             BrokerUnavailable: The broker is at its queue limit, or has lost a topic and lacks the nodes for it.
         """
         check_external_options(topics)
+        check_specs(topics)
+        progress = [_Progress(spec) for spec in topics]
 
-        findings: list[Finding] = []
-        for spec in topics:
-            check_specs([spec])
-            with translate_errors(self._settings, f"declaring topic {spec.name}", at_startup=True):
-                try:
-                    findings += await self._declare(spec)
-                except ChannelPreconditionFailed as error:
-                    if LIMIT_REACHED.search(str(error)):
-                        raise
-                    findings.append(_mismatch_finding(spec, error))
-                else:
-                    if self._declarations is not None:
-                        self._declarations.remember(spec)
-        return findings
+        await self._run_phase(self._declare_queues, progress)
+        if any(topic.has_new_queues for topic in progress):
+            await wait_for_queue_registration()
+
+        await self._run_phase(self._declare_bindings, progress)
+        if any(topic.has_new_queues or topic.has_new_groups for topic in progress):
+            await wait_for_other_nodes(self._connection)
+
+        await self._run_phase(self._complete, progress)
+        return [finding for topic in progress for finding in self._findings_of(topic)]
 
     async def audit(self, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
         """Report the broker's unsafe settings; see `reliamq.spi.Storage.audit`."""
@@ -85,27 +110,108 @@ class RabbitmqStorage:
             self._declarations.note_audit(result.about_nodes)
         return result
 
-    async def _declare(self, spec: TopicSpec) -> Sequence[Finding]:
+    async def _run_phase(self, phase: Callable[[_Progress], Awaitable[None]], topics: Sequence[_Progress]) -> None:
+        async def run(topic: _Progress) -> None:
+            with translate_errors(self._settings, f"declaring topic {topic.spec.name}", at_startup=True):
+                try:
+                    await phase(topic)
+                except ChannelPreconditionFailed as error:
+                    if LIMIT_REACHED.search(str(error)):
+                        raise
+                    topic.mismatch = _mismatch_finding(topic.spec, error)
+
+        # In random order, so that processes which start together do not all wait for the same topic's lock
+        remaining = [topic for topic in topics if topic.mismatch is None]
+        await map_concurrently(self._connection, run, random.sample(remaining, len(remaining)))
+
+    async def _declare_queues(self, topic: _Progress) -> None:
+        spec = topic.spec
         await self._check_cluster_after_loss(spec)
-        if spec.foreign is not None:
-            await self._declare_external(spec, spec.foreign)
+        if spec.foreign is None:
+            topic.facts = await self._declare_topic(spec)
+            if self._declarations is not None:
+                self._declarations.note_partitions(spec.name, topic.facts.partitions)
+        else:  # only its groups are created, and nothing else is changed (C13)
+            await check_external_topic(self._connection, self._settings, spec, spec.foreign)
+            if spec.groups:
+                await check_type(self._settings, spec.name, spec.foreign)
+
+        for group in [group.name for group in spec.groups]:
+            try:
+                topic.partitions[group] = await count_partitions(self._connection, self._settings, spec.name, group)
+            except ChannelAccessRefused:
+                # An external topic has no record, but its return topic has the same groups
+                if not await self._is_recorded(return_topic(spec.name) if spec.foreign else spec.name, group):
+                    raise
+            else:
+                async with self._allow_refusal_if_declared(topic, group):
+                    await self._declare_group_queues(topic, group)
+
+    async def _declare_group_queues(self, topic: _Progress, group: str) -> None:
+        name = topic.spec.name
+        external = topic.spec.foreign
+        is_new = not topic.partitions[group]
+        if is_new and external is None:
+            async with lock_topic(self._connection, self._settings, name) as (_, records):
+                facts = merge_records(records)
+                wanted = (facts and facts.partitions) or self._settings.lanes
+                topic.partitions[group] = await self._record_partition_count(name, group, wanted)
+
+        async with open_topology(self._connection, self._settings) as topology:
+            if external is None:
+                topic.has_new_queues |= await topology.declare_partitions(name, [group], topic.partitions[group])
+            else:
+                topic.has_new_queues |= await topology.declare_external_queues(name, group, external)
+
+        topic.has_new_groups |= is_new
+        topic.unbound.append(group)
+
+    async def _declare_bindings(self, topic: _Progress) -> None:
+        spec = topic.spec
+        for group in topic.unbound:
+            async with self._allow_refusal_if_declared(topic, group):
+                if spec.foreign is None:
+                    topic.partitions[group] = await bind_group(
+                        self._connection, self._settings, spec.name, group, topic.partitions[group]
+                    )
+                else:
+                    async with open_topology(self._connection, self._settings) as topology:
+                        await topology.declare_external_routes(spec.name, group, spec.foreign)
+
+    @asynccontextmanager
+    async def _allow_refusal_if_declared(self, topic: _Progress, group: str) -> AsyncIterator[None]:
+        """A group that is completely declared needs no configure permission."""
+        try:
+            yield
+        except ChannelAccessRefused:
+            if topic.spec.foreign is not None:
+                is_complete = topic.partitions[group] > 0
+            else:
+                last_exchange = others_exchange(topic.spec.name, group)
+                is_complete = await exchange_exists(self._connection, self._settings, last_exchange)
+            if not is_complete:
+                raise
+
+    async def _complete(self, topic: _Progress) -> None:
+        spec = topic.spec
+        if topic.facts is not None:
+            if complete := topic.facts.incomplete.intersection(group.name for group in spec.groups):
+                limit = topic.facts.max_message_bytes
+                await write_facts(self._connection, self._settings, spec.name, limit, (), complete=complete)
+            await self._check_permissions(spec)
+
+        if self._declarations is not None:
+            self._declarations.remember(spec)
+
+    def _findings_of(self, topic: _Progress) -> Sequence[Finding]:
+        if topic.mismatch is not None:
+            return [topic.mismatch]
+        if topic.facts is None:
             return ()
 
-        facts = await self._declare_topic(spec)
-        if self._declarations is not None:
-            self._declarations.note_partitions(spec.name, facts.partitions)
-
-        findings = list(_size_findings(spec, facts.max_message_bytes))
-        for group in spec.groups:
-            partitions = await self._declare_group(spec.name, group.name)
-            findings += partition_findings(self._settings, spec, group.name, partitions)
-
-        if complete := facts.incomplete.intersection(group.name for group in spec.groups):
-            await write_facts(
-                self._connection, self._settings, spec.name, facts.max_message_bytes, (), complete=complete
-            )
-
-        await self._check_permissions(spec)
+        findings = list(_size_findings(topic.spec, topic.facts.max_message_bytes))
+        for group, partitions in topic.partitions.items():
+            findings += partition_findings(self._settings, topic.spec, group, partitions)
         return findings
 
     async def _check_cluster_after_loss(self, spec: TopicSpec) -> None:
@@ -119,32 +225,6 @@ class RabbitmqStorage:
         if is_lost and spec.durability >= Durability.REPLICATED:
             result = await self._audit([spec])
             self._declarations.require_enough_nodes(spec, result.about_nodes)
-
-    async def _declare_external(self, spec: TopicSpec, external: Foreign) -> None:
-        """Create the missing groups of an external topic, and change nothing else (C13)."""
-        await check_external_topic(self._connection, self._settings, spec, external)
-        if spec.groups:
-            await check_type(self._settings, spec.name, external)
-        for group in spec.groups:
-            await self._declare_external_group(spec.name, group.name, external)
-
-    async def _declare_external_group(self, topic: str, group: str, external: Foreign) -> None:
-        try:
-            is_new = not await count_partitions(self._connection, self._settings, topic, group)
-        except ChannelAccessRefused:
-            if await self._is_recorded(return_topic(topic), group):  # that topic has the same groups
-                return
-            raise
-
-        try:
-            async with open_topology(self._connection, self._settings) as topology:
-                await topology.declare_external_group(topic, group, external)
-        except ChannelAccessRefused:  # an existing group needs no configure permission
-            if is_new:
-                raise
-
-        if is_new:
-            await wait_for_other_nodes(self._connection)
 
     async def _declare_topic(self, spec: TopicSpec) -> TopicFacts:
         """Create a topic if it is missing, record its groups and its partition count, and return its record."""
@@ -163,31 +243,6 @@ class RabbitmqStorage:
         return await write_facts(
             self._connection, self._settings, spec.name, spec.max_message_bytes, groups, partitions
         )
-
-    async def _declare_group(self, topic: str, group: str) -> int:
-        """Create a group if it is missing, and return how many partitions it has, or 0 if this user may not see it."""
-        try:
-            partitions = await count_partitions(self._connection, self._settings, topic, group)
-        except ChannelAccessRefused:
-            if await self._is_recorded(topic, group):
-                return 0
-            raise
-
-        is_new = not partitions
-        try:
-            if is_new:
-                async with lock_topic(self._connection, self._settings, topic) as (_, records):
-                    facts = merge_records(records)
-                    wanted = (facts and facts.partitions) or self._settings.lanes
-                    partitions = await self._record_partition_count(topic, group, wanted)
-            partitions = await declare_group(self._connection, self._settings, topic, group, partitions)
-            if is_new:
-                await wait_for_other_nodes(self._connection)
-        except ChannelAccessRefused:
-            # This exchange is declared last, so a group that has it is complete
-            if not await exchange_exists(self._connection, self._settings, others_exchange(topic, group)):
-                raise
-        return partitions
 
     async def _is_recorded(self, topic: str, group: str) -> bool:
         """Return whether the topic's record shows a group as declared, for a user who may not look the group up."""

@@ -28,6 +28,7 @@ from reliamq_rabbitmq.catalog.external import source_exists
 from reliamq_rabbitmq.catalog.topology import count_partitions, exchange_exists, unless_refused
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.client import Connection
+from reliamq_rabbitmq.wire.concurrency import map_concurrently
 from reliamq_rabbitmq.wire.connection import version_of
 
 __all__ = ["AuditResult", "audit"]
@@ -148,13 +149,17 @@ class _AuditRun:
     async def _check_topics(
         self, checker: Checker, topics: Sequence[TopicSpec], snapshot: TopologySnapshot | None
     ) -> Iterable[Sequence[Finding]]:
-        found = {spec: await self._check_topic(checker, spec, snapshot) for spec in topics}
+        async def check(specs: Sequence[TopicSpec]) -> dict[TopicSpec, Sequence[Finding]]:
+            check_topic = partial(self._check_topic, checker, snapshot=snapshot)
+            return dict(zip(specs, await map_concurrently(self._connection, check_topic, specs), strict=True))
+
+        found = await check(topics)
         losing = [spec for spec in topics if any(finding.severity is Severity.LOSES for finding in found[spec])]
         if losing:
             # Check again: another process may be declaring these topics, or the change has not reached all nodes
             await asyncio.sleep(RECHECK_DELAY_SECONDS)
             snapshot = await self._fetch_topology(losing)
-            found |= {spec: await self._check_topic(checker, spec, snapshot) for spec in losing}
+            found |= await check(losing)
         return found.values()
 
     async def _check_topic(

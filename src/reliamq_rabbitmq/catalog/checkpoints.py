@@ -14,13 +14,13 @@ from typing import TypeVar
 
 from aiormq.exceptions import ChannelNotFoundEntity
 
-from reliamq.runtime.tasks import gather_all
 from reliamq.spi import BrokerUnavailable
 from reliamq_rabbitmq.catalog.names import checkpoint_queue
 from reliamq_rabbitmq.catalog.topology import NO_QUEUE, open_topology
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel import Channel, ConnectionLost, PublishResult, Received
 from reliamq_rabbitmq.wire.channel_pool import ChannelPool
+from reliamq_rabbitmq.wire.concurrency import map_concurrently
 from reliamq_rabbitmq.wire.connection import await_reply, translate_errors
 from reliamq_rabbitmq.wire.frames import Outgoing, header_table, media_type
 from reliamq_rabbitmq.wire.journal import DEFAULT_EXCHANGE, open_journal
@@ -28,7 +28,6 @@ from reliamq_rabbitmq.wire.journal import DEFAULT_EXCHANGE, open_journal
 __all__ = ["RabbitmqCheckpoints", "open_checkpoints"]
 
 T = TypeVar("T")
-CONCURRENT_QUEUES = 8
 TEXT = media_type("text/plain")
 NO_HEADERS = header_table(())
 
@@ -55,19 +54,14 @@ class RabbitmqCheckpoints:
         self, groups: Sequence[tuple[str, str]], operation: Callable[[Channel, str], Awaitable[T]]
     ) -> list[T]:
         queues = [checkpoint_queue(topic, group) for topic, group in groups]
-        results: list[T] = []
 
         try:
             with translate_errors(self._settings, "updating checkpoints", at_startup=True):
                 writer = await self._pool.get(self._deadline())
-                for start in range(0, len(queues), CONCURRENT_QUEUES):
-                    calls = [operation(writer, queue) for queue in queues[start : start + CONCURRENT_QUEUES]]
-                    results += await gather_all(calls)
+                return await map_concurrently(writer.owner, partial(operation, writer), queues)
         except BrokerUnavailable:
             await self._pool.close()  # a consumer that could not be closed would block the readers of other processes
             raise
-
-        return results
 
     async def _read(self, writer: Channel, queue: str) -> int:
         try:

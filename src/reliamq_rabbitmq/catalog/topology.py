@@ -7,6 +7,8 @@ from contextlib import asynccontextmanager
 from typing import Any, TypeVar
 
 from aiormq.exceptions import ChannelAccessRefused, ChannelNotFoundEntity, ChannelPreconditionFailed
+from pamqp.base import Frame
+from pamqp.commands import Exchange, Queue
 from pamqp.common import Arguments
 
 from reliamq.spi import Foreign
@@ -16,6 +18,7 @@ from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel import Channel, ConnectionLost
 from reliamq_rabbitmq.wire.client import Connection, TopologyChannel
 from reliamq_rabbitmq.wire.connection import (
+    await_replies,
     await_reply,
     close,
     close_channel,
@@ -54,7 +57,7 @@ T = TypeVar("T")
 
 
 class Topology:
-    """Declares and deletes queues and exchanges on one channel, through aio-pika. Declarations are idempotent."""
+    """Declares and deletes queues and exchanges on one channel. Declarations are idempotent."""
 
     def __init__(self, connection: Connection, settings: RabbitmqSettings, channel: Channel) -> None:
         self._connection = connection
@@ -90,14 +93,25 @@ class Topology:
 
     async def declare_external_group(self, topic: str, group: str, external: Foreign) -> None:
         """Declare a group with one partition on an external exchange or queue, which must already exist."""
+        if await self.declare_external_queues(topic, group, external):
+            await wait_for_queue_registration()
+        await self.declare_external_routes(topic, group, external)
+
+    async def declare_external_queues(self, topic: str, group: str, external: Foreign) -> bool:
+        """Like `declare_partitions`, for a group of an external topic."""
         if external.queue is None:
-            await self.declare_partitions(topic, [group], 1, is_external=True)
+            return await self.declare_partitions(topic, [group], 1, is_external=True)
+
+        await self.declare_members_exchange(topic, group)
+        await self.declare_journal(names.ledger_queue(topic, group, 0))
+        return False
+
+    async def declare_external_routes(self, topic: str, group: str, external: Foreign) -> None:
+        """Like `declare_routes`, for a group of an external topic."""
+        if external.queue is None:
             await self._bind_partitions(topic, group, 1)
             for route in names.routes_of(external):
                 await self._bind_exchange(names.group_exchange(topic, group), topic, route)
-        else:
-            await self.declare_members_exchange(topic, group)
-            await self.declare_journal(names.ledger_queue(topic, group, 0))
 
         await self.declare_partition_count(topic, group, 1)  # last, so that a group with a partition count is complete
 
@@ -118,8 +132,12 @@ class Topology:
 
     async def declare_partitions(
         self, topic: str, groups: Sequence[str], partitions: int, *, is_external: bool = False
-    ) -> None:
-        """Declare each group's exchange and members exchange, and the queue and ledger of each partition."""
+    ) -> bool:
+        """Declare each group's exchange and members exchange, and the queue and ledger of each partition.
+
+        Returns:
+            Whether a queue may be new. If so, call `wait_for_queue_registration` before `declare_routes`.
+        """
         await self._declare_return_exchanges()
 
         queues: list[str] = []
@@ -135,23 +153,22 @@ class Topology:
                 later_exchanges.append(names.others_exchange(topic, group))
 
         arguments = names.quorum_arguments(self._settings.replicas)
-        await self.declare_queues(dict.fromkeys(queues, arguments), later_exchanges)
-        for group in groups:
-            await self._bind_return_routes(topic, group, partitions)
-
-    async def _bind_return_routes(self, topic: str, group: str, partitions: int) -> None:
-        deletions = await count_deletions(self._connection, self._settings, topic, group)
-        for partition in range(partitions):
-            queue = names.partition_queue(topic, group, partition)
-            address = names.return_address(queue, deletions)
-            for source in (names.DELAYS_OVER, names.DELAYS_RETURN):
-                await self._bind_queue(queue, source, **{"x-match": "all", names.DESTINATION_HEADER: address})
+        return await self._declare_queues(dict.fromkeys(queues, arguments), later_exchanges)
 
     async def _bind_partitions(self, topic: str, group: str, partitions: int) -> None:
-        exchange = names.group_exchange(topic, group)
+        """Bind each partition's queue to the exchanges of delayed retries, and then to the group's exchange."""
+        deletions = await count_deletions(self._connection, self._settings, topic, group)
+        bindings: list[Frame] = []
         for partition in range(partitions):
             queue = names.partition_queue(topic, group, partition)
-            await self._bind_queue(queue, exchange, names.partition_binding_key(partition, partitions))
+            match: Arguments = {"x-match": "all", names.DESTINATION_HEADER: names.return_address(queue, deletions)}
+            key = names.partition_binding_key(partition, partitions)
+            bindings += (
+                Queue.Bind(queue=queue, exchange=names.DELAYS_OVER, arguments=match),
+                Queue.Bind(queue=queue, exchange=names.DELAYS_RETURN, arguments=match),
+                Queue.Bind(queue=queue, exchange=names.group_exchange(topic, group), routing_key=key),
+            )
+        await await_replies(self.channel, bindings, self._settings.request_timeout_seconds)
 
     async def _declare_fallback_route(self, topic: str, group: str, partitions: int) -> None:
         """Route external messages whose routing key matches no partition to the first partition."""
@@ -160,10 +177,10 @@ class Topology:
 
         # RabbitMQ has no binding for "nothing else matches", only alternate exchanges
         await self._declare_exchange(sorting, "topic", alternate=others)
-        for partition in range(partitions):
-            await self._bind_exchange(
-                names.group_exchange(topic, group), sorting, names.partition_binding_key(partition, partitions)
-            )
+        exchange = names.group_exchange(topic, group)
+        keys = [names.partition_binding_key(partition, partitions) for partition in range(partitions)]
+        bindings = [Exchange.Bind(destination=exchange, source=sorting, routing_key=key) for key in keys]
+        await await_replies(self.channel, bindings, self._settings.request_timeout_seconds)
         await self._bind_exchange(sorting, topic)  # a message that reaches a queue by two routes is enqueued once
 
         await self._declare_exchange(others, "fanout")
@@ -212,13 +229,17 @@ class Topology:
         Raises:
             ChannelPreconditionFailed: A queue exists with other arguments, or the broker accepts no more queues.
         """
+        if await self._declare_queues(queues, later_exchanges):
+            await wait_for_queue_registration()
+
+    async def _declare_queues(self, queues: Mapping[str, Mapping[str, Any]], later_exchanges: Iterable[str]) -> bool:
+        """Like `declare_queues`, but return whether any is new instead of waiting."""
         is_complete = all([await exchange_exists(self._connection, self._settings, name) for name in later_exchanges])
         is_new = not is_complete or not await queue_exists(self._connection, self._settings, *queues)
 
         for name, arguments in queues.items():
             await self._declare_queue(name, arguments)
-        if is_new:
-            await wait_for_queue_registration()
+        return is_new
 
     async def declare_journal(self, name: str) -> None:
         """Declare a queue for reliamq's own records. It holds no messages, so this does not wait for the nodes."""
@@ -323,8 +344,8 @@ async def queue_exists(connection: Connection, settings: RabbitmqSettings, *queu
     """Return whether each of these queues exists."""
     try:
         async with temporary_channel(connection, settings) as channel:
-            for name in queues:
-                await await_reply(channel.queue_declare(name, passive=True), settings.request_timeout_seconds)
+            lookups = [Queue.Declare(queue=name, passive=True) for name in queues]
+            await await_replies(channel, lookups, settings.request_timeout_seconds)
     except ChannelNotFoundEntity as error:
         if NO_QUEUE not in str(error):
             raise

@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from reliamq.spi import ConfigurationError
 from reliamq_rabbitmq.catalog import names
 from reliamq_rabbitmq.catalog.facts import TopicFacts, lock_topic, read_facts, write_facts
-from reliamq_rabbitmq.catalog.propagation import wait_for_other_nodes
+from reliamq_rabbitmq.catalog.propagation import wait_for_other_nodes, wait_for_queue_registration
 from reliamq_rabbitmq.catalog.topology import Topology, count_partitions, exchange_exists, is_deleted, open_topology
 from reliamq_rabbitmq.groups.listing import list_groups
 from reliamq_rabbitmq.settings import RabbitmqSettings
@@ -90,7 +90,8 @@ async def _widen_groups(connection: Connection, settings: RabbitmqSettings, topi
     groups = _with_fewer(await _count_by_group(connection, settings, topic), count)
 
     async with open_topology(connection, settings) as topology:
-        await topology.declare_partitions(topic, groups, count)  # this is slow, so it is done without the lock
+        if await topology.declare_partitions(topic, groups, count):  # this is slow, so it is done without the lock
+            await wait_for_queue_registration()
 
         async with lock_topic(connection, settings, topic):
             for group in groups:

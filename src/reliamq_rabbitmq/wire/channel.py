@@ -1,10 +1,11 @@
 """An aiormq channel that is tuned for batches. This is the hot path for publishing and consuming.
 
-It differs from aiormq's channel in three ways:
+It differs from aiormq's channel in four ways:
 
 - A batch is written in one piece, and one future waits for all its publisher confirms.
 - A returned message is matched by its publish sequence number, because two publishes may have the same message id.
 - Deliveries go to a plain function instead of a task each, so closing the channel cancels no handler.
+- Requests can be pipelined.
 
 Every published message has a result by the deadline. This is the only module that uses private names of aiormq.
 """
@@ -25,6 +26,7 @@ from aiormq.abc import ChannelFrame
 from aiormq.channel import Channel as ClientChannel
 from aiormq.exceptions import AMQPError
 from pamqp import commands
+from pamqp.base import Frame
 from pamqp.body import ContentBody
 from pamqp.header import ContentHeader
 
@@ -162,6 +164,21 @@ class Channel(ClientChannel):
         self.close_code: int | None = None
         self._closed_future: asyncio.Future[Any] = self.closing
         self._closed_future.add_done_callback(self._handle_closed)
+
+    async def pipeline(self, requests: Sequence[Frame], seconds: float) -> list[Any]:
+        """See `wire.connection.await_replies`."""
+        replies: list[Any] = []
+
+        async def exchange() -> None:
+            async with asyncio.timeout(seconds) as timeout, self.lock:
+                await self._send_frames(ChannelFrame.marshall(self.number, list(requests)).payload)
+                for _ in requests:
+                    if self.rpc_frames.empty():
+                        timeout.reschedule(self.loop.time() + seconds)
+                    replies.append(await self.rpc_frames.get())
+
+        await self.create_task(exchange())  # if the channel closes, aiormq fails its tasks with the reason
+        return replies
 
     # --- publishing ------------------------------------------------------------------------------------------------
 
@@ -467,6 +484,10 @@ class Channel(ClientChannel):
         if timeout := CONSUMER_TIMEOUT_REPLY.search(frame.reply_text or ""):
             seconds = int(timeout[1]) / 1000
             self.lost += f"; set 'ack_timeout_seconds' to {seconds:g}, or raise the broker's consumer_timeout"
+
+        if self.write_queue.full():  # aiormq then drops its reply, and the broker never frees the channel's number
+            reply = ChannelFrame.marshall(self.number, [commands.Channel.CloseOk()])
+            self.connection.create_task(self.write_queue.put(reply))
         await super()._on_close_frame(frame)
 
     def _handle_closed(self, closing: asyncio.Future[Any]) -> None:
@@ -491,7 +512,7 @@ def _encode_ack(channel: int, method: int, tag: int, bits: int) -> bytes:
 async def open_channel(connection: Connection, *, confirms: bool = False) -> Channel:
     """Open a channel without a timeout, with publisher confirms if `confirms` is set."""
     channels = connection.underlying.channels
-    number = next(number for number in range(1, 65536) if number not in channels)
+    number = connection.next_channel_number()
     channel = Channel(connection, number, confirms=confirms)
     channels[number] = channel
     await channel.open()

@@ -22,6 +22,8 @@ from reliamq_rabbitmq.wire.transport import LenientTransport
 
 __all__ = ["Connection", "TopologyChannel"]
 
+MAX_CHANNELS = 65_535
+
 
 class Connection(aio_pika.Connection):
     """An aio-pika connection that tolerates undecodable messages, and exposes its aiormq connection.
@@ -37,6 +39,7 @@ class Connection(aio_pika.Connection):
         self._stream = LenientTransport(TLSTransportFactory() if url.scheme == "amqps" else TCPTransportFactory())
         self.kwargs["transport_factory"] = self._stream  # aio-pika passes these arguments to `aiormq.connect`
         self._underlying: aiormq.Connection | None = None
+        self._channel_number = 0
 
     @property
     def underlying(self) -> aiormq.Connection:
@@ -54,6 +57,20 @@ class Connection(aio_pika.Connection):
     def close_reason(self) -> str:
         """The reply text with which the broker closed the connection, or empty."""
         return self._stream.reason
+
+    @property
+    def channel_max(self) -> int:
+        """How many channels the broker allows. It closes a connection that opens more."""
+        return self.underlying.connection_tune.channel_max or MAX_CHANNELS
+
+    def next_channel_number(self) -> int:
+        """Return an unused channel number, or raise RuntimeError."""
+        # The numbers rotate, because aiormq frees a number before the closing handshake of its channel has ended
+        for _ in range(self.channel_max):
+            self._channel_number = self._channel_number % self.channel_max + 1
+            if self._channel_number not in self.underlying.channels:
+                return self._channel_number
+        raise RuntimeError(f"all {self.channel_max} channels are in use; raise channel_max in rabbitmq.conf")
 
     async def connect(self, timeout: float | None = None) -> None:
         """Connect and authenticate. Call `close` even if this fails or is cancelled."""

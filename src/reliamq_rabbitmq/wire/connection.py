@@ -8,11 +8,12 @@ from __future__ import annotations
 import asyncio
 import re
 import ssl
-from collections.abc import AsyncIterator, Awaitable, Collection, Iterator
+from collections.abc import AsyncIterator, Awaitable, Collection, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Any, TypeVar
 
 from aiormq.exceptions import AMQPError
+from pamqp.base import Frame
 from yarl import URL
 
 from reliamq.parts.closing import close_in_time
@@ -29,6 +30,7 @@ from reliamq_rabbitmq.wire.servers import address_of, order_servers
 __all__ = [
     "CLIENT_ERRORS",
     "LIMIT_REACHED",
+    "await_replies",
     "await_reply",
     "close",
     "close_channel",
@@ -65,7 +67,7 @@ LIMIT_FIX = (
 T = TypeVar("T")
 
 
-async def await_reply(awaitable: Awaitable[T], seconds: float) -> T:
+async def await_reply(awaitable: Awaitable[T], seconds: float | None) -> T:
     """Await a client request with a timeout, and return the broker's reply. The client's errors pass through.
 
     Raises:
@@ -86,6 +88,14 @@ async def await_reply(awaitable: Awaitable[T], seconds: float) -> T:
         return request.result()
     except asyncio.CancelledError as error:  # aiormq raises it for a dead connection, although no task was cancelled
         raise ConnectionLost("the connection to the broker was lost") from error
+
+
+async def await_replies(channel: Channel, requests: Sequence[Frame], seconds: float) -> list[Any]:
+    """Send requests in one write, and return their replies. Each may take `seconds`; see `await_reply`.
+
+    The broker handles them in order, and ignores those after a refusal. After any error, close the channel.
+    """
+    return await await_reply(channel.pipeline(requests, seconds), None)
 
 
 def _retrieve_exception(request: asyncio.Task[Any]) -> None:

@@ -11,6 +11,7 @@ import aiormq
 import pytest
 from pamqp.commands import Exchange, Queue
 
+from reliamq_rabbitmq.wire.channel import Channel
 from reliamq_rabbitmq.wire.client import Connection
 from tests.support.servers.rabbitmq import RabbitmqCluster
 
@@ -20,6 +21,7 @@ SUFFICIENT_PERMISSIONS = {"4.2.6": ["configure"], "4.2.7": ["configure", "write"
 def imitate_version(version: str, rabbitmq: RabbitmqCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """Make the server behave like this version for the connections of this process."""
     rpc = aiormq.Channel.rpc
+    pipeline = Channel.pipeline
     connect = Connection.connect
 
     @cache
@@ -27,11 +29,17 @@ def imitate_version(version: str, rabbitmq: RabbitmqCluster, monkeypatch: pytest
         permissions = rabbitmq.call(f"permissions/{rabbitmq.virtual_host}/{user}")
         return [permissions[kind] for kind in SUFFICIENT_PERMISSIONS[version]]
 
-    def checked_rpc(channel, frame, *arguments, **options):
+    def checked(channel, frame):
         if isinstance(frame, Exchange.Declare | Queue.Declare) and frame.passive:
             name = frame.queue if isinstance(frame, Queue.Declare) else frame.exchange
             frame.passive = any(re.search(pattern, name) for pattern in patterns_of(channel.connection.url.raw_user))
-        return rpc(channel, frame, *arguments, **options)
+        return frame
+
+    def checked_rpc(channel, frame, *arguments, **options):
+        return rpc(channel, checked(channel, frame), *arguments, **options)
+
+    def checked_pipeline(channel, frames, seconds):
+        return pipeline(channel, [checked(channel, frame) for frame in frames], seconds)
 
     async def connect_to_version(connection: Connection) -> None:
         await connect(connection)
@@ -39,3 +47,4 @@ def imitate_version(version: str, rabbitmq: RabbitmqCluster, monkeypatch: pytest
 
     monkeypatch.setattr(aiormq.Channel, "rpc", checked_rpc)
     monkeypatch.setattr(Connection, "connect", connect_to_version)
+    monkeypatch.setattr(Channel, "pipeline", checked_pipeline)

@@ -11,7 +11,7 @@ import pytest
 from aiormq.exceptions import ChannelAccessRefused
 
 from reliamq.spi import BrokerUnavailable, GroupSpec, TopicSpec
-from reliamq_rabbitmq.catalog.topology import count_partitions, open_topology
+from reliamq_rabbitmq.catalog.topology import count_partitions, exchange_exists, open_topology
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.storage import open_storage
 from reliamq_rabbitmq.wire.client import Connection
@@ -78,6 +78,18 @@ async def test_declaring_closes_its_channel(settings: RabbitmqSettings) -> None:
 
         assert not connection.underlying.channels
         assert await count_partitions(connection, settings, topic, "g") == 1
+
+
+async def test_many_concurrent_refusals_leave_the_connection_and_its_channel_numbers_usable(
+    settings: RabbitmqSettings,
+) -> None:
+    async def look_up() -> None:
+        for _ in range(5):
+            assert not await exchange_exists(connection, settings, "missing")
+
+    async with open_connection(settings, "test") as connection:
+        connection.underlying.connection_tune.channel_max = 128  # so that the numbers are reused
+        await asyncio.gather(*[look_up() for _ in range(50)])
 
 
 @pytest.mark.full

@@ -262,7 +262,8 @@ async def test_declaring_waits_once_for_new_queues_and_again_when_a_worker_repla
         routes_at_each_wait.append([each for each in bindings if each["source"] and each["destination"] == queue])
 
     queue = partition_queue("orders", "g", 0)
-    monkeypatch.setattr("reliamq_rabbitmq.catalog.topology.wait_for_queue_registration", record_routes)
+    for module in ("storage", "catalog.group_declaration", "catalog.topology"):
+        monkeypatch.setattr(f"reliamq_rabbitmq.{module}.wait_for_queue_registration", record_routes)
     async with open_storage(settings) as storage:
         await storage.declare([spec("orders", "g")])
         await storage.declare([spec("orders", "g")])
@@ -280,6 +281,29 @@ async def test_declaring_waits_once_for_new_queues_and_again_when_a_worker_repla
         await eventually(is_bound_again)
 
     assert routes_at_each_wait == [[], []]
+
+
+async def test_all_topics_share_one_wait_for_their_queues_and_one_for_their_bindings(
+    rabbitmq: RabbitmqCluster, settings: RabbitmqSettings, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    topics = [spec(name, "g", partitions=1) for name in ("a", "b", "c")]
+    queues = {partition_queue(topic.name, "g", 0) for topic in topics}
+    waits = []
+
+    async def record_wait(*_: object) -> None:
+        rabbitmq.synchronize()
+        bindings = rabbitmq.call(f"bindings/{rabbitmq.virtual_host}")
+        existing = queues & {each["destination"] for each in bindings}  # the default exchange has every queue
+        bound = queues & {each["destination"] for each in bindings if each["source"]}
+        waits.append((existing, bound))
+
+    monkeypatch.setattr("reliamq_rabbitmq.storage.wait_for_queue_registration", record_wait)
+    monkeypatch.setattr("reliamq_rabbitmq.storage.wait_for_other_nodes", record_wait)
+    async with open_storage(settings) as storage:
+        assert not await storage.declare(topics)
+        assert not await storage.declare(topics)
+
+    assert waits == [(queues, set()), (queues, queues)]
 
 
 async def test_a_publisher_that_may_not_see_its_groups_starts_only_once_they_are_declared(
