@@ -8,6 +8,7 @@ from functools import partial
 
 from reliamq.parts.backend import NetworkBackend
 from reliamq.parts.pending import Listing, TopicGroup
+from reliamq.runtime.sharing import Shared
 from reliamq.spi import Capabilities, Durability, Foreign, GroupListing, Message, Rejection
 from reliamq_rabbitmq.audit.management import borrow_management
 from reliamq_rabbitmq.catalog.checkpoints import RabbitmqCheckpoints, open_checkpoints
@@ -19,6 +20,7 @@ from reliamq_rabbitmq.catalog.maintenance import (
 )
 from reliamq_rabbitmq.catalog.metadata import RabbitmqMetadata, open_metadata
 from reliamq_rabbitmq.consuming.subscription import open_subscription
+from reliamq_rabbitmq.consuming.worker import open_worker
 from reliamq_rabbitmq.groups.deletion import delete_group
 from reliamq_rabbitmq.groups.listing import list_groups
 from reliamq_rabbitmq.groups.partitions import add_partitions, count_topic_partitions
@@ -46,11 +48,12 @@ class RabbitmqBackend(NetworkBackend[RabbitmqSettings]):
         checked = read_settings(url, settings or {})
         declarations = Declarations(checked, self.storage)
         self._declarations = declarations
+        workers = Shared(partial(open_worker, checked), replace_after_error=False)
         super().__init__(
             checked,
             partial(open_storage, declarations=declarations),
             partial(open_publisher, declarations=declarations),
-            partial(open_subscription, declarations=declarations),
+            partial(open_subscription, declarations=declarations, workers=workers),
             open_dead_letters,
             open_status,
         )

@@ -71,11 +71,6 @@ class RabbitmqSettings(CredentialSettings, NetworkSettings):
     _accept_partitions = partitions_alias("lanes")
 
     @property
-    def connections_per_subscription(self) -> int:
-        """The measured number of connections, which does not depend on the number of queues."""
-        return 2
-
-    @property
     def url(self) -> str:
         """The URL without secrets and query parameters, for logs and errors."""
         host = "" if self.virtual_host == "/" else f"/{self.virtual_host}"

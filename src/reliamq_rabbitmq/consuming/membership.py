@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
+from functools import partial
 
 from aiormq.exceptions import ChannelNotFoundEntity
 
 from reliamq.parts.data_loss import report_data_loss
 from reliamq.parts.pause import wait_for_event
-from reliamq.parts.presence import REJOIN_SECONDS, Presence
+from reliamq.parts.presence import IDLE_SECONDS, REJOIN_SECONDS, Presence
 from reliamq.runtime.outage_log import OutageLog
 from reliamq.runtime.tasks import end_tasks
 from reliamq.spi import BrokerUnavailable, Foreign, return_topic
@@ -26,31 +27,30 @@ from reliamq_rabbitmq.catalog.topology import (
     open_topology,
     require_metadata_store,
 )
+from reliamq_rabbitmq.consuming.connections import ConnectionPool
 from reliamq_rabbitmq.consuming.context import ConsumerContext
 from reliamq_rabbitmq.consuming.ledger import LedgerWriteError
 from reliamq_rabbitmq.consuming.partition import Partition
 from reliamq_rabbitmq.consuming.probe import Probe
 from reliamq_rabbitmq.consuming.reports import PartitionReport
 from reliamq_rabbitmq.consuming.roster import Roster, new_identity, open_roster
+from reliamq_rabbitmq.consuming.worker import Worker
 from reliamq_rabbitmq.delays import DelayQueues
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel import ConnectionLost
-from reliamq_rabbitmq.wire.channel_pool import open_channel_pool
 from reliamq_rabbitmq.wire.client import Connection
 from reliamq_rabbitmq.wire.connection import (
     CLIENT_ERRORS,
-    close,
     describe_error,
-    open_connection,
     permission_error,
     unavailable,
 )
-from reliamq_rabbitmq.wire.servers import avoid_node
 
 __all__ = ["Membership"]
 
 logger = logging.getLogger("reliamq.rabbitmq")
-ASSIGNMENT_POLL_SECONDS = 0.2
+POLL_SECONDS = 0.2
+"""How often a consumer checks whether it must leave, while it is not asked for messages or the broker is late."""
 LEAVE_TIMEOUT_SECONDS = 10.0
 ELECTION_SECONDS = 5.0
 """Time for a leader election. A consumer keeps stalled connections for this much longer than the request timeout."""
@@ -65,6 +65,7 @@ class Membership(Presence):
 
     Attributes:
         partitions: The partitions that this consumer owns or is waiting for, by number.
+        partition_count: The group's number of partitions, or 0 until it was read.
         delay_queues: Publishes delayed retries, or None while there is no connection.
         external: The topic's format, if it is external.
         probe: Checks that the broker still serves the group.
@@ -77,6 +78,7 @@ class Membership(Presence):
         topic: str,
         group: str,
         external: Foreign | None,
+        worker: Worker,
         declarations: Declarations | None = None,
     ) -> None:
         super().__init__(f"group '{group}' on '{topic}'", logger, CLIENT_ERRORS)
@@ -86,6 +88,10 @@ class Membership(Presence):
         self.external = external
         self._declarations = declarations
         self._identity = new_identity()
+        self._worker = worker
+        self._needs_isolation = False
+        self._wakeup = asyncio.Event()
+        self.partition_count = 0
         self.partitions: dict[int, Partition] = {}
         self._tasks: dict[int, asyncio.Task[None]] = {}
         self.delay_queues: DelayQueues | None = None
@@ -100,6 +106,11 @@ class Membership(Presence):
         """Make `receive` raise an error about the operation `operation`, instead of waiting for messages."""
         # A missing permission stops a worker that has never owned a partition
         super().fail(operation, permission_error(self._settings, str(error)) or error)
+
+    def abandon(self) -> None:
+        """Leave the group as soon as this consumer is idle."""
+        super().abandon()
+        self._wakeup.set()
 
     def handed(self) -> int:
         """Return how many deliveries are not settled."""
@@ -119,24 +130,41 @@ class Membership(Presence):
 
     async def join(self) -> None:
         """Join the group, consume the assigned partitions, and leave once this consumer is idle."""
-        label = f"{self._group}@{self._topic}"
-        async with (
-            open_connection(self._settings, f"member of {label}") as connection,
-            open_channel_pool(self._settings, f"attempts of {label}", near=connection) as pool,
-        ):
-            writer = await pool.get(time.monotonic() + self._settings.request_timeout_seconds)
-            count = await self._count_or_restore_partitions(connection)
-            if not count:
-                raise BrokerUnavailable(self._settings.url, f"{self.label} is not declared")
+        # If this group's queues have cost all consumers their connections, they must not do so again
+        pool = self._worker.connections
+        if self._needs_isolation:
+            pool = ConnectionPool(self._settings, f"consumer of {self._group}@{self._topic}")
 
-            context = ConsumerContext(self._settings, self._topic, self._group, connection, writer, self.external)
-            async with open_roster(self._identity, context, self._partition_reports) as roster:
-                # From here on the group cannot be deleted, so the count stays valid
-                self.delay_queues = DelayQueues(writer, self._settings, await self._count_deletions(connection))
-                self.joined = True
-                await self._run_until_idle(context, roster, count)
+        while True:
+            expected = self.partition_count or self._settings.lanes
+            async with pool.use(expected) as (pair, writer):
+                count = await self._count_or_restore_partitions(pair.consuming)
+                if not count:
+                    raise BrokerUnavailable(self._settings.url, f"{self.label} is not declared")
+
+                self.partition_count = count
+                if count <= expected:  # otherwise it has reserved too few channels
+                    context = ConsumerContext(
+                        self._settings, self._topic, self._group, self._worker, pair, writer, self.external
+                    )
+                    await self._consume(context, count)
+                    break
 
         self._identity = new_identity()  # it has left, and will rejoin as a new consumer
+        self._needs_isolation = False
+
+    async def _consume(self, context: ConsumerContext, count: int) -> None:
+        get_rank = partial(self._worker.rank_of, self)
+        async with open_roster(self._identity, context, self._partition_reports, get_rank, self._wakeup) as roster:
+            # From here on the group cannot be deleted, so the count stays valid
+            deletions = await self._count_deletions(context.connection)
+            self.delay_queues = DelayQueues(context.writer, self._settings, deletions)
+            self.joined = True
+            try:
+                await self._run_until_idle(context, roster, count)
+            finally:
+                await self._leave()
+                self.delay_queues = None
 
     async def _count_deletions(self, connection: Connection) -> int:
         """Return how often the group was deleted from the topic to which its delayed retries return."""
@@ -170,9 +198,13 @@ class Membership(Presence):
     async def _run_until_idle(self, context: ConsumerContext, roster: Roster, count: int) -> None:
         heartbeats = asyncio.create_task(roster.run(), name=f"roster of {self.label}")
         probing = asyncio.create_task(self.probe.run(context, self.partitions.keys()), name=f"probe of {self.label}")
+        heartbeats.add_done_callback(lambda _: self._wakeup.set())
+        self._wakeup.set()
         try:
             while not self.is_idle():
-                self._rebalance(context, roster, count)
+                if self._wakeup.is_set():
+                    self._wakeup.clear()
+                    self._rebalance(context, roster, count)
                 await self._wait_for_change(roster)
                 if probing.done():
                     probing.result()
@@ -181,9 +213,10 @@ class Membership(Presence):
                     raise ConnectionLost("group heartbeats stopped")
                 await self._disconnect_if_stalled(context, roster)
         finally:
+            # If the node has served another group since a probe failed, the fault lies with this group's queues
+            if time.monotonic() - context.pair.served_at < self.probe.failing_seconds - ELECTION_SECONDS / 2:
+                self._needs_isolation = True
             await end_tasks({heartbeats, probing})
-            await self._leave()
-            self.delay_queues = None
 
     async def _disconnect_if_stalled(self, context: ConsumerContext, roster: Roster) -> None:
         """Close both connections and raise ConnectionLost if they are open but have been stalled for too long."""
@@ -193,17 +226,12 @@ class Membership(Presence):
             return
 
         self.joined = False
-        connections = (context.connection, context.writer.owner)
-        for connection in connections:
-            avoid_node(connection)
-
         # Closing them first spares each partition and each channel its own timeout
-        await asyncio.gather(*map(close, connections))
+        await context.pair.abandon()
         raise ConnectionLost(f"the broker's node has not served the group for {limit:g} s; trying another node")
 
     def _rebalance(self, context: ConsumerContext, roster: Roster, count: int) -> None:
         """Start acquiring newly assigned partitions and releasing revoked ones, out of the group's `count`."""
-        roster.changed.clear()
         numbers = roster.partitions(count)
         for number, partition in self.partitions.items():
             if number not in numbers:
@@ -218,17 +246,27 @@ class Membership(Presence):
 
     async def _wait_for_change(self, roster: Roster) -> None:
         """Wait briefly, or until this consumer's assignment may have changed."""
+        seconds = POLL_SECONDS
+        if self._busy and not roster.silent_seconds and self.probe.is_passing:
+            seconds = min(IDLE_SECONDS, self._settings.heartbeat_seconds / 5)  # a long wait must mean a frozen process
+
         started_at = time.monotonic()
-        await wait_for_event(roster.changed, ASSIGNMENT_POLL_SECONDS)
+        await wait_for_event(self._wakeup, seconds)
         if time.monotonic() - started_at > FROZEN_HEARTBEATS * self._settings.heartbeat_seconds:
             self._identity = new_identity()  # so that the attempts that it had begun count as crashes
 
     # --- one partition ---------------------------------------------------------------------------------------------
 
     async def _run_partition(self, context: ConsumerContext, partition: Partition, count: int) -> None:
+        was_open = context.pair.is_open
         try:
             await self._run_partition_or_restore(context, partition, count)
         except (*CLIENT_ERRORS, LedgerWriteError) as error:
+            # The broker closes the whole connection if it cannot add a consumer to a queue
+            reason = context.connection.close_reason
+            if reason.startswith("INTERNAL_ERROR") and not partition.has_consumed and was_open:
+                self._needs_isolation = True
+
             if not partition.retiring:
                 self.outage_log.warning(
                     "%s: lost %s, consuming from it again: %s", self.label, partition, describe_error(error)
@@ -241,6 +279,7 @@ class Membership(Presence):
         finally:
             del self.partitions[partition.number], self._tasks[partition.number]
             self.changed.set()
+            self._wakeup.set()
 
     async def _run_partition_or_restore(self, context: ConsumerContext, partition: Partition, count: int) -> None:
         try:
@@ -257,10 +296,11 @@ class Membership(Presence):
 
             await require_metadata_store(context.connection, self._settings)
             report_data_loss(logger, self.label, f"{partition} or its ledger is gone; declaring it again ({error})")
+            connection = context.pair.publishing  # taking the topic's lock publishes
             if self.external is None:
-                await declare_group(context.connection, self._settings, self._topic, self._group, count)
+                await declare_group(connection, self._settings, self._topic, self._group, count)
             else:
-                async with open_topology(context.connection, self._settings) as topology:
+                async with open_topology(connection, self._settings) as topology:
                     await topology.declare_external_group(self._topic, self._group, self.external)
 
     async def _leave(self) -> None:
@@ -268,6 +308,8 @@ class Membership(Presence):
         for partition in self.partitions.values():
             partition.retire()
         tasks = list(self._tasks.values())
-        if tasks:  # if this is cancelled or times out, the broker releases the partitions when the connection closes
-            await asyncio.wait(tasks, timeout=LEAVE_TIMEOUT_SECONDS)
-            await end_tasks(tasks)
+        try:
+            if tasks:
+                await asyncio.wait(tasks, timeout=LEAVE_TIMEOUT_SECONDS)
+        finally:
+            await end_tasks(tasks)  # each closes its channels, so that the broker releases its partition

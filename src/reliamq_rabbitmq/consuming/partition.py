@@ -16,7 +16,8 @@ from reliamq.spi import Message
 from reliamq_rabbitmq.catalog.topology import NO_QUEUE
 from reliamq_rabbitmq.consuming.context import ConsumerContext
 from reliamq_rabbitmq.consuming.ledger import Ledger, LedgerWriteError
-from reliamq_rabbitmq.consuming.window import PartitionWindow
+from reliamq_rabbitmq.consuming.spill import BodyStore
+from reliamq_rabbitmq.consuming.window import PartitionWindow, QueueEntry
 from reliamq_rabbitmq.wire.attempts import decode_attempt_headers
 from reliamq_rabbitmq.wire.channel import Channel, ConnectionLost, Received
 from reliamq_rabbitmq.wire.connection import (
@@ -40,8 +41,7 @@ BLOCKED_CHECK_SECONDS = 2.0
 """How often a consumer that cannot finish reading or writing the ledger checks whether its connection is blocked."""
 FLUSH_SECONDS = 5.0
 """How long closing a channel waits for the queue to apply its acknowledgements."""
-QUEUE_CHECK_SECONDS = 10.0
-"""How often the consumer checks that the partition's queues exist."""
+MAINTENANCE_SECONDS = 30.0
 FAILED_CHECKS_TO_WARN = 3
 
 
@@ -56,6 +56,7 @@ class Partition:
 
     Attributes:
         window: The unacknowledged messages, or None while this consumer does not own the partition.
+        has_consumed: Whether the broker has accepted the consumer of its queue.
         retiring: Whether the partition is being released, so that no more messages are delivered or started.
         settled: Set whenever a delivery is settled.
     """
@@ -71,6 +72,9 @@ class Partition:
         self._ended = asyncio.Event()
         self._wakeup = asyncio.Event()
         self._failed_checks = 0
+        self._may_be_deleted = False
+        self._delivered_at = 0.0
+        self.has_consumed = False
         self.window: PartitionWindow | None = None
         self.retiring = False
         self.settled = asyncio.Event()
@@ -99,7 +103,8 @@ class Partition:
             lost = asyncio.ensure_future(journal.lost.wait())
             lost.add_done_callback(lambda _: self.lose())
             try:
-                await self._serve(journal)
+                with context.pair.queues.watching((context.queue(self.number), queue), self._handle_check):
+                    await self._serve(journal)
             finally:
                 lost.cancel()
 
@@ -135,10 +140,14 @@ class Partition:
             reading.cancel()
 
     async def _serve(self, journal: Journal) -> None:
-        window = PartitionWindow(self._ledger.restored, after_crash=self._ledger.crashed, clock_offset=_clock_offset)
+        bodies = BodyStore(self._context.worker.spill_file)
+        window = PartitionWindow(
+            self._ledger.restored, after_crash=self._ledger.crashed, clock_offset=_clock_offset, bodies=bodies
+        )
         try:
             self.window = window  # deliveries may arrive before `_consume` returns
             await self._consume()
+            self.has_consumed = True
             self._presence.had_share = True
             self._presence.changed.set()
 
@@ -151,6 +160,7 @@ class Partition:
             await self._release(journal, window)
         finally:
             self.window = None
+            bodies.close()
             self._presence.changed.set()
             if self._channel is not None:
                 await close_channel(self._channel)
@@ -188,8 +198,7 @@ class Partition:
 
         Retries failed ledger writes, detects deleted queues, and renews deliveries before the acknowledgement timeout.
         """
-        interval = min(self._context.settings.ack_timeout_seconds / 4, QUEUE_CHECK_SECONDS)
-        checked_at = time.monotonic()
+        interval = min(self._context.settings.ack_timeout_seconds / 4, MAINTENANCE_SECONDS)
         while not self._ended.is_set():
             is_written = self._ledger.is_open and not window.has_ledger_changes
             await wait_for_event(self._wakeup, interval if is_written else BLOCKED_CHECK_SECONDS)
@@ -201,14 +210,19 @@ class Partition:
                 await self._catch_up(journal, window)
                 await self._renew(window)
 
-            if time.monotonic() - checked_at >= QUEUE_CHECK_SECONDS:
+            if self._may_be_deleted:
+                self._may_be_deleted = False
                 await self._check_queues_exist()
-                checked_at = time.monotonic()
+
+    def _handle_check(self, all_exist: bool) -> None:
+        self._may_be_deleted = not all_exist
+        if all_exist:
+            self._failed_checks = 0
+        if not all_exist or (self.window is not None and self.window.has_ledger_changes):
+            self._wakeup.set()
 
     async def _check_queues_exist(self) -> None:
         """Raise ChannelNotFoundEntity if the partition's queue or its ledger was deleted."""
-        # The broker does not always send `basic.cancel`. It first tries to resubscribe the consumer (in its module
-        # `rabbit_channel`), which may succeed while the queue is being deleted.
         context = self._context
         try:
             async with temporary_channel(context.connection, context.settings) as channel:
@@ -308,13 +322,20 @@ class Partition:
         else:
             message, tracking_id = decode_external(self._context.topic, received, external)
 
+        self._delivered_at = time.monotonic()
         carried = decode_attempt_headers(received.headers)
         if (
-            self.window.add_delivery(received, message, carried, now=time.monotonic(), tracking_id=tracking_id)
+            self.window.add_delivery(received, message, carried, now=self._delivered_at, tracking_id=tracking_id)
             or self.retiring
         ):
             self._wakeup.set()
         self._presence.changed.set()
+
+    def message_of(self, content: QueueEntry) -> Message:
+        """Return a message of the window with its body, or raise OSError."""
+        if self.window is None:
+            raise ConnectionLost(f"{self} belongs to another consumer")
+        return self.window.message_of(content)
 
     def _decode(self, received: Received) -> Message:
         """Decode a delivery. One that is not a CloudEvent becomes a message without a type."""
@@ -377,7 +398,9 @@ class Partition:
         if up_to is not None or tags:
             await channel.ack(tags, up_to=up_to)
             settings = self._context.settings
-            await await_reply(channel.flush(settings.prefetch), settings.request_timeout_seconds)
+            await await_reply(
+                channel.flush(settings.prefetch), settings.request_timeout_seconds, lambda: self._delivered_at
+            )
 
     async def _flush_acknowledgements(self, channel: Channel) -> None:
         """Keep the broker from discarding acknowledgements when the channel closes."""

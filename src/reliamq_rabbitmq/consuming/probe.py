@@ -48,11 +48,14 @@ class Probe:
         """
         self._failing_since = None
         while True:
-            await asyncio.sleep(INTERVAL_SECONDS if self.is_passing else INTERVAL_SECONDS / 5)
+            # The probes on one pair of connections wake together, which costs much less than one at a time
+            interval = INTERVAL_SECONDS if self.is_passing else INTERVAL_SECONDS / 5
+            await asyncio.sleep(interval - (time.monotonic() - context.pair.opened_at) % interval)
             started_at = time.monotonic()
             is_passing = await self._is_served(context, min(partitions, default=0))
             if is_passing:
                 self._failing_since = None
+                context.pair.served_at = started_at
             elif self._failing_since is None:
                 self._failing_since = started_at
 

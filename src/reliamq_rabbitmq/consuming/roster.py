@@ -12,17 +12,20 @@ import asyncio
 import json
 import logging
 import os
+import secrets
 import socket
 import sys
 import time
 import uuid
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import asynccontextmanager, suppress
+from math import inf
 from typing import NamedTuple
 
-from reliamq.parts.pause import wait_for_event
 from reliamq_rabbitmq.catalog.names import members_exchange
+from reliamq_rabbitmq.consuming.assignment import owners_of
 from reliamq_rabbitmq.consuming.context import ConsumerContext
+from reliamq_rabbitmq.consuming.heartbeats import HEARTBEAT_SECONDS
 from reliamq_rabbitmq.consuming.reports import REPLY_TO, WITH_IDS, ConsumerReport, PartitionReport
 from reliamq_rabbitmq.wire.channel import Channel, ConnectionLost, Received
 from reliamq_rabbitmq.wire.connection import CLIENT_ERRORS, await_reply, temporary_channel
@@ -31,10 +34,14 @@ from reliamq_rabbitmq.wire.frames import Outgoing, header_table, media_type
 __all__ = ["Identity", "Roster", "new_identity", "open_roster"]
 
 logger = logging.getLogger("reliamq.rabbitmq")
-HEARTBEAT_SECONDS = 1.0
-"""The heartbeat interval. It grows with the group beyond ten consumers, to limit the load on the broker."""
 CONSUMERS_PER_INTERVAL = 10
+"""The heartbeat interval grows with the group beyond this size, to limit the load on the broker."""
 MAX_MISSED_HEARTBEATS = 4
+LATE_HEARTBEATS = 1.5
+ASKING_HEARTBEATS = 3
+"""How long a consumer asks for heartbeats. Its new binding may take two seconds to reach the other nodes."""
+MAX_RANK = 10_000
+LEAVE_SECONDS = 2.0
 NO_HEADERS = header_table(())
 JSON = media_type("application/json")
 ReportSource = Callable[[bool], tuple[Sequence[PartitionReport], bool]]
@@ -61,6 +68,22 @@ def new_identity() -> Identity:
     return Identity(time.time(), str(uuid.uuid4()))
 
 
+class Details(NamedTuple):
+    """What the heartbeats of versions after 0.3 add. The field names are transmitted.
+
+    Attributes:
+        worker: The id of the consumer's worker.
+        rank: See `reliamq_rabbitmq.consuming.assignment`.
+        sender: See `reliamq_rabbitmq.consuming.heartbeats`.
+        token: Stands for the consumer in its sender's other heartbeats, until it reconnects.
+    """
+
+    worker: str
+    rank: int
+    sender: str
+    token: str
+
+
 class Roster:
     """One consumer's view of the live consumers in its group.
 
@@ -69,13 +92,18 @@ class Roster:
         context: Its topic, group and connections.
         channel: Receives heartbeats and status requests.
         get_reports: Provides the content of status reports.
-
-    Attributes:
+        get_rank: Returns the group's rank among this worker's subscriptions.
         changed: Set whenever this consumer's assignment may have changed.
     """
 
     def __init__(
-        self, identity: Identity, context: ConsumerContext, channel: Channel, get_reports: ReportSource
+        self,
+        identity: Identity,
+        context: ConsumerContext,
+        channel: Channel,
+        get_reports: ReportSource,
+        get_rank: Callable[[], int],
+        changed: asyncio.Event,
     ) -> None:
         self._identity = identity
         self._context = context
@@ -87,19 +115,42 @@ class Roster:
         self._wakeup = asyncio.Event()
         self._missed_echoes = 0
         self._echo_pending_since = 0.0
-        self.changed = asyncio.Event()
+        self._changed = changed
+        self._get_rank = get_rank
+        self._heartbeats = context.pair.heartbeats
+        self._queue = f"reliamq.member-{uuid.uuid4()}"  # this consumer's previous queue may still exist
+        self._asks_until = -inf
+        self._is_asked = False
+        self._is_due = True
+        self.token = secrets.token_urlsafe(6)
+        self.announced_at = -inf
+        self._details = {identity: Details(context.worker.id, get_rank(), self._heartbeats.sender, self.token)}
 
     def partitions(self, count: int) -> frozenset[int]:
         """Return the numbers of the partitions that are assigned to this consumer, out of the group's `count`."""
-        members = sorted(self._last_seen)  # round-robin, in the order of joining
-        return frozenset(range(members.index(self._identity), count, len(members)))
+        members = sorted(self._last_seen)
+        rank = max(details.rank for details in self._details.values())
+        if self._has_old_member or not rank:  # round-robin in the order of joining, as versions up to 0.3 always do
+            return frozenset(range(members.index(self._identity), count, len(members)))
+
+        members.sort(key=lambda member: self._details[member].worker)
+        owners = owners_of(tuple(self._details[member].worker for member in members), count, rank)
+        return frozenset(number for number, owner in enumerate(owners) if members[owner] == self._identity)
+
+    @property
+    def _has_old_member(self) -> bool:
+        return len(self._details) < len(self._last_seen)
 
     def _handle_message(self, received: Received) -> None:
         try:
             payload = json.loads(received.body)
             member = Identity(float(payload["since"]), str(payload["id"]))
             left = bool(payload["left"])
-        except (ValueError, KeyError, TypeError) as error:
+            details = None
+            if "token" in payload:
+                rank = min(int(payload["rank"]), MAX_RANK)
+                details = Details(str(payload["worker"]), rank, str(payload["sender"]), str(payload["token"]))
+        except (ValueError, KeyError, TypeError, OverflowError) as error:
             logger.warning("%s: ignoring a malformed heartbeat: %r", self._exchange, error)
             return
 
@@ -108,19 +159,64 @@ class Roster:
             self._wakeup.set()
             return
 
+        if details is not None:
+            tokens = str(payload.get("tokens", "")).split()
+            self._heartbeats.record(details.sender, tokens, (MAX_MISSED_HEARTBEATS - 1) * self.interval)
+
         if member == self._identity:
             self._missed_echoes = 0
             return
 
         if left:
-            if self._last_seen.pop(member, None) is not None:
-                self.changed.set()
+            self._remove(member)
             return
 
-        if member not in self._last_seen:
-            self._wakeup.set()  # so that the new consumer need not wait for the next heartbeat
-            self.changed.set()
+        self._is_asked = self._is_asked or bool(payload.get("asks"))
+        if member not in self._last_seen or details != self._details.get(member):
+            self.request_heartbeat()  # so that the new consumer need not wait for the next one
+            self._changed.set()
+        if details is not None:
+            self._details[member] = details
         self._last_seen[member] = time.monotonic()
+
+    def _remove(self, member: Identity) -> None:
+        self._details.pop(member, None)
+        if self._last_seen.pop(member, None) is not None:
+            self._changed.set()
+
+    def _silent_since(self, before: float) -> list[Identity]:
+        """Return the members that have neither sent a heartbeat nor been listed in one since this time."""
+        listed_at = self._heartbeats.seen_at
+        return [
+            member
+            for member, seen_at in self._last_seen.items()
+            if seen_at < before
+            and (member not in self._details or listed_at.get(self._details[member].token, -inf) < before)
+        ]
+
+    @property
+    def senders(self) -> Collection[str]:
+        """The senders that this consumer's heartbeats reach."""
+        return [details.sender for details in self._details.values()]
+
+    @property
+    def awaits_echo(self) -> bool:
+        """Whether one of this consumer's heartbeats is late in coming back."""
+        return self._missed_echoes > 0 and time.monotonic() - self._echo_pending_since > HEARTBEAT_SECONDS / 2
+
+    def needs_own_heartbeat(self, now: float) -> bool:
+        """Return whether the heartbeats in other groups cannot stand in for this consumer's."""
+        if self._has_old_member or self._is_asked or now < self._asks_until or self._context.writer.lost:
+            return True
+        return bool(self._silent_since(now - LATE_HEARTBEATS * self.interval))
+
+    def request_heartbeat(self) -> None:
+        self._is_due = True
+        self._wakeup.set()
+
+    def ask_for_members(self) -> None:
+        """Have all consumers of the group send their own heartbeats for a while."""
+        self._asks_until = time.monotonic() + ASKING_HEARTBEATS * self.interval
 
     @property
     def silent_seconds(self) -> float:
@@ -131,40 +227,56 @@ class Roster:
         return time.monotonic() - self._echo_pending_since if self._missed_echoes > MAX_MISSED_HEARTBEATS else 0.0
 
     @property
-    def _interval(self) -> float:
+    def interval(self) -> float:
         return HEARTBEAT_SECONDS * max(1.0, len(self._last_seen) / CONSUMERS_PER_INTERVAL)
 
     async def run(self) -> None:
         """Send heartbeats, and expire silent consumers. Raises ConnectionLost when a connection closes."""
-        while True:
-            if not self._missed_echoes:
-                self._echo_pending_since = time.monotonic()
-            self._missed_echoes += 1
+        self.ask_for_members()
+        self._heartbeats.participants.add(self)
+        try:
+            while not (lost := self._channel.lost or self._context.writer.lost):
+                self._wakeup.clear()
+                if self._is_due:
+                    await self._send_heartbeat()
+                await self._send_reports()
+                await self._wakeup.wait()
 
-            await self._announce(left=False)
-            self._wakeup.clear()
-            await self._send_reports()
-            await wait_for_event(self._wakeup, self._interval)
-
-            if await self._context.writer.is_blocked():  # during a resource alarm, no heartbeats get through
-                self._missed_echoes = 0
-            else:
-                self._expire_silent()
-            if lost := self._channel.lost or self._context.writer.lost:
-                raise ConnectionLost(f"group heartbeats stopped: {lost}")
+                if await self._context.writer.is_blocked():  # during a resource alarm, no heartbeats get through
+                    self._missed_echoes = 0
+                else:
+                    self._expire_silent()
+        finally:
+            self._heartbeats.participants.remove(self)
+        raise ConnectionLost(f"group heartbeats stopped: {lost}")
 
     def _expire_silent(self) -> None:
-        oldest = time.monotonic() - MAX_MISSED_HEARTBEATS * self._interval
-        for member in [member for member, seen_at in self._last_seen.items() if seen_at < oldest]:
-            del self._last_seen[member]
-            self.changed.set()
+        for member in self._silent_since(time.monotonic() - MAX_MISSED_HEARTBEATS * self.interval):
+            self._remove(member)
+            self.ask_for_members()
 
-    async def _announce(self, *, left: bool) -> None:
+    async def _send_heartbeat(self) -> None:
+        self._is_due = False
+        self._is_asked = False
+        self.announced_at = time.monotonic()
+        if not self._missed_echoes:
+            self._echo_pending_since = self.announced_at
+        self._missed_echoes += 1
+
+        details = self._details[self._identity]._replace(rank=self._get_rank())
+        if details != self._details[self._identity]:
+            self._details[self._identity] = details
+            self._changed.set()
+
+        tokens = " ".join(participant.token for participant in self._heartbeats.participants)
+        await self._announce(left=False, asks=self.announced_at < self._asks_until, tokens=tokens, **details._asdict())
+
+    async def _announce(self, **fields: object) -> None:
         """Publish a heartbeat, or announce that this consumer is leaving."""
-        payload = json.dumps({**self._identity._asdict(), "left": left}).encode()
+        payload = json.dumps({**self._identity._asdict(), **fields}).encode()
         outgoing = Outgoing(self._exchange, "", JSON, NO_HEADERS, payload)
         # The result is ignored, because a missed heartbeat only delays a rebalance
-        await self._context.writer.publish([outgoing], deadline=time.monotonic() + self._interval)
+        await self._context.writer.publish([outgoing], deadline=time.monotonic() + self.interval)
 
     async def _send_reports(self) -> None:
         """Reply to the pending status requests."""
@@ -175,32 +287,40 @@ class Roster:
             reports = self._get_reports(any(reply_queues.values()))
             body = ConsumerReport(self._exchange, name, len(self._last_seen), *reports).encode()
             outgoing = [Outgoing("", queue, JSON, NO_HEADERS, body) for queue in reply_queues]
-            await self._context.writer.publish(outgoing, deadline=time.monotonic() + self._interval)
+            await self._context.writer.publish(outgoing, deadline=time.monotonic() + self.interval)
 
     async def join(self) -> None:
         """Start receiving the group's heartbeats."""
         seconds = self._context.settings.request_timeout_seconds
-        queue = f"reliamq.member-{uuid.uuid4()}"  # this consumer's previous queue may still exist
-        await await_reply(self._channel.queue_declare(queue, exclusive=True, auto_delete=True), seconds)
-        await await_reply(self._channel.queue_bind(queue, self._exchange), seconds)
+        await await_reply(self._channel.queue_declare(self._queue, exclusive=True, auto_delete=True), seconds)
         consuming = self._channel.consume(
-            queue, prefetch=None, on_delivery=self._handle_message, cancelled=self.changed.set
+            self._queue, prefetch=None, on_delivery=self._handle_message, cancelled=self.request_heartbeat
         )
         await await_reply(consuming, seconds)
+        # Last, because the queue would outlive its channel if it never had a consumer
+        await await_reply(self._channel.queue_bind(self._queue, self._exchange), seconds)
 
     async def leave(self) -> None:
         with suppress(*CLIENT_ERRORS):
             await self._announce(left=True)
+            # The broker would delete it only later, and until then the group could not be deleted
+            await await_reply(self._channel.queue_delete(self._queue), LEAVE_SECONDS)
 
 
 @asynccontextmanager
-async def open_roster(identity: Identity, context: ConsumerContext, get_reports: ReportSource) -> AsyncIterator[Roster]:
+async def open_roster(
+    identity: Identity,
+    context: ConsumerContext,
+    get_reports: ReportSource,
+    get_rank: Callable[[], int],
+    changed: asyncio.Event,
+) -> AsyncIterator[Roster]:
     """Receive a group's heartbeats for the `with` block, and announce at its end that this consumer is leaving.
 
     The other consumers learn of this one only once `Roster.run` sends heartbeats.
     """
     async with temporary_channel(context.connection, context.settings) as channel:
-        roster = Roster(identity, context, channel, get_reports)
+        roster = Roster(identity, context, channel, get_reports, get_rank, changed)
         await roster.join()
         try:
             yield roster

@@ -6,23 +6,24 @@ acknowledgements, and moves retries with long delays to the delay queues.
 
 from __future__ import annotations
 
-import asyncio
 import logging
-from collections.abc import AsyncIterator, Collection, Hashable, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Hashable, Mapping
 from contextlib import asynccontextmanager
 from datetime import timedelta
 
 from reliamq.parts.attempts import Attempts
 from reliamq.parts.shares import PostponingSubscription, present
 from reliamq.parts.window import Entry
+from reliamq.runtime.sharing import Shared
 from reliamq.runtime.tasks import gather_results
-from reliamq.spi import NO_FOREIGN, Delivery, Foreign, Message, return_topic
+from reliamq.spi import NO_FOREIGN, Foreign, Message, return_topic
 from reliamq_rabbitmq.catalog.declarations import Declarations
 from reliamq_rabbitmq.catalog.names import partition_queue, source_queue
 from reliamq_rabbitmq.consuming.ledger import LedgerWriteError
 from reliamq_rabbitmq.consuming.membership import Membership
 from reliamq_rabbitmq.consuming.partition import Partition
 from reliamq_rabbitmq.consuming.window import QueueEntry
+from reliamq_rabbitmq.consuming.worker import Worker, open_worker
 from reliamq_rabbitmq.delays import DelayedRetry
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.connection import CLIENT_ERRORS, describe_error
@@ -30,9 +31,6 @@ from reliamq_rabbitmq.wire.connection import CLIENT_ERRORS, describe_error
 __all__ = ["RabbitmqSubscription", "open_subscription"]
 
 logger = logging.getLogger("reliamq.rabbitmq")
-MIB = 1024 * 1024
-MEMORY_CHECK_SECONDS = 5.0
-MEMORY_TOLERANCE = 2
 
 
 class RabbitmqSubscription(PostponingSubscription[Partition, QueueEntry]):
@@ -42,45 +40,26 @@ class RabbitmqSubscription(PostponingSubscription[Partition, QueueEntry]):
         super().__init__(membership, membership.partitions, group, lease, logger)
         self._membership = membership
         self._topic = topic
-        self._prefetch_bytes = 0
 
     @property
     def joined(self) -> bool:
         """Whether this consumer is in its group and the broker serves it; see `reliamq.spi.TellsJoined`."""
         return self._membership.joined and self._membership.probe.is_passing
 
-    async def receive(self, limit: int, *, max_bytes: int, wait: timedelta) -> Sequence[Delivery]:
-        """Return deliveries; see `reliamq.spi.Subscription.receive`."""
-        # A worker that holds nothing asks for its whole `prefetch_bytes`
-        self._prefetch_bytes = max(self._prefetch_bytes, max_bytes)
-        return await super().receive(limit, max_bytes=max_bytes, wait=wait)
-
-    async def warn_about_memory(self) -> None:
-        """Wait until the prefetched messages exceed the worker's `prefetch_bytes` by far, and then warn once."""
-        # Lowering the prefetch count automatically is not safe. A quorum queue appends returned messages to those that
-        # were returned earlier, so a consumer that takes only some of them and then ends changes their order.
-        sizes: list[int] = []
-        while sum(sizes) <= MEMORY_TOLERANCE * self._prefetch_bytes:
-            await asyncio.sleep(MEMORY_CHECK_SECONDS)
-            sizes = [entry.size for _, window in self._open() for entry in window.entries()]
-
-        fitting = self._prefetch_bytes * len(sizes) // (sum(sizes) * len(self._membership.partitions))
-        logger.warning(
-            "%s: %d prefetched messages take %.0f MiB, more than worker.prefetch_bytes (%.0f MiB), because RabbitMQ "
-            "limits deliveries only by number. To stay within it, set the broker setting 'prefetch' to %d for all "
-            "workers of the group (see docs/brokers/rabbitmq.md, Memory)",
-            self._membership.label,
-            len(sizes),
-            sum(sizes) / MIB,
-            self._prefetch_bytes / MIB,
-            max(1, fitting),
-        )
-
     def message(self, partition: Partition, entry: Entry[QueueEntry]) -> tuple[Message, str]:
         """Return the message of an entry, and the name of the queue that has it."""
-        return entry.content.message, source_queue(
+        return self._load(partition, entry.content), source_queue(
             self._topic, self._group, partition.number, self._membership.external
         )
+
+    def _load(self, partition: Partition, content: QueueEntry) -> Message:
+        try:
+            return partition.message_of(content)
+        except OSError as error:
+            # The batch that is being received is dropped, so later messages of its keys must not be delivered
+            for owned in self._membership.partitions.values():
+                owned.retire()
+            raise self._membership.unavailable("reading a prefetched message from a temporary file", error) from error
 
     def _return_queue(self, partition: Partition) -> str:
         """Return the name of the queue to which a partition's delayed retries return."""
@@ -98,7 +77,9 @@ class RabbitmqSubscription(PostponingSubscription[Partition, QueueEntry]):
         """
         delay_queues = self._membership.delay_queues
         retries = {
-            receipt: DelayedRetry(content.message, self._group, self._return_queue(partition), attempts, delay)
+            receipt: DelayedRetry(
+                self._load(partition, content), self._group, self._return_queue(partition), attempts, delay
+            )
             for receipt, (partition, content, attempts, delay) in leaving.items()
             if content.message.type  # an external message without a type cannot be republished
         }
@@ -148,9 +129,12 @@ async def open_subscription(
     *,
     foreign: Mapping[str, Foreign] = NO_FOREIGN,
     declarations: Declarations | None = None,
+    workers: Shared[Worker] | None = None,
 ) -> AsyncIterator[RabbitmqSubscription]:
     """Open a subscription for the `with` block. Unsettled deliveries are requeued when it ends."""
-    membership = Membership(settings, topic, group, foreign.get(topic), declarations)
-    subscription = RabbitmqSubscription(membership, topic, group, lease)
-    async with present(membership, subscription.watch(), subscription.warn_about_memory(), name=f"{group}@{topic}"):
-        yield subscription
+    async with open_worker(settings) if workers is None else workers.use() as worker:
+        membership = Membership(settings, topic, group, foreign.get(topic), worker, declarations)
+        subscription = RabbitmqSubscription(membership, topic, group, lease)
+        with worker.running(membership):
+            async with present(membership, subscription.watch(), name=f"{group}@{topic}"):
+                yield subscription

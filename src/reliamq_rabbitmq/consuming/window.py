@@ -15,6 +15,7 @@ from reliamq.parts.identity import identity_of
 from reliamq.parts.watermark import Watermark
 from reliamq.parts.window import Entry, Window
 from reliamq.spi import Message
+from reliamq_rabbitmq.consuming.spill import BodyStore
 from reliamq_rabbitmq.wire.channel import Received
 
 __all__ = ["PartitionWindow", "QueueEntry"]
@@ -28,17 +29,19 @@ class QueueEntry:
     """A message that this consumer has received and not finished.
 
     Attributes:
-        message: The decoded message.
+        message: The decoded message, possibly without its body; see `PartitionWindow.message_of`.
         tag: Its delivery tag.
         since: When it was delivered, in seconds on the monotonic clock.
         tracking_id: Identifies it here and in the ledger, and is stable across redeliveries. This is the message id,
             except on external topics.
+        position: Its position in the window.
     """
 
     message: Message
     tag: int
     since: float
     tracking_id: str
+    position: int = 0
 
 
 class PartitionWindow(Window[QueueEntry]):
@@ -48,13 +51,22 @@ class PartitionWindow(Window[QueueEntry]):
         restored: The attempts from the ledger, by tracking id. The ledger adds to this while it is still being read.
         after_crash: Whether a previous owner of the partition crashed or lost its connection.
         clock_offset: Returns how many seconds the wall clock, which ledgers use, is ahead of the monotonic clock.
+        bodies: Keeps the messages within the memory budget. Without it, all stay in memory.
 
     Attributes:
         caught_up: True after the first new message. Redeliveries arrive first, so none is still in flight.
     """
 
-    def __init__(self, restored: dict[str, Attempts], *, after_crash: bool, clock_offset: Callable[[], float]) -> None:
+    def __init__(
+        self,
+        restored: dict[str, Attempts],
+        *,
+        after_crash: bool,
+        clock_offset: Callable[[], float],
+        bodies: BodyStore | None = None,
+    ) -> None:
         super().__init__()
+        self._bodies = bodies
         self._restored = restored
         self.after_crash = after_crash
         self._clock_offset = clock_offset
@@ -124,7 +136,11 @@ class PartitionWindow(Window[QueueEntry]):
         return bool(self._pending_acks)
 
     def _add(self, received: Received, content: QueueEntry, attempts: Attempts, now: float) -> bool:
-        entry = Entry(next(self._positions), content.message.key, content.message.size, content)
+        content.position = next(self._positions)
+        entry = Entry(content.position, content.message.key, content.message.size, content)
+        if self._bodies is not None:
+            content.message = self._bodies.add(content.position, content.message)
+
         entry.failures = attempts.failures
         entry.crashes = attempts.crashes
         entry.apart = attempts.gave_way
@@ -141,6 +157,10 @@ class PartitionWindow(Window[QueueEntry]):
             self.note(entry)  # record that the attempt is over, so that a later crash is not blamed on this message
         return attempts.begun
 
+    def message_of(self, content: QueueEntry) -> Message:
+        """Return an unfinished message with its body, or raise OSError."""
+        return content.message if self._bodies is None else self._bodies.load(content.position, content.message)
+
     # --- acknowledgements and ledger updates -----------------------------------------------------------------------
 
     def note(self, entry: Entry[QueueEntry]) -> None:
@@ -152,6 +172,9 @@ class PartitionWindow(Window[QueueEntry]):
     def forget(self, entry: Entry[QueueEntry]) -> None:
         """Schedule a finished message's acknowledgement, and the removal of its ledger record."""
         self._acknowledge(entry)
+        if self._bodies is not None:
+            self._bodies.remove(entry.position, entry.content.message)
+
         tracking_id = entry.content.tracking_id
         duplicates = self._by_tracking_id[tracking_id]
         duplicates.remove(entry)

@@ -331,12 +331,7 @@ class Channel(ClientChannel):
 
     async def is_blocked(self) -> bool:
         """Return whether the broker has blocked the connection because of a memory or disk alarm."""
-        try:
-            async with asyncio.timeout(0.01):
-                await self.connection.ready()
-        except TimeoutError:
-            return True
-        return False
+        return await self.owner.is_blocked()
 
     @property
     def max_header_bytes(self) -> int:
@@ -470,6 +465,10 @@ class Channel(ClientChannel):
         await self.rpc(commands.Basic.Cancel(consumer_tag=tag))
 
     # --- closing ---------------------------------------------------------------------------------------------------
+
+    async def rpc(self, frame: Frame, timeout: float | None = None) -> Any:
+        """Send a request and return its reply. `channel.close` has no timeout; see `wire.connection.close_channel`."""
+        return await super().rpc(frame, None if isinstance(frame, commands.Channel.Close) else timeout)
 
     async def finish(self) -> None:
         """Close the channel without calling the callbacks that were passed to `consume`."""

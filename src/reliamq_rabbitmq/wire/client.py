@@ -9,6 +9,7 @@ caller deciding about in-flight messages, and without reporting a deleted queue 
 
 from __future__ import annotations
 
+import asyncio
 import ssl
 from typing import cast
 
@@ -62,6 +63,15 @@ class Connection(aio_pika.Connection):
     def channel_max(self) -> int:
         """How many channels the broker allows. It closes a connection that opens more."""
         return self.underlying.connection_tune.channel_max or MAX_CHANNELS
+
+    async def is_blocked(self) -> bool:
+        """Return whether the broker has blocked the connection because of a memory or disk alarm."""
+        try:
+            async with asyncio.timeout(0.01):
+                await self.underlying.ready()
+        except TimeoutError:
+            return True
+        return False
 
     def next_channel_number(self) -> int:
         """Return an unused channel number, or raise RuntimeError."""

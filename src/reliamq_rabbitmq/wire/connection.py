@@ -8,7 +8,8 @@ from __future__ import annotations
 import asyncio
 import re
 import ssl
-from collections.abc import AsyncIterator, Awaitable, Collection, Iterator, Sequence
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Any, TypeVar
 
@@ -67,8 +68,13 @@ LIMIT_FIX = (
 T = TypeVar("T")
 
 
-async def await_reply(awaitable: Awaitable[T], seconds: float | None) -> T:
+async def await_reply(
+    awaitable: Awaitable[T], seconds: float | None, progress_at: Callable[[], float] | None = None
+) -> T:
     """Await a client request with a timeout, and return the broker's reply. The client's errors pass through.
+
+    `progress_at` returns when the channel last received a delivery. The reply waits behind those, so they restart the
+    timeout.
 
     Raises:
         TimeoutError: There was no reply within `seconds`.
@@ -78,8 +84,10 @@ async def await_reply(awaitable: Awaitable[T], seconds: float | None) -> T:
     request = asyncio.ensure_future(awaitable)
     request.add_done_callback(_retrieve_exception)
     try:
-        async with asyncio.timeout(seconds):
-            await asyncio.wait({request})
+        left = seconds
+        while not (await asyncio.wait({request}, timeout=left))[0]:
+            if seconds is None or progress_at is None or (left := progress_at() + seconds - time.monotonic()) <= 0:
+                raise TimeoutError
     finally:
         if not request.done():  # after a timeout or a cancellation, the request must not outlive this call
             await close_in_time(end_tasks({request}), "a request to the broker")
@@ -202,25 +210,27 @@ def _url(settings: RabbitmqSettings, login: Login, server: str) -> URL:
 
 async def close(connection: Connection) -> None:
     """Close a connection within seconds, even in a cancelled task."""
-    await _close_quietly(connection.close(ConnectionLost("closed")))
+    await _close_quietly(connection.close(ConnectionLost("closed")), CLOSE_SECONDS)
 
 
-async def _close_quietly(closing: Awaitable[None]) -> None:
+async def _close_quietly(closing: Awaitable[None], cancel_after: float | None) -> None:
     # Not `close_in_time`, which would log a warning for each channel of a silent connection
-    task = asyncio.create_task(_suppress_errors(closing))
+    task = asyncio.create_task(_suppress_errors(closing, cancel_after))
     keep_until_it_ends(task)
     await run_shielded(asyncio.wait({task}, timeout=CLOSE_SECONDS))
 
 
-async def _suppress_errors(closing: Awaitable[None]) -> None:
+async def _suppress_errors(closing: Awaitable[None], seconds: float | None) -> None:
     with suppress(*CLIENT_ERRORS):
-        await await_reply(closing, CLOSE_SECONDS)
+        await await_reply(closing, seconds)
 
 
 @asynccontextmanager
-async def open_connection(settings: RabbitmqSettings, purpose: str) -> AsyncIterator[Connection]:
+async def open_connection(
+    settings: RabbitmqSettings, purpose: str, near: Connection | None = None
+) -> AsyncIterator[Connection]:
     """Keep a connection open for the `with` block; see `connect`."""
-    connection = await connect(settings, purpose)
+    connection = await connect(settings, purpose, near)
     try:
         yield connection
     finally:
@@ -251,8 +261,9 @@ async def temporary_channel(
 
 
 async def close_channel(channel: Channel) -> None:
-    """Close a channel within seconds, even in a cancelled task."""
-    await _close_quietly(channel.finish())
+    """Close a channel, even in a cancelled task. After a few seconds, the handshake continues in the background."""
+    # If it were cancelled, aiormq would send a second `channel.close`, for which the broker closes the connection
+    await _close_quietly(channel.finish(), None)
 
 
 def describe_error(error: BaseException) -> str:

@@ -84,7 +84,7 @@ async def test_a_server_that_is_down_is_not_blamed_on_the_limit() -> None:
     assert "open files" not in str(refused.value)
 
 
-@pytest.mark.parametrize("scheme", ["kafka", "rabbitmq", "redis+cluster"])
+@pytest.mark.parametrize("scheme", ["kafka", "redis+cluster"])
 async def test_a_worker_does_not_start_if_its_subscriptions_cannot_fit(scheme: str) -> None:
     app = app_with_groups(f"{scheme}://{CLOSED_ADDRESS}", 50)
     assert app.backend
