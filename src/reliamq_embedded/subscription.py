@@ -35,6 +35,8 @@ JOIN = """
     RETURNING id, members
 """
 
+CLOCK_CHECK_SECONDS = 1.0
+"""The longest sleep before a due time, which is on a clock that can step."""
 EMPTY_CLAIM_DELAY_SECONDS = 0.005  # between claims that find only keys leased to other consumers
 REMEMBERED_RECEIPTS = 10_000  # so that a repeated settlement is not reported as too late
 
@@ -58,6 +60,8 @@ async def join(database: Database, topic: str, group: str) -> Member:
 
 class EmbeddedSubscription:
     """The `reliamq.spi.Subscription` of the embedded broker. Call `leave` when done."""
+
+    _allows_long_waits = True  # see `reliamq.runtime.long_waits`
 
     def __init__(self, database: Database, topic: str, group: str, member: Member, lease: timedelta) -> None:
         self.lease_seconds = lease.total_seconds()
@@ -83,9 +87,12 @@ class EmbeddedSubscription:
         """Lease up to `limit` messages, waiting for the first; see `reliamq.spi.Subscription.receive`."""
         deadline = time.monotonic() + wait.total_seconds()
         self._receiving_until = deadline
-        if limit <= 0:
-            return ()
+        try:
+            return await self._receive_until(deadline, limit, max_bytes) if limit > 0 else ()
+        finally:
+            self._receiving_until = time.monotonic()
 
+    async def _receive_until(self, deadline: float, limit: int, max_bytes: int) -> Sequence[Delivery]:
         while True:
             with self._database.watch(self._topic) as wakeup:
                 # Unless there is a backlog, poll first, which needs no write lock
@@ -102,7 +109,8 @@ class EmbeddedSubscription:
                     return ()
 
                 # Safe to cancel, because nothing is leased at this point
-                await asyncio.wait((wakeup,), timeout=left if idle_for is None else min(left, idle_for))
+                timeout = left if idle_for is None else min(left, idle_for, CLOCK_CHECK_SECONDS)
+                await asyncio.wait((wakeup,), timeout=timeout)
 
     async def _poll(self) -> float | None:
         """Return the result of `seconds_until_ready`, after correcting retries if the clock has stepped back."""

@@ -10,6 +10,7 @@ from functools import partial
 from reliamq.brokers.connection import BackgroundConnection, closing_all
 from reliamq.brokers.routes import Broker
 from reliamq.parts.pause import wait_for_event
+from reliamq.runtime.long_waits import allows_long_waits
 from reliamq.spi import Delivery, Settlement, Subscription, TellsJoined
 
 __all__ = ["open_deferred_subscription"]
@@ -44,6 +45,10 @@ class DeferredSubscription:
     @property
     def withholds(self) -> bool:
         return self._connection.client is not None and self._connection.client.withholds
+
+    @property
+    def _allows_long_waits(self) -> bool:
+        return allows_long_waits(self._connection.client)
 
     async def receive(self, limit: int, *, max_bytes: int, wait: timedelta) -> Sequence[Delivery]:
         if self._connection.client is None and not await wait_for_event(self._connection.opened, wait.total_seconds()):

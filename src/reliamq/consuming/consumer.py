@@ -11,11 +11,10 @@ A consumer whose database is unreachable is suspended in the same way, so that i
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import time
-from collections.abc import Callable, Sequence
-from contextlib import AbstractAsyncContextManager, closing
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, closing
 from contextvars import copy_context
 from datetime import timedelta
 from math import inf
@@ -37,6 +36,7 @@ from reliamq.consuming.pipeline import Pipeline
 from reliamq.consuming.prefetch import PrefetchLimit
 from reliamq.consuming.settlement import Settler
 from reliamq.parts.pause import until_reached
+from reliamq.runtime.long_waits import allows_long_waits
 from reliamq.runtime.outage_log import OutageLog
 from reliamq.runtime.read_ahead import Account, delivery_account
 from reliamq.settings import WorkerSettings
@@ -49,6 +49,7 @@ __all__ = ["Consumer"]
 logger = logging.getLogger("reliamq.consuming")
 MIN_SETTLE_SECONDS = 5.0
 RECEIVE_WAIT = timedelta(seconds=1)
+IDLE_RECEIVE_WAIT = timedelta(minutes=1)
 STUCK_SECONDS = 1.0
 SMALL_FETCH_INTERVAL_SECONDS = 0.1
 SURPLUS_SECONDS = 2.0
@@ -107,6 +108,11 @@ class Consumer:
         self._suspension = PauseState()
         self._pauses = (self._group_pause, self._suspension)
 
+        self._in_flight: InFlightSet | None = None  # while the subscription is open
+        self._membership: TellsJoined | None = None
+        self._progress_at = observer.progress_at
+        self._beats_without_progress = 0
+
     async def run(self, stop: anyio.Event) -> None:
         """Consume until `stop` is set. Then let handlers finish within `stop_deadline`, and release the rest (C8)."""
         if self._pipeline.largest_batch > self._settings.prefetch:
@@ -128,11 +134,9 @@ class Consumer:
             limit = PrefetchLimit(self._concurrency * self._pipeline.largest_batch)
             dispatcher = self._create_dispatcher(attempts, settler, in_flight, limit)
 
-            async with anyio.create_task_group() as tasks:
+            async with self._reporting(subscription, in_flight), anyio.create_task_group() as tasks:
                 for work in (settler.run, in_flight.renew_leases, in_flight.watch_attempts):
                     tasks.start_soon(work)
-                tasks.start_soon(self._report, subscription, in_flight)
-                tasks.start_soon(self._suspend_without_database, in_flight)
 
                 health = self._observer.health
                 receiver = Receiver(subscription, in_flight, settler, dispatcher, health, self._pauses, limit)
@@ -156,50 +160,57 @@ class Consumer:
             return BatchDispatcher(attempts, settler, self._observer, context, self._pipeline, in_flight, sizer)
         return Dispatcher(attempts, settler, self._observer, context)
 
-    async def _report(self, subscription: Subscription, in_flight: InFlightSet) -> None:
-        """Update this consumer's metrics and health every second, until cancelled."""
-        health = self._observer.health
-        membership = subscription if isinstance(subscription, TellsJoined) else None
-
+    @asynccontextmanager
+    async def _reporting(self, subscription: Subscription, in_flight: InFlightSet) -> AsyncIterator[None]:
+        """Let `beat` report on the subscription during the block."""
+        self._membership = subscription if isinstance(subscription, TellsJoined) else None
+        self._in_flight = in_flight
         try:
-            while True:
-                is_missing = membership is not None and not membership.joined and not self._group_pause.is_paused
-                if self._suspension.is_paused:
-                    health.problem = "its database is unreachable"
-                else:
-                    health.problem = "it is not in its group" if is_missing else None
-                health.not_live = self._threads.restart_reason(is_stalled=health.is_stalled)
-                if in_flight:
-                    health.has_work()
-                    if in_flight.waits_for_slots:
-                        health.discount(HEARTBEAT_SECONDS)
-
-                await asyncio.sleep(HEARTBEAT_SECONDS)
-
-                if self._group_pause.is_paused or self._pipeline.is_paused:
-                    self._observer.paused(HEARTBEAT_SECONDS)
-                self._observer.flush()
+            self._update_health(in_flight)
+            yield
         finally:
+            self._in_flight = None
             self._observer.flush()
 
-    async def _suspend_without_database(self, in_flight: InFlightSet) -> None:
-        """Until cancelled, suspend consuming while the database is unreachable."""
+    def beat(self) -> None:
+        """Update this consumer's metrics, suspension and health. Call this every `HEARTBEAT_SECONDS`."""
+        if (in_flight := self._in_flight) is None:
+            return
+
+        if self._group_pause.is_paused or self._pipeline.is_paused:
+            self._observer.paused(HEARTBEAT_SECONDS)
+        self._observer.flush()
+        self._suspend_without_database(in_flight)
+        self._update_health(in_flight)
+
+    def _update_health(self, in_flight: InFlightSet) -> None:
+        health = self._observer.health
+        if self._suspension.is_paused:
+            health.problem = "its database is unreachable"
+        else:
+            is_missing = self._membership is not None and not self._membership.joined
+            health.problem = "it is not in its group" if is_missing and not self._group_pause.is_paused else None
+
+        health.not_live = self._threads.restart_reason(is_stalled=health.is_stalled)
+        if in_flight:
+            health.has_work()
+            if in_flight.waits_for_slots:
+                health.discount(HEARTBEAT_SECONDS)
+
+    def _suspend_without_database(self, in_flight: InFlightSet) -> None:
+        """Suspend consuming while the database is unreachable."""
         progress_at = self._observer.progress_at
-        beats_without_progress = 0
+        self._beats_without_progress = self._beats_without_progress + 1 if progress_at == self._progress_at else 0
+        self._progress_at = progress_at
 
-        while True:
-            await asyncio.sleep(HEARTBEAT_SECONDS)
-            beats_without_progress = beats_without_progress + 1 if progress_at == self._observer.progress_at else 0
-            progress_at = self._observer.progress_at
-
-            if not self._lacks_database():
-                if self._suspension.is_paused:
-                    logger.warning("%s: the database answers again; rejoining the group", self._label)
-                    self._suspension.update(is_paused=False)
-            elif not self._suspension.is_paused and beats_without_progress >= SUSPEND_AFTER_BEATS:
-                logger.error(SUSPENDED, self._label)
-                self._suspension.update(is_paused=True)
-                in_flight.cancel_harmless_attempts(self._pipeline.is_transactional)
+        if not self._lacks_database():
+            if self._suspension.is_paused:
+                logger.warning("%s: the database answers again; rejoining the group", self._label)
+                self._suspension.update(is_paused=False)
+        elif not self._suspension.is_paused and self._beats_without_progress >= SUSPEND_AFTER_BEATS:
+            logger.error(SUSPENDED, self._label)
+            self._suspension.update(is_paused=True)
+            in_flight.cancel_harmless_attempts(self._pipeline.is_transactional)
 
     async def _consume(
         self, receiver: Receiver, dispatcher: Dispatcher, in_flight: InFlightSet, stop: anyio.Event
@@ -211,7 +222,7 @@ class Consumer:
             async with anyio.create_task_group() as receiving:
                 receiving.start_soon(receiver.run)
                 for pause in self._pauses:
-                    receiving.start_soon(self._halt_on_pause, dispatcher, pause)
+                    receiving.start_soon(self._halt_on_pause, receiver, dispatcher, pause)
                 await stop.wait()
                 receiving.cancel_scope.cancel()
 
@@ -224,11 +235,12 @@ class Consumer:
         if handler_tasks.cancel_scope.cancel_called:
             logger.warning("%s: some handlers did not finish in time; their messages are released", self._label)
 
-    async def _halt_on_pause(self, dispatcher: Dispatcher, pause: PauseState) -> None:
+    async def _halt_on_pause(self, receiver: Receiver, dispatcher: Dispatcher, pause: PauseState) -> None:
         """Until cancelled, halt the dispatcher when a pause begins, even while the receiver waits for the broker."""
         while True:
             await pause.wait_until(is_paused=True)
             dispatcher.halt()
+            receiver.end_idle_wait()
             await pause.wait_until(is_paused=False)
 
 
@@ -257,6 +269,12 @@ class Receiver:
         self._received_at = -inf
         self._released_at = -inf
         self._small_fetch_at = -inf
+        self._was_empty = False
+        self._idle_wait = anyio.CancelScope()
+
+    def end_idle_wait(self) -> None:
+        """Cancel a long wait for messages, which would keep a paused consumer in its group."""
+        self._idle_wait.cancel()
 
     async def run(self) -> None:
         """Receive messages until cancelled."""
@@ -303,14 +321,24 @@ class Receiver:
         return True
 
     async def _receive(self, wanted: int) -> None:
+        # A request that is still sized for a past burst must not wait for the next one
+        is_idle = self._was_empty and not self._in_flight and wanted <= self._limit.capacity
+        if is_idle and allows_long_waits(self._subscription):
+            with anyio.CancelScope() as self._idle_wait:
+                await self._fetch(wanted, IDLE_RECEIVE_WAIT)
+        else:
+            await self._fetch(wanted, RECEIVE_WAIT)
+
+    async def _fetch(self, wanted: int, wait: timedelta) -> None:
         room, size = self._in_flight.room
         self._dispatcher.prepare_for_fetch()
         deliveries = await until_reached(
-            lambda: self._subscription.receive(min(room, wanted), max_bytes=size, wait=RECEIVE_WAIT),
+            lambda: self._subscription.receive(min(room, wanted), max_bytes=size, wait=wait),
             f"{self._in_flight.label}: cannot receive messages",
             self._outage_log,
         )
 
+        self._was_empty = not deliveries
         if deliveries:
             self._received_at = time.monotonic()
             self._health.has_work()

@@ -34,6 +34,9 @@ class HungThreads:
         Args:
             is_stalled: Whether the calling consumer has messages and has finished none for a long time.
         """
+        if not self._abandoned_at:
+            return None
+
         now = time.monotonic()
         self._abandoned_at = {limit: at for limit, at in self._abandoned_at.items() if limit.thread_effects}
         hung = {limit: now - at for limit, at in self._abandoned_at.items() if now - at >= GRACE_SECONDS}

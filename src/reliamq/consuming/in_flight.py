@@ -91,11 +91,19 @@ class InFlightSet:
         while self._entries:
             await self.wait_for_room()
 
+    async def _wait_for_deliveries(self) -> None:
+        if not self._entries:
+            self._added.clear()
+            await self._added.wait()
+
     async def renew_leases(self) -> None:
         """Renew the leases of all deliveries until cancelled (C7)."""
         while True:
+            await self._wait_for_deliveries()
             await anyio.sleep(self._subscription.lease_seconds / 3)
             entries = [entry for entry in self._entries.values() if not entry.lost]
+            if not entries:
+                continue
 
             try:
                 renewed = await self._subscription.extend([entry.delivery for entry in entries])
@@ -137,10 +145,7 @@ class InFlightSet:
         """Cancel each attempt that exceeds its time limit. Runs until cancelled."""
         # One polling task costs less than a timer for each attempt
         while True:
-            if not self._entries:
-                self._added.clear()
-                await self._added.wait()
-
+            await self._wait_for_deliveries()
             await anyio.sleep(TIMEOUT_CHECK_SECONDS)
             now = time.monotonic()
             for entry in self._entries.values():

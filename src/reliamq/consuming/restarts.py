@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from functools import partial
 
 import anyio
 
 from reliamq.consuming.consumer import Consumer
+from reliamq.runtime.polling import poll
+from reliamq.telemetry.health import HEARTBEAT_SECONDS
 
 __all__ = ["RestartingConsumers"]
 
@@ -20,11 +23,13 @@ class RestartingConsumers:
 
     def __init__(self, stop: anyio.Event) -> None:
         self._stop = stop
-        self._running: dict[anyio.Event, str] = {}  # the topic of each consumer, by the event that stops it
+        self._running: dict[anyio.Event, tuple[str, Consumer]] = {}  # with its topic, by the event that stops it
+        self._unfinished = 0
+        self._finished = anyio.Event()
 
     def restart(self, topic: str) -> None:
         """Stop the consumers of a topic as in a shutdown (C8), and then start new ones."""
-        for stop, its_topic in self._running.items():
+        for stop, (its_topic, _) in self._running.items():
             if its_topic == topic:
                 stop.set()
 
@@ -33,6 +38,9 @@ class RestartingConsumers:
         first = [(topic, create, create()) for topic, create in consumers]  # so that an error is not in a group
 
         async with anyio.create_task_group() as tasks:
+            self._unfinished = len(first)
+            if first:
+                tasks.start_soon(partial(poll, self._beat, HEARTBEAT_SECONDS, stop=self._finished))
             for topic, create, consumer in first:
                 tasks.start_soon(self._keep_running, topic, create, consumer)
 
@@ -40,10 +48,15 @@ class RestartingConsumers:
             for stop in self._running:
                 stop.set()
 
+    async def _beat(self) -> None:
+        """One timer serves all consumers, so that a quiet one never wakes the event loop."""
+        for _, consumer in self._running.values():
+            consumer.beat()
+
     async def _keep_running(self, topic: str, create: Callable[[], Consumer], consumer: Consumer) -> None:
         while not self._stop.is_set():
             stop = anyio.Event()
-            self._running[stop] = topic
+            self._running[stop] = topic, consumer
             try:
                 await consumer.run(stop)
             finally:
@@ -51,3 +64,7 @@ class RestartingConsumers:
 
             if not self._stop.is_set():
                 consumer = create()
+
+        self._unfinished -= 1
+        if not self._unfinished:
+            self._finished.set()

@@ -15,6 +15,7 @@ from functools import partial
 from typing import TypeVar
 
 from reliamq.consuming.observer import FinishedAttempt
+from reliamq.runtime.long_waits import allows_long_waits
 from reliamq.spi import (
     Confirmation,
     DeadLetterRecord,
@@ -168,6 +169,10 @@ class _ObservedSubscription:
     @property
     def withholds(self) -> bool:
         return self._subscription.withholds
+
+    @property
+    def _allows_long_waits(self) -> bool:
+        return allows_long_waits(self._subscription)
 
     async def receive(self, limit: int, *, max_bytes: int, wait: timedelta) -> Sequence[Delivery]:
         return await self._subscription.receive(limit, max_bytes=max_bytes, wait=wait)

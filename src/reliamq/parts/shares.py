@@ -14,6 +14,7 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Collection, Coroutine, Hashable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime, timedelta
+from math import inf
 from typing import Any, Generic, Protocol, TypeVar
 
 from reliamq.parts.attempts import Attempts
@@ -27,6 +28,7 @@ from reliamq.spi.outcomes import Ack, Release, Retry, Settlement
 __all__ = ["PostponingSubscription", "Share", "ShareSubscription", "foreign_message", "present", "receipt_of"]
 
 LEASE_CHECK_SECONDS = 0.2
+BUFFER_CHECK_SECONDS = 1.0
 LONG = timedelta(seconds=30)
 """A non-blocking retry with a longer delay is stored outside its partition."""
 MIN_REMEMBERED_RECEIPTS = 10_000
@@ -77,6 +79,8 @@ class ShareSubscription(ABC, Generic[S, Content]):
         logger: The logger of the backend.
     """
 
+    _allows_long_waits = True  # see `reliamq.runtime.long_waits`
+
     def __init__(
         self, presence: Presence, shares: dict[int, S], group: str, lease: timedelta, logger: logging.Logger
     ) -> None:
@@ -92,6 +96,7 @@ class ShareSubscription(ABC, Generic[S, Content]):
         self._settled_earlier = set[Receipt]()
         self._rotation = 0
         self._check_delayed_at = 0.0
+        self._needs_watching = asyncio.Event()
 
     # --- implemented by the backend --------------------------------------------------------------------------------
 
@@ -136,12 +141,23 @@ class ShareSubscription(ABC, Generic[S, Content]):
             while limit > 0:
                 self._presence.changed.clear()
                 taken = self._take(limit, max_bytes)
+                if has_messages := bool(taken) or self._has_messages():
+                    self._needs_watching.set()
+
                 left = deadline - time.monotonic()
                 if taken or left <= 0:
                     return taken
                 self._presence.check()
-                await wait_for_event(self._presence.changed, min(left, self._next_due()))
+
+                # `changed` announces new messages, but not everything that lets a buffered one be delivered
+                if has_messages or not self._presence.is_sure:
+                    left = min(left, self._next_due(), BUFFER_CHECK_SECONDS)
+                await wait_for_event(self._presence.changed, left)
         return ()
+
+    def _has_messages(self) -> bool:
+        windows = (partition.window for partition in self._shares.values())
+        return any(window is not None and (window.handed or window._kept) for window in windows)
 
     def _open(self) -> Iterable[tuple[S, Window[Content]]]:
         """Yield the partitions from which messages may be delivered."""
@@ -167,9 +183,9 @@ class ShareSubscription(ABC, Generic[S, Content]):
         return deliveries
 
     def _next_due(self) -> float:
-        """Return the seconds until the next requeued message is due, or 1 if there is none."""
+        """Return the seconds until the next requeued message is due, or infinity if there is none."""
         dues = [due for _, window in self._open() if (due := window.next_due()) is not None]
-        return max(0.001, min(dues) - time.monotonic()) if dues else LEASE_CHECK_SECONDS * 5
+        return max(0.001, min(dues) - time.monotonic()) if dues else inf
 
     def _deliveries(self, partition: S, entries: Iterable[Entry[Content]]) -> list[Delivery]:
         deliveries = []
@@ -292,6 +308,10 @@ class ShareSubscription(ABC, Generic[S, Content]):
     async def watch(self) -> None:
         """Until cancelled, requeue the messages whose lease has expired, so that they are redelivered (C2)."""
         while True:
+            if not self._has_messages():
+                self._needs_watching.clear()
+                await self._needs_watching.wait()
+
             await asyncio.sleep(self._seconds_until_lease_check())
             for partition in self._shares.values():
                 if (window := partition.window) is not None and (lost := window.expire(time.monotonic())):

@@ -80,6 +80,7 @@ class WorkerSettings(Section):
         lease: How long after a worker crashes its messages are redelivered to other workers.
         prefetch: The maximum number of messages that a worker holds in memory per topic and group (C10).
         prefetch_bytes: The same limit in bytes. It applies again to the bodies that a claim check downloads.
+            Unless it is set, all topics and groups also share 64 MiB.
         stop_deadline: The grace period for running handlers when the worker stops (C8).
         processed_window: How long the inbox retains processed ids (I5). It must cover the sum of `replay_horizon`,
             `outbox.keep` and all retry delays. Unless it is set, it is that sum in whole days, and at least 14 days.

@@ -154,7 +154,7 @@ class Subscription(Protocol):
         """Return whether this consumer still owns a delivery, so that its handler may start.
 
         reliamq calls this before each handler, so it must be fast and must not contact the broker. If it returns False,
-        reliamq releases the delivery immediately.
+        reliamq releases the delivery immediately. It asks again while the handler waits for a connection or a thread.
 
         During a rebalance, a backend returns False for all messages of a partition that is being revoked. It waits as
         long as it can for the handlers that have already started (C3).
