@@ -148,6 +148,10 @@ async def _open_pair(settings: RabbitmqSettings, purpose: str) -> AsyncIterator[
         open_connection(settings, purpose) as consuming,
         open_connection(settings, f"attempts of {purpose}", near=consuming) as publishing,
     ):
+        # Each channel still limits its unconfirmed messages
+        consuming.remove_write_limit()
+        publishing.remove_write_limit()
+
         pair = ConnectionPair(settings, consuming, publishing)
         async with background_tasks(pair.heartbeats.run(), pair.queues.run(), name=f"RabbitMQ {purpose}"):
             yield pair

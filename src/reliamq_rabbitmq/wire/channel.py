@@ -266,21 +266,23 @@ class Channel(ClientChannel):
     async def _enqueue(self, frame: ChannelFrame) -> bool:
         """Add a frame to the write queue once it has room. Return False if the channel closes first."""
         queue = self.write_queue
-        while self.lost is None:
-            if not queue.full():
-                queue.put_nowait(frame)
-                return True
+        if self.lost is None and queue.full():
+            await self._wait_for_room()
+        if self.lost is not None:  # another channel may have its number by now, which would cause a connection error
+            return False
 
-            # Wait for room with an empty frame, which is harmless if it is written after the channel has closed
-            placeholder = ChannelFrame(payload=b"", should_close=False)
-            room = asyncio.ensure_future(queue.put(placeholder))
-            try:
-                await asyncio.wait({room, self._closed_future}, return_when=asyncio.FIRST_COMPLETED)
-            finally:
-                room.cancel()
+        queue.put_nowait(frame)
+        return True
 
-        # Another channel may have this channel's number by now, and the frame would cause a connection error
-        return False
+    async def _wait_for_room(self) -> None:
+        """Wait for room with an empty frame, which is harmless if it is written after the channel has closed."""
+        async with self.owner.room_lock:  # the empty frames of many callers would keep the queue full forever
+            while self.lost is None and self.write_queue.full():
+                room = asyncio.ensure_future(self.write_queue.put(ChannelFrame(payload=b"", should_close=False)))
+                try:
+                    await asyncio.wait({room, self._closed_future}, return_when=asyncio.FIRST_COMPLETED)
+                finally:
+                    room.cancel()
 
     async def _on_return_frame(self, frame: commands.Basic.Return) -> None:
         message_id = (await self._receive_content(0, False, "")).message_id

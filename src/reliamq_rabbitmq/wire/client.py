@@ -33,6 +33,9 @@ class Connection(aio_pika.Connection):
         url: The node's `amqp://` or `amqps://` URL, with the credentials.
         name: Names the connection in the broker's management interface.
         ssl_context: The TLS settings for an `amqps://` URL.
+
+    Attributes:
+        room_lock: Held by the channel that waits for room in the write queue.
     """
 
     def __init__(self, url: URL, name: str, ssl_context: ssl.SSLContext | None) -> None:
@@ -41,6 +44,7 @@ class Connection(aio_pika.Connection):
         self.kwargs["transport_factory"] = self._stream  # aio-pika passes these arguments to `aiormq.connect`
         self._underlying: aiormq.Connection | None = None
         self._channel_number = 0
+        self.room_lock = asyncio.Lock()
 
     @property
     def underlying(self) -> aiormq.Connection:
@@ -72,6 +76,10 @@ class Connection(aio_pika.Connection):
         except TimeoutError:
             return True
         return False
+
+    def remove_write_limit(self) -> None:
+        """Lift aiormq's limit of ten queued writes, for which hundreds of channels would have to take turns."""
+        self.underlying.write_queue.full = lambda: False  # type: ignore[method-assign]
 
     def next_channel_number(self) -> int:
         """Return an unused channel number, or raise RuntimeError."""

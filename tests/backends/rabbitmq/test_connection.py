@@ -14,8 +14,11 @@ from reliamq.spi import BrokerUnavailable, GroupSpec, TopicSpec
 from reliamq_rabbitmq.catalog.topology import count_partitions, exchange_exists, open_topology
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.storage import open_storage
+from reliamq_rabbitmq.wire.channel import PublishResult
 from reliamq_rabbitmq.wire.client import Connection
-from reliamq_rabbitmq.wire.connection import close, open_connection, translate_errors
+from reliamq_rabbitmq.wire.connection import close, new_channel, open_connection, translate_errors
+from reliamq_rabbitmq.wire.journal import expired_marker
+from tests.backends.rabbitmq.conftest import deadline
 from tests.support.servers.rabbitmq import RabbitmqCluster
 from tests.support.waiting import eventually
 
@@ -90,6 +93,14 @@ async def test_many_concurrent_refusals_leave_the_connection_and_its_channel_num
     async with open_connection(settings, "test") as connection:
         connection.underlying.connection_tune.channel_max = 128  # so that the numbers are reused
         await asyncio.gather(*[look_up() for _ in range(50)])
+
+
+async def test_more_channels_than_fit_in_the_write_queue_can_publish_at_once(settings: RabbitmqSettings) -> None:
+    async with open_connection(settings, "test") as connection:
+        channels = [await new_channel(connection, settings, confirms=True) for _ in range(30)]
+        publishes = [channel.publish([expired_marker("missing")], deadline=deadline()) for channel in channels]
+
+        assert await asyncio.gather(*publishes) == [[PublishResult.RETURNED]] * len(channels)
 
 
 @pytest.mark.full
