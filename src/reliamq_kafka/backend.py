@@ -24,6 +24,7 @@ from reliamq_kafka.catalog.dead_letters import open_dead_letters
 from reliamq_kafka.catalog.declarations import Declarations
 from reliamq_kafka.catalog.identity import read_identity
 from reliamq_kafka.catalog.metadata import open_metadata
+from reliamq_kafka.consuming.assignor import Workload
 from reliamq_kafka.consuming.subscription import open_subscription
 from reliamq_kafka.delays.queue import SharedDelayQueue
 from reliamq_kafka.pending import list_pending
@@ -53,13 +54,16 @@ class KafkaBackend(NetworkBackend[KafkaSettings]):
         declarations = Declarations()
         self._declarations = declarations
         self._recovery = SharedRecovery(checked, declarations)
+        self._workload = Workload(checked, declarations)
         limit_client_log()
 
         super().__init__(
             checked,
             partial(open_storage, declarations=declarations),
             partial(open_publisher, declarations=declarations),
-            partial(open_subscription, shared=SharedDelayQueue(checked), declarations=declarations),
+            partial(
+                open_subscription, shared=SharedDelayQueue(checked), declarations=declarations, workload=self._workload
+            ),
             open_dead_letters,
             open_status,
         )
@@ -68,9 +72,12 @@ class KafkaBackend(NetworkBackend[KafkaSettings]):
         """Open a publisher; see `reliamq.spi.Backend.publisher`."""
         return self._with_recovery(super().publisher())
 
-    def subscription(self, topic: str, group: str, *, lease: timedelta) -> AbstractAsyncContextManager[Subscription]:
+    @asynccontextmanager
+    async def subscription(self, topic: str, group: str, *, lease: timedelta) -> AsyncIterator[Subscription]:
         """Join a declared group as a new consumer; see `reliamq.spi.Backend.subscription`."""
-        return self._with_recovery(super().subscription(topic, group, lease=lease))
+        with self._workload.including(topic, group):
+            async with self._with_recovery(super().subscription(topic, group, lease=lease)) as subscription:
+                yield subscription
 
     async def list_pending(self, groups: Sequence[TopicGroup]) -> Mapping[TopicGroup, PendingListing]:
         """List the messages that groups have not finished; see `reliamq.spi.ListsPending`."""

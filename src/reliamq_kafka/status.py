@@ -9,9 +9,10 @@ from __future__ import annotations
 import logging
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
 
 from aiokafka.errors import (
     GroupAuthorizationFailedError,
@@ -29,7 +30,7 @@ from reliamq_kafka.catalog.permissions import MissingAcl, not_permitted
 from reliamq_kafka.delays.consumer import resume_offset
 from reliamq_kafka.delays.state import DelayState, due_at
 from reliamq_kafka.settings import KafkaSettings
-from reliamq_kafka.wire.admin import METADATA_DELAY_SECONDS, Admin, Log, group_id
+from reliamq_kafka.wire.admin import METADATA_DELAY_SECONDS, Admin, Log, Partition, group_id
 from reliamq_kafka.wire.concurrency import map_concurrently
 from reliamq_kafka.wire.inspection import Page, RecordSummary
 from reliamq_kafka.wire.progress import PartitionProgress, decode
@@ -38,6 +39,7 @@ from reliamq_kafka.wire.shared_admin import shared_admin
 __all__ = ["FORBIDDEN", "PAGE_BYTES", "declared_offsets", "open_status", "progress_in", "wait_for_topics"]
 
 logger = logging.getLogger("reliamq.kafka")
+Partitions = Mapping[str, Sequence[Partition]]
 PAGE_BYTES = 256 * 1024
 DEAD_LETTERS_SECONDS = 0.5
 """How long one status request may spend reading new dead letters. The next request reads the rest."""
@@ -54,6 +56,17 @@ class _Counts:
     due: dict[tuple[str, str], float] = field(default_factory=dict)
 
 
+@dataclass(frozen=True, slots=True)
+class _Snapshot:
+    """The values that are read for all groups together."""
+
+    partitions: Partitions
+    commits: Mapping[tuple[str, str], Mapping[int, tuple[int, str]]]
+    logs: Mapping[str, Sequence[Log]]
+    delayed: _Counts
+    dead: _Counts | None
+
+
 class KafkaStatus:
     """Reports consumer lag; see `reliamq.spi.StatusReader`."""
 
@@ -65,19 +78,24 @@ class KafkaStatus:
 
     async def read(self, topics: Sequence[TopicSpec]) -> Sequence[GroupStatus]:
         """See `reliamq.spi.StatusReader.read`."""
+        groups = [(spec.name, group.name) for spec in topics for group in spec.groups]
         try:
-            await wait_for_topics(self._admin, [spec.name for spec in topics if spec.groups])
+            partitions = await self._partitions(groups)
             delayed = await self._count_delayed_retries()
             dead = await self._dead_letters.count()
-            groups = [(spec.name, group.name) for spec in topics for group in spec.groups]
-            found = await map_concurrently(lambda names: self._group(names[0], names[1], delayed, dead), groups)
+            commits = dict(zip(groups, await map_concurrently(partial(self._commits, partitions), groups), strict=True))
+            logs = await self._logs(partitions)  # read after the commits, so that no log ends before its commit
+
+            snapshot = _Snapshot(partitions, commits, logs, delayed, dead)
+            found = await map_concurrently(partial(self._group, snapshot), groups)
         except (KafkaError, OSError) as error:
             raise self._admin.unavailable(f"reading the status: {error!r}") from error
         return [status for status in found if status is not None]
 
-    async def _group(self, topic: str, group: str, delayed: _Counts, dead: _Counts | None) -> GroupStatus | None:
+    @contextmanager
+    def _naming_acls(self, topic: str, group: str) -> Iterator[None]:
         try:
-            return await self._status(topic, group, delayed, dead)
+            yield
         except FORBIDDEN as error:
             missing = [
                 MissingAcl(["Read"], f"topic '{topic}'"),
@@ -85,12 +103,46 @@ class KafkaStatus:
             ]
             raise not_permitted(self._settings, missing) from error
 
-    async def _status(self, topic: str, group: str, delayed: _Counts, dead: _Counts | None) -> GroupStatus | None:
+    async def _partitions(self, groups: Sequence[tuple[str, str]]) -> Partitions:
+        """Return the partitions of each topic, normally with one request. A missing topic has none."""
+        found: dict[str, Sequence[Partition]] = {}
+        with suppress(*FORBIDDEN):  # the single requests below find the forbidden topic
+            found = await self._admin.partitions_of(list({topic for topic, _ in groups}))
+
+        deadline = time.monotonic() + METADATA_DELAY_SECONDS
+        for topic, group in groups:
+            if topic not in found:
+                with self._naming_acls(topic, group):
+                    found[topic] = await self._admin.partitions(topic, timeout=deadline - time.monotonic()) or ()
+        return found
+
+    async def _commits(self, partitions: Partitions, names: tuple[str, str]) -> Mapping[int, tuple[int, str]]:
+        topic, group = names
+        numbers = [part.number for part in partitions[topic]]
+        with self._naming_acls(topic, group):
+            return await self._admin.commits(group_id(topic, group), topic, numbers) if numbers else {}
+
+    async def _logs(self, partitions: Partitions) -> Mapping[str, Sequence[Log]]:
+        logs: dict[str, list[Log]] = {topic: [] for topic in partitions}
+        try:
+            for log in await self._admin.logs_in(partitions):
+                logs[log.topic].append(log)
+        except (KafkaError, OSError):  # a leader may have changed; these requests look it up, or raise the error
+            return dict(zip(partitions, await map_concurrently(self._admin.logs, partitions), strict=True))
+        return logs
+
+    async def _group(self, snapshot: _Snapshot, names: tuple[str, str]) -> GroupStatus | None:
+        with self._naming_acls(*names):
+            return await self._status(snapshot, *names)
+
+    async def _status(self, snapshot: _Snapshot, topic: str, group: str) -> GroupStatus | None:
         """Return the status of a group, or None if it is not declared."""
-        numbers = [part.number for part in await self._admin.partitions(topic) or ()]
-        commits = await self._admin.commits(group_id(topic, group), topic, numbers) if numbers else {}
-        logs = await self._admin.logs(topic)  # read after the commits, so that no log ends before its commit
-        if numbers and not commits:
+        partitions = snapshot.partitions[topic]
+        commits = snapshot.commits[topic, group]
+        logs = snapshot.logs[topic]
+        delayed = snapshot.delayed
+        dead = snapshot.dead
+        if partitions and not commits:
             commits = await declared_offsets(self._admin, self._settings, topic, group, logs)
         if not commits:
             return None
@@ -99,7 +151,7 @@ class KafkaStatus:
         times = [await self._time_of(log, state.offset) for log, state in progress.items() if state.offset < log.end]
         now = time.time()
         delayed_count = delayed.numbers[topic, group]
-        all_online = len(logs) == len(numbers)
+        all_online = len(logs) == len(partitions)
         if (due := delayed.due.get((topic, group), now)) < now:  # a delayed retry is overdue
             times.append(due)
 

@@ -5,11 +5,12 @@ The audit changes nothing. A value that cannot be read becomes a finding, never 
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Awaitable, Mapping, Sequence
 from typing import TypeVar
 
-from aiokafka import AIOKafkaConsumer, errors
+from aiokafka import errors
 from aiokafka.errors import KafkaError
 
 from reliamq.parts.rules import Audit
@@ -22,7 +23,7 @@ from reliamq_kafka.catalog.internal_topics import DELETE_POLICY, GROUPS_TOPIC, P
 from reliamq_kafka.catalog.permissions import missing_acls, not_permitted
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import METADATA_DELAY_SECONDS, Admin, Broker, Partition, group_id
-from reliamq_kafka.wire.consumers import log_bounds, open_consumer
+from reliamq_kafka.wire.concurrency import map_concurrently
 from reliamq_kafka.wire.progress import anchor_of
 
 __all__ = ["audit"]
@@ -50,25 +51,18 @@ async def audit(admin: Admin, settings: KafkaSettings, topics: Sequence[TopicSpe
     if missing:
         raise not_permitted(settings, missing)
 
-    async with open_consumer(settings) as reader:
-        durability = max((spec.durability for spec in topics), default=Durability.REPLICATED)
-        auditor = _Auditor(
-            admin, settings, reader, Audit(durability, **command_placeholders(settings)), await admin.brokers()
-        )
-        await auditor.read_groups()
-        found = [finding for spec in topics for finding in await auditor.audit_topic(spec)]
-        return [*found, *await auditor.audit_cluster()]
+    durability = max((spec.durability for spec in topics), default=Durability.REPLICATED)
+    auditor = _Auditor(admin, settings, Audit(durability, **command_placeholders(settings)), await admin.brokers())
+    await auditor.read_groups()
+    return [*await auditor.audit_topics(topics), *await auditor.audit_cluster()]
 
 
 class _Auditor:
     """Reads values from a cluster and checks them. `cluster` collects the findings that belong to no single topic."""
 
-    def __init__(
-        self, admin: Admin, settings: KafkaSettings, reader: AIOKafkaConsumer, cluster: Audit, brokers: Sequence[Broker]
-    ) -> None:
+    def __init__(self, admin: Admin, settings: KafkaSettings, cluster: Audit, brokers: Sequence[Broker]) -> None:
         self._admin = admin
         self._settings = settings
-        self._reader = reader
         self._cluster = cluster
         self._brokers = brokers
         self._catalog = GroupTable(admin, settings)
@@ -128,7 +122,19 @@ class _Auditor:
 
     # --- a topic and its groups ------------------------------------------------------------------------------------
 
-    async def audit_topic(self, spec: TopicSpec) -> Sequence[Finding]:
+    async def audit_topics(self, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
+        results = await map_concurrently(self._audit_topic, topics)
+
+        # Keep the order of the report stable. A subject ends with its topic: "topic orders" or "group billing@orders".
+        order = {spec.name: index for index, spec in enumerate(topics)}
+        self._cluster.findings.sort(key=lambda finding: order.get(re.split("[ @]", finding.subject)[-1], -1))
+        return [finding for findings in results for finding in findings]
+
+    async def _log_bounds(self, topic: str) -> Mapping[int, tuple[int, int]]:
+        logs = await self._read(self._admin.logs(topic), f"topic {topic}", "offsets", tolerate_unavailable=True)
+        return {log.partition: (log.first, log.end) for log in logs or ()}
+
+    async def _audit_topic(self, spec: TopicSpec) -> Sequence[Finding]:
         partitions = await self._partitions(spec.name, self._metadata_deadline - time.monotonic())
         if not partitions:
             if partitions is not None:
@@ -160,19 +166,17 @@ class _Auditor:
 
     async def _check_groups(self, audit: Audit, spec: TopicSpec, partitions: Sequence[Partition]) -> None:
         """Add findings for groups, including those of other reliamq applications, that may miss messages of a topic."""
-        subject = f"topic {spec.name}"
         numbers = [partition.number for partition in partitions]
         requested = {group_id(spec.name, group.name) for group in spec.groups}
         groups = sorted(requested | {group for group in self._groups if group.endswith(f"@{spec.name}")})
-        online = [partition.number for partition in partitions if partition.leader >= 0]
 
         # Read the log bounds before and after the commits, so that a group that advances meanwhile stays within them.
-        before = await self._read(log_bounds(self._reader, spec.name, online), subject, "offsets") or {}
+        before = await self._log_bounds(spec.name)
         committed: dict[str, Mapping[int, tuple[int, str]] | None] = {}
         for group in groups:
             request = self._admin.commits(group, spec.name, numbers)
             committed[group] = await self._read(request, f"group {group}", "position")
-        after = await self._read(log_bounds(self._reader, spec.name, online), subject, "offsets") or {}
+        after = await self._log_bounds(spec.name)
 
         for group, offsets in committed.items():
             if offsets is None:

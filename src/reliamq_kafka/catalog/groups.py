@@ -127,10 +127,18 @@ class GroupTable:
 
     async def of(self, topic: str) -> Sequence[DeclaredGroup]:
         """Return the declared groups of a topic. If it has been recreated, they start at its first message."""
-        suffix = f"@{topic}".encode()
-        rows = await self._table.rows(lambda key: key.endswith(suffix))
-        access, _ = await self._admin.describe_access([topic])
-        return [self._group(row, access[topic].id) for row in rows]
+        return (await self.of_each([topic]))[topic]
+
+    async def of_each(self, topics: Sequence[str]) -> Mapping[str, Sequence[DeclaredGroup]]:
+        """Like `of` for several topics, with one read of the table."""
+        rows = await self._table.rows(lambda key: b"@" in key)
+        access, _ = await self._admin.describe_access(topics)
+
+        found: dict[str, list[DeclaredGroup]] = {topic: [] for topic in topics}
+        for row in rows:
+            if (topic := row.key.decode(errors="replace").rpartition("@")[2]) in found:
+                found[topic].append(self._group(row, access[topic].id))
+        return found
 
     async def add(self, groups: Sequence[DeclaredGroup], *, managed_topic: str | None = None) -> None:
         """Store groups, replacing their previous rows.
@@ -178,13 +186,13 @@ class GroupTable:
 
     async def is_managed(self, topic: str) -> bool:
         """Return whether reliamq created or adopted a topic, and so may trim it. The topic must exist."""
-        key = _topic_key(topic).encode()
-        topic_id = await self.topic_id(topic)
-        if any(self._value(row).topic_id == topic_id for row in await self._table.rows(lambda row_key: row_key == key)):
+        # The first release stored no rows for topics, but all versions create them with a distinctive set of configs.
+        if is_as_declared(await self._admin.topic_settings(topic, overrides_only=True)):
             return True
 
-        # The first release stored no rows for topics, but created them with a distinctive set of configs.
-        return is_as_declared(await self._admin.topic_settings(topic, overrides_only=True))
+        key = _topic_key(topic).encode()
+        topic_id = await self.topic_id(topic)
+        return any(self._value(row).topic_id == topic_id for row in await self._table.rows(lambda found: found == key))
 
     async def topic_id(self, topic: str) -> str:
         """Wait until the broker knows a topic that was just created, and return Kafka's id of the topic."""

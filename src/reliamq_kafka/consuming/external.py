@@ -18,7 +18,9 @@ from aiokafka import AIOKafkaConsumer, TopicPartition
 from reliamq.parts.window import Entry
 from reliamq.runtime.tasks import gather_results, run_shielded
 from reliamq.spi import Foreign, Message
+from reliamq_kafka.consuming.assignor import Workload
 from reliamq_kafka.consuming.membership import Membership
+from reliamq_kafka.consuming.read_ahead import ReadAhead
 from reliamq_kafka.consuming.window import Fetched, PartitionWindow
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import Admin
@@ -96,16 +98,24 @@ class _Held:
 class ExternalMembership(Membership):
     """A membership on an external topic, whose windows hold records that are already decoded."""
 
-    def __init__(self, admin: Admin, settings: KafkaSettings, topic: str, group: str, external: Foreign) -> None:
-        super().__init__(admin, settings, topic, group)
+    def __init__(
+        self,
+        admin: Admin,
+        settings: KafkaSettings,
+        topic: str,
+        group: str,
+        external: Foreign,
+        workload: Workload | None = None,
+    ) -> None:
+        super().__init__(admin, settings, topic, group, workload)
         self._external = external
         self._held: dict[int, _Held] = {}
         self._tasks: set[asyncio.Task[None]] = set()
 
-    async def _fetch_until_idle(self, consumer: AIOKafkaConsumer) -> None:
+    async def _fetch_until_idle(self, consumer: AIOKafkaConsumer, read_ahead: ReadAhead) -> None:
         observe_offset_resets(consumer, self._on_reset)
         try:
-            await super()._fetch_until_idle(consumer)
+            await super()._fetch_until_idle(consumer, read_ahead)
         finally:
             self._held.clear()
             if self._tasks:

@@ -17,19 +17,22 @@ from dataclasses import dataclass, replace
 
 import aiokafka
 from aiokafka import TopicPartition
-from aiokafka.coordinator.assignors.sticky.sticky_assignor import StickyPartitionAssignor
 from aiokafka.errors import IllegalStateError, KafkaError, OffsetOutOfRangeError
 
 from reliamq.parts.closing import close_in_time
 from reliamq.parts.data_loss import report_data_loss
 from reliamq.parts.pause import wait_for_event
-from reliamq.parts.presence import Presence
+from reliamq.parts.presence import IDLE_SECONDS, Presence
 from reliamq.parts.window import Entry
+from reliamq.runtime.read_ahead import buffer_account
 from reliamq.runtime.tasks import run_shielded
 from reliamq.spi import BrokerUnavailable, ConfigurationError
 from reliamq_kafka.catalog.deletions import DeletionReader
 from reliamq_kafka.catalog.groups import DeclaredGroup, DeletedGroup, GroupTable
+from reliamq_kafka.consuming.assignor import Workload, sticky_assignor
 from reliamq_kafka.consuming.commits import MembershipLost, OffsetCommitter
+from reliamq_kafka.consuming.quiet import QuietFetches
+from reliamq_kafka.consuming.read_ahead import ReadAhead
 from reliamq_kafka.consuming.window import Fetched, PartitionWindow, entry_of, now
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import Admin, Log, group_id
@@ -46,17 +49,16 @@ from reliamq_kafka.wire.group_consumers import (
 )
 from reliamq_kafka.wire.private.consumer import Consumer
 from reliamq_kafka.wire.private.coordinator import generation_of, observe_heartbeats
-from reliamq_kafka.wire.private.fetching import known_positions, set_fetch_max_wait
+from reliamq_kafka.wire.private.fetching import known_positions
 from reliamq_kafka.wire.progress import PartitionProgress, anchor_of, decode, finished_end
 from reliamq_kafka.wire.records import Record
+from reliamq_kafka.wire.shared_fetch import WAIT_SECONDS
 
 __all__ = ["Membership"]
 
 logger = logging.getLogger("reliamq.kafka")
 POLL_SECONDS = 0.1
-"""How long a poll waits for records before the windows are checked again."""
-WAIT_SECONDS = 0.5
-"""How long a broker waits for records before it responds to a fetch."""
+"""How often the windows are checked while one of them waits for something other than records."""
 FAST_POLL_PERIOD_SECONDS = 1.0
 FAST_POLL_SECONDS = 0.02
 """For `FAST_POLL_PERIOD_SECONDS` after a window fills up, polls and fetches wait only this long.
@@ -116,9 +118,12 @@ class Membership(Presence):
         assignments: How many assignments the consumer has received.
         settled: Set whenever a delivery ends.
         predecessor: A deleted group that had the same name.
+        read_ahead: Limits the fetches. None while the consumer is not in its group.
     """
 
-    def __init__(self, admin: Admin, settings: KafkaSettings, topic: str, group: str) -> None:
+    def __init__(
+        self, admin: Admin, settings: KafkaSettings, topic: str, group: str, workload: Workload | None = None
+    ) -> None:
         self._group = group_id(topic, group)
         # The backoff is longer than for other brokers, because each join rebalances the whole group.
         super().__init__(f"group {self._group}", logger, (KafkaError, OSError), rejoin_seconds=REJOIN_SECONDS)
@@ -126,6 +131,7 @@ class Membership(Presence):
         self._settings = settings
         self._topic = topic
         self._name = group
+        self._workload = workload
         self.windows: dict[int, PartitionWindow] = {}
         self._guard = FetchGuard(admin, topic)
         self.commits = OffsetCommitter(
@@ -135,6 +141,8 @@ class Membership(Presence):
         self.assignments = 0
         self.settled = asyncio.Event()
         self.predecessor: DeletedGroup | None = None
+        self.read_ahead: ReadAhead | None = None
+        self._should_poll = asyncio.Event()
         self._deletions = DeletionReader(admin, settings)
         self._heartbeat_at = -math.inf
         self._unopened: Collection[int] | None = None  # assigned partitions that have no window yet
@@ -174,14 +182,23 @@ class Membership(Presence):
 
         consumer = self._new_consumer()
         listener = _Listener(self, consumer)
+        account = buffer_account()
         try:
+            self.read_ahead = ReadAhead(
+                consumer, QuietFetches(consumer, self._admin, self._guard), self.windows, account
+            )
+            consumer.on_fetch = self.read_ahead.fetch
+            self._should_poll = consumer.has_news
+
             await call_with_timeout(self._settings, self._group, join_group(consumer, self._topic, listener))
             self.commits.attach(consumer)
             self.joined = True
             consumer.screen = self._guard.screen
             observe_heartbeats(consumer, self._record_heartbeat)
-            await self._fetch_until_idle(consumer)
+            await self._fetch_until_idle(consumer, self.read_ahead)
         finally:
+            self.read_ahead = None
+            account.close()
             # Leave even when cancelled, so that the partitions are reassigned immediately (C8).
             await run_shielded(self._leave(consumer, listener))
 
@@ -196,23 +213,22 @@ class Membership(Presence):
         self.predecessor = deleted
 
     def _new_consumer(self) -> Consumer:
-        # The assignor keeps its state in the class, so each consumer needs its own subclass.
-        class Sticky(StickyPartitionAssignor):  # type: ignore[misc]  # the client has no types
-            """Assigns partitions so that each consumer keeps as many of its previous ones as possible."""
-
+        assignor = sticky_assignor(self._workload, self._topic, self._name)
         name = self._settings.member_name
-        return create_group_consumer(self._settings, self._group, Sticky, group_instance_id=name)
+        return create_group_consumer(self._admin, self._settings, self._group, assignor, group_instance_id=name)
 
     def _read(self, part: TopicPartition, record: Record) -> Entry[Fetched]:
         """Convert a record to a window entry."""
         return entry_of(self._topic, record)
 
-    async def _fetch_until_idle(self, consumer: Consumer) -> None:
+    async def _fetch_until_idle(self, consumer: Consumer, read_ahead: ReadAhead) -> None:
         fast_until = -math.inf
         while not self.is_idle():
+            self._should_poll.clear()
             await self._check_for_rollback()
             if self._unopened is not None and time.monotonic() >= self._restore_at:
                 await self._restore(consumer, self._unopened)
+                read_ahead.restart()
 
             # Pause each partition whose window is full (C10), or whose records are held.
             held = self._poll_held()
@@ -221,13 +237,28 @@ class Membership(Presence):
             if pause_and_resume(consumer, self._topic, should_fetch):
                 fast_until = time.monotonic() + FAST_POLL_PERIOD_SECONDS
             wait = FAST_POLL_SECONDS if time.monotonic() < fast_until else WAIT_SECONDS
-            set_fetch_max_wait(consumer, wait)
+            read_ahead.wait_seconds = wait
 
-            # Only this task fetches, and it is not cancelled while the consumer is in use: see `fetch`.
-            fetched = await fetch(consumer, self._settings, self._group, min(wait, POLL_SECONDS), MAX_POLL_RECORDS)
-            for part, records in fetched.items():
-                self._add_fetched(part.partition, [self._read(part, record) for record in records])
-            self._sync_positions(consumer)
+            if await self._poll(consumer, read_ahead):
+                read_ahead.update(is_starved=False)
+            elif wait == WAIT_SECONDS and all(should_fetch.values()) and self._unopened is None and self._busy:
+                # The worker has a request open, so the consumer cannot become idle sooner, except through `abandon`.
+                await wait_for_event(self._should_poll, IDLE_SECONDS)
+            else:
+                await wait_for_event(self._should_poll, min(wait, POLL_SECONDS))
+
+    async def _poll(self, consumer: Consumer, read_ahead: ReadAhead) -> bool:
+        """Move fetched records to their windows, and return whether there were any."""
+        # Only this task polls, and it is not cancelled while the consumer is in use: see `fetch`.
+        fetched = await fetch(consumer, self._settings, self._group, 0, MAX_POLL_RECORDS)
+        for part, records in fetched.items():
+            self._add_fetched(part.partition, [self._read(part, record) for record in read_ahead.admit(part, records)])
+        self._sync_positions(consumer)
+        return bool(fetched)
+
+    def abandon(self) -> None:
+        super().abandon()
+        self._should_poll.set()
 
     def _poll_held(self) -> Collection[int]:
         """Return the partitions that have fetched records which cannot be added to their windows yet."""
@@ -248,6 +279,7 @@ class Membership(Presence):
         if not self.rebalancing:  # otherwise all assigned partitions without a window are restored anyway
             self._unopened = [*(self._unopened or ()), *partitions]
             self._restore_at = 0.0
+            self._should_poll.set()
 
     def _sync_positions(self, consumer: Consumer) -> None:
         """Advance the windows past offsets that are never returned: transaction markers and aborted records.
@@ -350,6 +382,7 @@ class Membership(Presence):
         self.assignments += 1
         self._unopened = [part.partition for part in assigned]
         self._restore_at = 0.0
+        self._should_poll.set()
         self._record_heartbeat(time.monotonic())
 
     async def _restore(self, consumer: Consumer, unopened: Collection[int]) -> None:

@@ -34,6 +34,7 @@ from reliamq.spi import (
 from reliamq_kafka.catalog.declarations import Declarations
 from reliamq_kafka.catalog.internal_topics import DEAD_LETTERS_TOPIC, DELAYS_TOPIC
 from reliamq_kafka.catalog.permissions import MissingAcl, missing_acls_to_use, not_permitted
+from reliamq_kafka.consuming.assignor import Workload
 from reliamq_kafka.consuming.commits import MembershipLost
 from reliamq_kafka.consuming.external import ExternalMembership, ExternalRecord
 from reliamq_kafka.consuming.membership import Membership
@@ -94,6 +95,10 @@ class KafkaSubscription(PostponingSubscription[PartitionWindow, Fetched]):
     def _take(self, limit: int, max_bytes: int) -> Sequence[Delivery]:
         """Take deliveries as the base class does, but skip messages that are addressed to another group."""
         taken = super()._take(limit, max_bytes)
+        needs_limit = not taken and any(partition.needs_limit for partition, _ in self._open())
+        if (read_ahead := self._membership.read_ahead) is not None:
+            read_ahead.update(is_starved=not taken and self._membership.is_sure and not needs_limit)
+
         # Such a message, for example another group's delayed retry, counts as finished for this group.
         addressed = [delivery for delivery in taken if delivery.message.only_group is None or self._is_ours(delivery)]
         if len(addressed) < len(taken):
@@ -103,7 +108,7 @@ class KafkaSubscription(PostponingSubscription[PartitionWindow, Fetched]):
                     window.finish(entry)
             self._membership.changed.set()  # there may be more behind these
             self._membership.commits.request()  # on an idle topic, nothing else would trigger a commit
-        elif not taken and any(partition.needs_limit for partition, _ in self._open()):
+        elif needs_limit:
             self._blocked.set()
         return addressed
 
@@ -234,6 +239,7 @@ async def open_subscription(
     *,
     shared: SharedDelayQueue,
     declarations: Declarations,
+    workload: Workload,
     foreign: Mapping[str, Foreign] = NO_FOREIGN,
 ) -> AsyncIterator[KafkaSubscription]:
     """Consume a topic for a group for the duration of the block.
@@ -245,6 +251,7 @@ async def open_subscription(
         lease: How long a delivery belongs to this consumer unless it is extended.
         shared: The delay queue of this process.
         declarations: Tracks whether the cluster has lost the topic.
+        workload: All subscriptions of this worker, which are balanced together.
         foreign: How to decode each external topic, by name.
 
     Raises:
@@ -254,13 +261,13 @@ async def open_subscription(
     async with shared_admin(settings) as admin, shared.in_use() as delays:
         await _check_acls(admin, settings, topic, group_id(topic, group), is_external=topic in foreign)
         if topic in foreign:  # never trimmed, even if reliamq once created or adopted it
-            membership: Membership = ExternalMembership(admin, settings, topic, group, foreign[topic])
+            membership: Membership = ExternalMembership(admin, settings, topic, group, foreign[topic], workload)
             subscription: KafkaSubscription = ExternalSubscription(
                 membership, delays, topic, group, lease, declarations
             )
             trimming = []
         else:
-            membership = Membership(admin, settings, topic, group)
+            membership = Membership(admin, settings, topic, group, workload)
             subscription = KafkaSubscription(membership, delays, topic, group, lease, declarations)
             trimming = [trim_periodically(membership, admin, settings, topic)]
 

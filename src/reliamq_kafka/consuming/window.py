@@ -19,13 +19,15 @@ from reliamq_kafka.delays.state import attempts_of, may_have_returned
 from reliamq_kafka.wire.progress import MAX_TRACKED_RECORDS, PartitionProgress
 from reliamq_kafka.wire.records import Record, decode_standard_record
 
-__all__ = ["ClockReading", "Fetched", "PartitionWindow", "entry_of", "now"]
+__all__ = ["RECORD_OVERHEAD_BYTES", "ClockReading", "Fetched", "PartitionWindow", "entry_of", "now"]
 
 LIMIT_LEAD = 1_000
 """How far the committed delivery limit runs ahead of the deliveries, so that few of them wait for a commit."""
 MAX_BUFFERED_RECORDS = 4_000
 MAX_BUFFERED_BYTES = 16 * 1024 * 1024
 """With more undelivered records or bytes than this, the partition is paused until half of them are delivered (C10)."""
+RECORD_OVERHEAD_BYTES = 500
+"""Roughly the memory of a buffered record, apart from its content."""
 Fetched = Message | Record
 """A window keeps just the message if the record has reliamq's standard headers, and otherwise the whole record."""
 
@@ -110,6 +112,11 @@ class PartitionWindow(Window[Fetched]):
         return self  # it exists only while the partition is assigned
 
     # --- fetching --------------------------------------------------------------------------------------------------
+
+    @property
+    def buffered_bytes(self) -> int:
+        """The estimated memory of the records that are not being delivered."""
+        return self._kept_bytes + self._kept * RECORD_OVERHEAD_BYTES
 
     def wants_more(self) -> bool:
         """Return whether the buffer has room, so that the partition should be fetched (C10)."""

@@ -224,7 +224,7 @@ async def open_delay_consumer(
     Raises:
         BrokerUnavailable: The group could not be joined.
     """
-    consumer = create_group_consumer(settings, name, RoundRobinPartitionAssignor)
+    consumer = create_group_consumer(admin, settings, name, RoundRobinPartitionAssignor)
     delay_consumer = DelayConsumer(consumer, admin, settings, name, forwarder)
     try:
         async with bounded(settings, f"joining {name}", 2 * TIMEOUT_SECONDS):

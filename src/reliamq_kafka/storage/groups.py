@@ -19,6 +19,7 @@ from reliamq_kafka.catalog.groups import DeletedGroup, GroupTable
 from reliamq_kafka.catalog.internal_topics import CHECKPOINTS_TOPIC, DELAYS_TOPIC, GROUPS_TOPIC, check_topic_name
 from reliamq_kafka.catalog.permissions import MissingAcl, missing_acls, not_permitted
 from reliamq_kafka.settings import KafkaSettings
+from reliamq_kafka.wire.acls import TopicAccess
 from reliamq_kafka.wire.admin import METADATA_DELAY_SECONDS, Admin, group_id, open_admin
 from reliamq_kafka.wire.consumers import TIMEOUT_SECONDS, bounded
 from reliamq_kafka.wire.shared_admin import shared_admin
@@ -32,12 +33,13 @@ async def list_groups(settings: KafkaSettings, topics: Sequence[str]) -> Mapping
         check_topic_name(topic)
 
     async with shared_admin(settings) as admin, bounded(settings, "listing groups", 3 * TIMEOUT_SECONDS):
-        await _check_acls(admin, settings, {**dict.fromkeys(topics, "Describe"), GROUPS_TOPIC: "Read"})
+        access = await _check_acls(admin, settings, {**dict.fromkeys(topics, "Describe"), GROUPS_TOPIC: "Read"})
         declared = await GroupTable(admin, settings).all()
 
         listings = dict.fromkeys(topics, GroupListing())
         for topic in listings.keys() & declared.keys():
-            if await admin.partitions(topic, timeout=METADATA_DELAY_SECONDS) is not None:  # rows outlive their topic
+            # Rows outlive their topic.
+            if access[topic].exists or await admin.partitions(topic, timeout=METADATA_DELAY_SECONDS) is not None:
                 listings[topic] = GroupListing(frozenset(row.group for row in declared[topic]))
         return listings
 
@@ -85,7 +87,7 @@ async def _check_deletable(admin: Admin, settings: KafkaSettings, topics: Sequen
 
 async def _check_acls(
     admin: Admin, settings: KafkaSettings, needed: Mapping[str, str], groups_to_delete: Sequence[str] = ()
-) -> None:
+) -> Mapping[str, TopicAccess]:
     """Raise `NotPermitted` unless the user has the `needed` operation on each topic, and may delete these groups."""
     access, _ = await admin.describe_access(list(needed))
     missing = [acl for topic, operation in needed.items() for acl in missing_acls(topic, access[topic], operation)]
@@ -96,6 +98,7 @@ async def _check_acls(
     ]
     if missing:
         raise not_permitted(settings, missing)
+    return access
 
 
 async def _deletion_now(admin: Admin, topic: str) -> DeletedGroup:

@@ -51,10 +51,11 @@ class Recovery:
         version = await read_table_version(self._admin)
         has_changed = version is not None and (version != table or declarations.needs_refresh)
         stored = await self._read_groups() if has_changed else None
+        is_intact = version == table and not has_changed
 
         access, _ = await self._admin.describe_access([GROUPS_TOPIC, *declared])
         table_is_lost, *topics_are_lost = await asyncio.gather(
-            self._is_table_lost(table, access[GROUPS_TOPIC]),
+            self._is_table_lost(None if is_intact else table, access[GROUPS_TOPIC]),
             *(self._is_replaced(name, topic.topic_id, access[name]) for name, topic in declared.items()),
         )
         for name, is_lost in zip(declared, topics_are_lost, strict=True):

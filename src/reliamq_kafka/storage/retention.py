@@ -50,11 +50,8 @@ async def trim_topic(admin: Admin, settings: KafkaSettings, topic: str) -> Mappi
         oldest = max(0, int((time.time() - retention_of(groups).total_seconds()) * 1000))
         logs = await admin.logs(topic, finished)
         first = {log.partition: log.first for log in logs}
-        limits = {
-            log.partition: min(finished[log.partition], await admin.offset_at(log, oldest))
-            for log in logs
-            if finished[log.partition] > log.first
-        }
+        expired = await admin.offsets_at([log for log in logs if finished[log.partition] > log.first], oldest)
+        limits = {log.partition: min(finished[log.partition], offset) for log, offset in expired.items()}
         if any(limit > first[number] for number, limit in limits.items()):
             own_groups = {group.id for topic_groups in declared.values() for group in topic_groups}
             read = await _read_by_others(admin, settings, topic, [part.number for part in partitions], own_groups)

@@ -57,7 +57,8 @@ from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.storage.offsets import commit_initial_offsets
 from reliamq_kafka.wire.acls import ALL_OPERATIONS, TopicAccess
 from reliamq_kafka.wire.admin import METADATA_DELAY_SECONDS, Admin, Broker, Partition, open_admin
-from reliamq_kafka.wire.consumers import TIMEOUT_SECONDS, bounded, log_bounds, open_consumer
+from reliamq_kafka.wire.concurrency import map_concurrently
+from reliamq_kafka.wire.consumers import TIMEOUT_SECONDS, bounded
 
 __all__ = ["KafkaStorage", "open_storage"]
 
@@ -107,10 +108,7 @@ class KafkaStorage:
         if replicated:
             async with bounded(self._settings, f"inspecting {GROUPS_TOPIC}", 2 * TIMEOUT_SECONDS):
                 findings += await self._audit_group_table(brokers, max(spec.durability for spec in topics))
-        for spec in topics:
-            async with bounded(self._settings, f"declaring topic {spec.name}", 3 * TIMEOUT_SECONDS):
-                declare_topic = self._declare if spec.foreign is None else self._declare_external
-                findings += await declare_topic(spec, brokers)
+        findings += await self._declare_all(topics, brokers, [spec.name for spec in topics if access[spec.name].exists])
 
         if self._declarations.table is None:
             async with bounded(self._settings, f"inspecting {GROUPS_TOPIC}"):
@@ -205,9 +203,41 @@ class KafkaStorage:
             self._settings, GROUPS_TOPIC, durability, partitions, brokers, configs, COMPACT_POLICY
         ).findings
 
-    async def _declare(self, spec: TopicSpec, brokers: Sequence[Broker]) -> Sequence[Finding]:
+    async def _declare_all(
+        self, topics: Sequence[TopicSpec], brokers: Sequence[Broker], existing: Sequence[str]
+    ) -> Sequence[Finding]:
+        """Declare topics concurrently. After an error, finish those that have begun, so that none is left half done."""
+        async with bounded(self._settings, f"reading {GROUPS_TOPIC}", 3 * TIMEOUT_SECONDS):
+            stored = await self._groups.of_each(existing) if existing else {}
+        errors = list[Exception]()
+
+        async def declare(spec: TopicSpec) -> Sequence[Finding]:
+            declare_topic = self._declare if spec.foreign is None else self._declare_external
+            try:
+                async with bounded(self._settings, f"declaring topic {spec.name}", 3 * TIMEOUT_SECONDS):
+                    return () if errors else await declare_topic(spec, brokers, stored.get(spec.name))
+            except Exception as error:
+                errors.append(error)
+                return ()
+
+        results = await map_concurrently(declare, topics)
+        if errors:
+            raise errors[0]
+        return [finding for findings in results for finding in findings]
+
+    async def _known_groups(self, spec: TopicSpec, stored: Sequence[DeclaredGroup] | None) -> Sequence[DeclaredGroup]:
+        """Return a topic's groups. If a row must be written, read them again: another process may have been faster."""
+        complete = {row.group for row in stored or () if row.retention >= spec.retention}
+        if stored is not None and all(group.name in complete for group in spec.groups):
+            return stored
+        return await self._groups.of(spec.name)
+
+    async def _declare(
+        self, spec: TopicSpec, brokers: Sequence[Broker], stored: Sequence[DeclaredGroup] | None
+    ) -> Sequence[Finding]:
+        """Declare a topic. `stored` has its groups, or is None if the topic was missing."""
         is_new = False
-        if await self._admin.partitions(spec.name) is None:
+        if stored is None and await self._admin.partitions(spec.name) is None:
             try:
                 is_new = await self._create(spec)  # a broker that just started may not have known it
             except CONFIG_REFUSALS as error:
@@ -219,7 +249,7 @@ class KafkaStorage:
 
         partitions = await self._admin.wait_for_leaders(spec.name)
         configs = await self._admin.topic_settings(spec.name)
-        known = await self._groups.of(spec.name)
+        known = await self._known_groups(spec, stored)
         if is_new:  # the groups' starting offsets belong to a log that was deleted
             known = [replace(existing, first=()) for existing in known]
             await self._groups.add(known, managed_topic=spec.name)
@@ -229,11 +259,13 @@ class KafkaStorage:
             *_differences(spec, self._settings, partitions, configs, retention_of(declared)),
         ]
 
-    async def _declare_external(self, spec: TopicSpec, brokers: Sequence[Broker]) -> Sequence[Finding]:
+    async def _declare_external(
+        self, spec: TopicSpec, brokers: Sequence[Broker], stored: Sequence[DeclaredGroup] | None
+    ) -> Sequence[Finding]:
         """Declare the groups on an external topic, and return the findings for its replicas."""
         partitions = await self._admin.wait_for_leaders(spec.name)
         configs = await self._admin.topic_settings(spec.name)
-        await self._declare_groups(spec, partitions, await self._groups.of(spec.name))
+        await self._declare_groups(spec, partitions, await self._known_groups(spec, stored))
         return check_topic(self._settings, spec.name, spec.durability, partitions, brokers, configs, None).findings
 
     async def _create(self, spec: TopicSpec) -> bool:
@@ -281,8 +313,9 @@ class KafkaStorage:
         return list(groups.values())
 
     async def _bounds(self, topic: str, partitions: Sequence[Partition]) -> Mapping[int, tuple[int, int]]:
-        async with open_consumer(self._settings) as consumer:
-            return await log_bounds(consumer, topic, [part.number for part in partitions])
+        while len(logs := await self._admin.logs(topic)) < len(partitions):  # a broker may not know a new topic yet
+            await self._admin.wait_for_leaders(topic)
+        return {log.partition: (log.first, log.end) for log in logs}
 
 
 def _declared(spec: TopicSpec, group: GroupSpec, bounds: Mapping[int, tuple[int, int]]) -> DeclaredGroup:
@@ -354,5 +387,5 @@ async def open_storage(
     settings: KafkaSettings, *, declarations: Declarations | None = None
 ) -> AsyncIterator[KafkaStorage]:
     """Open the storage for the duration of the block. Raises `BrokerUnavailable`."""
-    async with open_admin(settings) as admin:
+    async with open_admin(settings, is_shared=True) as admin:
         yield KafkaStorage(admin, settings, declarations or Declarations())

@@ -9,12 +9,23 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from io import BytesIO
 from typing import Any
 
 from aiokafka.errors import InvalidTopicError, TopicAuthorizationFailedError, UnknownTopicOrPartitionError
 from aiokafka.protocol.admin import DescribeGroupsRequest_v3, DescribeGroupsResponse_v3
 from aiokafka.protocol.api import Request, RequestStruct, Response
-from aiokafka.protocol.types import Boolean, CompactArray, CompactString, Int16, Int32, Int64, Schema, TaggedFields
+from aiokafka.protocol.types import (
+    Boolean,
+    CompactArray,
+    CompactString,
+    Int16,
+    Int32,
+    Int64,
+    Schema,
+    TaggedFields,
+    UnsignedVarInt32,
+)
 
 __all__ = [
     "ALL_OPERATIONS",
@@ -58,13 +69,29 @@ def _fields(**fields: Any) -> list[tuple[str, Any]]:
     return [*fields.items(), ("tags", TaggedFields)]
 
 
-_NUMBERS = CompactArray(Int32)
+class _PartitionCount:
+    """Skips the partitions of a topic, and returns their number. Decoding them would dominate an idle process."""
+
+    @classmethod
+    def decode(cls, data: BytesIO) -> int:
+        count: int = UnsignedVarInt32.decode(data) - 1
+        for _ in range(count):
+            data.read(14)  # the error code, the number, the leader and its epoch
+            for _brokers in ("replicas", "in sync", "offline"):
+                data.read(4 * max(0, UnsignedVarInt32.decode(data) - 1))
+            TaggedFields.decode(data)
+        return max(0, count)
+
+    @classmethod
+    def repr(cls, count: int) -> str:
+        return str(count)
+
+
 _BROKERS = CompactArray(*_fields(id=Int32, host=TEXT, port=Int32, rack=TEXT))
-_PARTITIONS = CompactArray(
-    *_fields(error=Int16, number=Int32, leader=Int32, epoch=Int32, replicas=_NUMBERS, isr=_NUMBERS, offline=_NUMBERS)
-)
 _TOPICS = CompactArray(
-    *_fields(error=Int16, name=TEXT, id=Int64, id_low=Int64, internal=Boolean, partitions=_PARTITIONS, operations=Int32)
+    *_fields(
+        error=Int16, name=TEXT, id=Int64, id_low=Int64, internal=Boolean, partitions=_PartitionCount, operations=Int32
+    )
 )
 
 
@@ -112,7 +139,7 @@ def parse_topic_access(response: _MetadataResponseV10) -> tuple[Mapping[str, Top
         hidden = topic["error"] == TopicAuthorizationFailedError.errno
         allowed = Operations() if hidden else parse_operations(topic["operations"])
         topic_id = f"{topic['id'] % 2**64:016x}{topic['id_low'] % 2**64:016x}"
-        topics[topic["name"]] = TopicAccess(topic["error"] not in MISSING, topic_id, allowed, len(topic["partitions"]))
+        topics[topic["name"]] = TopicAccess(topic["error"] not in MISSING, topic_id, allowed, topic["partitions"])
     return topics, parse_operations(fields["operations"])
 
 

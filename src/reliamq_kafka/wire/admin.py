@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import partial, wraps
@@ -62,6 +62,7 @@ from reliamq_kafka.wire.inspection import (
 from reliamq_kafka.wire.offsets import StableOffsetsRequest, parse_commits
 from reliamq_kafka.wire.private.batches import batches_in
 from reliamq_kafka.wire.private.client import client_of, close_with_connections
+from reliamq_kafka.wire.shared_fetch import SharedFetch
 from reliamq_kafka.wire.slow_requests import SlowRequests
 
 __all__ = ["METADATA_DELAY_SECONDS", "Admin", "Broker", "Log", "Partition", "group_id", "open_admin"]
@@ -121,10 +122,11 @@ def _with_retries(
         deadline = time.monotonic() + RETRY_TIMEOUT_SECONDS
         while True:
             # A fenced broker would answer with old leaders, log ends and committed offsets.
-            await self._failover.refresh()
+            await self.failover.refresh()
             try:
                 return await method(self, *args, **kwargs)
             except (KafkaError, OSError) as error:  # a TimeoutError is an OSError
+                self._coordinators.clear()
                 if isinstance(error, KafkaError) and not error.retriable:
                     raise
                 if time.monotonic() > deadline:
@@ -143,19 +145,38 @@ class Admin:
     def __init__(self, client: AIOKafkaAdminClient, settings: KafkaSettings) -> None:
         self._client = client
         self._settings = settings
-        self._failover = Failover(client_of(client), settings.login, settings.connection(), needs_topics=False)
+        self.failover = Failover(client_of(client), settings.login, settings.connection(), needs_topics=False)
+        self._shared_fetches: dict[int, SharedFetch] = {}
+        self._coordinators: dict[str, int] = {}
 
     def unavailable(self, detail: str) -> BrokerUnavailable:
         return self._settings.unavailable(detail)
 
     async def is_connected(self) -> bool:
         """Return whether a known broker has just answered, or answers within a short time."""
-        return await self._failover.refresh()
+        return await self.failover.refresh()
 
     async def _send(self, request: Any, broker: int | None = None) -> Any:
         """Send a request for which aiokafka's admin client has no method, to the given broker or to any."""
         connections = client_of(self._client)
         return await connections.send(connections.get_random_node() if broker is None else broker, request)
+
+    # --- the fetches that consumers share --------------------------------------------------------------------------
+
+    def shared_fetch(self, broker: int) -> SharedFetch:
+        """Return the fetch that quiet consumers share on a broker."""
+        if broker not in self._shared_fetches:
+            self._shared_fetches[broker] = SharedFetch(client_of(self._client), broker)
+        return self._shared_fetches[broker]
+
+    async def close(self) -> None:
+        """End the shared fetches, and close all connections."""
+        self.failover.close()
+        try:
+            for fetch in self._shared_fetches.values():
+                await fetch.aclose()
+        finally:
+            await _close(self._client)
 
     # --- topics ----------------------------------------------------------------------------------------------------
 
@@ -164,25 +185,20 @@ class Admin:
         # A new topic reaches the brokers with a delay, and a ZooKeeper-mode broker knows no topics right after startup.
         deadline = time.monotonic() + timeout
         while True:
-            found = await self._partitions(topic)
+            found = (await self.partitions_of([topic])).get(topic)
             if found is not None or time.monotonic() >= deadline:
                 return found
             await asyncio.sleep(RETRY_BACKOFF_SECONDS)
 
     @_with_retries
-    async def _partitions(self, topic: str) -> Sequence[Partition] | None:
-        (found,) = await self._describe_topics([topic])
-        if for_code(found["error_code"]) is UnknownTopicOrPartitionError:
-            return None
-        _check(found["error_code"])
-
-        parts = [
-            Partition(
-                partition["partition"], partition["leader"], tuple(partition["replicas"]), tuple(partition["isr"])
-            )
-            for partition in found["partitions"]
-        ]
-        return sorted(parts, key=lambda part: part.number)
+    async def partitions_of(self, topics: Sequence[str]) -> dict[str, Sequence[Partition]]:
+        """Return the partitions of each topic that exists, sorted by number."""
+        found: dict[str, Sequence[Partition]] = {}
+        for topic in await self._describe_topics(topics):
+            if topic["error_code"] != UnknownTopicOrPartitionError.errno:
+                _check(topic["error_code"])
+                found[topic["topic"]] = sorted(topic["partitions"], key=lambda part: part.number)
+        return found
 
     async def has_partitions(self, topic: str, count: int, *, timeout: float) -> bool:
         """Return whether a topic has at least `count` partitions, now or within `timeout` seconds."""
@@ -227,7 +243,10 @@ class Admin:
     async def _describe_topics(self, topics: Sequence[str], broker: int | None = None) -> Sequence[dict[str, Any]]:
         # aiokafka's own request would create the topics on a broker with `auto.create.topics.enable`.
         request = MetadataRequest(list(topics), allow_auto_topic_creation=False)
-        return (await self._send(request, broker)).to_object()["topics"]  # type: ignore[no-any-return]
+        return [
+            {"topic": name, "error_code": code, "partitions": [_partition(*fields) for fields in partitions]}
+            for code, name, _, partitions in (await self._send(request, broker)).topics
+        ]
 
     @_with_retries
     async def create(self, topic: NewTopic) -> bool:
@@ -276,19 +295,20 @@ class Admin:
             only: The partitions to include. The default is all of them.
         """
         parts = [part for part in await self.partitions(topic) or () if only is None or part.number in only]
+        return await self.logs_in({topic: parts})
 
-        async def logs_led_by(leader: int) -> Sequence[Log]:
-            return await self.logs_on(leader, topic, [part.number for part in parts if part.leader == leader])
-
-        leaders = {part.leader for part in parts} - {-1}
-        return list(chain.from_iterable(await map_concurrently(logs_led_by, leaders)))
+    async def logs_in(self, topics: Mapping[str, Sequence[Partition]]) -> Sequence[Log]:
+        """Return the logs of those partitions that have a leader, with two requests to each. They are not retried."""
+        led = _by_leader((part.leader, topic, part.number) for topic, parts in topics.items() for part in parts)
+        return list(chain.from_iterable(await map_concurrently(lambda leader: self._logs(leader, led[leader]), led)))
 
     async def logs_on(self, leader: int, topic: str, numbers: Sequence[int]) -> Sequence[Log]:
         """Return the logs of partitions that one broker leads. The request is not retried."""
-        first, end = [
-            await self._offsets(leader, offsets_request(topic, numbers, which)) for which in (EARLIEST, LATEST)
-        ]
-        return [Log(topic, number, leader, first[number], end[number]) for number in numbers]
+        return await self._logs(leader, {topic: numbers})
+
+    async def _logs(self, leader: int, partitions: Mapping[str, Sequence[int]]) -> Sequence[Log]:
+        first, end = [await self._offsets(leader, partitions, which) for which in (EARLIEST, LATEST)]
+        return [Log(*part, leader, first[part], end[part]) for part in sorted(first)]
 
     @_with_retries
     async def only_log(self, topic: str) -> Log:
@@ -311,17 +331,24 @@ class Admin:
             raise CorruptRecordException(f"invalid checksum after offset {offset} of topic '{topic}'")
         return parse_page(data, offset)
 
-    async def offset_at(self, log: Log, timestamp: int) -> int:
-        """Return the first offset at or after a time in Unix milliseconds, or `log.end`. The request is not retried."""
-        offsets = await self._offsets(log.leader, offsets_request(log.topic, [log.partition], timestamp))
-        offset = offsets[log.partition]
-        return log.end if offset < 0 else min(offset, log.end)
+    async def offsets_at(self, logs: Sequence[Log], timestamp: int) -> dict[Log, int]:
+        """Return each log's first offset at or after a time in Unix milliseconds, or its end. This is not retried."""
+        found: dict[tuple[str, int], int] = {}
+        for leader, partitions in _by_leader((log.leader, log.topic, log.partition) for log in logs).items():
+            found |= await self._offsets(leader, partitions, timestamp)
 
-    async def _offsets(self, leader: int, request: Any) -> dict[int, int]:
-        ((_, partitions),) = (await self._send(request, leader)).topics
-        for _, code, *_ in partitions:
-            _check(code)
-        return {number: offset for number, *_, offset in partitions}
+        offsets = {log: found[log.topic, log.partition] for log in logs}
+        return {log: log.end if offset < 0 else min(offset, log.end) for log, offset in offsets.items()}
+
+    async def _offsets(
+        self, leader: int, partitions: Mapping[str, Sequence[int]], which: int
+    ) -> dict[tuple[str, int], int]:
+        offsets = {}
+        for topic, replies in (await self._send(offsets_request(partitions, which), leader)).topics:
+            for number, code, *_, offset in replies:
+                _check(code)
+                offsets[topic, number] = offset
+        return offsets
 
     async def peek(self, log: Log, offset: int, max_bytes: int) -> Page:
         """Fetch records from `offset` on, in whole batches: about `max_bytes` of them, and at least one batch.
@@ -408,6 +435,12 @@ class Admin:
 
     # --- groups ----------------------------------------------------------------------------------------------------
 
+    async def _coordinator(self, group: str) -> int:
+        """Return a group's last known coordinator. A former one refuses requests, and any error clears the cache."""
+        if group not in self._coordinators:
+            self._coordinators[group] = await self._client.find_coordinator(group)
+        return self._coordinators[group]
+
     @_with_retries
     async def groups(self) -> set[str]:
         """Return the ids of the consumer groups that have offsets or members and are visible to this user."""
@@ -416,7 +449,7 @@ class Admin:
     @_with_retries
     async def members(self, group: str, topic: str) -> Sequence[MemberStatus]:
         """Return the members of a consumer group, each with its assigned partitions of the topic."""
-        response = await self._send(GroupAccessRequest(group), await self._client.find_coordinator(group))
+        response = await self._send(GroupAccessRequest(group), await self._coordinator(group))
         code, *_, members, _ = response.groups[0]
         _check(code)
         return sorted(parse_members(members, topic), key=lambda member: member.name)
@@ -440,10 +473,11 @@ class Admin:
         Just after a failover, the answer can lack the latest commits. With `stable` it cannot, but may have to wait for
         the coordinator's replicas. A caller that resumes from the offsets or overwrites them needs that.
         """
-        coordinator = await self._client.find_coordinator(group)
         if stable:
+            coordinator = await self._client.find_coordinator(group)
             request = StableOffsetsRequest(group, topic, partitions)
         else:
+            coordinator = await self._coordinator(group)
             request = OffsetFetchRequest(group, [(topic, list(partitions))])
         return parse_commits(await self._send(request, coordinator))
 
@@ -451,6 +485,21 @@ class Admin:
         """Return a consumer group's committed offset for each partition that has a commit."""
         commits = await self.commits(group, topic, partitions)
         return {partition: offset for partition, (offset, _) in commits.items()}
+
+
+def _partition(
+    _: int, number: int, leader: int, replicas: list[int], in_sync: list[int], *_offline: object
+) -> Partition:
+    return Partition(number, leader, tuple(replicas), tuple(in_sync))
+
+
+def _by_leader(partitions: Iterable[tuple[int, str, int]]) -> dict[int, dict[str, list[int]]]:
+    """Group the numbers of partitions, each given with its leader and topic. Omit those without a leader."""
+    grouped: dict[int, dict[str, list[int]]] = {}
+    for leader, topic, number in partitions:
+        if leader >= 0:
+            grouped.setdefault(leader, {}).setdefault(topic, []).append(number)
+    return grouped
 
 
 def _check(code: int) -> None:
@@ -482,7 +531,7 @@ async def open_admin(settings: KafkaSettings, *, is_shared: bool = False) -> Asy
             raise await unreachable(settings, error) from error
         yield admin
     finally:
-        await close_in_time(_close(client), "an admin client")
+        await close_in_time(admin.close(), "an admin client")
 
 
 async def _close(client: AIOKafkaAdminClient) -> None:

@@ -7,12 +7,11 @@ other calls in `bounded`.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable, Mapping
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any
 
-from aiokafka import TopicPartition
 from aiokafka.errors import KafkaError
 
 from reliamq.parts.closing import close_in_time, start_whole
@@ -22,7 +21,7 @@ from reliamq_kafka.wire.failover import Failover
 from reliamq_kafka.wire.private.client import client_of, close_with_connections
 from reliamq_kafka.wire.private.consumer import Consumer
 
-__all__ = ["CONSUMER_OPTIONS", "TIMEOUT_SECONDS", "bounded", "log_bounds", "open_consumer", "start", "stop"]
+__all__ = ["CONSUMER_OPTIONS", "TIMEOUT_SECONDS", "bounded", "open_consumer", "start", "stop"]
 
 TIMEOUT_SECONDS = 30.0
 CONSUMER_OPTIONS: Mapping[str, Any] = {
@@ -49,17 +48,6 @@ async def bounded(settings: KafkaSettings, operation: str, seconds: float = TIME
             yield
     except (KafkaError, OSError) as error:  # a TimeoutError is an OSError
         raise settings.unavailable(f"{operation}: {error!r}") from error
-
-
-async def log_bounds(consumer: Consumer, topic: str, partitions: Iterable[int]) -> dict[int, tuple[int, int]]:
-    """Return each partition's log start offset, and its end offset at this consumer's isolation level.
-
-    Every partition must have a leader.
-    """
-    parts = [TopicPartition(topic, number) for number in partitions]
-    first = await consumer.beginning_offsets(parts)
-    end = await consumer.end_offsets(parts)
-    return {part.partition: (first[part], end[part]) for part in parts}
 
 
 async def start(consumer: Consumer, label: str) -> None:

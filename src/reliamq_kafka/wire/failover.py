@@ -21,6 +21,7 @@ from aiokafka.client import AIOKafkaClient, ConnectionGroup
 from aiokafka.cluster import ClusterMetadata
 from aiokafka.conn import AIOKafkaConnection, CloseReason
 from aiokafka.errors import KafkaConnectionError, KafkaError
+from aiokafka.protocol.coordination import FindCoordinatorRequest
 from aiokafka.protocol.metadata import MetadataRequest
 
 from reliamq_kafka.authentication.login import Login
@@ -53,10 +54,18 @@ class Failover:
         login: Authenticates each of these connections. None without SASL.
         options: The connection arguments with which the client was created.
         needs_topics: Whether the client uses the metadata of topics, and not only the list of brokers.
+        shared: That of the process's admin client. It looks up metadata and coordinators, so that this client needs no
+            connections for that.
     """
 
     def __init__(
-        self, client: AIOKafkaClient, login: Login | None, options: Mapping[str, Any], *, needs_topics: bool = True
+        self,
+        client: AIOKafkaClient,
+        login: Login | None,
+        options: Mapping[str, Any],
+        *,
+        needs_topics: bool = True,
+        shared: Failover | None = None,
     ) -> None:
         options = {**CONNECTION_DEFAULTS, **options}
         del options["bootstrap_servers"]
@@ -66,12 +75,14 @@ class Failover:
         self._connections = connections_of(client)
         self._locks = defaultdict[tuple[int, int], asyncio.Lock](asyncio.Lock)
         self._needs_topics = needs_topics
+        self._shared = shared
+        self._is_closed = False
         self._responsive: list[int] = []
         self._refreshed_at = -math.inf
         self._connecting: dict[asyncio.Timeout, int] = {}
 
         self._send = client.send
-        client.send = self._send_and_watch
+        client.send = self.send
         client.get_random_node = self._choose_broker
         client.bootstrap = self._bootstrap
         client.ready = self._ensure_connected
@@ -83,6 +94,10 @@ class Failover:
             await asyncio.wait({self._client.force_metadata_update()}, timeout=SLOW_SECONDS)
         return self._refreshed_at >= fresh_since
 
+    def close(self) -> None:
+        """Keep no further connections. A consumer that is still stopping in the background may ask for one."""
+        self._is_closed = True
+
     def _listed(self) -> set[int]:
         return {broker.nodeId for broker in self._client.cluster.brokers()}
 
@@ -91,9 +106,22 @@ class Failover:
         candidates = listed.intersection(self._responsive) or listed
         return random.choice(list(candidates)) if candidates else None  # noqa: S311
 
-    async def _send_and_watch(self, broker: int, request: Any, **options: Any) -> Any:
-        with _Repeating(self._client.force_metadata_update):
+    async def send(self, broker: int, request: Any, **options: Any) -> Any:
+        """Send a request, and check whether its broker is fenced while the response is overdue."""
+        check = self._client.force_metadata_update
+        if self._shared is not None:
+            if isinstance(request, MetadataRequest | FindCoordinatorRequest):
+                return await self._shared.send(broker, request)
+            if options.get("group") == ConnectionGroup.COORDINATION:
+                # A rebalance is slow in all groups at once, and one list of brokers serves them all.
+                check = partial(self._shared.call_if_fenced, broker, check)
+
+        with _Repeating(check):
             return await self._send(broker, request, **options)
+
+    def call_if_fenced(self, broker: int, callback: Callable[[], object]) -> None:
+        """Update the list of brokers in the background, and call `callback` if this broker is not in it."""
+        self._client.force_metadata_update().add_done_callback(lambda _: broker in self._listed() or callback())
 
     async def _bootstrap(self) -> None:
         if not await self._ask_bootstrap_servers():
@@ -139,6 +167,9 @@ class Failover:
             if self._is_connected(broker, group):
                 return
 
+            if self._is_closed:
+                raise KafkaConnectionError("the client is closed")
+
             listed = self._client.cluster.broker_metadata(broker)
             if listed is None:
                 raise KafkaConnectionError("the cluster does not list this broker")
@@ -146,6 +177,8 @@ class Failover:
             # A closed connection stays in its place until now, because aiokafka looks it up when a request times out.
             connection = await self._open_connection(listed.host, listed.port, on_close=self._note_closed)
             self._connections[broker, group] = connection
+            if self._is_closed:
+                connection.close()
 
     def _note_closed(self, _: AIOKafkaConnection, reason: CloseReason | None) -> None:
         if reason in CONNECTION_FAILURES:
@@ -208,7 +241,7 @@ class Failover:
 
     async def _ask(self, broker: int, request: MetadataRequest) -> Any:
         try:
-            response = await self._send_and_watch(broker, request)
+            response = await self.send(broker, request)
         except KafkaError as error:
             logger.debug("broker %s did not answer a metadata request: %r", broker, error)
             return None

@@ -20,13 +20,12 @@ from reliamq_kafka.wire.admin import Admin
 from reliamq_kafka.wire.anchors import Anchor, last_anchor
 from reliamq_kafka.wire.divergence import has_lost
 from reliamq_kafka.wire.private.fetching import FetchedPartition
+from reliamq_kafka.wire.shared_fetch import MAX_GAP_SECONDS
 
 __all__ = ["FetchGuard"]
 
 logger = logging.getLogger("reliamq.kafka")
 
-MAX_GAP_SECONDS = 2.0
-"""A longer time between two fetch responses is an interruption: leadership may have moved away and back."""
 BACKOFF_SECONDS = 0.1
 
 
@@ -64,6 +63,14 @@ class FetchGuard:
     def diverged(self) -> set[int]:
         """Return the partitions that have lost their anchor. They yield no records until `follow` is called."""
         return {number for number, partition in self._partitions.items() if partition.has_diverged}
+
+    def note_responses(self, numbers: Collection[int], until: float | None) -> None:
+        """Record that empty responses, which were not screened, came `until` this time. None means with a gap."""
+        for number in self._partitions.keys() & numbers:
+            if until is None:
+                self._partitions[number].verified_connection = None
+            else:
+                self._partitions[number].responded_at = until
 
     async def screen(self, broker: int, connection: object, fetched: Sequence[FetchedPartition]) -> set[int]:
         """Return the partitions whose part of a fetch response the consumer must not see.

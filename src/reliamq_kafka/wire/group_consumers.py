@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Coroutine, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, TypeVar
@@ -13,6 +14,7 @@ from aiokafka.errors import IllegalStateError, KafkaError
 
 from reliamq.spi import BrokerUnavailable
 from reliamq_kafka.settings import KafkaSettings
+from reliamq_kafka.wire.admin import Admin
 from reliamq_kafka.wire.consumers import CONSUMER_OPTIONS, start, stop
 from reliamq_kafka.wire.failover import Failover
 from reliamq_kafka.wire.private.client import client_of, close_with_connections
@@ -31,12 +33,17 @@ LEAVE_ATTEMPTS = 10
 """A LeaveGroup request can time out, or overtake the consumer's JoinGroup request. It is then repeated."""
 METADATA_MAX_AGE_SECONDS = 10
 """How often a consumer refreshes its metadata, to notice added partitions and recreated topics."""
+FETCHER_TIMER_SECONDS = 5
+"""How often aiokafka's fetch task wakes without a cause. Responses, polls, seeks and assignments wake it at once."""
 
 
-def create_group_consumer(settings: KafkaSettings, group: str, assignor: type, **options: Any) -> Consumer:
+def create_group_consumer(
+    admin: Admin, settings: KafkaSettings, group: str, assignor: type, **options: Any
+) -> Consumer:
     """Create a consumer to pass to `join_group`.
 
     Args:
+        admin: Sends the consumer's lookups, and must stay open as long.
         settings: The cluster's settings.
         group: The id of the consumer group.
         assignor: The partition assignment strategy.
@@ -55,8 +62,9 @@ def create_group_consumer(settings: KafkaSettings, group: str, assignor: type, *
         rebalance_timeout_ms=int(settings.rebalance_timeout_seconds * 1000),
         max_poll_interval_ms=int(settings.poll_interval_seconds * 1000),
         metadata_max_age_ms=METADATA_MAX_AGE_SECONDS * 1000,
+        consumer_timeout_ms=FETCHER_TIMER_SECONDS * 1000,
     )
-    Failover(client_of(consumer), login, settings.connection())
+    Failover(client_of(consumer), login, settings.connection(), shared=admin.failover)
     return consumer
 
 
@@ -110,7 +118,7 @@ async def fetch(
     try:
         async with asyncio.timeout(_rebalance_limit(settings)):
             records: Mapping[TopicPartition, Sequence[Any]] = await consumer.getmany(
-                timeout_ms=int(seconds * 1000) + 1, max_records=limit
+                timeout_ms=math.ceil(seconds * 1000), max_records=limit
             )
     except TimeoutError as error:
         raise _rebalance_overdue(settings, group) from error

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -47,9 +47,10 @@ Page = tuple[Sequence[RecordSummary], int]
 """Some records and the next offset to read. There may be no records, because compaction leaves empty batches."""
 
 
-def offsets_request(topic: str, partitions: Sequence[int], which: int) -> OffsetRequest:
+def offsets_request(partitions: Mapping[str, Sequence[int]], which: int) -> OffsetRequest:
     """Build a ListOffsets request. `which` is `EARLIEST`, `LATEST` or a time in Unix milliseconds."""
-    return OffsetRequest(NO_REPLICA, READ_UNCOMMITTED, [(topic, [(number, which) for number in partitions])])
+    topics = [(topic, [(number, which) for number in numbers]) for topic, numbers in partitions.items()]
+    return OffsetRequest(NO_REPLICA, READ_UNCOMMITTED, topics)
 
 
 def fetch_request(topic: str, partition: int, offset: int, max_bytes: int) -> FetchRequest:

@@ -20,6 +20,7 @@ __all__ = ["StableOffsetsRequest", "parse_commits"]
 UNSTABLE_OFFSET_COMMIT = 88
 _TEXT = CompactString("utf-8")
 _TAGS = ("tags", TaggedFields)
+_OLD_FIELDS = ("partition", "offset", "metadata", "error_code")
 _PARTITIONS = CompactArray(
     ("partition", Int32), ("offset", Int64), ("leader_epoch", Int32), ("metadata", _TEXT), ("error_code", Int16), _TAGS
 )
@@ -77,7 +78,8 @@ def parse_commits(response: Any) -> dict[int, tuple[int, str]]:
     Raises:
         KafkaError: The response has an error code. aiokafka's own parser mistakes a top-level one for "no offsets".
     """
-    partitions = [part for topic in response.to_object()["topics"] for part in topic["partitions"]]
+    names = _PARTITIONS.array_of.names if isinstance(response, _ResponseV7) else _OLD_FIELDS
+    partitions = [dict(zip(names, part, strict=True)) for _, parts, *_ in response.topics for part in parts]
     for code in (response.error_code, *(part["error_code"] for part in partitions)):
         if code:
             raise UnstableOffsetCommit() if code == UNSTABLE_OFFSET_COMMIT else for_code(code)()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from threading import Lock
 from weakref import WeakValueDictionary
@@ -27,11 +27,17 @@ async def shared_admin(settings: KafkaSettings) -> AsyncIterator[Admin]:
             id(settings), Shared(partial(open_admin, settings, is_shared=True), replace_after_error=False)
         )
 
-    async with shared.use() as admin:
-        if await admin.is_connected():
-            yield admin
-            return
+    async with AsyncExitStack() as separate:
+        async with shared.use() as admin:
+            if await admin.is_connected():
+                yield admin
+                return
 
-    # A new client reports why the cluster is unreachable, or finds brokers that have moved to other addresses.
-    async with open_admin(settings) as admin:
-        yield admin
+            # A new client reports why the cluster is unreachable, or finds brokers that have moved to other addresses.
+            new_admin = await separate.enter_async_context(open_admin(settings))
+            if await admin.is_connected():  # it was only slow
+                await separate.aclose()
+                yield admin
+                return
+
+        yield new_admin

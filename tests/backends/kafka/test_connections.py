@@ -10,7 +10,9 @@ from pathlib import Path
 import anyio
 import pytest
 from aiokafka.conn import AIOKafkaConnection
+from aiokafka.errors import NodeNotReadyError
 from aiokafka.protocol.fetch import FetchRequest
+from aiokafka.protocol.metadata import MetadataRequest
 
 from reliamq import BrokerUnavailable
 from reliamq.runtime.client_cache import ClientCache
@@ -29,8 +31,8 @@ from tests.support.waiting import eventually
 pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("kafka"), pytest.mark.usefixtures("kafka_connections_closed")]
 
 GROUPS = 4
-CLIENTS_PER_PROCESS = 4
-"""The admin client, its reads for maintenance jobs, the publisher's producer and the producer of checkpoints."""
+CLIENTS_PER_PROCESS = 5
+"""The admin client, its reads for maintenance jobs, the shared fetch, and the producers of messages and checkpoints."""
 
 
 @pytest.mark.full
@@ -51,7 +53,7 @@ async def test_a_worker_holds_no_more_connections_than_documented(
         return sum(proxy.connections for proxy in proxies)
 
     brokers = len(proxies)
-    limit = GROUPS * (brokers + 1) + CLIENTS_PER_PROCESS * brokers + 1  # and one that writes the metadata
+    limit = GROUPS + CLIENTS_PER_PROCESS * brokers + 1  # and one that writes the metadata
 
     async with app, running_worker(app), app.backend.status():
         await topic.publish(Order(number=1, account="a"))
@@ -141,6 +143,14 @@ async def test_the_admin_client_outlives_the_user_that_opened_it(settings: Kafka
         assert await admin.brokers()
         async with shared_admin(settings) as later:
             assert later is admin
+
+
+async def test_a_late_lookup_does_not_reconnect_a_closed_admin_client(settings: KafkaSettings) -> None:
+    async with shared_admin(settings) as admin:
+        broker, *_ = await admin.brokers()
+
+    with pytest.raises(NodeNotReadyError):
+        await admin.failover.send(broker.number, MetadataRequest([]))
 
 
 async def test_opening_reports_an_outage_although_the_admin_client_is_open(

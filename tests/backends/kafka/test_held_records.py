@@ -83,7 +83,6 @@ async def consumer(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Consumer]:
     async def do_nothing() -> None: ...
 
     monkeypatch.setattr(external, "observe_offset_resets", lambda *_: None)
-    monkeypatch.setattr(membership, "set_fetch_max_wait", lambda *_: None)
     monkeypatch.setattr(membership, "generation_of", lambda _: 1)
     monkeypatch.setattr(membership, "fetch", fake.fetch)
     monkeypatch.setattr(membership, "pause_and_resume", lambda _, topic, wanted: fake.should_fetch.update(wanted))
@@ -94,7 +93,8 @@ async def consumer(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Consumer]:
     monkeypatch.setattr(fake.member, "_check_for_rollback", do_nothing)
     monkeypatch.setattr(fake.member.commits, "wrote", lambda *_: True)
 
-    fetching = asyncio.create_task(fake.member._fetch_until_idle(fake))
+    unlimited = SimpleNamespace(admit=lambda _, records: records, update=lambda **_: None, restart=lambda: None)
+    fetching = asyncio.create_task(fake.member._fetch_until_idle(fake, unlimited))
     await eventually(lambda: fetching.done() or (fake.keys(1) == b"efgh" and fake.waiting == 1))
     yield fake
 

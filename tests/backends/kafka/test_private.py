@@ -51,7 +51,7 @@ USED: dict[type, tuple[str, ...]] = {
         "member_id",
         "request_rejoin",
     ),
-    Fetcher: ("_fetch_max_wait_ms", "_records", "_update_fetch_positions", "error_future"),
+    Fetcher: ("_records", "_update_fetch_positions", "error_future"),
     PartitionRecords: ("_records",),
     FetchResult: ("_partition_records",),
     SubscriptionState: ("subscription", "wait_for_assignment"),

@@ -290,7 +290,7 @@ async def test_the_status_does_not_report_a_group_as_undeclared_while_its_topic_
     topic = await declare(server, GroupSpec("g"))
     specs = [TopicSpec(topic, (GroupSpec("g"),))]
     describe = Admin._describe_topics
-    read_logs = Admin.logs
+    read_logs = Admin.logs_in
     unknown_responses = [[{"topic": topic, "error_code": UnknownTopicOrPartitionError.errno}]] * 2
 
     async def describe_late(admin: Admin, topics: list[str]) -> object:
@@ -299,15 +299,15 @@ async def test_the_status_does_not_report_a_group_as_undeclared_while_its_topic_
     async def nothing(*arguments: object) -> dict[int, object]:
         return {}
 
-    async def read_without_leader(admin: Admin, name: str, *arguments: object) -> object:
-        return [] if name == topic else await read_logs(admin, name, *arguments)
+    async def read_without_leader(admin: Admin, topics: dict[str, object]) -> object:
+        return [] if topic in topics else await read_logs(admin, topics)
 
     async with backend_for(server).status() as status:
         monkeypatch.setattr(Admin, "_describe_topics", describe_late)
         assert [group.group for group in await status.read(specs)] == ["g"]
 
         monkeypatch.setattr(Admin, "commits", nothing)
-        monkeypatch.setattr(Admin, "logs", read_without_leader)
+        monkeypatch.setattr(Admin, "logs_in", read_without_leader)
         with pytest.raises(BrokerUnavailable, match="has a leader"):
             await status.read(specs)
 

@@ -89,7 +89,7 @@ async def _is_unused_delay_topic(client: AIOKafkaClient, topic: dict[str, Any]) 
 
     for leader in {partition["leader"] for partition in partitions}:
         numbers = [partition["partition"] for partition in partitions if partition["leader"] == leader]
-        ((_, ends),) = (await client.send(leader, offsets_request(DELAYS_TOPIC, numbers, LATEST))).topics
+        ((_, ends),) = (await client.send(leader, offsets_request({DELAYS_TOPIC: numbers}, LATEST))).topics
         if any(error_code or end for _, error_code, *_, end in ends):
             return False
     return True

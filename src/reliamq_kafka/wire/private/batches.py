@@ -7,6 +7,7 @@ classes, whose decoding can be overridden.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from typing import Any, Self, SupportsIndex
 
@@ -100,12 +101,13 @@ MAX_DECOMPRESSED_BYTES = 16 * 1024 * 1024
 class BoundedBatches(_Batches):
     """Ends early if compressed batches expand too much. A fetch limits only the compressed size."""
 
-    def __init__(self, data: bytes) -> None:
+    def __init__(self, data: bytes, limit: float = math.inf) -> None:
         super().__init__(data)
+        self.limit = min(limit, MAX_DECOMPRESSED_BYTES)
         self.decompressed_bytes = 0
 
     def has_next(self) -> bool:
-        return self.decompressed_bytes < MAX_DECOMPRESSED_BYTES and bool(super().has_next())
+        return self.decompressed_bytes < self.limit and bool(super().has_next())
 
     def next_batch(self) -> Any:
         batch = super().next_batch()

@@ -13,6 +13,7 @@ from aiokafka import AIOKafkaConsumer, TopicPartition
 from aiokafka.client import ConnectionGroup
 from aiokafka.consumer.group_coordinator import GroupCoordinator
 from aiokafka.errors import CommitFailedError, UnknownTopicOrPartitionError
+from aiokafka.protocol.admin import ApiVersionRequest
 from aiokafka.protocol.commit import OffsetCommitRequest
 from aiokafka.protocol.fetch import FetchRequest
 
@@ -45,21 +46,28 @@ class Consumer(AIOKafkaConsumer):  # type: ignore[misc]  # the client has no typ
             this function returns.
         screen: If set on a consumer of one topic, gets the broker's id, the connection and each fetch response, and
             returns the partitions to remove from the response. The consumer fetches them again.
+        on_fetch: Gets the broker's id and each fetch request, and returns the response. The default is `send_fetch`.
+        buffer: The fetched records that have not been polled.
+        has_news: Set when a fetch response has records or an error, or a partition was removed from it.
     """
 
     def __init__(self, **options: object) -> None:
         super().__init__(**options)
         self.commit_connection: Callable[[], object] | None = None
         self.screen: Callable[[int, object, Sequence[FetchedPartition]], Awaitable[Collection[int]]] | None = None
-        self.__buffer = FetchBuffer()
+        self.on_fetch: Callable[[int, FetchRequest], Awaitable[Any]] = self.send_fetch
+        self.buffer = FetchBuffer()
+        self.has_news = asyncio.Event()
+        self.__has_fetched = set[int]()  # the brokers whose last response was that of a fetch
         self.__has_joined = False
         self.__commit_calls: dict[asyncio.Task[Any] | None, asyncio.Event] = {}  # each event is set when its call ends
 
     async def start(self) -> None:
         """Connect to the cluster. Assign partitions or call `join` only afterwards."""
         await super().start()
-        self._client.send = partial(self.__send, self._client.send)
-        self._fetcher._records = self.__buffer
+        self.__send_unchanged = self._client.send
+        self._client.send = self.__send
+        self._fetcher._records = self.buffer
         if isinstance(self._coordinator, GroupCoordinator):
             self._coordinator._do_commit_offsets = partial(self.__attempt_commit, self._coordinator._do_commit_offsets)
 
@@ -112,24 +120,56 @@ class Consumer(AIOKafkaConsumer):  # type: ignore[misc]  # the client has no typ
             if connection is None or connection is not self.commit_connection():
                 raise CoordinatorReconnected
 
-    async def __send(self, send: Callable[..., Awaitable[Any]], broker: int, request: Any, **options: Any) -> Any:
+    async def __send(self, broker: int, request: Any, **options: Any) -> Any:
         if request.API_KEY == OffsetCommitRequest.API_KEY:
             request = _LongRetentionCommit(request)
-
-        response = await send(broker, request, **options)
         if request.API_KEY != FetchRequest.API_KEY:
-            return response
+            return await self.__send_unchanged(broker, request, **options)
 
-        if self.screen is not None:
-            connection = self._client._conns.get((broker, ConnectionGroup.DEFAULT)) or object()
-            for _, partitions in response.topics:
-                fetched = [FetchedPartition(part[0], part[1], part[-1] or b"") for part in partitions]
-                if withheld := await self.screen(broker, connection, fetched):
-                    partitions[:] = [part for part in partitions if part[0] not in withheld]
+        response = await self.on_fetch(broker, request)
 
         # The fetcher awaits nothing before it has buffered these, so no other response can come in between.
-        self.__buffer.responses = {(topic, part[0]): part[-1] for topic, parts in response.topics for part in parts}
+        self.buffer.responses = {(topic, part[0]): part[-1] for topic, parts in response.topics for part in parts}
+        if any(part[1] or part[-1] for _, parts in response.topics for part in parts):
+            self.has_news.set()
         return response
+
+    async def send_fetch(self, broker: int, request: FetchRequest) -> Any:
+        """Send a fetch request, and return the screened response."""
+        response = await self.__send_unchanged(broker, request)
+        self.__has_fetched.add(broker)
+
+        # A partition whose records did not fit needs no screening yet, which may read a whole batch.
+        offsets = {(topic, part[0]): part[1] for topic, parts in request.topics for part in parts}
+        for topic, parts in response.topics:
+            if any(part[-1] for part in parts):
+                parts[:] = [part for part in parts if part[1] or part[-1] or part[2] <= offsets[topic, part[0]]]
+
+        await self.screen_response(broker, response)
+        return response
+
+    async def screen_response(self, broker: int, response: Any) -> None:
+        """Remove the partitions that `screen` rejects from a fetch response."""
+        if self.screen is None:
+            return
+
+        connection = self._client._conns.get((broker, ConnectionGroup.DEFAULT)) or object()
+        for _, partitions in response.topics:
+            fetched = [FetchedPartition(part[0], part[1], part[-1] or b"") for part in partitions]
+            if withheld := await self.screen(broker, connection, fetched):
+                partitions[:] = [part for part in partitions if part[0] not in withheld]
+                self.has_news.set()
+
+    async def release_last_response(self, broker: int) -> None:
+        """Free a broker's last fetch response, which aiokafka's connection keeps until it gets another response."""
+        if broker in self.__has_fetched:
+            self.__has_fetched.remove(broker)
+            await self.__send_unchanged(broker, ApiVersionRequest())
+
+    def disconnect(self, broker: int) -> None:
+        """Close the connection for fetches from a broker. The next fetch opens a new one."""
+        if (connection := self._client._conns.get((broker, ConnectionGroup.DEFAULT))) is not None:
+            connection.close()
 
 
 class _LongRetentionCommit(OffsetCommitRequest):  # type: ignore[misc]  # the client has no types

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
@@ -16,7 +17,6 @@ __all__ = [
     "check_fetching",
     "known_positions",
     "observe_offset_resets",
-    "set_fetch_max_wait",
 ]
 
 
@@ -34,16 +34,26 @@ class FetchBuffer(dict[TopicPartition, object]):
     Attributes:
         responses: The undecoded batches of the response that the fetcher is about to process. Its own decoder does not
             expose them.
+        max_decompressed_bytes: How far each partition's part of that response may expand.
     """
 
     def __init__(self) -> None:
         super().__init__()
         self.responses: dict[tuple[str, int], bytes] = {}
+        self.max_decompressed_bytes = math.inf
+        self.__sizes: dict[TopicPartition, int] = {}
+
+    @property
+    def size(self) -> int:
+        """The undecoded bytes of the results that have not been read to their end."""
+        return sum(self.__sizes[part] for part in self)
 
     def __setitem__(self, part: TopicPartition, result: object) -> None:
+        data = self.responses.pop(part, None) or b""
+        self.__sizes[part] = len(data)
         if isinstance(result, fetcher.FetchResult):  # otherwise it is an error
             records = result._partition_records  # lazy, so nothing is decoded yet
-            records._records = BoundedBatches(self.responses.pop(part))
+            records._records = BoundedBatches(data, self.max_decompressed_bytes)
         super().__setitem__(part, result)
 
 
@@ -70,11 +80,6 @@ def check_fetching(consumer: AIOKafkaConsumer) -> None:
     fetching = consumer._fetcher.error_future
     if fetching.done() and not fetching.cancelled():
         fetching.result()
-
-
-def set_fetch_max_wait(consumer: AIOKafkaConsumer, seconds: float) -> None:
-    """Set `fetch.max.wait.ms` for the next fetches of a started consumer."""
-    consumer._fetcher._fetch_max_wait_ms = int(seconds * 1000)
 
 
 def known_positions(consumer: AIOKafkaConsumer, parts: Iterable[TopicPartition]) -> dict[TopicPartition, int]:
