@@ -34,16 +34,10 @@ from reliamq_redis.catalog.names import external_config_name, slot_of, stream_of
 from reliamq_redis.catalog.topics import TopicCache, TopicConfig
 from reliamq_redis.scripts import script
 from reliamq_redis.settings import RedisSettings
+from reliamq_redis.wire.connections import Connection, RequestInDoubt, describe_replication
 from reliamq_redis.wire.errors import CLIENT_ERRORS, error_text, may_have_moved, reject_refused, reject_unsent
 from reliamq_redis.wire.external import encode_external
-from reliamq_redis.wire.pool import (
-    REPLY_MARGIN_SECONDS,
-    RequestInDoubt,
-    WriteConnection,
-    WritePool,
-    describe_replication,
-    open_write_pool,
-)
+from reliamq_redis.wire.pool import REPLY_MARGIN_SECONDS, WritePool, open_write_pool
 from reliamq_redis.wire.records import fields_of
 from reliamq_redis.wire.servers import Address
 
@@ -211,7 +205,7 @@ class RedisPublisher:
         return {index: outcome for outcomes in results for index, outcome in outcomes.items()}
 
     async def _filter_confirmable(
-        self, connection: WriteConnection, address: Address, parts: Sequence[_StreamBatch], deadline: float
+        self, connection: Connection, address: Address, parts: Sequence[_StreamBatch], deadline: float
     ) -> Sequence[_StreamBatch]:
         """Return the parts to send. While the primary is under-replicated, reject those of `replicated` topics."""
         replicated = [part for part in parts if part.durability is Durability.REPLICATED]
@@ -232,7 +226,7 @@ class RedisPublisher:
         return [part for part in parts if part not in replicated]
 
     async def _wait_until_durable(
-        self, connection: WriteConnection, address: Address, parts: Sequence[_StreamBatch], deadline: float
+        self, connection: Connection, address: Address, parts: Sequence[_StreamBatch], deadline: float
     ) -> str:
         """Wait until enough replicas have acknowledged the stored messages.
 

@@ -17,6 +17,7 @@ from reliamq_redis.catalog.topics import read_config, read_stream_groups
 from reliamq_redis.settings import Deployment, RedisSettings
 from reliamq_redis.wire.errors import CLIENT_ERRORS
 from reliamq_redis.wire.maintenance import borrow_servers
+from reliamq_redis.wire.pipelining import map_pipelined
 from reliamq_redis.wire.records import order_of, pairs_of, parse_attempts
 from reliamq_redis.wire.servers import Servers, translate_error
 
@@ -60,11 +61,10 @@ class RedisStatus:
 
         try:
             dead_letters, is_exact = await self._dead_letters()
-            found = [
-                await self._group(spec, group.name, dead_letters[spec.name, group.name], is_exact)
-                for spec in topics
-                for group in spec.groups
-            ]
+            found = await map_pipelined(
+                lambda pair: self._group(*pair, dead_letters, is_exact),
+                [(spec, group.name) for spec in topics for group in spec.groups],
+            )
         except (*CLIENT_ERRORS, ValueError, KeyError) as error:
             raise translate_error(self._settings, "reading the status", error) from error
         return [status for status in found if status is not None]
@@ -92,8 +92,11 @@ class RedisStatus:
             return counts, True
         return Counter({name: round(count * total / len(names)) for name, count in counts.items()}), False
 
-    async def _group(self, spec: TopicSpec, group: str, dead_letters: int, all_counted: bool) -> GroupStatus | None:
+    async def _group(
+        self, spec: TopicSpec, group: str, counts: Counter[tuple[str, str]], all_counted: bool
+    ) -> GroupStatus | None:
         topic = spec.name
+        dead_letters = counts[topic, group]
         external = spec.foreign is not None
         config = await read_config(self._servers, external_config_name(topic) if external else topic)
 
@@ -137,9 +140,15 @@ class RedisStatus:
         if info is None:
             return None
 
-        now = await self._now(keys.stream)
+        # A due retry moves into the stream, so it is looked for outside the stream first
+        postponed = await self._call("ZCARD", keys.delayed)
         last_delivered = info["last-delivered-id"].decode()
         next_ids = await self._ids_after(keys.stream, last_delivered, 1)
+
+        (owner,) = await self._call("HMGET", keys.state, "member")
+        member = owner and owner.decode()
+        if not (next_ids or postponed or info["pending"]):
+            return _PartitionStatus(unfinished=0, retrying=0, age=None, member=member, is_exact=True)
 
         # The reported lag can be wrong after a failover, until the group reads again (redis/redis#12898)
         unread = info.get("lag") if next_ids else 0
@@ -147,16 +156,15 @@ class RedisStatus:
         if unread is None:  # Redis reports no lag before version 7, nor until a group that began at the end catches up
             unread, is_exact = await self._count_after(keys.stream, last_delivered)
 
+        now = await self._now(keys.stream)
         since = await self._waiting_since(keys, next_ids, now)
-        postponed = await self._call("ZCARD", keys.delayed)
         due = await self._call("ZCOUNT", keys.delayed, "-inf", now)
-        (member,) = await self._call("HMGET", keys.state, "member")
 
         return _PartitionStatus(
             unfinished=unread + info["pending"] + postponed,
-            retrying=postponed - due + await self._retrying(keys, now),
+            retrying=max(0, postponed - due) + await self._retrying(keys, now),
             age=None if since is None else max(0.0, now - since) / 1000,
-            member=member and member.decode(),
+            member=member,
             is_exact=is_exact,
         )
 

@@ -30,6 +30,7 @@ from reliamq_redis.catalog.dead_letters import DEAD_LETTER_INDEX
 from reliamq_redis.catalog.names import METADATA
 from reliamq_redis.settings import Deployment, RedisSettings
 from reliamq_redis.wire.errors import CLIENT_ERRORS, error_text
+from reliamq_redis.wire.pipelining import map_pipelined
 from reliamq_redis.wire.servers import Address, Servers
 
 __all__ = ["audit", "audit_servers"]
@@ -71,11 +72,16 @@ async def _audit_once(servers: Servers, settings: RedisSettings, topics: Sequenc
     primaries = await audit_servers(audit, inspector, addresses)
     await _audit_replication(audit, inspector, settings, primaries, replicas)
 
-    for spec in topics:
-        if spec.foreign is None:
-            await audit_topic(audit, inspector, settings, spec)
-        else:
-            audit.findings += await audit_external(inspector, spec)
+    async def check_topic(spec: TopicSpec) -> Sequence[Finding]:
+        if spec.foreign is not None:
+            return await audit_external(inspector, spec)
+
+        own = Audit(durability, **audit.words)  # keeps the findings in the order of the topics
+        await audit_topic(own, inspector, settings, spec)
+        return own.findings
+
+    for findings in await map_pipelined(check_topic, topics):
+        audit.findings += findings
     await audit_keys(audit, inspector, "dead letters", {DEAD_LETTER_INDEX: "zset"})
     await audit_keys(audit, inspector, "metadata", {METADATA: "hash"})
 

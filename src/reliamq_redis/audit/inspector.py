@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable
 from typing import Any
 
 from redis.exceptions import AskError, ClusterDownError, ResponseError, TryAgainError
@@ -33,8 +34,11 @@ class Inspector:
 
     async def query_server(self, address: Address, *command: Any, **options: Any) -> Any:
         """Like `execute`, but return None if the server rejects the command, unless the topology has changed."""
+        return await self._unless_rejected(self.execute(address, *command, **options))
+
+    async def _unless_rejected(self, request: Awaitable[Any]) -> Any:
         try:
-            return await self.execute(address, *command, **options)
+            return await request
         except ResponseError as error:
             if may_have_moved(error) and not isinstance(error, AskError | ClusterDownError | TryAgainError):
                 self._servers.invalidate()
@@ -49,10 +53,10 @@ class Inspector:
             return "unknown command" in str(error)
         return False
 
-    async def query_key(self, key: str, *command: Any, **options: Any) -> Any:
-        """Call `query_server` on a key's primary. Also returns None if the key has no primary."""
+    async def query_key(self, key: str, *command: Any) -> Any:
+        """Like `query_server` on a key's primary, but pipelined and unparsed. Also None if the key has no primary."""
         try:
             address = await self._servers.primary_for(key)
         except BrokerUnavailable:
             return None
-        return await self.query_server(address, *command, **options)
+        return await self._unless_rejected(self._servers.submit(address, *command))

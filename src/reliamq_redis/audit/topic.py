@@ -80,7 +80,8 @@ async def audit_keys(audit: Audit, inspector: Inspector, subject: str, types: Ma
     """
 
     async def inspect(key: str) -> tuple[int | None, bytes | None]:
-        return await inspector.query_key(key, "PTTL", key), await inspector.query_key(key, "TYPE", key)
+        ttl = await inspector.query_key(key, "PTTL", key)
+        return ttl, b"none" if ttl == KEY_MISSING else await inspector.query_key(key, "TYPE", key)
 
     found = dict(zip(types, await gather_all(inspect(key) for key in types), strict=True))
     permission_fix = PERMISSION_FIX.format_map(audit.words)
@@ -88,7 +89,7 @@ async def audit_keys(audit: Audit, inspector: Inspector, subject: str, types: Ma
     values_by_type: dict[str, dict[str, dict[str, object]]] = {}
 
     for key, (ttl, kind) in found.items():
-        if ttl == KEY_MISSING or kind == b"none":
+        if kind == b"none":
             states[key] = "missing"
             continue
 
@@ -315,5 +316,5 @@ async def _removed_pending(inspector: Inspector, stream: StreamInfo, group: str)
 
 async def _pending(inspector: Inspector, stream: str, group: str, first: str, last: str) -> Sequence[str] | None:
     command = ("XPENDING", stream, group, first, last, MAX_CHECKED_PENDING)
-    reply = await inspector.query_key(stream, *command, parse_detail=True)
-    return None if reply is None else [entry["message_id"].decode() for entry in reply]
+    reply = await inspector.query_key(stream, *command)
+    return None if reply is None else [entry_id.decode() for entry_id, *_ in reply]

@@ -12,13 +12,15 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager
 
+from reliamq.runtime.tasks import gather_all
 from reliamq.spi import BrokerUnavailable, Durability
 from reliamq_redis.catalog.names import PartitionKeys, external_config_name
 from reliamq_redis.catalog.topics import TopicConfig, read_config
 from reliamq_redis.scripts import script
 from reliamq_redis.settings import RedisSettings
+from reliamq_redis.wire.connections import RequestInDoubt
 from reliamq_redis.wire.errors import CLIENT_ERRORS
-from reliamq_redis.wire.pool import RequestInDoubt, WritePool, open_lazy_pool
+from reliamq_redis.wire.pool import WritePool, open_lazy_pool
 from reliamq_redis.wire.servers import translate_error
 
 __all__ = ["RedisCheckpoints", "open_checkpoints"]
@@ -103,11 +105,9 @@ class RedisCheckpoints:
 
     async def _read_topics(self, topics: Collection[str]) -> dict[str, TopicConfig | None]:
         # Not cached: a wiped topic may be declared again with a different partition count
-        config = {}
-        for topic in topics:
-            name = external_config_name(topic) if topic in self._external_topics else topic
-            config[topic] = await read_config(self._pool.servers, name)
-        return config
+        names = [external_config_name(topic) if topic in self._external_topics else topic for topic in topics]
+        configs = await gather_all(read_config(self._pool.servers, name) for name in names)
+        return dict(zip(topics, configs, strict=True))
 
     def _keys(self, topic: str, group: str, config: TopicConfig | None) -> list[str]:
         partition_count = 1 if config is None else config.partition_count

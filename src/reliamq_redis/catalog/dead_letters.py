@@ -18,20 +18,17 @@ from typing import Any
 from reliamq.parts.dead_letters import encode_each, facts_of, record_of
 from reliamq.parts.identity import qualified_id
 from reliamq.parts.paging import pages_of, remove_pages, unheard
+from reliamq.runtime.client_cache import in_maintenance_job
 from reliamq.runtime.tasks import gather_all
 from reliamq.spi import BrokerUnavailable, Confirmation, DeadLetterRecord, Durability, InDoubt, Message, Outcome
 from reliamq_redis.catalog.names import DEAD_LETTER_PREFIX, external_config_name
 from reliamq_redis.catalog.topics import TopicCache
 from reliamq_redis.scripts import script
 from reliamq_redis.settings import RedisSettings
+from reliamq_redis.wire.connections import RequestInDoubt, describe_replication
 from reliamq_redis.wire.errors import CLIENT_ERRORS, error_text, reject_refused, reject_unsent
 from reliamq_redis.wire.maintenance import borrow_pool
-from reliamq_redis.wire.pool import (
-    REPLY_MARGIN_SECONDS,
-    RequestInDoubt,
-    WritePool,
-    describe_replication,
-)
+from reliamq_redis.wire.pool import REPLY_MARGIN_SECONDS, WritePool
 from reliamq_redis.wire.records import fields_of, internal_fields, message_of
 from reliamq_redis.wire.servers import unavailable
 
@@ -259,4 +256,6 @@ def _encode(record: DeadLetterRecord) -> tuple[Sequence[str], Sequence[Any]]:
 async def open_dead_letters(settings: RedisSettings) -> AsyncIterator[RedisDeadLetters]:
     """Open the dead-letter queue. Raises the errors of `open_servers`."""
     async with borrow_pool(settings) as pool:
+        if not in_maintenance_job():  # most workers never store a dead letter
+            await pool.servers.close_unused()
         yield RedisDeadLetters(settings, pool)

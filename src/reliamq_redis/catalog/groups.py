@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 
 from reliamq.spi import (
     BrokerUnavailable,
@@ -21,9 +22,11 @@ from reliamq_redis.catalog.names import PREFIX, PartitionKeys, TopicKeys, extern
 from reliamq_redis.catalog.topics import TopicConfig, read_config, read_declared_groups, read_stream_groups
 from reliamq_redis.scripts import script
 from reliamq_redis.settings import RedisSettings
+from reliamq_redis.wire.connections import RequestInDoubt
 from reliamq_redis.wire.errors import CLIENT_ERRORS
 from reliamq_redis.wire.maintenance import borrow_servers
-from reliamq_redis.wire.pool import RequestInDoubt, WritePool, open_write_pool
+from reliamq_redis.wire.pipelining import map_pipelined
+from reliamq_redis.wire.pool import WritePool, open_write_pool
 from reliamq_redis.wire.records import pairs_of
 from reliamq_redis.wire.servers import Servers, translate_error
 
@@ -54,15 +57,16 @@ async def list_groups(
     settings: RedisSettings, topics: Sequence[str], external_topics: Collection[str]
 ) -> Mapping[str, GroupListing]:
     """See `reliamq.spi.ListsGroups.list_groups`."""
-    listings = {}
+
+    async def list_topic(servers: Servers, name: str) -> GroupListing:
+        try:
+            found = await _find(servers, name, external_topics)
+        except ERRORS as error:
+            raise translate_error(settings, f"listing the groups of topic '{name}'", error) from error
+        return GroupListing(frozenset(group for topic in found for group in topic.groups))
+
     async with borrow_servers(settings) as servers:
-        for name in topics:
-            try:
-                found = await _find(servers, name, external_topics)
-            except ERRORS as error:
-                raise translate_error(settings, f"listing the groups of topic '{name}'", error) from error
-            listings[name] = GroupListing(frozenset(group for topic in found for group in topic.groups))
-    return listings
+        return dict(zip(topics, await map_pipelined(partial(list_topic, servers), topics), strict=True))
 
 
 async def delete_group(settings: RedisSettings, name: str, group: str, external_topics: Collection[str]) -> None:

@@ -14,9 +14,10 @@ from reliamq.spi import BrokerUnavailable, Durability
 from reliamq_redis.catalog.names import IDENTITY
 from reliamq_redis.scripts import script
 from reliamq_redis.settings import Deployment, RedisSettings
+from reliamq_redis.wire.connections import RequestInDoubt
 from reliamq_redis.wire.errors import CLIENT_ERRORS
 from reliamq_redis.wire.maintenance import borrow_pool
-from reliamq_redis.wire.pool import RequestInDoubt, WritePool
+from reliamq_redis.wire.pool import WritePool
 from reliamq_redis.wire.records import pairs_of
 from reliamq_redis.wire.servers import translate_error
 

@@ -13,8 +13,9 @@ from reliamq_redis.catalog.identity import required_replicas
 from reliamq_redis.catalog.names import METADATA
 from reliamq_redis.scripts import script
 from reliamq_redis.settings import Deployment, RedisSettings
+from reliamq_redis.wire.connections import RequestInDoubt
 from reliamq_redis.wire.errors import CLIENT_ERRORS
-from reliamq_redis.wire.pool import RequestInDoubt, WritePool, open_lazy_pool
+from reliamq_redis.wire.pool import WritePool, open_lazy_pool
 from reliamq_redis.wire.records import pairs_of
 from reliamq_redis.wire.servers import translate_error
 

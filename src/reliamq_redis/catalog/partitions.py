@@ -7,6 +7,7 @@ Postponed retries stay with their partition. `reliamq_redis.catalog.checkpoints`
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 
 from reliamq.spi import ConfigurationError
 from reliamq_redis.catalog.groups import ERRORS, read_own_groups
@@ -14,6 +15,7 @@ from reliamq_redis.catalog.names import TopicKeys, stream_of
 from reliamq_redis.catalog.topics import TopicConfig, check_partition_count, read_config
 from reliamq_redis.scripts import script
 from reliamq_redis.settings import RedisSettings
+from reliamq_redis.wire.pipelining import map_pipelined
 from reliamq_redis.wire.pool import WritePool, open_write_pool
 from reliamq_redis.wire.servers import open_servers, translate_error
 
@@ -28,7 +30,7 @@ async def count_partitions(settings: RedisSettings, topics: Sequence[str]) -> Ma
     """See `reliamq.spi.AddsPartitions.count_partitions`."""
     async with open_servers(settings) as servers:
         try:
-            configs = {topic: await read_config(servers, topic) for topic in topics}
+            configs = dict(zip(topics, await map_pipelined(partial(read_config, servers), topics), strict=True))
         except ERRORS as error:
             raise translate_error(settings, "counting partitions", error) from error
 

@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from shlex import quote
 from typing import Any
 
@@ -13,6 +14,7 @@ from redis.exceptions import ResponseError
 
 from reliamq.parts.data_loss import report_data_loss
 from reliamq.runtime.outage_log import OutageLog
+from reliamq.runtime.tasks import gather_all
 from reliamq.runtime.text import describe_duration
 from reliamq.spi import BrokerUnavailable, ConfigurationError, Durability, Finding, GroupSpec, Severity, TopicSpec
 from reliamq_redis.catalog.names import PARTITION_COUNTS, TopicKeys, stream_of
@@ -292,13 +294,15 @@ class TopicCache:
 
     async def refresh_forever(self) -> None:
         """Reload the cached configurations periodically, until cancelled. After an error, the cached value stays."""
-        failure_log = OutageLog(logger)
+        reload = partial(self._reload, OutageLog(logger))
         while True:
             await asyncio.sleep(CACHE_REFRESH_SECONDS)
-            for topic in tuple(self.cached):
-                try:
-                    await self.load(topic)
-                except (ResponseError, ValueError, KeyError) as error:
-                    failure_log.warning("cannot reload the configuration of topic '%s': %r", topic, error)
-                except (*CLIENT_ERRORS, BrokerUnavailable) as error:  # publishing reports an outage
-                    logger.debug("cannot reload the configuration of topic '%s': %r", topic, error)
+            await gather_all(map(reload, tuple(self.cached)))
+
+    async def _reload(self, failure_log: OutageLog, topic: str) -> None:
+        try:
+            await self.load(topic)
+        except (ResponseError, ValueError, KeyError) as error:
+            failure_log.warning("cannot reload the configuration of topic '%s': %r", topic, error)
+        except (*CLIENT_ERRORS, BrokerUnavailable) as error:  # publishing reports an outage
+            logger.debug("cannot reload the configuration of topic '%s': %r", topic, error)

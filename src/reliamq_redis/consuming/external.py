@@ -25,8 +25,9 @@ from reliamq_redis.consuming.subscription import RedisSubscription, open_subscri
 from reliamq_redis.consuming.window import StreamEntry
 from reliamq_redis.scripts import script
 from reliamq_redis.settings import RedisSettings
+from reliamq_redis.wire.connections import RequestInDoubt
 from reliamq_redis.wire.errors import CLIENT_ERRORS, error_text
-from reliamq_redis.wire.pool import RequestInDoubt, WritePool
+from reliamq_redis.wire.pool import WritePool
 from reliamq_redis.wire.records import fields_of, format_attempts
 from reliamq_redis.wire.servers import Servers
 

@@ -21,8 +21,9 @@ from typing import Any
 from reliamq.spi import BrokerUnavailable, Durability, StoreUnavailable
 from reliamq_redis.scripts import script
 from reliamq_redis.settings import RedisSettings
+from reliamq_redis.wire.connections import Connection, RequestInDoubt, describe_replication
 from reliamq_redis.wire.errors import CLIENT_ERRORS, error_text, explain_error
-from reliamq_redis.wire.pool import RequestInDoubt, WriteConnection, WritePool, describe_replication
+from reliamq_redis.wire.pool import WritePool
 
 __all__ = ["BUSY", "DONE", "GRANTED", "LeaseClient"]
 
@@ -68,7 +69,7 @@ class LeaseClient:
         self._in_doubt: dict[str, tuple[str, ...]] = {}  # ids of grant requests without a reply, by key
 
     @asynccontextmanager
-    async def _connection(self, key: str, *, renewal: bool = False) -> AsyncIterator[WriteConnection]:
+    async def _connection(self, key: str, *, renewal: bool = False) -> AsyncIterator[Connection]:
         """Lend a connection to a key's primary, and turn errors in the block into `StoreUnavailable`.
 
         A `renewal` does not queue behind requests that wait for replication.
@@ -83,7 +84,7 @@ class LeaseClient:
                 detail = error.detail if isinstance(error, BrokerUnavailable) else explain_error(self._settings, error)
                 raise StoreUnavailable(self._settings.url, detail) from error
 
-    async def _wait_until_durable(self, connection: WriteConnection, seconds: float = math.inf) -> None:
+    async def _wait_until_durable(self, connection: Connection, seconds: float = math.inf) -> None:
         """Wait up to `seconds` for the connection's last write. Raises `NotDurable` or `RequestInDoubt`."""
         if self._replicas is None:
             return

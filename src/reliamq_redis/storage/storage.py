@@ -21,6 +21,7 @@ from reliamq_redis.catalog.topics import (
 )
 from reliamq_redis.settings import RedisSettings
 from reliamq_redis.wire.errors import CLIENT_ERRORS
+from reliamq_redis.wire.pipelining import map_pipelined
 from reliamq_redis.wire.servers import Servers, open_servers, translate_error
 
 __all__ = ["RedisStorage", "open_storage"]
@@ -38,15 +39,15 @@ class RedisStorage:
         for spec in topics:
             check_partition_count(spec.name, spec.partitions or 1)
 
-        findings: list[Finding] = []
-        for spec in topics:
-            try:
-                findings += await (declare_external(self._servers, spec) if spec.foreign else self._declare(spec))
-            except (*CLIENT_ERRORS, ValueError, KeyError) as error:
-                raise translate_error(self._settings, f"declaring topic {spec.name}", error) from error
-        return findings
+        return [finding for findings in await map_pipelined(self._declare, topics) for finding in findings]
 
     async def _declare(self, spec: TopicSpec) -> Sequence[Finding]:
+        try:
+            return await (declare_external(self._servers, spec) if spec.foreign else self._declare_own(spec))
+        except (*CLIENT_ERRORS, ValueError, KeyError) as error:
+            raise translate_error(self._settings, f"declaring topic {spec.name}", error) from error
+
+    async def _declare_own(self, spec: TopicSpec) -> Sequence[Finding]:
         requested = TopicConfig.from_spec(spec, self._settings.lanes)
         config = await declare_topic(self._servers, spec.name, requested, [group.name for group in spec.groups])
         await create_groups(self._servers, spec.name, config.partition_count, spec.groups)

@@ -7,7 +7,7 @@ import socket
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from functools import partial
-from typing import Any, cast
+from typing import cast
 
 from redis.exceptions import ResponseError
 
@@ -20,19 +20,16 @@ from reliamq_redis.wire.servers import Servers, open_servers
 __all__ = ["borrow_pool", "borrow_servers"]
 
 
-class _PipelinedServers(Servers):
+class _ResolvedServers(Servers):
     resolved: frozenset[object] = frozenset()
     """What the host name of a standalone server stood for when this client connected."""
 
-    async def call(self, key: str, *command: Any) -> Any:
-        return await self.submit(await self.locate(key), *command, parse=True)
-
 
 @asynccontextmanager
-async def _open_pipelined(settings: RedisSettings) -> AsyncIterator[_PipelinedServers]:
+async def _open_resolved(settings: RedisSettings) -> AsyncIterator[_ResolvedServers]:
     resolved = await _resolve(settings)
-    async with open_servers(settings, create=_PipelinedServers) as opened:
-        servers = cast("_PipelinedServers", opened)
+    async with open_servers(settings, create=_ResolvedServers) as opened:
+        servers = cast("_ResolvedServers", opened)
         servers.resolved = resolved
         yield servers
 
@@ -41,21 +38,17 @@ def borrow_servers(settings: RedisSettings) -> AbstractAsyncContextManager[Serve
     """Provide the shared client in a maintenance job, and a new one elsewhere. Raises the errors of `open_servers`."""
     if not in_maintenance_job():
         return open_servers(settings)
-    return borrow(_open_pipelined, settings, partial(_reaches_primaries, settings))
+    return borrow(_open_resolved, settings, partial(_reaches_primaries, settings))
 
 
 @asynccontextmanager
 async def borrow_pool(settings: RedisSettings) -> AsyncIterator[WritePool]:
-    """Like `borrow_servers`, for a caller that may also write. Its first write opens a connection of its own."""
+    """Like `borrow_servers`, for a caller that may also write."""
     async with borrow_servers(settings) as servers:
-        pool = WritePool(servers, settings)
-        try:
-            yield pool
-        finally:
-            await pool.close()
+        yield WritePool(servers, settings)
 
 
-async def _reaches_primaries(settings: RedisSettings, servers: _PipelinedServers) -> bool:
+async def _reaches_primaries(settings: RedisSettings, servers: _ResolvedServers) -> bool:
     """Return False after a failover, because a former primary still answers reads."""
     if settings.deployment is Deployment.SENTINEL:
         servers.invalidate()  # an isolated primary does not know that it has been replaced

@@ -7,21 +7,25 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
-from typing import Any, NamedTuple
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from typing import Any, NamedTuple, TypeVar
 
 from hiredis import pack_command
 from redis.asyncio import Redis
 from redis.exceptions import ConnectionError as ClientConnectionError, ResponseError
 
-from reliamq.runtime.tasks import end_tasks
+from reliamq.runtime.tasks import end_tasks, gather_all
+from reliamq_redis.wire.connections import Connection, ConnectionPool
 from reliamq_redis.wire.errors import is_replica_error
 
-__all__ = ["RequestQueue", "execute_alone"]
+__all__ = ["RequestQueue", "map_pipelined"]
 
 PROGRESS_SECONDS = 0.1
 """Each reply restarts the timeout of its batch, but not more often than this."""
+CONCURRENT_CALLS = 16
+"""Enough to share round trips, but few enough that replies with whole entries take little memory."""
+Item = TypeVar("Item")
+Result = TypeVar("Result")
 
 
 class _Request(NamedTuple):
@@ -34,13 +38,15 @@ class RequestQueue:
     """Pipelines commands to one server. With one connection, they run in the order of submission.
 
     Args:
-        client: Provides the connections.
+        client: Parses the replies.
+        pool: Provides the connections.
         timeout: How many seconds a connection may go without a reply.
         connections: How many connections may be in use at once.
     """
 
-    def __init__(self, client: Redis, timeout: float, *, connections: int) -> None:
+    def __init__(self, client: Redis, pool: ConnectionPool, timeout: float, *, connections: int) -> None:
         self._client = client
+        self._pool = pool
         self._timeout = timeout
         self._max_senders = connections
         self._queued = deque[_Request]()
@@ -92,32 +98,41 @@ class RequestQueue:
         return batch
 
     async def _send(self, batch: Sequence[_Request]) -> None:
+        async with asyncio.timeout(self._timeout) as timeout:
+            connection = await self._pool.acquire()
+            try:
+                await self._exchange(connection, batch, timeout)
+            except BaseException:  # the next user would read a late reply as its own
+                await connection.close()
+                raise
+            finally:
+                await self._pool.release(connection)
+
+    async def _exchange(self, connection: Connection, batch: Sequence[_Request], timeout: asyncio.Timeout) -> None:
         loop = asyncio.get_running_loop()
         restarted_at = loop.time()
         is_demoted = False
+        await connection.raw.send_packed_command(b"".join([request.command for request in batch]), check_health=False)
 
-        async with asyncio.timeout(self._timeout) as timeout, _borrow_connection(self._client) as connection:
-            await connection.send_packed_command(b"".join([request.command for request in batch]), check_health=False)
-
-            for request in batch:
-                try:
-                    if request.parse_as is None:
-                        reply = await connection.read_response()
-                    else:
-                        reply = await self._client.parse_response(connection, request.parse_as)
-                except ResponseError as error:
-                    is_demoted = is_demoted or is_replica_error(error)
-                    _fail(request, error)
+        for request in batch:
+            try:
+                if request.parse_as is None:
+                    reply = await connection.raw.read_response()
                 else:
-                    if not request.reply.done():
-                        request.reply.set_result(reply)
+                    reply = await self._client.parse_response(connection.raw, request.parse_as)
+            except ResponseError as error:
+                is_demoted = is_demoted or is_replica_error(error)
+                _fail(request, error)
+            else:
+                if not request.reply.done():
+                    request.reply.set_result(reply)
 
-                if (now := loop.time()) > restarted_at + PROGRESS_SECONDS:
-                    restarted_at = now
-                    timeout.reschedule(now + self._timeout)
+            if (now := loop.time()) > restarted_at + PROGRESS_SECONDS:
+                restarted_at = now
+                timeout.reschedule(now + self._timeout)
 
-            if is_demoted:  # the server's host name may resolve to the new primary by now
-                await connection.disconnect(nowait=True)
+        if is_demoted:  # the server's host name may resolve to the new primary by now
+            await connection.close()
 
     def _fail_all(self, batch: Sequence[_Request], error: Exception) -> None:
         for request in (*batch, *self._queued):
@@ -130,21 +145,10 @@ def _fail(request: _Request, error: Exception) -> None:
         request.reply.set_exception(error)
 
 
-async def execute_alone(client: Redis, command: tuple[Any, ...]) -> Any:
-    """Run a command on a connection of its own, and return the raw reply. Raises one of `CLIENT_ERRORS`."""
-    async with _borrow_connection(client) as connection:
-        await connection.send_packed_command(pack_command(command), check_health=False)
-        return await connection.read_response()
-
-
-@asynccontextmanager
-async def _borrow_connection(client: Redis) -> AsyncIterator[Any]:
-    pool = client.connection_pool
-    connection = await pool.get_connection()
-    try:
-        yield connection
-    except BaseException:  # the next user would read a late reply as its own
-        await connection.disconnect(nowait=True)
-        raise
-    finally:
-        await pool.release(connection)
+async def map_pipelined(function: Callable[[Item], Awaitable[Result]], items: Collection[Item]) -> list[Result]:
+    """Call a function on several items at a time, so that their commands share round trips. An error ends the rest."""
+    ordered = list(items)
+    results: list[Result] = []
+    for start in range(0, len(ordered), CONCURRENT_CALLS):
+        results += await gather_all(map(function, ordered[start : start + CONCURRENT_CALLS]))
+    return results

@@ -70,6 +70,11 @@ class Sentinels:
         self._refresh_at = 0.0
         self._failure_log = OutageLog(logger)
 
+    @property
+    def knows_primary(self) -> bool:
+        """Whether `primary` returns at once."""
+        return self._primary is not None
+
     async def primary(self) -> Address:
         """Return the address of the primary. A known address is returned at once and verified in the background.
 

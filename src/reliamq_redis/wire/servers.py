@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from typing import Any, TypeVar
@@ -24,6 +23,7 @@ from reliamq.spi import BrokerUnavailable, ConfigurationError
 from reliamq_redis.scripts import Script
 from reliamq_redis.settings import Deployment, RedisSettings
 from reliamq_redis.wire.client import Address, close_clients, make_client
+from reliamq_redis.wire.connections import ConnectionPool
 from reliamq_redis.wire.errors import (
     CLIENT_ERRORS,
     explain_connection_error,
@@ -33,15 +33,14 @@ from reliamq_redis.wire.errors import (
     may_have_moved,
     not_permitted,
 )
-from reliamq_redis.wire.pipelining import RequestQueue, execute_alone
+from reliamq_redis.wire.pipelining import RequestQueue
 from reliamq_redis.wire.sentinels import Sentinels, lookup_failed
 
 __all__ = ["Address", "Servers", "open_servers", "translate_error", "unavailable"]
 
 SLOTS = 16_384
 BULK_CONNECTIONS = 16
-CALL_CONNECTIONS = 8
-"""These two limit the connections to each server, for `Servers.run` with `bulk` and for `Servers.call`."""
+"""The limit of connections to each server for `Servers.run` with `bulk`."""
 Reply = TypeVar("Reply")
 
 
@@ -57,7 +56,7 @@ class Servers:
         self._context = settings.ssl_context()
         self._clients: dict[Address, Redis] = {}
         self._queues: dict[tuple[Address, bool], RequestQueue] = {}
-        self._call_limits = defaultdict[Address, asyncio.Semaphore](lambda: asyncio.Semaphore(CALL_CONNECTIONS))
+        self._pools: dict[Address, ConnectionPool] = {}
         self._standalone = settings.addresses[0] if settings.deployment is Deployment.STANDALONE else None
         self._slots: list[Address | None] | None = None
         self._sentinels = Sentinels(settings, self._context) if settings.deployment is Deployment.SENTINEL else None
@@ -89,21 +88,13 @@ class Servers:
             raise
 
     async def call(self, key: str, *command: Any) -> Any:
-        """Run a command and return the reply. Raises `BrokerUnavailable` or one of `CLIENT_ERRORS`.
+        """Pipeline a command like `run`, and parse its reply. Raises `BrokerUnavailable` or one of `CLIENT_ERRORS`.
 
         Args:
             key: Selects the primary.
             *command: The command and its arguments.
         """
-        try:
-            async with asyncio.timeout(self._settings.request_timeout_seconds):
-                address = await self.primary_for(key)
-                client: Any = self.client(address)  # execute_command has no annotations
-                async with self._call_limits[address]:
-                    return await client.execute_command(*command)
-        except CLIENT_ERRORS as error:
-            self._note_error(error)
-            raise
+        return await self.submit(await self.locate(key), *command, parse=True)
 
     async def submit(self, address: Address, name: str, *arguments: Any, parse: bool = False) -> Any:
         """Pipeline a command like `run`, and return the raw reply unless `parse` is set. Raises as `call_blocking`."""
@@ -118,7 +109,7 @@ class Servers:
         """Run a command that blocks for up to `seconds`, and return the raw reply. Raises one of `CLIENT_ERRORS`."""
         try:
             async with asyncio.timeout(self._settings.request_timeout_seconds + seconds):
-                return await execute_alone(self.client(address), command)
+                return await self.connections(address).execute(command)
         except CLIENT_ERRORS as error:
             self._note_error(error)
             raise
@@ -130,10 +121,23 @@ class Servers:
     def _queue(self, address: Address, bulk: bool) -> RequestQueue:
         queue = self._queues.get((address, bulk))
         if queue is None:
+            timeout = self._settings.request_timeout_seconds
             connections = BULK_CONNECTIONS if bulk else 1
-            queue = RequestQueue(self.client(address), self._settings.request_timeout_seconds, connections=connections)
+            queue = RequestQueue(self.client(address), self.connections(address), timeout, connections=connections)
             self._queues[address, bulk] = queue
         return queue
+
+    def connections(self, address: Address) -> ConnectionPool:
+        """Return the pool that pipelined commands, blocking reads and durable writes to a server share."""
+        pool = self._pools.get(address)
+        if pool is None:
+            pool = self._pools[address] = ConnectionPool(self.client(address), self._settings.request_timeout_seconds)
+        return pool
+
+    async def close_unused(self) -> None:
+        """Close the connections that no request uses. Later requests connect again."""
+        for pool in list(self._pools.values()):
+            await pool.close_unused()
 
     def client(self, address: Address) -> Redis:
         client = self._clients.get(address)
@@ -161,6 +165,8 @@ class Servers:
         """Like `primary_for`, but raises `TimeoutError` if discovery takes longer than a request may."""
         if self._standalone is not None:
             return self._standalone
+        if self._slots is not None or (self._sentinels is not None and self._sentinels.knows_primary):
+            return await self.primary_for(key)  # this does not wait, and a timeout costs more than a pipelined request
 
         async with asyncio.timeout(self._settings.request_timeout_seconds):
             return await self.primary_for(key)
@@ -196,7 +202,7 @@ class Servers:
 
     async def _read_slots(self, address: Address) -> list[Address | None]:
         slots: list[Address | None] = [None] * SLOTS
-        for first, last, primary, *_ in await self.client(address).execute_command("CLUSTER SLOTS"):
+        for first, last, primary, *_ in await self.connections(address).execute(("CLUSTER", "SLOTS")):
             host = primary[0].decode() if isinstance(primary[0], bytes) else primary[0]
             slots[first : last + 1] = [(host or address[0], primary[1])] * (last + 1 - first)
         return slots
@@ -226,6 +232,8 @@ class Servers:
         try:
             for queue in queues.values():
                 await queue.close()
+            for pool in list(self._pools.values()):
+                await pool.close()
             await close_clients(list(clients.values()))
         finally:
             if self._sentinels is not None:
@@ -256,7 +264,7 @@ async def _ping(settings: RedisSettings, servers: Servers, address: Address) -> 
     operation = f"connecting to {address[0]}:{address[1]}"
     try:
         async with asyncio.timeout(settings.request_timeout_seconds):
-            await servers.client(address).execute_command("PING")
+            await servers.connections(address).execute(("PING",))
     except CLIENT_ERRORS as error:
         if is_permanent(settings, error):
             raise translate_error(settings, operation, error) from error

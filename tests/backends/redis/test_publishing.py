@@ -17,7 +17,7 @@ from reliamq_redis.catalog.names import TopicKeys, stream_of
 from reliamq_redis.publisher import open_publisher
 from reliamq_redis.settings import Deployment, RedisSettings, read_settings
 from reliamq_redis.storage.storage import open_storage
-from reliamq_redis.wire.pool import _fsync_waits
+from reliamq_redis.wire.connections import _fsync_waits
 from tests.backends.redis.helpers import (
     REPLY_MARGIN_SECONDS,
     bodies,
