@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import AsyncIterator, Collection, Hashable, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Hashable, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import replace
 from datetime import timedelta
@@ -51,10 +51,10 @@ class ExternalMembership(Membership):
     async def _prepare(self, servers: Servers) -> int:
         return 1
 
-    async def _heartbeat(self, servers: Servers) -> Sequence[str]:
+    async def _heartbeat(self, servers: Servers) -> frozenset[bytes]:
         (members,) = await self._announce(servers)  # the configuration may be in another hash slot
         await self._check_topic(servers)
-        return sorted(name.decode() for name in members)
+        return frozenset(members)
 
     async def _check_topic(self, servers: Servers) -> None:
         """Check for removed entries. The first check runs before the group reads, which would hide the gap."""
@@ -150,14 +150,15 @@ def open_any_subscription(
     if topic not in foreign:
         return open_subscription(settings, topic, group, lease, shared)
     membership = ExternalMembership(settings, shared, topic, group, lease.total_seconds(), foreign[topic])
-    return _open_external(settings, shared, membership, group, lease)
+    return _open_external(settings, shared, membership, topic, group, lease)
 
 
 @asynccontextmanager
 async def _open_external(
-    settings: RedisSettings, shared: SharedResources, membership: Membership, group: str, lease: timedelta
+    settings: RedisSettings, shared: SharedResources, membership: Membership, topic: str, group: str, lease: timedelta
 ) -> AsyncIterator[RedisSubscription]:
-    async with shared.write_pool.use() as pool:
-        subscription = ExternalSubscription(membership, group, lease, pool, settings)
-        async with present(membership, subscription.watch(), name=membership.label):
-            yield subscription
+    with shared.names.registered(topic, group):
+        async with shared.write_pool.use() as pool:
+            subscription = ExternalSubscription(membership, group, lease, pool, settings)
+            async with present(membership, subscription.watch(), name=membership.label):
+                yield subscription

@@ -12,7 +12,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from reliamq.parts.attempts import Attempts
 from reliamq_redis.catalog.names import PartitionKeys
@@ -21,7 +21,7 @@ from reliamq_redis.scripts import script
 from reliamq_redis.wire.records import Fields, format_attempts, parse_attempts
 from reliamq_redis.wire.servers import Servers
 
-__all__ = ["NEW_ENTRIES", "PartitionLease", "PartitionLost"]
+__all__ = ["NEW_ENTRIES", "Fetched", "PartitionLease", "PartitionLost"]
 
 logger = logging.getLogger("reliamq.redis")
 
@@ -35,10 +35,25 @@ class PartitionLost(Exception):
     """Another consumer may own the partition, or a write was lost in a failover. This consumer must stop using it."""
 
 
+class Fetched(NamedTuple):
+    """The reply to a fetch.
+
+    Attributes:
+        position: The group's last delivered id before the fetch.
+        next_retry_ms: The milliseconds until the next postponed retry is due, or -1 if there is none.
+        has_more: Whether the fetch stopped at a limit.
+    """
+
+    position: str
+    entries: list[tuple[bytes, Fields]]
+    next_retry_ms: int
+    has_more: bool
+
+
 class PartitionLease:
     """Acquires, renews and releases the lease on a partition.
 
-    Requests raise the errors of `Servers.call`. `fetch` and `write` also raise `PartitionLost`.
+    Requests raise the errors of `Servers.call`. All but `acquire` also raise `PartitionLost`.
 
     Attributes:
         seconds: How long the lease lasts after each request.
@@ -92,17 +107,14 @@ class PartitionLease:
             retries_after.decode(),
         )
 
-    async def fetch(self, start: str, count: int, *, poll: bool = False) -> tuple[str, list[tuple[bytes, Fields]], int]:
-        """Read up to `count` entries: new ones if `start` is `NEW_ENTRIES`, otherwise pending ones after that id.
+    async def fetch(self, start: str, count: int, size: int, *, poll: bool = False) -> Fetched:
+        """Read new entries if `start` is `NEW_ENTRIES`, and otherwise pending ones after that id.
 
-        With `poll`, no entry is expected, so the request is pipelined with other small ones.
-
-        Returns:
-            The group's last delivered id before this call, the entries, and the milliseconds until the next postponed
-            retry is due (-1 if there is none).
+        Reading stops after `count` entries, or when they have reached `size` bytes. With `poll`, no entry is expected,
+        so the request is pipelined with other small ones.
         """
         keys = [self.keys.stream, self.keys.state, self.keys.delayed, self.keys.waiting]
-        arguments = [self.keys.consumer_group, self._token, self._milliseconds, self._last_write, start, count]
+        arguments = [self.keys.consumer_group, self._token, self._milliseconds, self._last_write, start, count, size]
         sent_at = time.monotonic()
 
         # If the reply is lost, the entries are in the pending entries list
@@ -110,10 +122,14 @@ class PartitionLease:
         if reply is None:
             raise self._lost()
 
-        self._expires_at = sent_at + self.seconds
-        position, entries, next_retry_ms, write_number = reply
+        self._expires_at = max(self._expires_at, sent_at + self.seconds)  # a later request may have overtaken this one
+        position, entries, next_retry_ms, write_number, has_more = reply
         self._last_write = max(self._last_write, write_number)
-        return position.decode(), entries, int(next_retry_ms)
+        return Fetched(position.decode(), entries, int(next_retry_ms), bool(has_more))
+
+    async def renew(self) -> None:
+        """Renew the lease. Unlike a write, this does not declare the previous owner's crash as recorded."""
+        await self.fetch(NEW_ENTRIES, 0, 0, poll=True)
 
     async def write(self, changes: Changes, *, release: bool = False) -> None:
         """Store changes, and renew the lease or `release` it."""
@@ -128,7 +144,7 @@ class PartitionLease:
             raise self._lost()
 
         self._last_write = max(self._last_write, write_number)  # the reply to a later fetch may have arrived first
-        self._expires_at = sent_at + self.seconds
+        self._expires_at = max(self._expires_at, sent_at + self.seconds)
 
     def _lost(self) -> PartitionLost:
         self._token = 0

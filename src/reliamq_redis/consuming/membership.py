@@ -9,11 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
-import socket
 import time
-import uuid
-from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -32,10 +28,11 @@ from reliamq_redis.catalog.topics import (
     read_topic,
     restore_topic,
 )
+from reliamq_redis.consuming.assignment import assigned_partitions
 from reliamq_redis.consuming.lease import PartitionLease, PartitionLost
 from reliamq_redis.consuming.partition import MAX_BACKOFF_SECONDS, REQUEST_FAILED, PartitionState, StreamPartition
 from reliamq_redis.consuming.resources import ConsumerClient, SharedResources
-from reliamq_redis.consuming.ticker import Ticker, seconds_until_turn
+from reliamq_redis.consuming.ticks import EARLY_SECONDS, TICK_SECONDS, seconds_until_turn
 from reliamq_redis.scripts import script
 from reliamq_redis.settings import RedisSettings
 from reliamq_redis.storage.retention import Trimmer
@@ -47,13 +44,14 @@ __all__ = ["Membership"]
 logger = logging.getLogger("reliamq.redis")
 
 JOIN = script("join")
-HEARTBEAT_SECONDS = 1.0
+HEARTBEAT_SECONDS = TICK_SECONDS
 MEMBERS_PER_HEARTBEAT = 10
 """In larger groups the heartbeat interval grows proportionally, to limit the load on the server."""
 HEARTBEAT_RETRY_SECONDS = 0.3
+IDLE_CHECK_SECONDS = 0.1
 LEAVE_TIMEOUT_SECONDS = 10.0
 STALL_FRACTION = 2 / 3
-"""A process that is blocked for this fraction of a lease may have lost it, because renewal comes after one third."""
+"""If a tick is late by this fraction of a lease, the lease may be lost, because renewal is due after one third."""
 MIN_LEASE_SECONDS = 3.0
 """A shorter lease would expire during a brief load spike."""
 
@@ -75,11 +73,15 @@ class Membership(Presence):
         self._keys = TopicKeys(topic)
         self._group = group
         self._lease = min(max(lease, MIN_LEASE_SECONDS), max(settings.member_timeout_seconds, 1.0))
-        self._member = _new_name()
+        self._member = ""  # chosen on joining, when the worker's other subscriptions are known
+        self._assigned = frozenset[int]()
+        self._assigned_for: tuple[str, frozenset[bytes], int] | None = None
+        self._alarm: asyncio.Future[bool] | None = None
         self.partitions: dict[int, StreamPartition] = {}
         self._tasks: dict[int, asyncio.Task[None]] = {}
         self._states: dict[int, PartitionState] = {}
         self._config: TopicConfig | None = None
+        self._intact_declaration: Declaration | None = None
         self._trimmer: Trimmer | None = None
         self._groups: frozenset[str] = frozenset()
         self._interval = HEARTBEAT_SECONDS
@@ -97,12 +99,18 @@ class Membership(Presence):
         """Return the number of this consumer's unsettled deliveries."""
         return sum(window.handed for partition in self.partitions.values() if (window := partition.window) is not None)
 
+    def abandon(self) -> None:
+        """See `reliamq.parts.presence.Presence.abandon`."""
+        super().abandon()
+        self._wake()
+
     # --- membership ------------------------------------------------------------------------------------------------
 
     async def join(self) -> None:
         """Join the group and consume the assigned partitions until the subscription is idle."""
         async with self._shared.client.use() as client:
             partition_count = await self._prepare(client.servers)
+            self._member = self._member or self._shared.names.new_name(self._topic, self._group)
             try:
                 await self._run(client, partition_count)
             except TimeoutError as error:  # its message is empty, which is useless in the log
@@ -118,11 +126,15 @@ class Membership(Presence):
 
     async def _check_declaration(self, servers: Servers, declaration: Declaration) -> TopicConfig:
         """Return the topic's configuration. Declare the topic or this group again if it is gone since the last call."""
+        if declaration == self._intact_declaration and self._config is not None:
+            return self._config
+
         try:
             config, registered = parse_declaration(declaration)
         except (ValueError, KeyError) as error:
             raise self.unavailable(f"reading the configuration of topic '{self._topic}'", error) from error
 
+        is_intact = config is not None and self._group in registered
         if config is None and self._config is not None:
             report_data_loss(logger, f"topic '{self._topic}'", "the topic is gone; declaring it again")
             registered = self._groups | {self._group}
@@ -141,6 +153,7 @@ class Membership(Presence):
 
         self._config = config
         self._groups = registered
+        self._intact_declaration = declaration if is_intact else None
         return config
 
     async def _run(self, client: ConsumerClient, partition_count: int) -> None:
@@ -159,23 +172,27 @@ class Membership(Presence):
                 if began - last_heartbeat >= self._lease:
                     raise
                 self._retry_log.warning(REQUEST_FAILED, self.label, explain_error(self._settings, error))
-                await self._sleep(client.ticker, HEARTBEAT_RETRY_SECONDS)
+                await self._sleep(HEARTBEAT_RETRY_SECONDS)
                 continue
 
             partition_count = self._current_partition_count(partition_count)
-            assigned = range(members.index(self._member), partition_count, len(members))
-            for number, partition in self.partitions.items():
-                if number not in assigned:
-                    partition.retire()
-            for number in set(assigned) - self.partitions.keys():
-                self._start_partition(client, number)
+            self._rebalance(client, members, partition_count)
 
             self._interval = HEARTBEAT_SECONDS * max(1.0, len(members) / MEMBERS_PER_HEARTBEAT)
-            if self._trimmer is not None:
+            if self._trimmer is not None and self._trimmer.is_due:
                 await self._trim(self._trimmer)
 
-            is_balanced = len(self.partitions) == len(assigned)
-            await self._sleep(client.ticker, seconds_until_turn(self.label, self._interval) if is_balanced else 0.0)
+            await self._sleep(seconds_until_turn(self.label, self._interval))
+
+    def _rebalance(self, client: ConsumerClient, members: frozenset[bytes], partition_count: int) -> None:
+        if self._assigned_for != (self._member, members, partition_count):
+            self._assigned = assigned_partitions(self._member, [name.decode() for name in members], partition_count)
+            self._assigned_for = self._member, members, partition_count
+
+        for number in self.partitions.keys() - self._assigned:
+            self.partitions[number].retire()
+        for number in self._assigned - self.partitions.keys():
+            self._start_partition(client, number)
 
     def _current_partition_count(self, previous: int) -> int:
         """Return the number of partitions as of the last heartbeat. Raises `BrokerUnavailable` if it has fallen."""
@@ -192,28 +209,43 @@ class Membership(Presence):
         except (*CLIENT_ERRORS, BrokerUnavailable) as error:  # untrimmed entries do no harm
             logger.warning("cannot trim topic '%s'; retrying later: %s", self._topic, error_text(error))
 
-    async def _heartbeat(self, servers: Servers) -> Sequence[str]:
-        """Send a heartbeat, and return the live consumers in the order in which they joined."""
+    async def _heartbeat(self, servers: Servers) -> frozenset[bytes]:
+        """Send a heartbeat, and return the names of the live consumers."""
         members, declaration = await self._announce(servers, self._keys.config, self._keys.groups)
         await self._check_declaration(servers, declaration)
-        return sorted(name.decode() for name in members)
+        return frozenset(members)
 
     async def _announce(self, servers: Servers, *topic_keys: str) -> Any:
         """Run `join.lua`, and return its reply."""
         milliseconds = int(max(self._lease, 4 * self._interval) * 1000)
         return await servers.run(JOIN, [self._keys.members(self._group), *topic_keys], [self._member, milliseconds])
 
-    async def _sleep(self, ticker: Ticker, seconds: float) -> None:
-        """Sleep until the first tick after `seconds`, or until the subscription is idle."""
-        deadline = time.monotonic() + seconds
+    async def _sleep(self, seconds: float) -> None:
+        """Sleep for `seconds`, or until `_wake` is called or the subscription is idle. Detect a blocked process."""
+        loop = asyncio.get_running_loop()
+        while seconds > EARLY_SECONDS and not self.is_idle():
+            # Each step ends no later than the next renewal of a lease is due
+            step = min(seconds, seconds_until_turn(self.label, min(TICK_SECONDS, self._lease / 3)))
+            if not self._busy and not self.handed():
+                step = min(step, IDLE_CHECK_SECONDS)
 
-        def is_over(since_last_tick: float) -> bool:
-            if since_last_tick > STALL_FRACTION * self._lease:
+            began = time.monotonic()
+            self._alarm = loop.create_future()
+            timer = loop.call_later(step, self._wake, False)
+            try:
+                is_over = await self._alarm
+            finally:
+                timer.cancel()
+
+            elapsed = time.monotonic() - began
+            if elapsed - step > STALL_FRACTION * self._lease:
                 # Rejoin under a new name, so that this counts as a crash: the handler would block the process again
-                self._member = _new_name()
-            return time.monotonic() >= deadline or self.is_idle()
+                self._member = self._shared.names.new_name(self._topic, self._group)
+            seconds = 0.0 if is_over else seconds - elapsed
 
-        await ticker.sleep_until(is_over)
+    def _wake(self, is_over: bool = True) -> None:
+        if self._alarm is not None and not self._alarm.done():
+            self._alarm.set_result(is_over)
 
     # --- partitions ------------------------------------------------------------------------------------------------
 
@@ -247,6 +279,8 @@ class Membership(Presence):
             await self._back_off(partition, state, began)
         finally:
             del self.partitions[partition.number], self._tasks[partition.number]
+            if partition.retiring and partition.number in self._assigned:  # assigned again while it was being revoked
+                self._wake()
             self.changed.set()
 
     async def _back_off(self, partition: StreamPartition, state: PartitionState, began: float) -> None:
@@ -273,8 +307,3 @@ class Membership(Presence):
         with suppress(*CLIENT_ERRORS, BrokerUnavailable):
             key = self._keys.members(self._group)
             await servers.call(key, "ZREM", key, self._member)
-
-
-def _new_name() -> str:
-    # The timestamp comes first, so that names sort by join time
-    return f"{time.time():015.3f} {socket.gethostname()} {os.getpid()} {uuid.uuid4().hex[:8]}"

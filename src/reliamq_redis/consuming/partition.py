@@ -1,6 +1,6 @@
 """Consumes one partition: acquires its lease, fetches entries, and releases it in a rebalance.
 
-No message is delivered until the previous owner's pending entries are recovered. When `StreamPartition.write` returns,
+No new entry is fetched until the previous owner's pending entries are recovered. When `StreamPartition.write` returns,
 the server has stored every settlement.
 """
 
@@ -9,8 +9,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 
 from redis.exceptions import ResponseError
@@ -21,9 +21,11 @@ from reliamq.parts.presence import REJOIN_SECONDS, Presence
 from reliamq.parts.shares import foreign_message
 from reliamq.runtime.backoff import RetryDelay
 from reliamq.runtime.outage_log import OutageLog
+from reliamq.runtime.read_ahead import buffer_account
+from reliamq.runtime.tasks import keep_until_it_ends
 from reliamq.spi import BrokerUnavailable, Foreign, Message, RejectionReason
-from reliamq_redis.consuming.lease import NEW_ENTRIES, PartitionLease, PartitionLost
-from reliamq_redis.consuming.ticker import seconds_until_turn
+from reliamq_redis.consuming.lease import NEW_ENTRIES, Fetched, PartitionLease, PartitionLost
+from reliamq_redis.consuming.ticks import seconds_until_turn
 from reliamq_redis.consuming.watcher import StreamWatcher, Wakeup
 from reliamq_redis.consuming.window import Grant, StreamWindow, order_of
 from reliamq_redis.settings import RedisSettings
@@ -55,8 +57,9 @@ FRESH_LEASE_SECONDS = 0.1
 MAX_FAILED_READS = 4
 """After this many consecutive error replies to blocking reads, the partition's stream is checked on its own."""
 MAX_NEW_BATCH = 250
+INITIAL_BATCH = 16
 MAX_PENDING_BATCH = 25
-"""Pending entries are fetched in smaller batches than new ones, because their size is not known yet."""
+"""Pending entries are fetched in smaller batches than new ones, because a timeout may have left them pending."""
 FAST_REPLY_FRACTION = 0.25
 """A reply within this fraction of the request timeout doubles the batch size."""
 MAX_FIELDS = 6_900
@@ -77,7 +80,7 @@ class PartitionState:
     """
 
     position: str = "0-0"
-    batch_size: int = MAX_NEW_BATCH
+    batch_size: int = INITIAL_BATCH
     backoff: RetryDelay = field(default_factory=lambda: RetryDelay(first=REJOIN_SECONDS, ceiling=MAX_BACKOFF_SECONDS))
 
 
@@ -129,6 +132,7 @@ class StreamPartition:
         self._wakeup: Wakeup | None = None  # of the latest wait for an entry
         self._expects_entries = True
         self._failed_reads = 0
+        self._recover_after: str | None = "0-0"  # pending entries after this id are not in the window yet
 
     # --- lifecycle -------------------------------------------------------------------------------------------------
 
@@ -142,11 +146,11 @@ class StreamPartition:
             return
 
         self._check_position(grant.position, is_new=grant.is_new)
-        window = StreamWindow(self._group, grant, prefetch=self._settings.prefetch)
+        window = StreamWindow(self._group, grant, buffer_account(), prefetch=self._settings.prefetch)
         try:
-            for entry_id, fields in await self._fetch_pending("0-0"):
-                self._add_entry(window, entry_id.decode(), fields, was_pending=True)
-            window.finish_recovery()
+            # The first write must store all crash counts. The remaining pending entries can wait for room.
+            while self._recover_after is not None and (window.has_room or window.lacks_attempted_entries):
+                await self._recover(window, self._recover_after)
 
             self._window = window  # messages can be delivered from here on
             self._presence.had_share = True
@@ -156,6 +160,7 @@ class StreamPartition:
             await self._release(window)
         finally:  # without a release, the next owner assumes that this consumer crashed with its unsettled messages
             self._window = None
+            window.account.close()
             self._presence.changed.set()
 
     @property
@@ -237,15 +242,23 @@ class StreamPartition:
     async def _fetch_or_wait(self, window: StreamWindow) -> None:
         next_retry_ms = -1
         has_more = False
-        if count := min(window.capacity, self._state.batch_size):
+        has_room = window.has_room
+        if has_room and self._recover_after is not None:
+            await self._recover(window, self._recover_after)
+            self._presence.changed.set()
+            has_more = True
+        elif has_room:
             poll = not self._expects_entries  # this renews the lease, and finds due retries and data loss
             self._expects_entries = True
-            count = 1 if poll else count
 
-            position, entries, next_retry_ms = await self._fetch(NEW_ENTRIES, count, poll=poll)
-            has_more = len(entries) == count
+            if poll:
+                fetched = await self._lease.fetch(NEW_ENTRIES, 1, 1, poll=True)
+            else:
+                fetched = await self._fetch(window, NEW_ENTRIES, min(window.capacity, self._state.batch_size))
+
+            position, entries, next_retry_ms, has_more = fetched
             if order_of(position) > order_of(self._state.position):  # the previous reply was lost
-                entries = await self._fetch_pending(self._state.position)
+                entries = await self._fetch_lost(window)
             self._advance(position, entries)
 
             if entries:
@@ -254,7 +267,7 @@ class StreamPartition:
 
         # Entries for other groups must not pile up unacknowledged. And the server would answer acknowledgements late
         # if they arrived with the next fetch, whereas after them it can fetch while the handlers run.
-        await self.write(renew=not count and self._lease.age > FRESH_LEASE_SECONDS)
+        await self.write(renew=not has_room and self._lease.age > FRESH_LEASE_SECONDS)
         if not has_more:
             await self._wait_for_work(window, next_retry_ms)
 
@@ -280,11 +293,14 @@ class StreamPartition:
         if next_retry_ms >= 0:
             seconds = min(seconds, max(0.005, next_retry_ms / 1000))
 
-        if window.capacity:
-            self._expects_entries = await self._wait_for_entry(seconds)
+        if window.has_room:
+            if self._recover_after is None:
+                self._expects_entries = await self._wait_for_entry(seconds)
         else:
             self.settled.clear()
+            window.on_room = self.settled.set if window.capacity else None  # a delivery frees only bytes
             await wait_for_event(self.settled, seconds)
+            window.on_room = None
             await self.write()  # before the next fetch, as in `_fetch_or_wait`
 
     async def _wait_for_entry(self, seconds: float) -> bool:
@@ -311,13 +327,13 @@ class StreamPartition:
 
     # --- entries ---------------------------------------------------------------------------------------------------
 
-    async def _fetch(
-        self, start: str, count: int, *, poll: bool = False
-    ) -> tuple[str, list[tuple[bytes, Fields]], int]:
-        """Call `PartitionLease.fetch`, and adapt the batch size to how long it took."""
+    async def _fetch(self, window: StreamWindow, start: str, count: int) -> Fetched:
+        """Fetch what fits into the window but at least one entry, and adapt the batch size to how long it took."""
+        size = max(1, window.free_bytes)
         sent_at = time.monotonic()
         try:
-            reply = await self._lease.fetch(start, count, poll=poll)
+            with window.account.reserving(size), self._renewing():
+                reply = await self._lease.fetch(start, count, size)
         except TimeoutError:  # the reply may be too large
             self._state.batch_size = max(1, count // 2)
             raise
@@ -326,22 +342,63 @@ class StreamPartition:
             self._state.batch_size = min(MAX_NEW_BATCH, 2 * self._state.batch_size)
         return reply
 
-    async def _fetch_pending(self, start: str) -> list[tuple[bytes, Fields]]:
-        """Return the group's pending entries after the id `start`."""
-        pending: list[tuple[bytes, Fields]] = []
+    @contextmanager
+    def _renewing(self) -> Iterator[None]:
+        """Keep the lease while a fetch waits behind the large replies of other partitions."""
+        renewal: asyncio.TimerHandle | asyncio.Task[None]
+
+        def start() -> None:
+            nonlocal renewal
+            renewal = asyncio.create_task(self._keep_renewing(), name=self._lease.label)
+            keep_until_it_ends(renewal)
+
+        delay = max(FRESH_LEASE_SECONDS, self._lease.seconds / 3 - self._lease.age)
+        renewal = asyncio.get_running_loop().call_later(delay, start)
+        try:
+            yield
+        finally:
+            renewal.cancel()
+
+    async def _keep_renewing(self) -> None:
+        while self._lease.is_held():
+            try:
+                await self._lease.renew()
+            except PartitionLost:
+                self._lose()
+            except (*CLIENT_ERRORS, BrokerUnavailable) as error:
+                self._retry_log.warning(REQUEST_FAILED, self._lease.label, explain_error(self._settings, error))
+            await asyncio.sleep(max(RETRY_SECONDS, self._lease.seconds / 3 - self._lease.age))
+
+    async def _fetch_pending(self, window: StreamWindow, start: str) -> Fetched:
+        """Return the next batch of the group's pending entries after the id `start`."""
         while True:
             count = min(MAX_PENDING_BATCH, self._state.batch_size)
             try:
-                _, entries, _ = await self._fetch(start, count)
-            except TimeoutError:
+                return await self._fetch(window, start, count)
+            except TimeoutError:  # the next batch is smaller
                 if count == 1 or not self._lease.is_held():
                     raise
-                continue  # with a smaller batch
 
-            pending += entries
-            if len(entries) < count:
-                return pending
-            start = entries[-1][0].decode()
+    async def _fetch_lost(self, window: StreamWindow) -> list[tuple[bytes, Fields]]:
+        """Return the entries that the server has delivered after the remembered position."""
+        lost: list[tuple[bytes, Fields]] = []
+        while True:
+            fetched = await self._fetch_pending(window, lost[-1][0].decode() if lost else self._state.position)
+            lost += fetched.entries
+            if not fetched.has_more:
+                return lost
+
+    async def _recover(self, window: StreamWindow, start: str) -> None:
+        """Add the next batch of the entries that earlier owners have left pending."""
+        fetched = await self._fetch_pending(window, start)
+        for entry_id, fields in fetched.entries:
+            self._add_entry(window, entry_id.decode(), fields, was_pending=True)
+
+        if fetched.has_more:
+            self._recover_after = fetched.entries[-1][0].decode()
+        else:
+            self._recover_after = None
+            window.finish_recovery()
 
     def _add_new_entries(self, window: StreamWindow, entries: list[tuple[bytes, Fields]]) -> None:
         """Move entries that were never delivered before from the list into the window."""

@@ -1,4 +1,4 @@
-"""The connections and timers that the subscriptions of one backend share."""
+"""The connections and names that the subscriptions of one backend share."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from reliamq.runtime.sharing import Shared
-from reliamq_redis.consuming.ticker import Ticker
+from reliamq_redis.consuming.assignment import ConsumerNames
 from reliamq_redis.consuming.watcher import StreamWatcher
 from reliamq_redis.settings import RedisSettings
 from reliamq_redis.wire.pool import open_write_pool
@@ -48,7 +48,6 @@ class ConsumerClient:
 
     servers: Servers
     watcher: StreamWatcher
-    ticker: Ticker
 
 
 class SharedResources:
@@ -60,6 +59,7 @@ class SharedResources:
     """
 
     def __init__(self, settings: RedisSettings) -> None:
+        self.names = ConsumerNames()
         self.client = Shared(partial(_open_client, settings))
         self.write_pool = Shared(partial(open_write_pool, settings, PERMISSION_PROBES))
 
@@ -69,6 +69,6 @@ async def _open_client(settings: RedisSettings) -> AsyncIterator[ConsumerClient]
     async with open_servers(settings) as servers:
         watcher = StreamWatcher(servers)
         try:
-            yield ConsumerClient(servers, watcher, Ticker())
+            yield ConsumerClient(servers, watcher)
         finally:
             await watcher.close()

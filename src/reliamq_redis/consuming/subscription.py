@@ -84,11 +84,12 @@ async def open_subscription(
         ConfigurationError: Retrying cannot help, for example because a permission is missing (`NotPermitted`).
     """
     shared = shared or SharedResources(settings)
-    with suppress(BrokerUnavailable):  # the next `receive` raises it
-        async with shared.write_pool.use():
-            pass
+    with shared.names.registered(topic, group):  # before any wait, so that subscriptions that open together all count
+        with suppress(BrokerUnavailable):  # the next `receive` raises it
+            async with shared.write_pool.use():
+                pass
 
-    membership = Membership(settings, shared, topic, group, lease.total_seconds())
-    subscription = RedisSubscription(membership, group, lease)
-    async with present(membership, subscription.watch(), name=f"{group}@{topic}"):
-        yield subscription
+        membership = Membership(settings, shared, topic, group, lease.total_seconds())
+        subscription = RedisSubscription(membership, group, lease)
+        async with present(membership, subscription.watch(), name=f"{group}@{topic}"):
+            yield subscription

@@ -5,12 +5,13 @@ group, so it needs no lease, and one read serves all groups.
 
 A blocked read cannot be extended: `CLIENT UNBLOCK` needs an administrator's permission, and cancelling the read closes
 its connection. So a stream that no running read covers gets another read, and reads are merged when they time out.
+A read is sent again after each entry, so a few busy streams are split from many quiet ones.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from functools import partial
 from typing import Any
 
@@ -25,6 +26,9 @@ MAX_READS = 8
 """The limit of concurrent reads, and so of their connections, for one server or hash slot."""
 REPLACE_AFTER_SECONDS = 0.01
 """At that limit, a stream waits this long for a read to return. Then a read is cancelled to make room."""
+SPLIT_AFTER_ENTRIES = 32
+MIN_QUIET_STREAMS = 16
+"""A read is split if so many entries came from a few streams, while at least so many other streams had none."""
 FETCH_ROUNDS = 2
 """The rounds of the event loop in which a woken consumer queues its fetch, and the fetch is sent."""
 
@@ -81,6 +85,7 @@ class _StreamGroup:
         self._waiters: dict[str, dict[Wakeup, str]] = {}
         self._uncovered = set[str]()
         self._reads: dict[asyncio.Task[None], Positions] = {}
+        self._busy_reads = set[asyncio.Task[None]]()  # their last reply had entries
         self._tasks = set[asyncio.Task[None]]()  # also has the reads that were cancelled and have not ended yet
         self._scheduled: asyncio.Handle | None = None
 
@@ -100,6 +105,7 @@ class _StreamGroup:
     def stop(self) -> Iterable[asyncio.Task[None]]:
         """Start no more reads, and return the tasks that the caller must end."""
         self._uncovered.clear()
+        self._reads.clear()
         if self._scheduled is not None:
             self._scheduled.cancel()
         return self._tasks
@@ -143,6 +149,9 @@ class _StreamGroup:
             positions |= self._earliest_positions(self._reads.pop(smallest))
             smallest.cancel()
 
+        self._add_read(positions)
+
+    def _add_read(self, positions: Positions) -> None:
         task = asyncio.create_task(self._keep_reading(positions), name="Redis blocking read")
         self._reads[task] = positions
         self._tasks.add(task)
@@ -150,13 +159,22 @@ class _StreamGroup:
 
     async def _keep_reading(self, positions: Positions) -> None:
         task: Any = asyncio.current_task()
+        active: list[str] = []
         try:
             while positions and task in self._reads:  # the client may have swallowed a cancellation
                 if first_ids := await self._read(positions):
+                    self._busy_reads.add(task)
                     self._wake(first_ids, positions)
                     for _ in range(FETCH_ROUNDS):  # the next read is then sent while the server runs the fetch
                         await asyncio.sleep(0)
+
+                    active += first_ids
+                    if len(active) >= SPLIT_AFTER_ENTRIES and task in self._reads:
+                        self._split(positions, set(active))
+                        active.clear()
                 else:
+                    self._busy_reads.discard(task)
+                    active.clear()
                     self._merge(positions)
 
                 if task in self._reads:
@@ -168,6 +186,7 @@ class _StreamGroup:
                         wakeup.set_exception(error)
         finally:
             self._reads.pop(task, None)
+            self._busy_reads.discard(task)
 
     def _wake(self, first_ids: Mapping[str, str], positions: Positions) -> None:
         """Wake the consumers that have not read these entries, and move the read's positions past them."""
@@ -185,9 +204,22 @@ class _StreamGroup:
             else:  # its consumers are busy, and the read would only walk through their backlog
                 del positions[stream]
 
+    def _split(self, positions: Positions, active: Collection[str]) -> None:
+        """Move the quiet streams to a read of their own, unless the entries are spread over many streams."""
+        quiet = [stream for stream in positions if stream not in active]
+        if len(active) <= SPLIT_AFTER_ENTRIES // 2 and len(quiet) >= MIN_QUIET_STREAMS and len(self._reads) < MAX_READS:
+            self._add_read({stream: positions.pop(stream) for stream in quiet})
+
     def _merge(self, positions: Positions) -> None:
-        """After a timeout, end a read that the others make redundant, or else extend it to all streams."""
+        """After a timeout, end a read that the others make redundant, or else extend it to all quiet streams."""
+        # Streams without a waiter stay, because their consumers may just be renewing their leases
+        awaited = self._earliest_positions(positions)
+        own = positions | awaited
         positions.clear()
-        wanted = self._earliest_positions(self._waiters)
-        if not all(self._is_covered(stream, position) for stream, position in wanted.items()):
-            positions |= wanted
+        if not awaited or all(self._is_covered(stream, position) for stream, position in own.items()):
+            return
+
+        for task, others in self._reads.items():
+            if task not in self._busy_reads:
+                own = others | self._earliest_positions(others) | own
+        positions |= own

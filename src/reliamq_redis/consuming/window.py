@@ -7,11 +7,12 @@ and the attempt state that Redis stores.
 from __future__ import annotations
 
 import itertools
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from reliamq.parts.attempts import NONE, Attempts
-from reliamq.parts.window import Entry, Window
+from reliamq.parts.window import Entry, Room, Window
+from reliamq.runtime.read_ahead import Account
 from reliamq.spi import Message, Retry
 from reliamq_redis.wire.records import fields_of, format_attempts, order_of
 
@@ -19,8 +20,6 @@ __all__ = ["Changes", "Grant", "StreamEntry", "StreamWindow", "order_of"]
 
 MAX_WINDOW_BYTES = 16 * 1024 * 1024
 """Fetching pauses while the buffered messages exceed this size."""
-INITIAL_BATCH = 16
-"""How many entries are fetched while their size is unknown."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,10 +82,17 @@ class Changes:
 
 
 class StreamWindow(Window[Message]):
-    """Holds up to `prefetch` pending entries of one partition, and collects the changes to write."""
+    """Holds up to `prefetch` pending entries of one partition, and collects the changes to write.
 
-    def __init__(self, group: str, grant: Grant, *, prefetch: int) -> None:
+    Attributes:
+        account: The window's part of the process's read-ahead budget.
+        on_room: Called if the window has room after messages were taken for delivery.
+    """
+
+    def __init__(self, group: str, grant: Grant, account: Account, *, prefetch: int) -> None:
         super().__init__()
+        self.account = self._account = account
+        self.on_room: Callable[[], object] | None = None
         self._group = group
         self._grant = grant
         self._prefetch = prefetch
@@ -95,7 +101,6 @@ class StreamWindow(Window[Message]):
         self._recorded = set(grant.attempts)  # ids that may have attempt state on the server
         self._positions = itertools.count(1)
         self._pending_count = 0
-        self._largest = 0
 
         self._changed: dict[str, StreamEntry] = {}
         self._unwritten = Changes()
@@ -105,10 +110,27 @@ class StreamWindow(Window[Message]):
     @property
     def capacity(self) -> int:
         """How many entries may be fetched now (C10)."""
-        if self._kept_bytes >= MAX_WINDOW_BYTES:
-            return 0
-        fitting = (MAX_WINDOW_BYTES - self._kept_bytes) // self._largest if self._largest else INITIAL_BATCH
-        return min(max(1, fitting), max(0, self._prefetch - self._pending_count))
+        return max(0, self._prefetch - self._pending_count)
+
+    @property
+    def free_bytes(self) -> int:
+        """How many bytes may be fetched now. Unless this is 0, one entry may be fetched whatever its size."""
+        return max(0, min(MAX_WINDOW_BYTES - self._kept_bytes, self.account.room))
+
+    @property
+    def has_room(self) -> bool:
+        return self._pending_count < self._prefetch and (not self._kept_bytes or self.free_bytes > 0)
+
+    @property
+    def lacks_attempted_entries(self) -> bool:
+        """Whether a pending entry with stored attempt state has not been added yet."""
+        return bool(self._restored)
+
+    def take(self, room: Room[Message], *, now: float) -> Sequence[Entry[Message]]:
+        taken = super().take(room, now=now)
+        if self.on_room is not None and self.has_room:
+            self.on_room()
+        return taken
 
     def add_new(self, message: Message, entry_id: str) -> None:
         """Add the first delivery of a valid entry that carries no attempt state. This is the fast path."""
@@ -151,8 +173,6 @@ class StreamWindow(Window[Message]):
         entry.rewritable = rewritable
 
         self._pending_count += 1
-        if entry.size > self._largest:
-            self._largest = entry.size
         return entry
 
     def _may_have_crashed(self, entry_id: str, stored: Attempts | None) -> bool:

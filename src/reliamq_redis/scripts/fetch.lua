@@ -1,10 +1,10 @@
 -- Renew a partition's lease, append its due postponed retries to the stream, and read entries.
 -- KEYS: the stream, the partition's state hash, the due times of postponed retries, their entries.
 -- ARGV: the consumer group, the fencing token, the lease in milliseconds, the last write number that the consumer has
--- seen, the start id ('>' for new entries), the maximum number of entries.
+-- seen, the start id ('>' for new entries), the maximum number of entries, the bytes after which reading stops.
 -- Returns false if another consumer owns the partition, or if that write was lost in a failover. Otherwise: the
 -- group's last delivered id before this call; the entries; the milliseconds until the next postponed retry (-1 if there
--- is none); the number of this write (0 if no entry was read).
+-- is none); the number of this write (0 if no entry was read); 1 if a limit was reached, so there may be more entries.
 local state = redis.call('HMGET', KEYS[2], 'token', 'writes')
 if state[1] ~= ARGV[2] or tonumber(state[2] or 0) < tonumber(ARGV[4]) then
   return false
@@ -28,7 +28,30 @@ for _, info in ipairs(redis.call('XINFO', 'GROUPS', KEYS[1])) do
     position = info[8]
   end
 end
-local read = redis.call('XREADGROUP', 'GROUP', ARGV[1], 'lane', 'COUNT', ARGV[6], 'STREAMS', KEYS[1], ARGV[5])
+-- XREADGROUP has no limit in bytes and cannot be undone. So read one entry, and then in steps that would also fit if
+-- small entries were followed by large ones.
+local entries, start, limit, bytes = {}, ARGV[5], tonumber(ARGV[6]), tonumber(ARGV[7])
+local step, largest, has_more = 1, 65536, true
+while has_more and #entries < limit and bytes > 0 do
+  local read = redis.call('XREADGROUP', 'GROUP', ARGV[1], 'lane', 'COUNT', step, 'STREAMS', KEYS[1], start)
+  local page = read and read[1][2] or {}
+  for _, entry in ipairs(page) do
+    local fields, size = entry[2] or {}, 0  -- a deleted entry has no fields
+    for place = 2, #fields, 2 do
+      size = size + #fields[place]
+    end
+    if size > largest then
+      largest = size
+    end
+    bytes = bytes - size
+    entries[#entries + 1] = entry
+  end
+  has_more = #page == step
+  if has_more and start ~= '>' then
+    start = page[step][1]
+  end
+  step = math.max(1, math.min(limit - #entries, math.floor(bytes / largest)))
+end
 local left = -1
 local first = redis.call('ZRANGE', KEYS[3], 0, 0, 'WITHSCORES')
 if first[2] then
@@ -36,6 +59,5 @@ if first[2] then
 end
 -- A fetch counts as a write. If a restore undoes it, the consumer's acknowledgements must be rejected, because new
 -- entries may reuse the same ids.
-local entries = read and read[1][2] or {}
 local written = #entries > 0 and redis.call('HINCRBY', KEYS[2], 'writes', 1) or 0
-return {position, entries, left, written}
+return {position, entries, left, written, has_more and 1 or 0}

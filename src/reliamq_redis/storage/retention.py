@@ -39,15 +39,18 @@ class Trimmer:
         self._next_run = time.monotonic() + self._interval
         self._stall_throttle = LogThrottle(STALL_SECONDS)
 
+    @property
+    def is_due(self) -> bool:
+        """Whether the interval has elapsed since the last run."""
+        return time.monotonic() >= self._next_run
+
     async def run(self, partition_numbers: Collection[int], groups: Collection[str]) -> None:
-        """Trim partitions if the interval has elapsed. Raises the errors of `Servers.call`.
+        """Trim partitions. Raises the errors of `Servers.call`.
 
         Args:
             partition_numbers: The partitions.
             groups: The topic's declared groups, just read from the server.
         """
-        if time.monotonic() < self._next_run:
-            return
         self._next_run = time.monotonic() + self._interval
 
         for partition_number in partition_numbers:

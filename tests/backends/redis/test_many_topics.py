@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from datetime import timedelta
@@ -179,4 +180,43 @@ async def test_all_subscriptions_recover_from_lost_connections(broker: Restorabl
         broker.server("CLIENT", "KILL", "TYPE", "normal")
         await anyio.sleep(0.1)
 
+        await consumers.deliver(consumers.topics, [f"after {number}" for number in range(3 * PARTITIONS)])
+
+
+@pytest.mark.full
+async def test_the_connections_of_a_burst_are_closed(broker: RestorableRedis, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("reliamq_redis.wire.connections.MAX_UNUSED_SECONDS", 0.5)
+    monkeypatch.setattr("reliamq_redis.consuming.watcher.BLOCK_SECONDS", 0.2)
+    consumers = Consumers(broker, 10)
+    before = connections(broker)
+
+    async with consumers.running():
+        await consumers.deliver(consumers.topics, [f"burst {number}" for number in range(2 * PARTITIONS)])
+        await eventually(lambda: connections(broker) - before <= 5)  # two are the publisher's
+        await consumers.deliver(consumers.topics, ["after"])
+
+
+@pytest.mark.full
+async def test_a_message_of_a_busy_topic_does_not_repeat_the_read_of_quiet_topics(
+    broker: RestorableRedis, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("reliamq_redis.consuming.watcher.BLOCK_SECONDS", 1.0)
+    consumers = Consumers(broker, 10)
+    busy = consumers.topics[:1]
+    numbers = itertools.count()
+
+    async def sends_few_long_reads() -> bool:
+        broker.server("SLOWLOG", "RESET")
+        for _ in range(20):
+            await consumers.deliver(busy, [str(next(numbers))])
+
+        commands = [entry[3] for entry in broker.server("SLOWLOG", "GET", 100_000)]
+        return sum(command[0] == b"XREAD" and len(command) > 30 for command in commands) < 5
+
+    async with consumers.running():
+        await consumers.deliver(consumers.topics, ["before"])
+        await eventually(lambda: broker.server.info()["blocked_clients"] == 1)
+        broker.server("CONFIG", "SET", "slowlog-log-slower-than", 0, "slowlog-max-len", 100_000)
+
+        await eventually(sends_few_long_reads)
         await consumers.deliver(consumers.topics, [f"after {number}" for number in range(3 * PARTITIONS)])

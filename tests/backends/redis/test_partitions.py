@@ -103,7 +103,7 @@ async def test_entries_from_a_lost_reply_are_delivered_in_order(servers: RedisSe
                 fetch.text,
                 4,
                 *(keys.stream, keys.state, keys.delayed, keys.waiting),
-                *("g", token, 30_000, 0, ">", 20),
+                *("g", token, 30_000, 0, ">", 20, 1 << 20),
             )
         await consumer.settle([Ack(delivery) for delivery in deliveries])
         while len(deliveries) < 30:

@@ -110,19 +110,19 @@ async def test_an_old_acknowledgement_does_not_remove_a_new_entry_with_the_same_
         assert await lease.acquire()
         broker.snapshot()
         broker.server("XADD", "invoices", "1-0", "number", "lost")
-        await lease.fetch(NEW_ENTRIES, 10)
+        await lease.fetch(NEW_ENTRIES, 10, 1 << 20)
 
         await anyio.to_thread.run_sync(broker.restore)
         broker.server("XADD", "invoices", "1-0", "number", "new")
         with suppress(PartitionLost):
-            await lease.fetch(NEW_ENTRIES, 10)
+            await lease.fetch(NEW_ENTRIES, 10, 1 << 20)
         with suppress(PartitionLost):
             await lease.write(Changes(acknowledged=["1-0"]))
 
         lease = PartitionLease(servers, keys, "member", 60, "invoices")
         assert await lease.acquire()
-        _, pending, _ = await lease.fetch("0-0", 10)
-        _, unread, _ = await lease.fetch(NEW_ENTRIES, 10)
+        _, pending, *_ = await lease.fetch("0-0", 10, 1 << 20)
+        _, unread, *_ = await lease.fetch(NEW_ENTRIES, 10, 1 << 20)
 
     assert [fields for _, fields in (*pending, *unread)] == [[b"number", b"new"]]
 

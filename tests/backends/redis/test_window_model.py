@@ -19,6 +19,7 @@ from hypothesis import given, settings, strategies as st
 from redis import Redis
 
 from reliamq.parts.window import Entry
+from reliamq.runtime.read_ahead import Account, Budget
 from reliamq.spi import Delivery, Message, Retry
 from reliamq_redis.catalog.names import PartitionKeys
 from reliamq_redis.consuming.window import Changes, Grant, StreamWindow, order_of
@@ -90,7 +91,9 @@ class Stream(PartitionModel[Message]):
 
     def run_fetch(self, token: int, start: str, count: int) -> Any:
         keys = self.keys
-        return self.run(FETCH, [keys.stream, keys.state, keys.delayed, keys.waiting], token, FOREVER, 0, start, count)
+        return self.run(
+            FETCH, [keys.stream, keys.state, keys.delayed, keys.waiting], token, FOREVER, 0, start, count, 1 << 30
+        )
 
     def run_write(self, token: int, changes: Changes, *, last: bool) -> bool:
         keys = self.keys
@@ -156,14 +159,14 @@ class Stream(PartitionModel[Message]):
         known = {n.decode(): parse_attempts(t.decode()) for n, t in zip(attempts[::2], attempts[1::2], strict=True)}
         self.reached = position.decode()
         grant = Grant(False, self.reached, bool(died), possible_poison.decode(), known, (WALL_AHEAD, WALL_AHEAD))
-        self.window = StreamWindow("g", grant, prefetch=PREFETCH)
+        self.window = StreamWindow("g", grant, Account(Budget(1 << 30)), prefetch=PREFETCH)
         self.add_fetched(self.pending("0-0"), was_pending=True)
         self.window.finish_recovery()
 
     def pending(self, start: str) -> list[Any]:
         entries: list[Any] = []
         while True:
-            _, page, _, _ = self.run_fetch(self.token, start, FETCHED)
+            _, page, *_ = self.run_fetch(self.token, start, FETCHED)
             entries += page
             if len(page) < FETCHED:
                 return entries
@@ -174,7 +177,7 @@ class Stream(PartitionModel[Message]):
         if not (capacity := min(self.window.capacity, FETCHED)):
             return
         self.make_due()
-        position, entries, _, _ = self.run_fetch(self.token, ">", capacity)
+        position, entries, *_ = self.run_fetch(self.token, ">", capacity)
         if not replied:
             return
         if order_of(position.decode()) > order_of(self.reached):
