@@ -138,6 +138,7 @@ class Worker:
             # Before the guards, whose task group would wrap a ConfigurationError in an exception group
             with otel.quiet():
                 await self._start_polling_pauses(stack)
+                await self._start_notifying(stack)
                 await self._start_extensions(stack)
 
             # Outside `quiet`, because SQLAlchemy's instrumentation skips engines that are created inside it
@@ -208,6 +209,21 @@ class Worker:
         await stack.enter_async_context(polling_pauses(self._databases, self._pause_states, monitor.record_response))
         if not url.startswith("sqlite"):  # a local file is equally reachable for every worker
             await stack.enter_async_context(monitor.running(url))
+
+    async def _start_notifying(self, stack: AsyncExitStack) -> None:
+        """Announce the messages that handlers add on the shared connection, which the poll for pauses keeps open."""
+        settings = self._settings
+        url = settings.database or ""
+        if not url.startswith("postgres") or self._databases.has_tenants or not self._environment.polls_pauses:
+            return
+
+        from reliamq.outbox.wakeup import is_turned_off  # it loads SQLAlchemy
+        from reliamq.outbox.wakeup.forwarder import Forwarder
+
+        if not is_turned_off(settings.relay):
+            engine = await self._databases.loop_engine("the outbox")
+            forwarder = Forwarder(engine, url, settings.tables, is_required=settings.relay.listen, waits_for_jobs=False)
+            await stack.enter_async_context(forwarder.running())
 
     async def _start_extensions(self, stack: AsyncExitStack) -> None:
         context = WorkerContext(

@@ -133,6 +133,30 @@ async def test_an_insert_on_the_users_own_connection_is_announced(postgresql_url
         assert await count_notifications(relay) in (1, 2)
 
 
+async def test_a_worker_notifies_without_a_connection_for_that(postgresql_url: str) -> None:
+    shop = Shop(postgresql_url)
+    async with shop.app, fake_relay(postgresql_url) as relay, running(shop.app.run_worker):
+        await eventually(lambda: shop.app.health().ready)
+        await shop.commit()
+
+        assert await count_notifications(relay) == 1
+        assert not await sql(postgresql_url, SENDERS)
+
+
+async def test_a_quiet_producer_need_not_reconnect(postgresql_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("reliamq.outbox.wakeup.sender.CHECK_SECONDS", 0.05)
+    monkeypatch.setattr("reliamq.outbox.wakeup.sender.IDLE_SECONDS", 0)
+    shop = Shop(postgresql_url)
+    checking = f"{SESSIONS} pid <> pg_backend_pid() AND query ~ '{LISTENER_NAME}'"
+    async with shop.app, fake_relay(postgresql_url) as relay:
+        await shop.commit()
+        assert await count_notifications(relay) == 1
+        sender = await eventually(lambda: sql(postgresql_url, checking))
+
+        await shop.commit()
+        assert [found.pid async for found in relay.notifies(timeout=TIMEOUT_SECONDS, stop_after=1)] == sender
+
+
 async def test_listen_false_turns_off_both_ends(postgresql_url: str) -> None:
     shop = Shop(postgresql_url, listen=False)
     async with shop.running():

@@ -62,7 +62,7 @@ async def run_when_elected(
     async with share_engine(url) as shared, open_engine(url, pool_size=1) as own:
         slots = Slots(shared.engine, own, tables, deployment)
         election = _Election(slots, health)
-        forwarder = Forwarder(shared.engine, url, tables)
+        forwarder = Forwarder(shared.engine, url, tables, is_required=True, waits_for_jobs=True)
 
         async def end_term(has_ended: anyio.Event) -> None:
             await _until(stop, election.wait_until_replaced())

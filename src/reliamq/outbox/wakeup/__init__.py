@@ -1,7 +1,7 @@
 """Wakes idle relays when a transaction has committed messages.
 
     commit ─► a relay in this process, if there is one
-           └► sender ─► NOTIFY on PostgreSQL ─► listener ─► the relays of other processes
+           └► sender or forwarder ─► NOTIFY on PostgreSQL ─► listener ─► the relays of other processes
 
 This only reduces latency. Relays also poll, and so find the messages of a commit whose notification was lost.
 """

@@ -1,6 +1,6 @@
 """Notifies the relays of other processes through a connection that this process keeps open anyway.
 
-It takes the place of the sender, which needs a connection of its own, and has to reopen it after a quiet period.
+In a worker and a standby relay, it takes the place of the sender, which needs a connection of its own.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from math import inf
 from sqlalchemy import func, select
 from sqlalchemy.ext.asyncio import AsyncEngine
 
+from reliamq.database.connecting import IS_BEHIND_POOLER
 from reliamq.outbox.autocommit import Autocommit
 from reliamq.outbox.wakeup.channel import channel_of
 from reliamq.outbox.wakeup.local import Wakeup
@@ -41,11 +42,18 @@ class Forwarder:
         engine: The shared engine of the PostgreSQL database.
         url: That database, as the settings name it.
         tables: The prefix and schema of the outbox.
+        is_required: Whether to notify through a pooler too.
+        waits_for_jobs: Whether to wait for the connection of a maintenance job, instead of opening another one.
     """
 
-    def __init__(self, engine: AsyncEngine, url: str, tables: TableSettings) -> None:
+    def __init__(
+        self, engine: AsyncEngine, url: str, tables: TableSettings, *, is_required: bool, waits_for_jobs: bool
+    ) -> None:
         self.url = url
         self.tables = tables
+        self._engine = engine
+        self._is_useful = True if is_required else None  # None until a connection shows whether there is a pooler
+        self._waits_for_jobs = waits_for_jobs
         self._autocommit = Autocommit(engine)
         self._statement = select(func.pg_notify(channel_of(tables), ""))
         self._wakeup = Wakeup(tables)
@@ -70,7 +78,7 @@ class Forwarder:
 
     async def _run(self) -> None:
         pause = MIN_PAUSE_SECONDS
-        while True:
+        while self._is_useful is not False:
             await self._wakeup.wait()
             await asyncio.sleep(pause if await self._send(TIMEOUT_SECONDS) else RETRY_SECONDS)
 
@@ -84,12 +92,21 @@ class Forwarder:
         started = time.monotonic()
         is_sent = True
         try:
-            with low_priority():
-                async with asyncio.timeout(seconds), self._autocommit.connect() as connection:
-                    await connection.execute(self._statement)
+            with low_priority(when=self._waits_for_jobs):
+                async with asyncio.timeout(seconds):
+                    await self._execute()
         except Exception as error:  # the caller has committed already
             is_sent = False
             self._outage_log.warning("cannot notify the relays, so they poll for messages: %s", summarize_error(error))
 
         self._sent_at = started
         return is_sent
+
+    async def _execute(self) -> None:
+        if self._is_useful is None:
+            async with self._engine.connect() as inspected:
+                self._is_useful = not inspected.info[IS_BEHIND_POOLER]
+
+        if self._is_useful:
+            async with self._autocommit.connect() as connection:
+                await connection.execute(self._statement)

@@ -16,8 +16,6 @@ from math import inf
 from typing import Any, Protocol
 from weakref import WeakKeyDictionary
 
-from sqlalchemy import Engine
-
 from reliamq.database import open_sync_engine
 from reliamq.database.connecting import IS_BEHIND_POOLER
 from reliamq.outbox.wakeup.channel import HAS_LISTENER, HAS_SPARE_CONNECTIONS, NO_SPARE_CONNECTIONS, channel_of
@@ -36,7 +34,10 @@ MAX_PAUSE_SECONDS = 0.016
 CHECK_SECONDS = 4.0
 """How often a sender checks that its connection is still wanted. DROP DATABASE waits five seconds for it to close."""
 IDLE_SECONDS = 45.0
-"""The connection is closed, and the thread ends, after this long without a commit."""
+"""With tenants, the connection is closed, and the thread ends, after this long without a commit.
+
+Otherwise it stays open, because a quiet relay polls rarely, and the next message would wait for a new connection.
+"""
 FORK_WAIT_SECONDS = 2.0
 RECONNECT_DELAYS = {"first": 0.5, "ceiling": 30.0}
 
@@ -64,7 +65,7 @@ class Sender:
         self.url = url
         self.tables = tables
         self._is_required = is_required
-        self._engine: Engine | None = None
+        self._has_tenants = False
 
         self._changed = threading.Condition(threading.Lock())
         self._locations: set[str] = set()
@@ -89,6 +90,7 @@ class Sender:
 
         with self._changed:
             self._locations.add(location)
+            self._has_tenants = self._has_tenants or bool(location)
             self._repeat_at = max(self._repeat_at, now + repeat_after)
             self._is_closing = False
             if now + delay < self._due_at:
@@ -144,12 +146,7 @@ class Sender:
 
     def _connect_and_send(self) -> str | None:
         """Send notifications until the sender is idle or closed. Otherwise, return why it has stopped."""
-        if self._engine is None:
-            # A closed engine pools no connections. It is reused, because its first connection takes much longer
-            with open_sync_engine(self.url, pool_size=1) as engine:
-                self._engine = engine
-
-        with self._engine.connect() as connection:
+        with open_sync_engine(self.url, pool_size=1) as engine, engine.connect() as connection:
             is_behind_pooler = connection.info[IS_BEHIND_POOLER]
             if is_behind_pooler and not self._is_required:
                 return "the database is behind a pooler"
@@ -169,7 +166,7 @@ class Sender:
         return None
 
     def _is_done(self, idle_at: float) -> bool:
-        return not self._locations and (self._is_closing or time.monotonic() >= idle_at)
+        return not self._locations and (self._is_closing or (self._has_tenants and time.monotonic() >= idle_at))
 
     def _send_until(self, cursor: Any, deadline: float) -> bool:
         """Send notifications as they become due, and return whether there were any."""
