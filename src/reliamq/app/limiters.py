@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
+from contextlib import AsyncExitStack
 from functools import partial
 
 from reliamq.app.guards import Guards
@@ -19,17 +20,15 @@ CONNECTIONS = "transaction"
 
 
 class Limiters:
-    """The limiters of one worker: one for the connections to each database, and one for the threads of each guard.
-
-    Attributes:
-        by_database: The limiters for connections that have been used so far, by URL.
-    """
+    """The limiters of one worker: one for the connections to each database, and one for the threads of each guard."""
 
     def __init__(self, guards: Guards) -> None:
         self._settings = guards.settings
         self._scope = guards.databases.scope
+        self._databases = guards.databases
+        self._budgets = AsyncExitStack()
         self._has_inbox = guards.has_inbox
-        self.by_database: dict[str, FairLimiter] = {}
+        self._by_database: dict[str, FairLimiter] = {}
 
         uses = {
             (resource, handler.topic.name, handler.group)
@@ -45,10 +44,22 @@ class Limiters:
 
     def connections(self, url: str) -> FairLimiter:
         """Return the limiter for all transactions of handlers in one database, whichever pool they use."""
-        if url not in self.by_database:
-            size = 1 if url.startswith("sqlite") else self._settings.database_pool_size
-            self.by_database[url] = FairLimiter(size, self._subscriptions[CONNECTIONS])
-        return self.by_database[url]
+        if url not in self._by_database:
+            self._by_database[url] = self._create_for_database(url)
+        return self._by_database[url]
+
+    def _create_for_database(self, url: str) -> FairLimiter:
+        from reliamq.stores.connection_budget import ConnectionBudget  # it loads SQLAlchemy
+
+        size = 1 if url.startswith("sqlite") else self._settings.database_pool_size
+        limiter = FairLimiter(size, self._subscriptions[CONNECTIONS])
+        budget = ConnectionBudget(url, limiter, partial(self._databases.shrink_handler_pools, url))
+        self._budgets.push_async_callback(budget.aclose)
+        return limiter
+
+    async def aclose(self) -> None:
+        """Stop following the servers' free connections."""
+        await self._budgets.aclose()
 
     def slots_of(self, handler: Handler, *, record_wait: Callable[[float], None]) -> tuple[Slots, Slots]:
         """Return the slots for a handler, and those for its external call."""

@@ -146,6 +146,7 @@ class Worker:
                 self._backend, partial(self._guards.open, self._maintenance), stop=self._stop
             )
             guards = await stack.enter_async_context(opening_guards)
+            stack.push_async_callback(self._limiters.aclose)
             stack.enter_context(otel.quiet())
 
             rate_limits = await stack.enter_async_context(

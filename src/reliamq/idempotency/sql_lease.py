@@ -6,6 +6,7 @@ a worker crashes, its lease is no longer renewed, and expires.
 
 from __future__ import annotations
 
+from contextlib import AbstractAsyncContextManager
 from datetime import timedelta
 from typing import Any
 
@@ -56,7 +57,7 @@ class SqlLeaseStore:
         query = select(table.c.token, table.c.done, table.c.result, (table.c.until - now_seconds()).label("left"))
 
         try:
-            async with self._engine.begin() as connection:
+            async with self._begin(is_holder=False) as connection:
                 row = (await connection.execute(query.filter_by(**key).with_for_update())).one_or_none()
                 if row is None:
                     token = next_token()
@@ -87,7 +88,7 @@ class SqlLeaseStore:
             return True
 
         # The reply to an earlier commit may have been lost, so a repeated call with the same grant returns True too
-        async with self._engine.begin() as connection:
+        async with self._begin(is_holder=True) as connection:
             return await self._touch_if_done(connection, grant.identity, grant.token)
 
     async def _touch_if_done(self, connection: AsyncConnection, identity: ProcessedId, token: int) -> bool:
@@ -105,10 +106,14 @@ class SqlLeaseStore:
         held = update(table).filter_by(**key_of(grant.identity), token=grant.token).where(table.c.done.is_(False))
 
         async def change() -> bool:
-            async with self._engine.begin() as connection:
+            async with self._begin(is_holder=True) as connection:
                 return bool((await connection.execute(held.values(**values))).rowcount)
 
         return await retry_on_conflict(change)
+
+    def _begin(self, *, is_holder: bool) -> AbstractAsyncContextManager[AsyncConnection]:
+        """Begin a transaction. `is_holder` says whether the caller already has its lease."""
+        return self._engine.begin()
 
     def _deadlines(self, seconds: float) -> dict[str, Any]:
         return {"until": now_seconds() + seconds, "expires_at": now_seconds() + seconds + self._remember}

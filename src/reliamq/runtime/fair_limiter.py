@@ -59,11 +59,13 @@ class FairLimiter:
     Attributes:
         capacity: The initial limit, which is also the highest.
         in_use: How many slots are held. It can exceed a limit that was just lowered.
+        on_wait: Called whenever a task has to wait for a slot.
     """
 
     def __init__(self, limit: int, subscriptions: int) -> None:
         self.capacity = limit
         self.in_use = 0
+        self.on_wait: Callable[[], None] | None = None
         self._limit = limit
         self._subscriptions = subscriptions
         self._grants = 0
@@ -107,6 +109,8 @@ class FairLimiter:
         user.waiters.insert(0 if is_urgent else len(user.waiters), granted)
         self._waiting[user] = None
         self._serve(time.monotonic())
+        if self.on_wait is not None and not granted.done():
+            self.on_wait()
 
         try:
             return await granted

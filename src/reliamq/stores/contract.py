@@ -272,6 +272,10 @@ class Databases(ABC):
         """
 
     @abstractmethod
+    async def shrink_handler_pools(self, url: str, seconds: float) -> None:
+        """Close the connections of `open_inbox` to a database that have been unused for this long, except the last."""
+
+    @abstractmethod
     def native_guard(self, inbox: EffectGuard, connection_class: str) -> EffectGuard:
         """Return the guard that passes native connections to effects, for a result of `open_inbox`."""
 

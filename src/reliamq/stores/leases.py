@@ -49,15 +49,10 @@ async def open_lease_store(settings: Settings) -> AsyncIterator[IdempotencyStore
         async with _lease_server(settings, settings.leases).idempotency_store(remember=remember) as store:
             yield store
     else:
-        from reliamq.database.idle_transactions import end_idle_transactions
-        from reliamq.database.planner import always_use_indexes
-        from reliamq.database.shrinking import open_shrinking_engine
-        from reliamq.idempotency import SqlLeaseStore
+        from reliamq.stores.database_leases import open_database_leases
 
-        async with open_shrinking_engine(require_database(settings, 'effects="lease"')) as engine:
-            end_idle_transactions(engine)
-            always_use_indexes(engine)
-            yield SqlLeaseStore(engine, remember=remember, tables=settings.tables)
+        async with open_database_leases(require_database(settings, 'effects="lease"'), settings) as store:
+            yield store
 
 
 @asynccontextmanager

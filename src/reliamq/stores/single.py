@@ -40,6 +40,7 @@ class SingleDatabase(Databases):
     has_tenants = False
 
     _session_source: SessionSource | None = None
+    _handler_pools: Database | None = None
 
     async def prepare(self, create_tables: Callable[[], Awaitable[None]]) -> None:
         if self.has_outbox:
@@ -109,6 +110,7 @@ class SingleDatabase(Databases):
         from reliamq.idempotency.inbox import add_native_drivers
 
         async with self._open_database('effects="transaction"') as database:
+            self._handler_pools = database
             engine = await database.session_engine()
             sync_engine = database.sync_engine() if in_threads else None
             sources = {name: await database.native_source(name) for name in connection_classes}
@@ -123,6 +125,10 @@ class SingleDatabase(Databases):
                 guard.commits.engine = self._shared
 
             yield add_native_drivers(guard, sources)
+
+    async def shrink_handler_pools(self, url: str, seconds: float) -> None:
+        if self._handler_pools is not None:  # Django has its own connections
+            await self._handler_pools.close_idle(seconds, keep=1)
 
     def native_guard(self, inbox: EffectGuard, connection_class: str) -> EffectGuard:
         from reliamq.idempotency.native_guard import NativeGuard

@@ -153,6 +153,11 @@ class TenantDatabases(Databases):
         finally:
             await guard.close()
 
+    async def shrink_handler_pools(self, url: str, seconds: float) -> None:
+        for database in {tenant_db.database for tenant_db in self._directory.current.values()}:
+            if database.url == url:
+                await database.close_idle(seconds, keep=1)
+
     def native_guard(self, inbox: EffectGuard, connection_class: str) -> EffectGuard:
         return TenantNativeGuard(cast("TenantTransactions", inbox), connection_class)
 

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import uuid
 from collections.abc import Iterator
 from typing import Any
 
 import psycopg
 import pytest
+from sqlalchemy import make_url
 
 from tests.support.servers.cluster import free_ports
 from tests.support.servers.postgresql import PostgresqlServer, run_postgresql, run_standby
+from tests.support.tenants import sql
 
 PORTS = range(16_000, 17_000)
 WAITING = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
@@ -72,3 +75,17 @@ def pair() -> Iterator[Pair]:
     with run_postgresql(port=first) as primary, run_standby(primary, port=second) as standby:
         primary.wait_for_standbys()
         yield Pair(primary, standby)
+
+
+@pytest.fixture
+def limited_url(postgresql_url):
+    """Return the URL for an ordinary role. Connection limits do not apply to a superuser."""
+    role = f"limited_{uuid.uuid4().hex}"
+    with psycopg.connect(postgresql_url) as admin:
+        admin.execute(f"CREATE ROLE {role} LOGIN; GRANT ALL ON SCHEMA public TO {role}")
+    return postgresql_url.replace("://postgres@", f"://{role}@")
+
+
+@pytest.fixture
+def set_limit(postgresql_url, limited_url):
+    return lambda limit: sql(postgresql_url, f"ALTER ROLE {make_url(limited_url).username} CONNECTION LIMIT {limit}")

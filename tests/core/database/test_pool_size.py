@@ -5,7 +5,7 @@ import uuid
 
 import psycopg
 import pytest
-from sqlalchemy import make_url, text
+from sqlalchemy import text
 from sqlalchemy.exc import OperationalError
 from sqlalchemy.ext.asyncio import AsyncSession
 
@@ -23,20 +23,6 @@ each_kind = pytest.mark.parametrize(
     "kind", ["AsyncSession", "asyncpg.Connection", *full("Session", "psycopg.AsyncConnection", "psycopg.Connection")]
 )
 PROCESS_ID = "SELECT pg_backend_pid()"
-
-
-@pytest.fixture
-def limited_url(postgresql_url):
-    """Return the URL for an ordinary role. Connection limits do not apply to a superuser."""
-    role = f"limited_{uuid.uuid4().hex}"
-    with psycopg.connect(postgresql_url) as admin:
-        admin.execute(f"CREATE ROLE {role} LOGIN; GRANT ALL ON SCHEMA public TO {role}")
-    return postgresql_url.replace("://postgres@", f"://{role}@")
-
-
-@pytest.fixture
-def set_limit(postgresql_url, limited_url):
-    return lambda limit: sql(postgresql_url, f"ALTER ROLE {make_url(limited_url).username} CONNECTION LIMIT {limit}")
 
 
 def new_app(url, tenants=None):
