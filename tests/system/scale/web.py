@@ -1,5 +1,6 @@
 """The service's web application. The last release also imports this module."""
 
+import logging
 import os
 
 from fastapi import FastAPI
@@ -9,6 +10,8 @@ from reliamq.fastapi import Outbox, Session, attach
 from tests.system.scale.service import Event, app, topics
 
 INSERT_EVENT = text("INSERT INTO events VALUES (:number)")
+
+logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: %(message)s")
 
 api = FastAPI()
 attach(api, app, worker="apart", relay=os.environ["SCALE_RELAY"])
