@@ -11,14 +11,15 @@ from tests.system.chaos.chain.faults import CHAIN_FAULTS
 from tests.system.chaos.chain.result import ChainResult
 from tests.system.chaos.infrastructure.commands import wait_for
 
-POOL_SIZE = 15
+USABLE_CONNECTIONS = 10
+"""Slow handlers leave up to five of a pool's 15 connections to other subscriptions."""
 STALL_SECONDS = 180
 """Long enough for a lease to expire, a retry of an early message, and two slow rounds of continuous reconciliation."""
 POLL_SECONDS = 2
 
 _FULL_POOLS = f"""
     SELECT client_addr FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND query LIKE 'INSERT INTO effects%'
-    GROUP BY client_addr HAVING count(*) >= {POOL_SIZE}
+    GROUP BY client_addr HAVING count(*) >= {USABLE_CONNECTIONS}
 """
 
 
@@ -58,7 +59,7 @@ class ChainExperiment:
         self.result.seconds = round(time.time() - self.began_at)
 
     def _fill_pools(self):
-        """Send a burst down the chain. Each database stalls until a process has used all connections of its pool."""
+        """Send a burst down the chain. Each database stalls until a process has filled its pool, less the reserve."""
         chain = self._chain
         with ExitStack() as stack:
             stalls = {service: stack.enter_context(_stalled(service)) for service in chain.services}
