@@ -51,6 +51,8 @@ __all__ = ["Membership"]
 logger = logging.getLogger("reliamq.rabbitmq")
 POLL_SECONDS = 0.2
 """How often a consumer checks whether it must leave, while it is not asked for messages or the broker is late."""
+DISCOVERY_SECONDS = 0.3
+"""A new worker with several groups waits this long for the others, instead of first claiming every partition."""
 LEAVE_TIMEOUT_SECONDS = 10.0
 ELECTION_SECONDS = 5.0
 """Time for a leader election. A consumer keeps stalled connections for this much longer than the request timeout."""
@@ -201,6 +203,9 @@ class Membership(Presence):
         heartbeats.add_done_callback(lambda _: self._wakeup.set())
         self._wakeup.set()
         try:
+            if not self._has_worked and self._worker.rank_of(self):
+                await asyncio.sleep(DISCOVERY_SECONDS)
+
             while not self.is_idle():
                 if self._wakeup.is_set():
                     self._wakeup.clear()

@@ -470,7 +470,12 @@ class Channel(ClientChannel):
 
     async def rpc(self, frame: Frame, timeout: float | None = None) -> Any:
         """Send a request and return its reply. `channel.close` has no timeout; see `wire.connection.close_channel`."""
-        return await super().rpc(frame, None if isinstance(frame, commands.Channel.Close) else timeout)
+        try:
+            return await super().rpc(frame, None if isinstance(frame, commands.Channel.Close) else timeout)
+        except asyncio.CancelledError:
+            # aiormq has sent `channel.close`, so a later acknowledgement would be a connection error
+            self.lost = self.lost or "a request got no reply"
+            raise
 
     async def finish(self) -> None:
         """Close the channel without calling the callbacks that were passed to `consume`."""
@@ -489,7 +494,11 @@ class Channel(ClientChannel):
         if self.write_queue.full():  # aiormq then drops its reply, and the broker never frees the channel's number
             reply = ChannelFrame.marshall(self.number, [commands.Channel.CloseOk()])
             self.connection.create_task(self.write_queue.put(reply))
-        await super()._on_close_frame(frame)
+        try:
+            await super()._on_close_frame(frame)
+        finally:
+            # A request that is cancelled now sends `channel.close`, for which the broker would close the connection
+            self.write_queue = asyncio.Queue()
 
     def _handle_closed(self, closing: asyncio.Future[Any]) -> None:
         error = None if closing.cancelled() else closing.exception()

@@ -87,7 +87,7 @@ async def await_reply(
         left = seconds
         while not (await asyncio.wait({request}, timeout=left))[0]:
             if seconds is None or progress_at is None or (left := progress_at() + seconds - time.monotonic()) <= 0:
-                raise TimeoutError
+                raise TimeoutError("the broker did not respond in time")
     finally:
         if not request.done():  # after a timeout or a cancellation, the request must not outlive this call
             await close_in_time(end_tasks({request}), "a request to the broker")

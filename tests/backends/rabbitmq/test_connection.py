@@ -14,7 +14,7 @@ from reliamq.spi import BrokerUnavailable, GroupSpec, TopicSpec
 from reliamq_rabbitmq.catalog.topology import count_partitions, exchange_exists, open_topology
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.storage import open_storage
-from reliamq_rabbitmq.wire.channel import PublishResult
+from reliamq_rabbitmq.wire.channel import ConnectionLost, PublishResult
 from reliamq_rabbitmq.wire.client import Connection
 from reliamq_rabbitmq.wire.connection import close, new_channel, open_connection, translate_errors
 from reliamq_rabbitmq.wire.journal import expired_marker
@@ -101,6 +101,20 @@ async def test_more_channels_than_fit_in_the_write_queue_can_publish_at_once(set
         publishes = [channel.publish([expired_marker("missing")], deadline=deadline()) for channel in channels]
 
         assert await asyncio.gather(*publishes) == [[PublishResult.RETURNED]] * len(channels)
+
+
+async def test_a_cancelled_request_ends_only_its_own_channel(settings: RabbitmqSettings) -> None:
+    async with open_connection(settings, "test") as connection:
+        channel = await new_channel(connection, settings)
+        request = asyncio.create_task(channel.flush(1))
+        while connection.underlying.write_queue.empty():
+            await asyncio.sleep(0)
+        request.cancel()
+        await asyncio.wait({request})
+
+        with pytest.raises(ConnectionLost):
+            await channel.ack([1])
+        assert await exchange_exists(connection, settings, "amq.fanout")
 
 
 @pytest.mark.full

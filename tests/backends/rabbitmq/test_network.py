@@ -27,7 +27,7 @@ from reliamq_rabbitmq.consuming.subscription import open_subscription
 from reliamq_rabbitmq.publisher import open_publisher
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.client import Connection
-from reliamq_rabbitmq.wire.connection import await_reply, open_connection, temporary_channel
+from reliamq_rabbitmq.wire.connection import await_reply, new_channel, open_connection, temporary_channel
 from reliamq_rabbitmq.wire.servers import order_servers
 from tests.backends.rabbitmq.conftest import (
     LEASE,
@@ -525,4 +525,5 @@ async def test_a_cancellation_that_coincides_with_a_refusal_is_not_swallowed(
             is_late = not request.cancel()
             await asyncio.wait({request})
             assert request.cancelled() or is_late, iterations
+            await new_channel(connection, settings)  # other subscriptions still need the connection
             iterations += 1

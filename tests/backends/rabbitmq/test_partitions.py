@@ -92,10 +92,11 @@ async def test_a_declaration_that_has_read_the_old_number_adds_no_old_bindings(
 ) -> None:
     declare_partitions = Topology.declare_partitions
 
-    async def add_partitions_meanwhile(topology: Topology, topic: str, groups: list[str], partitions: int) -> None:
-        await declare_partitions(topology, topic, groups, partitions)
+    async def add_partitions_meanwhile(topology: Topology, topic: str, groups: list[str], partitions: int) -> bool:
+        is_new = await declare_partitions(topology, topic, groups, partitions)
         if partitions == 1:
             await stage.make_backend().add_partitions(topic, 4)
+        return is_new
 
     monkeypatch.setattr(Topology, "declare_partitions", add_partitions_meanwhile)
     await stage.declare()
