@@ -72,6 +72,7 @@ class ConfirmingPublisher:
         self._loop: asyncio.AbstractEventLoop | None = None  # the event loop of these tasks
         self._closed = False
         self._drained = asyncio.Event()
+        self._has_deadlines = asyncio.Event()
 
     # --- callers ---------------------------------------------------------------------------------------------------
 
@@ -97,6 +98,8 @@ class ConfirmingPublisher:
             return publish_in_loop(self.publish, message, deadline, self._loop)
 
         pending = InFlight(message, time.monotonic() + deadline.total_seconds(), loop.create_future())
+        if not self._outstanding:
+            self._has_deadlines.set()
         self._outstanding[pending] = None
         if self._blocked or not self._admit(pending):
             self._blocked.append(pending)
@@ -217,6 +220,10 @@ class ConfirmingPublisher:
         """Fail each message that reaches its deadline."""
         # One task for all messages is cheaper than a timer for each
         while True:
+            if not self._outstanding:
+                self._has_deadlines.clear()
+                await self._has_deadlines.wait()
+
             await anyio.sleep(EXPIRY_CHECK_SECONDS)
             if self._fail_expired(self._outstanding, time.monotonic()):
                 # Expired and cancelled messages would otherwise accumulate behind a stalled route (P6)
