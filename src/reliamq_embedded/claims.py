@@ -17,7 +17,7 @@ from typing import Any
 from reliamq_embedded.chains import recover_expired, rejoin_due_retries, release_owner
 from reliamq_embedded.rows import LEASED, MESSAGE_JSON, WAITING
 
-__all__ = ["Budget", "Claimed", "Member", "claim", "seconds_until_ready"]
+__all__ = ["Budget", "Claimed", "Member", "claim", "find_idle", "seconds_until_ready"]
 
 # CROSS JOIN and INDEXED BY fix the query plans. Without statistics, SQLite may scan all of a group's rows.
 READ_GROUP = """
@@ -36,6 +36,13 @@ READ_GROUP = """
     FROM group_ g
     JOIN topic t ON t.id = g.topic_id
     WHERE g.id = :group AND g.name = :name AND t.name = :topic
+"""
+
+READ_IDLE_GROUPS = """
+    SELECT json_group_array(json_array(g.id, t.name, g.name))
+    FROM group_ g
+    JOIN topic t ON t.id = g.topic_id
+    WHERE g.cursor >= t.last AND NOT EXISTS (SELECT 1 FROM delivery d WHERE d.group_id = g.id)
 """
 
 READ_HEADS = """
@@ -170,6 +177,12 @@ def seconds_until_ready(connection: sqlite3.Connection, member: Member, now: flo
 
     times = [time for time in due_at if time is not None]
     return max(0.0, min(times) - now) if times else None
+
+
+def find_idle(connection: sqlite3.Connection) -> set[tuple[int, str, str]]:
+    """Return the row id, the topic and the name of each group that has no unacknowledged message."""
+    (groups,) = connection.execute(READ_IDLE_GROUPS).fetchone()
+    return {(group, topic, name) for group, topic, name in json.loads(groups)}
 
 
 def claim(

@@ -15,6 +15,7 @@ from typing import TypeVar
 import anyio
 
 from reliamq.spi import RejectionReason, TopicSpec
+from reliamq_embedded.claims import Member
 from reliamq_embedded.errors import StoreFailure
 from reliamq_embedded.settings import Location
 from reliamq_embedded.worker import Job, Worker
@@ -136,9 +137,9 @@ class Database:
             raise StoreFailure(url, RejectionReason.UNAVAILABLE, detail)
         raise StoreFailure(url, None, f"{url}: the commit was not finished by the deadline.")
 
-    def watch(self, topic: str) -> AbstractContextManager[asyncio.Future[None]]:
-        """Provide a future that resolves when a write may have made messages of the topic available."""
-        return self._opened_worker().watch(topic)
+    def watch(self, member: Member) -> AbstractContextManager[asyncio.Future[None]]:
+        """Provide a future that resolves when a write may have made messages available to a consumer."""
+        return self._opened_worker().watch(member)
 
     def _opened_worker(self) -> Worker:
         if self._worker is None or self._process != os.getpid():

@@ -94,7 +94,7 @@ class EmbeddedSubscription:
 
     async def _receive_until(self, deadline: float, limit: int, max_bytes: int) -> Sequence[Delivery]:
         while True:
-            with self._database.watch(self._topic) as wakeup:
+            with self._database.watch(self._member) as wakeup:
                 # Unless there is a backlog, poll first, which needs no write lock
                 idle_for = 0.0 if self._last_claim_was_full else await self._poll()
                 if idle_for == 0.0:

@@ -17,6 +17,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Any, Generic, TypeVar
 
+from reliamq_embedded.claims import Member, find_idle
 from reliamq_embedded.errors import StoreFailure
 from reliamq_embedded.file import BrokerFile
 from reliamq_embedded.retention import Sweeper
@@ -73,7 +74,7 @@ class Worker:
         self._last_job: Job[Any] | None = None
 
         self._mutex = threading.Lock()  # guards the watchers, and each job's `started` and `withdrawn`
-        self._watchers: dict[asyncio.Future[None], str] = {}  # with the topic that each one watches
+        self._watchers: dict[asyncio.Future[None], Member] = {}
         self._polled_at = time.monotonic()
         self._changed_at = self._polled_at
 
@@ -95,11 +96,11 @@ class Worker:
             return job.withdrawn
 
     @contextmanager
-    def watch(self, topic: str) -> Iterator[asyncio.Future[None]]:
-        """Provide a future that resolves when a write may have made messages of the topic available."""
+    def watch(self, member: Member) -> Iterator[asyncio.Future[None]]:
+        """Provide a future that resolves when a write may have made messages available to a consumer."""
         wakeup = asyncio.get_running_loop().create_future()
         with self._mutex:
-            self._watchers[wakeup] = topic
+            self._watchers[wakeup] = member
         try:
             yield wakeup
         finally:
@@ -217,7 +218,7 @@ class Worker:
     def _notify(self, jobs: Sequence[Job[Any]], topics: frozenset[str]) -> None:
         """Resolve the futures of finished jobs, and wake the consumers that watch these topics."""
         with self._mutex:
-            wakeups = [future for future, topic in self._watchers.items() if topic in topics] if topics else []
+            wakeups = [future for future, member in self._watchers.items() if member.topic in topics] if topics else []
 
         futures = [*(job.future for job in jobs), *wakeups]
         for loop in {future.get_loop() for future in futures}:
@@ -228,7 +229,7 @@ class Worker:
         return _ACTIVE_POLL_SECONDS if self._polled_at - self._changed_at < _IDLE_AFTER_SECONDS else _IDLE_POLL_SECONDS
 
     def _poll_for_commits(self) -> None:
-        """Wake all waiting consumers if another process has committed."""
+        """If another process has committed, wake the waiting consumers of the topics that have messages."""
         now = time.monotonic()
         if now - self._polled_at < _ACTIVE_POLL_SECONDS:
             return
@@ -237,8 +238,17 @@ class Worker:
         if self._file.was_changed():
             self._changed_at = now
             with self._mutex:
-                topics = frozenset(self._watchers.values())
-            self._notify((), topics)
+                members = list(self._watchers.values())
+
+            idle = self._find_idle_groups() if len(members) > 1 else set()
+            topics = (member.topic for member in members if (member.group, member.topic, member.name) not in idle)
+            self._notify((), frozenset(topics))
+
+    def _find_idle_groups(self) -> set[tuple[int, str, str]]:
+        try:
+            return find_idle(self._file.connection()) if self._file.is_open else set()
+        except (sqlite3.Error, ValueError):
+            return set()  # the consumers that wake up will hit the error and report it
 
 
 def _resolve(futures: Sequence[asyncio.Future[None]]) -> None:
