@@ -17,7 +17,7 @@ from reliamq.spi import BrokerUnavailable, ConfigurationError, Foreign
 from reliamq_nats import audit
 from reliamq_nats.connection import NO_MESSAGE, NO_STREAM, NOTES_STREAM, Connection, Request
 from reliamq_nats.external import ExternalStream
-from reliamq_nats.notes import NOTE_PREFIX, get_all, parse_note, scan
+from reliamq_nats.notes import MAX_CONCURRENT_GETS, NOTE_PREFIX, get_all, parse_note, scan
 from reliamq_nats.records import Reader, encode_headers, parse_pub_ack
 from reliamq_nats.settings import NatsSettings
 from reliamq_nats.truncation import find_truncation
@@ -49,7 +49,7 @@ class NatsLog:
         self._reader = Reader(self._nats)
         self.history = _History(self._nats, self._reader)
         self.fast_paths = _FastPaths(self, self._nats, self._reader)
-        self._note_reads = Combiner(self._read_notes)
+        self._note_reads = Combiner(self._read_notes, MAX_CONCURRENT_GETS)
 
     @property
     def largest(self) -> int:

@@ -3,6 +3,7 @@
 import inspect
 import logging
 import re
+from functools import lru_cache
 from typing import Any
 
 from nats.aio.client import Client
@@ -46,7 +47,8 @@ class FastClient(PatchedClient):
         # The client validates every character of every name, which takes a fifth of the time of consuming
         lines = raw.decode("latin-1").removesuffix("\r\n")
         if not _are_clean(lines):
-            return Client._parse_header_lines(raw)
+            is_status = b"Nats-Pending-Bytes" in raw  # every expired pull of a quiet partition ends with the same one
+            return dict(_parse_repeated(raw)) if is_status else Client._parse_header_lines(raw)
 
         parts = lines.replace(": ", "\r\n").split("\r\n")
         return dict(zip(parts[:-1:2], parts[1::2], strict=True))
@@ -65,6 +67,11 @@ class FastClient(PatchedClient):
         await self._send_command(b"".join((head.encode(), payload, b"\r\n")))
         if self._flush_queue is not None and self._flush_queue.empty():
             await self._flush_pending()
+
+
+@lru_cache(maxsize=8)
+def _parse_repeated(raw: bytes) -> dict[str, str]:
+    return Client._parse_header_lines(raw)
 
 
 async def create_client() -> PatchedClient:

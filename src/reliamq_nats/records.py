@@ -4,7 +4,8 @@ import asyncio
 import json
 import logging
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import AsyncIterator, Iterable, Sequence
+from contextlib import asynccontextmanager
 from functools import lru_cache
 from typing import Any
 from urllib.parse import quote, quote_from_bytes, unquote, unquote_to_bytes
@@ -27,9 +28,14 @@ KEY_HEADER = "ce-partitionkey"
 TOO_MANY_CONSUMERS = 10026  # a JetStream error code
 PULL_BATCH_SIZE = 500
 PULL_ATTEMPTS = 10
-FIRST_PULL_BYTES = 128 * 2**10
+FIRST_PULL_BYTES = 16 * 2**10
 """Limits a new consumer, because its share of the budget shrinks while the worker acquires more partitions."""
-MAX_OVERSIZED_PULLS = 8
+WAITING_PULL_DIVISOR = 12
+"""All waiting pulls may be answered at once, so together they ask for only this fraction of the budget."""
+MAX_BACKLOG_PULLS = 4
+KEEPALIVE_SECONDS = 3.0
+INACTIVE_SECONDS = 10
+"""The server deletes a consumer after this time without a pull."""
 NANOSECONDS = 10**9
 STORAGE_FULL_ERROR = re.compile("maximum (bytes|messages)|insufficient|resource limits")
 TOO_LARGE_ERROR = re.compile("exceeds maximum")
@@ -75,7 +81,7 @@ class Reader:
         # The name and delivery count of idle consumers, by position. Several groups can be at the same position.
         self._idle_consumers: dict[object, list[tuple[str, int]]] = {}
         self._batch = PULL_BATCH_SIZE
-        self._oversized_pulls = asyncio.Semaphore(MAX_OVERSIZED_PULLS)
+        self._backlog_pulls = asyncio.Semaphore(MAX_BACKLOG_PULLS)
         self._polled = set[str]()
         self._newest: dict[tuple[str, tuple[str, ...]], int] = {}
 
@@ -125,14 +131,7 @@ class Reader:
                 self._batch = min(PULL_BATCH_SIZE, server_limit or PULL_BATCH_SIZE)
 
             # Statuses: 404 no messages, 408 request expired, 409 max_bytes reached or a conflict, 503 no responders
-            batch = self._batch
-            max_bytes = self._max_bytes(account, is_first=not delivered)
-            messages = await self._pull(stream, name, batch, max_bytes)
-            if messages and _is_oversized(messages[0]):
-                batch = 1
-                async with self._oversized_pulls:
-                    messages = await self._pull(stream, name, batch, self._max_bytes(None))
-
+            messages, batch = await self._pull_within(account, stream, name, is_first=not delivered)
             found, status = _without_gap(messages, delivered)
             if status in ("404", "408") or len(found) == batch or (found and status == "409"):
                 idle = self._idle_consumers.setdefault((stream, subjects, max(found, default=after)), [])
@@ -147,15 +146,51 @@ class Reader:
 
         raise BrokerUnavailable(self._nats.url, f"no consumer of stream {stream} responds")
 
-    def _max_bytes(self, account: Account | None, *, is_first: bool = False) -> int:
-        """Return the size limit of a pull. All waiting pulls may be answered at once, so they get half the budget.
+    async def _pull_within(
+        self, account: Account | None, stream: str, name: str, *, is_first: bool
+    ) -> tuple[list[Msg], int]:
+        """Return a consumer's next messages, and how many were requested.
 
-        That is less than the 64 MiB of pending data at which a server disconnects a slow consumer.
+        Heartbeats share the connection, and wait behind all requested messages. So the pull that may wait is small, and
+        only a few consumers at a time fetch the backlog that it has revealed.
         """
-        largest = 2 * self._nats.client.max_payload
+        batch = self._batch
         if account is None:
-            return largest
-        return max(1, min(account.room, account.even_share // 2, FIRST_PULL_BYTES if is_first else largest))
+            return await self._pull(stream, name, batch, self._max_bytes(None)), batch
+
+        share = FIRST_PULL_BYTES if is_first else account.even_share // WAITING_PULL_DIVISOR + 1
+        messages = await self._pull(stream, name, batch, min(share, self._max_bytes(account)))
+        found = messages[:-1]
+        if not _exceeds_max_bytes(messages) or len(found) == batch or (found and 2 * share > self._max_bytes(account)):
+            return messages, batch
+
+        with account.reserving(share if found else 0):
+            async with self._backlog_slot(stream, name) as is_alive:
+                if not is_alive:
+                    return found, batch
+                with account.reserving(max_bytes := min(self._max_bytes(account), account.even_share)):
+                    messages = found + await self._pull(stream, name, batch - len(found), max_bytes)
+                if _exceeds_max_bytes(messages[:1]):
+                    return await self._pull(stream, name, 1, self._max_bytes(None)), 1
+
+        return messages, batch
+
+    @asynccontextmanager
+    async def _backlog_slot(self, stream: str, name: str) -> AsyncIterator[bool]:
+        """Wait for a slot, and keep the consumer from expiring meanwhile. Yield False if it no longer responds."""
+        slot = asyncio.create_task(self._backlog_pulls.acquire())
+        try:
+            is_alive = True
+            while is_alive and not (await asyncio.wait([slot], timeout=KEEPALIVE_SECONDS))[0]:
+                is_alive = _exceeds_max_bytes(await self._pull(stream, name, 1, 1))  # no message fits
+            yield is_alive
+        finally:
+            if not slot.cancel():
+                self._backlog_pulls.release()
+
+    def _max_bytes(self, account: Account | None) -> int:
+        largest = 2 * self._nats.client.max_payload
+        return largest if account is None else max(1, min(account.room, largest))
 
     def _take_consumer(self, position: object) -> tuple[str, int]:
         """Return an idle consumer at a position and its delivery count. The name is empty if there is none."""
@@ -184,7 +219,7 @@ class Reader:
             "ack_policy": "none",
             "mem_storage": True,
             "num_replicas": 1,
-            "inactive_threshold": 10 * NANOSECONDS,
+            "inactive_threshold": INACTIVE_SECONDS * NANOSECONDS,
         }
         return await self._nats.call(f"CONSUMER.CREATE.{stream}", *expected, stream_name=stream, config=config)
 
@@ -219,9 +254,10 @@ def parse_metadata(message: Msg) -> list[str]:
     return tokens[5:8] if len(tokens) == 9 else tokens[7:10]
 
 
-def _is_oversized(reply: Msg) -> bool:
-    """Return whether this is the status by which the server refuses a message that exceeds the pull's `max_bytes`."""
-    return not reply.reply and "Exceeds MaxBytes" in (reply.headers or {}).get("Description", "")
+def _exceeds_max_bytes(messages: Sequence[Msg]) -> bool:
+    """Return whether a pull has ended because the next message would exceed its `max_bytes`."""
+    status = messages[-1].headers if messages and not messages[-1].reply else None
+    return "Exceeds MaxBytes" in (status or {}).get("Description", "")
 
 
 def _without_gap(messages: list[Msg], delivered: int) -> tuple[dict[int, Msg], str]:

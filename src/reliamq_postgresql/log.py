@@ -1,5 +1,6 @@
 """Three PostgreSQL tables as a `reliamq.logkit.Log`."""
 
+import asyncio
 import json
 from collections.abc import AsyncGenerator, Awaitable, Hashable, Mapping, Sequence
 from operator import itemgetter
@@ -41,6 +42,7 @@ class PostgresqlLog:
         self._pool = Pool(url, dsns, connections, replication, source)
         self._notifier = Notifier(self._pool)
         self._queries = Queries(self._pool)
+        self._trimming = asyncio.Lock()  # all topics are trimmed at the same time, and must not fill the pool
         self._inspections = Combiner(self._inspect)
         self._replacements = Combiner(self._replace_unlocked)
         self.fast_paths = Reader(self, self._pool, self._notifier, self._queries)
@@ -98,7 +100,8 @@ class PostgresqlLog:
         last = min(position, int(stored_before * 1e6))
         removed = TRIM_BATCH_SIZE
         while removed == TRIM_BATCH_SIZE:
-            ((removed,),) = await self._pool.run(statements.TRIM, topic, share, last, TRIM_BATCH_SIZE)
+            async with self._trimming:
+                ((removed,),) = await self._pool.run(statements.TRIM, topic, share, last, TRIM_BATCH_SIZE)
 
     async def notes(self, pattern: str, limit: int) -> Sequence[Note]:
         request = (*_pattern_arguments(pattern), limit)

@@ -203,6 +203,7 @@ class Pool:
         self, url: str, dsns: Sequence[str], size: int, replication: Replication, source: CredentialSource | None = None
     ) -> None:
         self.url = url
+        self.size = size
         self._source = source
         self._dsns = list(dsns)
         self._slots = asyncio.Semaphore(size)

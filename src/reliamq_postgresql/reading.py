@@ -1,5 +1,6 @@
 """Reads and measures several partitions in one statement. An append usually wakes many readers at once."""
 
+import asyncio
 import time
 from collections.abc import Collection, Sequence
 from contextlib import nullcontext
@@ -34,6 +35,8 @@ class Reader(FastPaths):
         self._notifier = notifier
         self._queries = queries
         self._reads = Combiner(self._fetch, MAX_PARTITIONS_PER_STATEMENT)
+        # The backlogs of many topics must not delay the commits of progress, or publishers
+        self._slots = asyncio.Semaphore(max(1, pool.size // 2))
         self._found_at = -inf
 
     @property
@@ -58,7 +61,8 @@ class Reader(FastPaths):
 
     async def _fetch(self, topic: str, requests: Sequence[tuple[int, int, int]]) -> list[list[Record]]:
         partitions, positions, limits = zip(*requests, strict=True)
-        rows = await self._pool.run(statements.READ, topic, partitions, positions, limits, urgent=self.is_active)
+        async with self._slots:
+            rows = await self._pool.run(statements.READ, topic, partitions, positions, limits, urgent=self.is_active)
         if rows:
             self._found_at = time.monotonic()
 

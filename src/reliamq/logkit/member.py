@@ -109,7 +109,7 @@ class Member(Presence):
         await self._sync_clock()
 
         try:
-            async with background_tasks(self._trim_periodically()):
+            async with background_tasks(self.ownership.commit_changes(), self._trim_periodically()):
                 while not self.is_idle():
                     if await self._heartbeat():
                         await self._ticker.wait(self._interval)
@@ -191,7 +191,7 @@ class Member(Presence):
             self.had_share = True
 
         await self._revoke(len(partitions) - quota)
-        await self.ownership.maintain()
+        self.ownership.maintain()
         return len(assigned) == len(partitions) == quota
 
     def _balanced(self, members: Members, now: float) -> Members:

@@ -53,6 +53,7 @@ class Ownership:
         self.readers = dict[asyncio.Task[None], Partition]()
         self.written_at = -inf
         self._fast_paths = fast_paths_of(log)
+        self._has_changes = asyncio.Event()
         self._writing = asyncio.Lock()
         self._redeclare = redeclare
         self._history = history_of(log)
@@ -112,13 +113,24 @@ class Ownership:
                 partition.account.close()
                 reader.cancel()
 
-    async def maintain(self) -> None:
-        """Commit the progress that no settlement has, and resume the readers for which other buffers have made room."""
+    def maintain(self) -> None:
+        """Wake `commit_changes` if it has work, and the readers for which other buffers have made room."""
         for partition in self.partitions.values():
             partition.wake_reader()
+            if partition.written < partition.version:
+                self._has_changes.set()
 
-        if changed := [partition for partition in self.partitions.values() if partition.written < partition.version]:
-            await self.store(changed)
+    async def commit_changes(self) -> None:
+        """Until cancelled, commit the progress that no settlement has. A heartbeat must not wait for that."""
+        while True:
+            await self._has_changes.wait()
+            self._has_changes.clear()
+            try:
+                await self.store(list(self.partitions.values()))
+            except Exception as error:  # the error is passed to the worker, and the next heartbeat retries
+                if not isinstance(error, BrokerUnavailable | ConfigurationError):
+                    logger.exception("%s: the progress cannot be stored", self._member.label)
+                self._member.fail(self._member.label, error)
 
     async def store(self, partitions: Collection[Partition]) -> Collection[Partition]:
         """Commit the progress of partitions, together with all other pending commits. Return the lost partitions."""

@@ -50,6 +50,7 @@ def test_headers_are_written_as_the_client_writes_them(headers: dict[str, str] |
     assert written(FastClient, headers) == written(Client, headers)
 
 
+@example({"Nats-Pending-Messages": "500", "Nats-Pending-Bytes": "1"}, "")
 @given(HEADERS, st.sampled_from(["\r\n", "", "\r\n\r\n"]))
 def test_headers_are_read_as_the_client_reads_them(headers: dict[str, str], end: str) -> None:
     raw = ("".join(f"{name}: {text}\r\n" for name, text in headers.items()) + end).encode()

@@ -9,6 +9,7 @@ import anyio
 import pytest
 
 from reliamq.logkit.combiner import Combiner
+from reliamq.testing.harness import Stage
 from tests.support.many_topics import consuming, declare_topics, read_owners
 from tests.support.memory_log import Fault, MemoryBroker
 from tests.support.tiers import full
@@ -92,6 +93,25 @@ async def test_a_quiet_consumer_rarely_writes():
 
     assert 39 <= written["group"] <= 43
     assert written["progress"] <= 2  # one releases the partition
+
+
+async def test_slow_commits_do_not_end_a_session():
+    class SlowBroker(MemoryBroker):
+        delay = 0
+
+        async def write(self, notes):
+            await anyio.sleep(self.delay if notes[0].place.startswith("progress.") else 0)
+            return await super().write(notes)
+
+    broker = SlowBroker()
+    stage = Stage(broker.backend)
+    async with stage.member_for(stage.message()) as consumer:
+        held = await consumer.take(1)
+        broker.delay = 20
+        for _ in range(15):
+            await anyio.sleep(1)
+            assert await consumer.subscription.extend(held)
+        broker.delay = 0
 
 
 async def test_a_combined_request_is_cancelled_only_with_its_last_caller():
