@@ -28,7 +28,7 @@ class BrokerFile:
         self._lock = WriteLock(location.path)
         self._connection: sqlite3.Connection | None = None  # opened lazily, and again after a failure
         self._identity: tuple[int, int] | None = None
-        self._seen_version = 0
+        self._seen_version: int | None = None
 
     @property
     def is_open(self) -> bool:
@@ -46,7 +46,7 @@ class BrokerFile:
                 self._connection = connect(self._location)
 
             self._identity = self._current_identity()
-            self._seen_version = _data_version(self._connection)
+            self._seen_version = None  # another process may have committed while there was no connection
         return self._connection
 
     def transaction(self, run: Callable[[sqlite3.Connection], None], *, durable: bool = True) -> None:

@@ -7,6 +7,7 @@ import sqlite3
 import sys
 import threading
 from collections.abc import Sequence
+from contextlib import closing
 from datetime import timedelta
 from pathlib import Path
 
@@ -28,6 +29,8 @@ from reliamq.spi import (
 from reliamq_embedded import connection as embedded_connection
 from reliamq_embedded.backend import EmbeddedBackend
 from reliamq_embedded.errors import failure_of
+from reliamq_embedded.file import BrokerFile
+from reliamq_embedded.settings import locate
 from tests.support.timeouts import TIMEOUT_SECONDS
 from tests.support.waiting import eventually
 
@@ -333,3 +336,11 @@ async def test_an_operating_system_error_for_a_full_disk_is_storage_full() -> No
     error = OSError(28, "No space left on device")
     failure = failure_of(error, "embedded:////data/broker.db", "/data/broker.db", committing=False)
     assert failure.reason is RejectionReason.STORAGE_FULL
+
+
+def test_a_new_connection_wakes_the_consumers_because_it_may_have_missed_a_commit(tmp_path: Path) -> None:
+    with closing(BrokerFile(locate(f"embedded:///{tmp_path}/broker.db", {}))) as file:
+        file.connection()
+
+        assert file.was_changed()
+        assert not file.was_changed()
