@@ -29,12 +29,12 @@ class Entry(BaseModel):
         return f"UPDATE account SET balance = balance + 1 WHERE name = '{self.account}'"
 
 
-def create_app(broker, database, kind, seconds, may_commit=lambda: True):
+def create_app(broker, database, kind, seconds, may_commit=lambda: True, **settings):
     """Return an application with two topics that change the same accounts.
 
     Each handler keeps its transaction open for `seconds`, and then until `may_commit` returns True.
     """
-    app = Reliamq(Settings(broker=broker, database=database))
+    app = Reliamq(Settings(broker=broker, database=database, **settings))
 
     async def with_session(entry: Entry, session: AsyncSession):
         await session.execute(text(entry.statement))
@@ -69,7 +69,12 @@ def work(broker, database, kind, seconds):
     signal.signal(signal.SIGCONT, lambda *_: resumed.set())
 
     async def main():
-        async with create_app(broker, database, kind, seconds, lambda: kind == "batch" or resumed.is_set()) as app:
+        # One connection is reserved for the second topic, and the first must lock as many rows as a whole default pool
+        size = Settings().database_pool_size + 1
+        app = create_app(
+            broker, database, kind, seconds, lambda: kind == "batch" or resumed.is_set(), database_pool_size=size
+        )
+        async with app:
             await app.run_worker(anyio.Event())
 
     anyio.run(main)
