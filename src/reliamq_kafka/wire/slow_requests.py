@@ -6,6 +6,8 @@ for a failed replica or for the controller would therefore hold up and fail the 
 
 from __future__ import annotations
 
+import asyncio
+from collections import defaultdict
 from itertools import count
 from typing import Any
 
@@ -37,6 +39,11 @@ APPEND_GROUP = ConnectionGroup.COORDINATION + 1
 """Appends keep their connection. They are frequent, and all go to the only partition of the metadata topic."""
 MAINTENANCE_GROUP = APPEND_GROUP + 1
 """The fetches of maintenance jobs keep their connection too. They may read a whole backlog from disk."""
+MAX_FETCHES = 2
+"""How many fetches from the application's topics may be queued on a main connection.
+
+A check for truncation reads a whole record batch. With a backlog on many topics, there would be hundreds of them.
+"""
 
 
 class SlowRequests:
@@ -45,6 +52,7 @@ class SlowRequests:
     def __init__(self, client: AIOKafkaClient) -> None:
         self._connections = connections_of(client)
         self._busy_groups: set[int] = set()
+        self._fetch_slots = defaultdict[int, asyncio.Semaphore](lambda: asyncio.Semaphore(MAX_FETCHES))
         self._send = client.send
         client.send = self._route
 
@@ -56,6 +64,9 @@ class SlowRequests:
             group = APPEND_GROUP
         elif isinstance(request, FetchRequest) and in_maintenance_job():
             group = MAINTENANCE_GROUP
+        elif isinstance(request, FetchRequest) and not request.topics[0][0].startswith("reliamq."):
+            async with self._fetch_slots[broker]:
+                return await self._send(broker, request, group=group)
         return await self._send(broker, request, group=group)
 
     async def _send_on_new_connection(self, broker: int, request: Any) -> Any:

@@ -119,6 +119,16 @@ async def test_a_slow_read_of_a_maintenance_job_does_not_hold_up_others(
         await asyncio.wait({stalled})
 
 
+async def test_a_lookup_overtakes_most_of_many_reads_of_record_batches(settings: KafkaSettings, topic: str) -> None:
+    async with shared_admin(settings) as admin, asyncio.TaskGroup() as tasks:
+        log = await admin.only_log(topic)
+        reads = [tasks.create_task(admin.read_batches(log, 0, 1)) for _ in range(50)]
+        await reads[0]
+
+        await admin.logs_on(log.leader, topic, [0])
+        assert not reads[-1].done()
+
+
 @pytest.mark.parametrize("ending", ["error", "cancellation"])
 async def test_the_admin_client_outlives_the_user_that_opened_it(settings: KafkaSettings, ending: str) -> None:
     is_open = asyncio.Event()
