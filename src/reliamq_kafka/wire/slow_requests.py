@@ -39,6 +39,11 @@ APPEND_GROUP = ConnectionGroup.COORDINATION + 1
 """Appends keep their connection. They are frequent, and all go to the only partition of the metadata topic."""
 MAINTENANCE_GROUP = APPEND_GROUP + 1
 """The fetches of maintenance jobs keep their connection too. They may read a whole backlog from disk."""
+MAX_REQUESTS = 8
+"""How many requests may be queued on a main connection, apart from the lookups of `Failover`.
+
+A request's timeout includes those ahead of it, and a rebalance makes all subscriptions send at once.
+"""
 MAX_FETCHES = 2
 """How many fetches from the application's topics may be queued on a main connection.
 
@@ -52,6 +57,7 @@ class SlowRequests:
     def __init__(self, client: AIOKafkaClient) -> None:
         self._connections = connections_of(client)
         self._busy_groups: set[int] = set()
+        self._slots = defaultdict[int, asyncio.Semaphore](lambda: asyncio.Semaphore(MAX_REQUESTS))
         self._fetch_slots = defaultdict[int, asyncio.Semaphore](lambda: asyncio.Semaphore(MAX_FETCHES))
         self._send = client.send
         client.send = self._route
@@ -65,7 +71,10 @@ class SlowRequests:
         elif isinstance(request, FetchRequest) and in_maintenance_job():
             group = MAINTENANCE_GROUP
         elif isinstance(request, FetchRequest) and not request.topics[0][0].startswith("reliamq."):
-            async with self._fetch_slots[broker]:
+            async with self._fetch_slots[broker], self._slots[broker]:
+                return await self._send(broker, request, group=group)
+        elif group == ConnectionGroup.DEFAULT:
+            async with self._slots[broker]:
                 return await self._send(broker, request, group=group)
         return await self._send(broker, request, group=group)
 
