@@ -10,6 +10,9 @@ import uuid
 from collections import defaultdict
 from typing import NamedTuple
 
+TOLERANCE = 1e-9
+"""Without it, rounding could make a tie look like an improvement to both workers."""
+
 
 class GroupView(NamedTuple):
     """A group's number of partitions, and the worker of each consumer in the order of the note."""
@@ -59,7 +62,7 @@ class Balance:
                 loads[owner] += 1 / group.partitions
 
         own_load = loads[self.worker]
-        if own_load > fair_load - 1e-9:  # the rest is for other new workers, so that no partition moves twice
+        if own_load > fair_load - TOLERANCE:  # the rest is for other new workers, so that no partition moves twice
             return {}
 
         candidates = [
@@ -67,7 +70,7 @@ class Balance:
             for place, group in self._groups.items()
             if self.worker not in group.owners
             for index, owner in enumerate(group.owners)
-            if loads[owner] > own_load + 1 / group.partitions
+            if loads[owner] > own_load + 1 / group.partitions + TOLERANCE
         ]
         highest = max((load for load, _, _ in candidates), default=0.0)
         return {place: index for load, place, index in candidates if load == highest}

@@ -14,6 +14,8 @@ from reliamq.spi import ConfigurationError, Delivery, Message, Retry, Settlement
 class LogSubscription(ShareSubscription[Partition, Message]):
     """See `reliamq.spi.Subscription`. No handler runs while the consumer may have lost its partitions."""
 
+    _allows_long_waits = True  # see `reliamq.runtime.long_waits`
+
     def __init__(self, member: Member, group: str, lease: timedelta, timeout: float) -> None:
         super().__init__(member, member.ownership.partitions, group, lease, logger)
         self._member = member

@@ -79,8 +79,6 @@ class ShareSubscription(ABC, Generic[S, Content]):
         logger: The logger of the backend.
     """
 
-    _allows_long_waits = True  # see `reliamq.runtime.long_waits`
-
     def __init__(
         self, presence: Presence, shares: dict[int, S], group: str, lease: timedelta, logger: logging.Logger
     ) -> None:
@@ -334,7 +332,9 @@ class ShareSubscription(ABC, Generic[S, Content]):
 
         self._check_delayed_at = now + DELAYED_CHECK_SECONDS
         for partition in self._shares.values():
-            if (window := partition.window) is not None and (count := window.count_delayed(now)) >= MANY_DELAYED:
+            if (window := partition.window) is None:
+                continue
+            if (count := window.count_delayed(now)) >= MANY_DELAYED or (count and window._is_out_of_memory):
                 self._logger.warning(DELAYED_WARNING, self._group, count, partition.number)
                 self._check_delayed_at = now + DELAYED_LOG_SECONDS
                 return

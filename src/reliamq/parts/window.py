@@ -200,6 +200,11 @@ class Window(Generic[Content]):
         in_order = sum(len(hold.entries) for hold in self._holds.values() if hold.entries and hold.entries[0].due > now)
         return alone + in_order
 
+    @property
+    def _is_out_of_memory(self) -> bool:
+        """Whether only requeued messages are left, and the read-ahead budget has no room for others."""
+        return not self._ready and self._account is not None and not self._account.room
+
     # --- delivering ------------------------------------------------------------------------------------------------
 
     def take(self, room: Room[Content], *, now: float) -> Sequence[Entry[Content]]:
@@ -210,6 +215,10 @@ class Window(Generic[Content]):
         self._take_ready(room, now)
         if self._account is not None:
             self._account.hold(self._kept_bytes)
+            if not self._holds and not self._alone:
+                self._account.exempt(0)
+            elif not self._ready:
+                self._account.exempt(self._kept_bytes)
         return room.taken
 
     def _deliver(self, entry: Entry[Content], room: Room[Content]) -> None:

@@ -4,7 +4,7 @@ A free slot goes to the waiting subscription that holds the fewest. That alone w
 end of a slow handler, because a slot cannot be taken back. So some slots are withheld:
 
 - Unless its handlers are quick right now, a subscription leaves a reserve for the first slots of other subscriptions.
-- The last free slot is kept for a subscription that was active recently and holds none.
+- The last free slot is kept for a subscription that holds none, because quick handlers can turn slow at any time.
 - Slow subscriptions do not take every slot, even if there are more of them than slots.
 """
 
@@ -76,7 +76,6 @@ class FairLimiter:
         self._waiting: dict[_User, None] = {}  # an ordered set
         self._slow: set[_User] = set()
         self._held_by_slow = 0
-        self._emptied_at: dict[_User, float] = {}  # the users that have returned all their slots, oldest first
         self._late: list[Callable[[], bool]] = []
 
     @property
@@ -133,8 +132,6 @@ class FairLimiter:
             user.long_slots -= 1
             self._long_slots -= 1
             self._long_users -= not user.long_slots
-        if not user.slots:
-            self._emptied_at[user] = now
 
         if was_used:
             self._record_duration(user, now - slot.granted_at, now)
@@ -171,8 +168,7 @@ class FairLimiter:
             return not must_leave_one or self._held_by_slow < max(1, self._limit - 1)
 
         usable = self._limit - self._count_late() if self._late else self._limit
-        spare = now - next(reversed(self._emptied_at.values()), -inf) < RECENT_SECONDS
-        if self.in_use >= usable - spare:
+        if self.in_use >= usable - 1:
             return False
         if user.is_quick(now):
             return True
@@ -186,7 +182,6 @@ class FairLimiter:
         user.slots.append(slot)
         self.in_use += 1
         self._held_by_slow += user in self._slow
-        self._emptied_at.pop(user, None)
         self._grants += 1
         user.last_grant = self._grants
 

@@ -20,6 +20,8 @@ FREE_DIVISOR = 3
 """An account may grow to a third of the free bytes, so that there is always room left for the next one."""
 GUARANTEE_DIVISOR = 4
 """An account may always grow to a quarter of its even share, whatever the other accounts hold."""
+OVERDRAFT_DIVISOR = 3
+"""Waiting retries may exceed the budget by a third. One account may take a third of what the others leave of that."""
 
 
 class Budget:
@@ -28,17 +30,19 @@ class Budget:
     def __init__(self, limit: int) -> None:
         self.limit = limit
         self.used = 0
+        self.overdraft = 0
         self.accounts = 0
 
 
 class Account:
     """The bytes of one buffer or one consumer. It counts towards its budget until `close`."""
 
-    __slots__ = ("_budget", "_held", "_reserved")
+    __slots__ = ("_budget", "_held", "_overdraft", "_reserved")
 
     def __init__(self, budget: Budget) -> None:
         self._budget = budget
         self._held = 0
+        self._overdraft = 0
         self._reserved = 0
         budget.accounts += 1
 
@@ -59,8 +63,25 @@ class Account:
 
     def hold(self, size: int) -> None:
         """Record how many bytes are now in memory in total."""
+        if size < self._overdraft:
+            self.exempt(size)
+        size -= self._overdraft
         self._budget.used += size - self._held
         self._held = size
+
+    def exempt(self, size: int) -> None:
+        """Count this many of the held bytes as an overdraft, as far as possible, because they cannot be delivered yet.
+
+        Otherwise a few retries would fill a small account, and stop the other keys of their partition.
+        """
+        budget = self._budget
+        unused = budget.limit // OVERDRAFT_DIVISOR - budget.overdraft + self._overdraft
+        change = min(size, max(self._overdraft, unused // OVERDRAFT_DIVISOR)) - self._overdraft
+
+        self._overdraft += change
+        self._held -= change
+        budget.overdraft += change
+        budget.used -= change
 
     @contextmanager
     def reserving(self, size: int) -> Iterator[None]:
@@ -75,6 +96,7 @@ class Account:
 
     def close(self) -> None:
         """Return all bytes to the budget. Later calls of any method no longer affect it."""
+        self.exempt(0)
         self._budget.used -= self._held + self._reserved
         self._budget.accounts -= 1
 

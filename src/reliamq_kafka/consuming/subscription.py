@@ -57,6 +57,8 @@ FIRST_PARTITION = 0
 class KafkaSubscription(PostponingSubscription[PartitionWindow, Fetched]):
     """Receives messages as a member of a consumer group, and commits their settlements."""
 
+    _allows_long_waits = True  # see `reliamq.runtime.long_waits`
+
     def __init__(
         self,
         membership: Membership,

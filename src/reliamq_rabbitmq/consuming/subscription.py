@@ -36,6 +36,8 @@ logger = logging.getLogger("reliamq.rabbitmq")
 class RabbitmqSubscription(PostponingSubscription[Partition, QueueEntry]):
     """Receives and settles a topic's messages for one consumer of a group; see `reliamq.spi.Subscription`."""
 
+    _allows_long_waits = True  # see `reliamq.runtime.long_waits`
+
     def __init__(self, membership: Membership, topic: str, group: str, lease: timedelta) -> None:
         super().__init__(membership, membership.partitions, group, lease, logger)
         self._membership = membership

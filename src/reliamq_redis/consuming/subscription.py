@@ -32,6 +32,8 @@ logger = logging.getLogger("reliamq.redis")
 class RedisSubscription(ShareSubscription[StreamPartition, Message]):
     """The `reliamq.spi.Subscription` of the Redis backend."""
 
+    _allows_long_waits = True  # see `reliamq.runtime.long_waits`
+
     def __init__(self, membership: Membership, group: str, lease: timedelta) -> None:
         super().__init__(membership, membership.partitions, group, lease, logger)
         self._membership = membership

@@ -28,6 +28,8 @@ class SilentMember(Presence):
 
 
 class SilentSubscription(ShareSubscription):
+    _allows_long_waits = True  # see `reliamq.runtime.long_waits`
+
     message = write = None
 
 

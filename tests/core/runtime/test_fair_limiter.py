@@ -91,7 +91,7 @@ async def test_more_slow_subscriptions_than_slots_take_turns_and_leave_one_free(
     assert max(shares) - min(shares) <= 2
 
 
-@pytest.mark.parametrize(("subscriptions", "seconds", "slots"), [(1, 2, 15), (100, 0.1, 15), (2, 2, 14), (100, 2, 10)])
+@pytest.mark.parametrize(("subscriptions", "seconds", "slots"), [(1, 2, 15), (100, 0.1, 14), (2, 2, 14), (100, 2, 10)])
 async def test_how_many_slots_a_busy_subscription_uses_beside_idle_ones(subscriptions, seconds, slots):
     load = Load(15, subscriptions)
 
@@ -99,6 +99,14 @@ async def test_how_many_slots_a_busy_subscription_uses_beside_idle_ones(subscrip
         await asyncio.sleep(50.5 * seconds)
 
     assert load.seconds["busy"] / (50 * seconds) == pytest.approx(slots, rel=0.01)
+
+
+async def test_a_slot_is_free_after_a_quick_backlog_has_turned_slow():
+    load = Load(15, 6)
+    await load.use("busy", 0.01)
+
+    async with background_tasks(load.saturate("busy", 60)):
+        await load.assert_never_waits("fast", random.Random(0))
 
 
 async def test_a_quick_and_a_slow_backlog_get_equal_shares():

@@ -1,9 +1,11 @@
 """The read-ahead budget is bounded and fair, and never stops an empty account."""
 
+import itertools
 import random
 
 import pytest
 
+from reliamq.parts.window import Entry, Room, Window
 from reliamq.runtime.read_ahead import BUFFER_BYTES, Account, Budget
 
 MESSAGE_BYTES = 100_000
@@ -50,3 +52,29 @@ def test_a_running_fetch_counts_until_its_account_is_closed():
     account.close()
 
     assert (budget.used, budget.accounts) == (0, 0)
+
+
+def fill_with_retries(account):
+    """Return how many delayed messages a partition buffers before it stops fetching."""
+    window = Window()
+    window._account = account
+    while account.room:
+        entry = Entry(window.count_delayed(0), None, MESSAGE_BYTES, None)
+        entry.due = 30
+        window.add(entry)
+        assert not window.take(Room(1, 1, 1, itertools.count(1)), now=0)
+    return window.count_delayed(0)
+
+
+def test_a_few_retries_do_not_stop_a_partition_while_the_budget_is_used_up():
+    budget = Budget(BUFFER_BYTES)
+    Account(budget).hold(BUFFER_BYTES)
+    accounts = [Account(budget) for _ in range(400)]
+
+    counts = [fill_with_retries(account) for account in accounts]
+
+    assert counts[0] > 100
+    assert sum(counts) * MESSAGE_BYTES <= BUFFER_BYTES / 3 + 2 * len(accounts) * MESSAGE_BYTES
+    for account in accounts:
+        account.close()
+    assert (budget.used, budget.overdraft) == (BUFFER_BYTES, 0)
