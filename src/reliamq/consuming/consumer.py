@@ -135,8 +135,9 @@ class Consumer:
             dispatcher = self._create_dispatcher(attempts, settler, in_flight, limit)
 
             async with self._reporting(subscription, in_flight), anyio.create_task_group() as tasks:
-                for work in (settler.run, in_flight.renew_leases, in_flight.watch_attempts):
-                    tasks.start_soon(work)
+                tasks.start_soon(settler.run)
+                tasks.start_soon(in_flight.renew_leases)
+                tasks.start_soon(in_flight.watch_attempts, self._pipeline.shortest_timeout)
 
                 health = self._observer.health
                 receiver = Receiver(subscription, in_flight, settler, dispatcher, health, self._pauses, limit)

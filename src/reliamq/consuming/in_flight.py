@@ -17,7 +17,8 @@ from reliamq.spi import BrokerUnavailable, Delivery, Settlement, Subscription
 __all__ = ["InFlight", "InFlightSet"]
 
 logger = logging.getLogger("reliamq.consuming")
-TIMEOUT_CHECK_SECONDS = 0.05
+MIN_CHECK_SECONDS = 0.05
+MAX_CHECK_SECONDS = 0.5
 
 
 class InFlight:
@@ -141,13 +142,12 @@ class InFlightSet:
             if entry.limit is not None:
                 entry.limit.recheck_wait()
 
-    async def watch_attempts(self) -> None:
+    async def watch_attempts(self, shortest_timeout: float) -> None:
         """Cancel each attempt that exceeds its time limit. Runs until cancelled."""
-        # One polling task costs less than a timer for each attempt
+        # One polling task costs less than a timer for each attempt. No limit can both begin and end during a sleep
+        interval = min(shortest_timeout, MAX_CHECK_SECONDS)
         while True:
             await self._wait_for_deliveries()
-            await anyio.sleep(TIMEOUT_CHECK_SECONDS)
             now = time.monotonic()
-            for entry in self._entries.values():
-                if entry.limit is not None:
-                    entry.limit.check(now)
+            left = [entry.limit.check(now) for entry in self._entries.values() if entry.limit is not None]
+            await anyio.sleep(max(MIN_CHECK_SECONDS, min([interval, *left])))

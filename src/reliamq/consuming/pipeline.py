@@ -142,6 +142,7 @@ class Pipeline:
                 self.batch_sizes[handler.message_type] = batch.size
 
         self.largest_batch = max(self.batch_sizes.values(), default=1)
+        self.shortest_timeout = min((handler.timeout.total_seconds() for handler in handlers), default=0.0)
         self.is_sensitive = topic.sensitive or any(handler._is_sensitive for handler in handlers)
         self.has_downloads = topic.codec.has_downloads
 

@@ -18,8 +18,6 @@ __all__ = ["CALL", "HANDLER", "MIDDLEWARE", "TimeLimit", "clear_cancellations", 
 
 OVERHEAD_SECONDS = 90.0
 """How long an attempt may take before its handler, and again after it. A connection pool times out sooner."""
-RECHECK_SECONDS = 0.2
-"""How often an attempt that waits for a slot checks whether it may still start."""
 HANDLER = "the handler"
 CALL = "the external call"
 MIDDLEWARE = "a middleware"
@@ -47,7 +45,6 @@ class TimeLimit:
 
     __slots__ = (
         "_deadline",
-        "_recheck_at",
         "call_seconds",
         "calls",
         "expired",
@@ -80,7 +77,6 @@ class TimeLimit:
         self.may_start: Callable[[], bool] | None = None
         self.is_waiting = False
         self.is_withdrawn = False
-        self._recheck_at = inf
 
     def enter(self, phase: str = "", seconds: float | None = None) -> None:
         """Start a phase with a new time limit, which is `OVERHEAD_SECONDS` by default."""
@@ -97,19 +93,18 @@ class TimeLimit:
         self.phase_began = now
         self._deadline = now + self.seconds
 
-    def check(self, now: float) -> None:
-        """Stop the attempt if its deadline has passed. `now` is in monotonic seconds."""
+    def check(self, now: float) -> float:
+        """Stop the attempt if it is overdue or must withdraw, and return its remaining seconds. `now` is monotonic."""
         if now >= self._deadline:
             self.stop_now()
-        elif self.is_waiting and now >= self._recheck_at:
-            self._recheck_at = now + RECHECK_SECONDS
+        else:
             self.recheck_wait()
+        return inf if self.expired else self._deadline - now
 
     def begin_wait(self) -> None:
         """Record that the attempt waits for a slot. After an external call, giving up would repeat the call."""
         self.enter(seconds=inf if self.handler_ran else None)  # the holders of the slots have time limits
         self.is_waiting = True
-        self._recheck_at = self.phase_began + RECHECK_SECONDS
 
     def recheck_wait(self) -> None:
         """From another task, stop the attempt if it waits for a slot and may no longer start."""

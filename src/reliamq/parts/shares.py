@@ -319,11 +319,11 @@ class ShareSubscription(ABC, Generic[S, Content]):
             self._report_delayed(time.monotonic())
 
     def _seconds_until_lease_check(self) -> float:
-        if any((window := partition.window) is not None and window.handed for partition in self._shares.values()):
-            return LEASE_CHECK_SECONDS
-
         # The lease of a delivery that starts during the sleep cannot expire before its end
-        return max(LEASE_CHECK_SECONDS, min(self._lease, DELAYED_CHECK_SECONDS))
+        now = time.monotonic()
+        windows = [window for partition in self._shares.values() if (window := partition.window) is not None]
+        left = [entry.until - now for window in windows for entry in window._handed.values()]
+        return max(LEASE_CHECK_SECONDS, min(self._lease, DELAYED_CHECK_SECONDS, *left))
 
     def _report_delayed(self, now: float) -> None:
         """Warn of head-of-line blocking if delayed messages take much of the read-ahead buffer of a partition."""

@@ -6,7 +6,7 @@ import asyncio
 import json
 import secrets
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from functools import partial
+from functools import lru_cache, partial
 from hashlib import sha256
 from typing import TypeVar
 
@@ -181,5 +181,6 @@ class DatabaseCheckpoints(LockTable):
         return _row_name(self._broker_url, *group)
 
 
+@lru_cache(maxsize=4096)
 def _row_name(*parts: str) -> str:
     return PREFIX + sha256(json.dumps(parts).encode()).hexdigest()
