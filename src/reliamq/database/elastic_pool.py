@@ -20,7 +20,7 @@ from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection
 from reliamq.database.dialect_hooks import wrap_method
 from reliamq.database.native.blocking import run_blocking, sleep_blocking
 from reliamq.database.server_limit import retry_while_full
-from reliamq.database.sqlalchemy_internals import await_in_listener, empty_entry, run_in_greenlet
+from reliamq.database.sqlalchemy_internals import await_in_listener, empty_entry, prefer_open_entries, run_in_greenlet
 from reliamq.parts.closing import close_in_time
 from reliamq.runtime.client_cache import in_maintenance_job
 from reliamq.runtime.priority import is_low_priority
@@ -41,7 +41,7 @@ class ElasticPool:
 
     Args:
         engine: An engine that has not connected yet. For an async engine, pass its `sync_engine`.
-        waits_for_server: Whether a checkout waits while the server has too many connections, instead of failing.
+        waits_for_server: Whether a checkout waits for a full server even if the pool has no connection to wait for.
 
     Attributes:
         soft_limit: Beyond this many connections, checkouts queue for a free one, and the pool grows only when there
@@ -74,7 +74,7 @@ class ElasticPool:
         self._pool = cast("QueuePool", self._engine.pool)
         # The first event of a checkout comes after the pool has decided to grow. A pool subclass would have to be
         # chosen in `open_engine`, where it would either be a public option or slow down every engine's checkouts
-        wrap_method(self._pool, "connect", self._check_out_or_wait if self._waits_for_server else self._check_out)
+        wrap_method(self._pool, "connect", self._check_out_or_wait)
 
     async def close_idle(self, seconds: float, *, keep: int = 0) -> None:
         """Close the connections that have been unused for this long, until `keep` are left. Errors are only logged."""
@@ -111,13 +111,13 @@ class ElasticPool:
             return self._check_out(connect)
 
         async def sleep(seconds: float) -> None:
-            # The entry that has failed to connect is now first in the pool, where it hides the open connections
-            self._close(self._take_idle(0, keep=0))
             if self._dialect.is_async:
                 await_in_listener(asyncio.sleep(seconds))
             else:
                 await sleep_blocking(seconds)
 
+        if not self._waits_for_server and not self._returned_at:
+            return self._check_out(connect)
         return run_blocking(retry_while_full(check_out, sleep))
 
     def _check_out(self, connect: Callable[[], PoolProxiedConnection]) -> PoolProxiedConnection:
@@ -131,6 +131,7 @@ class ElasticPool:
         try:
             return connect()
         except BaseException:
+            prefer_open_entries(self._pool)
             self._wake_queues()  # otherwise each waiting checkout would report an outage later than the previous one
             raise
         finally:

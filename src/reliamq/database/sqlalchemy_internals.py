@@ -9,13 +9,15 @@ from __future__ import annotations
 
 from asyncio import CancelledError
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
-from sqlalchemy import Connection, Dialect, Engine
+from sqlalchemy import Connection, Dialect, Engine, QueuePool
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.pool import ConnectionPoolEntry
 from sqlalchemy.util import await_only, greenlet_spawn
+from sqlalchemy.util.queue import Empty
 
 from reliamq.database.dialect_hooks import wrap_method
 
@@ -29,6 +31,7 @@ __all__ = [
     "engine_isolation_level",
     "flush_last",
     "has_listeners",
+    "prefer_open_entries",
     "raise_as_statement_error",
     "run_in_greenlet",
     "wrap_isolation_errors",
@@ -53,6 +56,18 @@ def empty_entry(entry: Any) -> None:
     """Make a `ConnectionPoolEntry` reconnect at its next checkout. The caller closes its previous connection."""
     # The public `close` and `invalidate` suspend, during which the entry could be checked out or the task cancelled
     entry.dbapi_connection = None
+
+
+def prefer_open_entries(pool: QueuePool) -> None:
+    """Make a LIFO pool hand out its open connections before the entries that would have to connect."""
+    # An entry that has failed to connect returns to the top, so it would hide the open ones while the server is full
+    entries: list[ConnectionPoolEntry] = []
+    with suppress(Empty):
+        while True:
+            entries.insert(0, pool._pool.get(block=False))
+
+    for entry in sorted(entries, key=lambda entry: entry.dbapi_connection is not None):
+        pool._pool.put(entry, block=False)
 
 
 def engine_isolation_level(dialect: Dialect) -> str | None:

@@ -41,8 +41,8 @@ class Database:
         hooks: Set up each new connection.
 
     Attributes:
-        waits_for_server: Whether new pools wait while the server has too many connections. A web request should, but
-            a handler's message can wait on the broker.
+        waits_for_server: Whether new pools wait for a full server to accept their first connection. A web request
+            should, but a handler's message can wait on the broker.
     """
 
     def __init__(self, url: str | None, *, pool_size: int, hooks: ConnectHooks) -> None:

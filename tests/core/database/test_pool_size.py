@@ -10,6 +10,7 @@ from sqlalchemy.exc import OperationalError
 from sqlalchemy.ext.asyncio import AsyncSession
 
 from reliamq import Reliamq, Settings, Tenant, sync
+from reliamq.database.shrinking import open_shrinking_engine
 from reliamq.runtime.log_throttle import LogThrottle
 from tests.core.native.conftest import CLASSES, value_of
 from tests.support.outbox import running
@@ -131,6 +132,21 @@ async def test_transactions_share_the_last_connection(kind, limited_url, set_lim
         results = await asyncio.gather(*(transact(app, kind, f"SELECT {number}") for number in range(5)))
 
     assert results == list(range(5))
+
+
+async def test_a_refused_connection_does_not_hide_an_open_one(limited_url, set_limit):
+    async def read_pid():
+        async with engine.connect() as connection:
+            return await connection.scalar(text(PROCESS_ID))
+
+    async with open_shrinking_engine(limited_url) as engine:
+        async with engine.connect() as kept, engine.connect() as lost:
+            pid = await kept.scalar(text(PROCESS_ID))
+            await kept.close()
+            await lost.invalidate()
+        await set_limit(0)
+
+        assert await asyncio.gather(read_pid(), read_pid(), read_pid()) == [pid] * 3
 
 
 async def test_a_transaction_fails_with_the_servers_reason_after_the_wait(limited_url, set_limit, monkeypatch):

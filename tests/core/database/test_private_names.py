@@ -6,6 +6,7 @@ import asyncio
 import inspect
 import itertools
 import socket
+import sqlite3
 import threading
 import tomllib
 from contextlib import closing, suppress
@@ -22,11 +23,12 @@ import pytest
 import sqlalchemy.util
 from anyio.abc import SocketAttribute
 from packaging.requirements import Requirement
-from sqlalchemy import create_engine, event, text
+from sqlalchemy import QueuePool, create_engine, event, text
 from sqlalchemy.exc import OperationalError
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, class_mapper, mapped_column
 
 from reliamq.database import open_engine, open_sync_engine
+from reliamq.database.sqlalchemy_internals import prefer_open_entries
 from tests.support.databases import MYSQL, database_url
 from tests.support.timeouts import TIMEOUT_SECONDS
 
@@ -233,3 +235,18 @@ async def test_the_async_drivers_have_a_transport(driver: str, request: pytest.F
 def test_pymysql_has_a_socket(mysql_url: str) -> None:
     with open_sync_engine(mysql_url) as engine, engine.connect() as connection:
         assert isinstance(connection.connection.driver_connection._sock, socket.socket)
+
+
+def test_sqlalchemy_queues_the_idle_entries_of_a_pool() -> None:
+    pool = QueuePool(lambda: sqlite3.connect(":memory:"), use_lifo=True)
+    kept = pool.connect()
+    lost = pool.connect()
+    driver = kept.dbapi_connection
+    kept.close()
+    lost.invalidate()
+
+    prefer_open_entries(pool)
+
+    with closing(pool.connect()) as connection:
+        assert connection.dbapi_connection is driver
+    pool.dispose()
