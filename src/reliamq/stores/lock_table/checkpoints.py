@@ -69,8 +69,14 @@ class DatabaseCheckpoints(LockTable):
         """Record that the broker has stored a checkpoint that `reserve` returned."""
         table = self._table
         names = [self._confirmed_name(group) for group in groups]
-        advance = update(table).where(table.c.name.in_(names), table.c.token < value).values(token=value)
-        await self._write(lambda connection: connection.execute(advance))
+        is_older = table.c.name.in_(names) & (table.c.token < value)
+
+        async def advance(connection: AsyncConnection) -> None:
+            if len(names) > 1:  # an update locks rows in any order, and would deadlock with another worker's `reserve`
+                await connection.execute(select(table.c.name).where(is_older).order_by(table.c.name).with_for_update())
+            await connection.execute(update(table).where(is_older).values(token=value))
+
+        await self._write(advance)
 
     async def outbox_id(self) -> int:
         """Return the random number that identifies the database's outbox. The first call stores it."""
