@@ -102,8 +102,8 @@ class TimeLimit:
         return inf if self.expired else self._deadline - now
 
     def begin_wait(self) -> None:
-        """Record that the attempt waits for a slot. After an external call, giving up would repeat the call."""
-        self.enter(seconds=inf if self.handler_ran else None)  # the holders of the slots have time limits
+        """Record that the attempt waits for a slot. That has no time limit, because the slots' holders have one."""
+        self.enter(seconds=inf)
         self.is_waiting = True
 
     def recheck_wait(self) -> None:
@@ -121,6 +121,7 @@ class TimeLimit:
         return not self.expired
 
     def _must_withdraw(self) -> bool:
+        # After an external call, giving up would repeat the call
         return not self.handler_ran and self.may_start is not None and not self.may_start()
 
     def as_error(self) -> TimeoutError:

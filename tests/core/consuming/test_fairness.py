@@ -132,7 +132,7 @@ async def test_blocked_threads_leave_one_for_another_topic(kind, tmp_path, monke
 
 
 @pytest.mark.full
-async def test_a_long_wait_is_measured_and_is_no_attempt_timeout_or_stall(limiter, tmp_path, monkeypatch):
+async def test_a_long_wait_is_measured_and_is_no_attempt_timeout_or_stall(limiter, tmp_path, monkeypatch, caplog):
     monkeypatch.setattr(metrics_registry, "enabled", True)
     service = Service(MemoryBroker(), tmp_path)
     topic = service.add("kept-waiting", 0.9, timeout=timedelta(seconds=1))
@@ -150,6 +150,7 @@ async def test_a_long_wait_is_measured_and_is_no_attempt_timeout_or_stall(limite
             assert await queue.list() == []
 
     assert service.attempts == {1}
+    assert "timed out" not in caplog.text
     series = metrics_registry.read().items()
     waits = [values[0] for (name, labels), values in series if name == "reliamq.slot.wait" and topic.name in labels[0]]
     assert waits == [pytest.approx(100, abs=3)]
