@@ -32,7 +32,10 @@ class Process:
         self._health_file = folder / f"{name}.health"
         self._children: list[psutil.Process] = []
         with self.log.open("w") as log:
-            self._popen = subprocess.Popen(command, env=environment, cwd=folder, stdout=log, stderr=log)
+            # Linux may divide the CPU by session, and all web processes would then get as much as one worker
+            self._popen = subprocess.Popen(
+                command, env=environment, cwd=folder, stdout=log, stderr=log, start_new_session=True
+            )
 
     def health(self) -> str:
         return self._health_file.read_text() if self._health_file.exists() else "not ready: no health file"
