@@ -2,7 +2,9 @@
 
 These consumers are one *sender*. Each heartbeat lists the *tokens* of all of them, so another sender needs one
 heartbeat a second in any group that both share. The groups take turns. A consumer sends every heartbeat itself while
-its group has a member of version 0.3 or older, which ignores the list, and whenever a heartbeat is late.
+its group has a member of version 0.3 or older, which ignores the list.
+
+A late heartbeat must not make all groups send theirs, or an overloaded broker would never recover.
 """
 
 from __future__ import annotations
@@ -32,14 +34,13 @@ class Participant(Protocol):
     @property
     def senders(self) -> Collection[str]: ...
 
-    @property
-    def awaits_echo(self) -> bool: ...
-
     def needs_own_heartbeat(self, now: float) -> bool: ...
 
     def request_heartbeat(self) -> None: ...
 
     def ask_for_members(self) -> None: ...
+
+    def check_members(self, now: float) -> None: ...
 
 
 class Heartbeats:
@@ -49,12 +50,14 @@ class Heartbeats:
         sender: A random id.
         participants: The consumers that are in their groups.
         seen_at: When each token was last listed, on the monotonic clock.
+        echoed_at: When one of this sender's heartbeats last came back.
     """
 
     def __init__(self) -> None:
         self.sender = secrets.token_hex(8)
         self.participants: set[Participant] = set()
         self.seen_at: dict[str, float] = {}
+        self.echoed_at = -inf
         self._heard_at: dict[str, float] = {}  # by sender
         self._reached_at: dict[str, float] = {}  # by sender, including this one
 
@@ -63,7 +66,8 @@ class Heartbeats:
         now = time.monotonic()
         if now - self._heard_at.get(sender, now) > timeout:  # it would be slow to reappear in all its groups
             for participant in self.participants:
-                participant.ask_for_members()
+                if sender not in participant.senders:
+                    participant.ask_for_members()
 
         self._heard_at[sender] = now
         self.seen_at.update(dict.fromkeys(tokens, now))
@@ -80,11 +84,11 @@ class Heartbeats:
                     del times[key]
 
     def _request_due(self, now: float) -> None:
-        is_delayed = any(participant.awaits_echo for participant in self.participants)
         for participant in sorted(self.participants, key=lambda participant: participant.announced_at):
+            participant.check_members(now)
             before = now - (participant.interval - HEARTBEAT_SECONDS)
             senders = participant.senders
-            if is_delayed or participant.needs_own_heartbeat(now):
+            if participant.needs_own_heartbeat(now):
                 if participant.announced_at < before:  # it may reach no sender, so others still take their turns
                     participant.request_heartbeat()
             elif any(self._reached_at.get(sender, -inf) < before for sender in senders):

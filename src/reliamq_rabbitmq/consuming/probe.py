@@ -51,6 +51,9 @@ class Probe:
             # The probes on one pair of connections wake together, which costs much less than one at a time
             interval = INTERVAL_SECONDS if self.is_passing else INTERVAL_SECONDS / 5
             await asyncio.sleep(interval - (time.monotonic() - context.pair.opened_at) % interval)
+            if self.is_passing and not partitions and context.pair.queues.is_watching:
+                continue  # the owners probe this group's queues, and other groups probe these connections
+
             started_at = time.monotonic()
             is_passing = await self._is_served(context, min(partitions, default=0))
             if is_passing:

@@ -29,6 +29,11 @@ class QueueMonitor:
         self._settings = settings
         self._watched: dict[Callable[[bool], None], Sequence[str]] = {}
 
+    @property
+    def is_watching(self) -> bool:
+        """Whether any consumer on the connection owns a partition."""
+        return bool(self._watched)
+
     @contextmanager
     def watching(self, queues: Sequence[str], on_check: Callable[[bool], None]) -> Iterator[None]:
         """After each check during the block, call `on_check` with whether all watched queues were found."""

@@ -37,9 +37,9 @@ logger = logging.getLogger("reliamq.rabbitmq")
 CONSUMERS_PER_INTERVAL = 10
 """The heartbeat interval grows with the group beyond this size, to limit the load on the broker."""
 MAX_MISSED_HEARTBEATS = 4
-LATE_HEARTBEATS = 1.5
+LATE_HEARTBEATS = 2
 ASKING_HEARTBEATS = 3
-"""How long a consumer asks for heartbeats. Its new binding may take two seconds to reach the other nodes."""
+"""How long a new consumer asks for heartbeats. Its binding may take two seconds to reach the other nodes."""
 MAX_RANK = 10_000
 LEAVE_SECONDS = 2.0
 NO_HEADERS = header_table(())
@@ -165,15 +165,19 @@ class Roster:
 
         if member == self._identity:
             self._missed_echoes = 0
+            self._heartbeats.echoed_at = time.monotonic()
             return
 
         if left:
             self._remove(member)
             return
 
-        self._is_asked = self._is_asked or bool(payload.get("asks"))
+        is_known = self.token in str(payload.get("knows", "")).split()
+        if details is not None and not is_known:
+            self._is_asked = True
         if member not in self._last_seen or details != self._details.get(member):
-            self.request_heartbeat()  # so that the new consumer need not wait for the next one
+            if not is_known:
+                self.request_heartbeat()  # so that the new consumer need not wait for the next one
             self._changed.set()
         if details is not None:
             self._details[member] = details
@@ -199,24 +203,23 @@ class Roster:
         """The senders that this consumer's heartbeats reach."""
         return [details.sender for details in self._details.values()]
 
-    @property
-    def awaits_echo(self) -> bool:
-        """Whether one of this consumer's heartbeats is late in coming back."""
-        return self._missed_echoes > 0 and time.monotonic() - self._echo_pending_since > HEARTBEAT_SECONDS / 2
-
     def needs_own_heartbeat(self, now: float) -> bool:
         """Return whether the heartbeats in other groups cannot stand in for this consumer's."""
-        if self._has_old_member or self._is_asked or now < self._asks_until or self._context.writer.lost:
-            return True
-        return bool(self._silent_since(now - LATE_HEARTBEATS * self.interval))
+        awaits_echo = self._missed_echoes > 0 and now - self._echo_pending_since > HEARTBEAT_SECONDS / 2
+        return awaits_echo or self._has_old_member or self._is_asked or now < self._asks_until
+
+    def check_members(self, now: float) -> None:
+        """Wake `run` if a member is about to expire, or the channel for publishing is lost."""
+        if self._context.writer.lost or self._silent_since(now - (MAX_MISSED_HEARTBEATS - 1) * self.interval):
+            self._wakeup.set()
 
     def request_heartbeat(self) -> None:
         self._is_due = True
         self._wakeup.set()
 
     def ask_for_members(self) -> None:
-        """Have all consumers of the group send their own heartbeats for a while."""
-        self._asks_until = time.monotonic() + ASKING_HEARTBEATS * self.interval
+        """Send this consumer's next heartbeat. It lists the known members, and any other member answers it."""
+        self._is_asked = True
 
     @property
     def silent_seconds(self) -> float:
@@ -232,7 +235,7 @@ class Roster:
 
     async def run(self) -> None:
         """Send heartbeats, and expire silent consumers. Raises ConnectionLost when a connection closes."""
-        self.ask_for_members()
+        self._asks_until = time.monotonic() + ASKING_HEARTBEATS * self.interval
         self._heartbeats.participants.add(self)
         try:
             while not (lost := self._channel.lost or self._context.writer.lost):
@@ -251,6 +254,9 @@ class Roster:
         raise ConnectionLost(f"group heartbeats stopped: {lost}")
 
     def _expire_silent(self) -> None:
+        if time.monotonic() - self._heartbeats.echoed_at > LATE_HEARTBEATS * self.interval:
+            return  # the broker or this process is slow, and a rebalance would only add load
+
         for member in self._silent_since(time.monotonic() - MAX_MISSED_HEARTBEATS * self.interval):
             self._remove(member)
             self.ask_for_members()
@@ -269,7 +275,8 @@ class Roster:
             self._changed.set()
 
         tokens = " ".join(participant.token for participant in self._heartbeats.participants)
-        await self._announce(left=False, asks=self.announced_at < self._asks_until, tokens=tokens, **details._asdict())
+        knows = " ".join(member.token for member in self._details.values())
+        await self._announce(left=False, knows=knows, tokens=tokens, **details._asdict())
 
     async def _announce(self, **fields: object) -> None:
         """Publish a heartbeat, or announce that this consumer is leaving."""

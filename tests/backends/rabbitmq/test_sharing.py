@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
@@ -16,7 +16,7 @@ from reliamq.runtime.tasks import background_tasks
 from reliamq.spi import Ack, BrokerUnavailable, GroupSpec, Subscription, TopicSpec
 from reliamq_rabbitmq.backend import RabbitmqBackend
 from reliamq_rabbitmq.catalog.names import ledger_queue, members_exchange
-from reliamq_rabbitmq.consuming.roster import Roster
+from reliamq_rabbitmq.consuming.roster import MAX_MISSED_HEARTBEATS, Roster
 from tests.backends.rabbitmq.conftest import LEASE, TIMEOUT, deadline, delete_exchange, message, take
 from tests.backends.rabbitmq.test_network import alarm
 from tests.support.servers.proxy import Proxy
@@ -208,3 +208,24 @@ async def test_one_heartbeat_a_second_serves_all_groups_of_a_worker(rabbitmq, ba
         async with consuming(backend) as first, consuming(new_backend(rabbitmq)) as second:
             await eventually(is_quiet)
             await wait_until_spread(backend, [first, second])
+
+
+@pytest.mark.full
+async def test_workers_do_not_expire_each_other_while_the_broker_delivers_no_heartbeats(rabbitmq, backend, monkeypatch):
+    handle = Roster._handle_message
+    is_stalled = False
+    withheld = defaultdict(list)
+
+    def handle_or_withhold(roster, received):
+        if is_stalled:
+            withheld[roster].append(json.loads(received.body))
+        else:
+            handle(roster, received)
+
+    monkeypatch.setattr(Roster, "_handle_message", handle_or_withhold)
+    async with consuming(backend) as first, consuming(new_backend(rabbitmq)) as second:
+        await wait_until_spread(backend, [first, second])
+        is_stalled = True
+        await eventually(lambda: any(len(beats) > 4 * MAX_MISSED_HEARTBEATS for beats in withheld.values()))
+
+        assert {len(beats[-1]["knows"].split()) for beats in withheld.values()} == {2}

@@ -32,6 +32,9 @@ logger = logging.getLogger("reliamq.checkpoints")
 
 BUSY_INTERVAL_SECONDS = 1.0
 """The shortest time between two checkpoints. A loss of less data than this may go unreported."""
+PAUSE_FACTOR = 3
+"""The pause is at least this multiple of a check's duration, so that many busy groups do not overload a broker."""
+MAX_PAUSE_SECONDS = 10.0
 IDLE_READ_SECONDS = 15.0
 IDLE_WRITE_SECONDS = 60.0
 POLL_SECONDS = 0.2
@@ -120,14 +123,18 @@ class CheckpointMonitor:
         while True:
             try:
                 async with self._backend.checkpoints() as self._broker:
+                    previous = 0.0  # one slow check may be a startup or a failover
                     while True:
+                        started = time.monotonic()
                         with low_priority(when=self._has_read_broker and not self._active_groups()):
                             has_succeeded = await self._check(self._broker)
+                        duration = time.monotonic() - started if has_succeeded else 0.0
                         if has_succeeded:
                             backoff.reset()
                         else:
                             await asyncio.sleep(backoff.longer())
-                        await self._wait_for_activity()
+                        await self._wait_for_activity(min(duration, previous))
+                        previous = duration
             except BrokerUnavailable as error:
                 self._outages.add(KEEP_ON_BROKER, error)
             except Exception as error:
@@ -139,9 +146,9 @@ class CheckpointMonitor:
 
             await asyncio.sleep(backoff.longer())
 
-    async def _wait_for_activity(self) -> None:
+    async def _wait_for_activity(self, check_seconds: float) -> None:
         deadline = self._read_all_at + IDLE_READ_SECONDS
-        await asyncio.sleep(BUSY_INTERVAL_SECONDS)
+        await asyncio.sleep(max(BUSY_INTERVAL_SECONDS, min(PAUSE_FACTOR * check_seconds, MAX_PAUSE_SECONDS)))
         while not self._active_groups() and time.monotonic() < deadline:  # noqa: ASYNC110  # keeps the hot path free
             await asyncio.sleep(POLL_SECONDS)
 
