@@ -171,7 +171,6 @@ class Admin:
 
     async def close(self) -> None:
         """End the shared fetches, and close all connections."""
-        self.failover.close()
         try:
             for fetch in self._shared_fetches.values():
                 await fetch.aclose()

@@ -28,7 +28,7 @@ from reliamq_kafka.authentication.login import Login
 from reliamq_kafka.wire.bootstrap import request_brokers
 from reliamq_kafka.wire.client_log import client_logger
 from reliamq_kafka.wire.connections import open_connection
-from reliamq_kafka.wire.private.client import connections_of, start_metadata_updates
+from reliamq_kafka.wire.private.client import connections_of, is_closed, start_metadata_updates
 
 __all__ = ["Failover"]
 
@@ -76,7 +76,6 @@ class Failover:
         self._locks = defaultdict[tuple[int, int], asyncio.Lock](asyncio.Lock)
         self._needs_topics = needs_topics
         self._shared = shared
-        self._is_closed = False
         self._responsive: list[int] = []
         self._refreshed_at = -math.inf
         self._connecting: dict[asyncio.Timeout, int] = {}
@@ -93,10 +92,6 @@ class Failover:
         if self._refreshed_at < fresh_since:
             await asyncio.wait({self._client.force_metadata_update()}, timeout=SLOW_SECONDS)
         return self._refreshed_at >= fresh_since
-
-    def close(self) -> None:
-        """Keep no further connections. A consumer that is still stopping in the background may ask for one."""
-        self._is_closed = True
 
     def _listed(self) -> set[int]:
         return {broker.nodeId for broker in self._client.cluster.brokers()}
@@ -167,7 +162,7 @@ class Failover:
             if self._is_connected(broker, group):
                 return
 
-            if self._is_closed:
+            if is_closed(self._client):
                 raise KafkaConnectionError("the client is closed")
 
             listed = self._client.cluster.broker_metadata(broker)
@@ -177,7 +172,7 @@ class Failover:
             # A closed connection stays in its place until now, because aiokafka looks it up when a request times out.
             connection = await self._open_connection(listed.host, listed.port, on_close=self._note_closed)
             self._connections[broker, group] = connection
-            if self._is_closed:
+            if is_closed(self._client):
                 connection.close()
 
     def _note_closed(self, _: AIOKafkaConnection, reason: CloseReason | None) -> None:

@@ -20,7 +20,9 @@ from reliamq.spi import GroupSpec, TopicSpec
 from reliamq_kafka.backend import KafkaBackend
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import group_id
+from reliamq_kafka.wire.consumers import open_consumer
 from reliamq_kafka.wire.offsets import StableOffsetsRequest
+from reliamq_kafka.wire.private.client import client_of
 from reliamq_kafka.wire.shared_admin import shared_admin
 from tests.support.broker_app import Broker, Order, make_app, running_worker
 from tests.support.servers.kafka import KafkaCluster
@@ -161,6 +163,14 @@ async def test_a_late_lookup_does_not_reconnect_a_closed_admin_client(settings: 
 
     with pytest.raises(NodeNotReadyError):
         await admin.failover.send(broker.number, MetadataRequest([]))
+
+
+async def test_a_late_request_does_not_reconnect_a_stopped_consumer(settings: KafkaSettings) -> None:
+    async with open_consumer(settings) as consumer:
+        client = client_of(consumer)
+
+    with pytest.raises(NodeNotReadyError):
+        await client.send(client.get_random_node(), MetadataRequest([]))
 
 
 async def test_opening_reports_an_outage_although_the_admin_client_is_open(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection
+from weakref import WeakSet
 
 from aiokafka import AIOKafkaConsumer
 from aiokafka.admin import AIOKafkaAdminClient
@@ -15,10 +16,13 @@ __all__ = [
     "client_of",
     "close_with_connections",
     "connections_of",
+    "is_closed",
     "scram_steps",
     "start_metadata_updates",
     "transport_of",
 ]
+
+_closed_clients = WeakSet[AIOKafkaClient]()
 
 
 def client_of(owner: AIOKafkaConsumer | AIOKafkaAdminClient) -> AIOKafkaClient:
@@ -41,10 +45,16 @@ async def close_with_connections(closing: Awaitable[None], client: AIOKafkaClien
     try:
         await closing
     finally:  # some were opened meanwhile, or the event loop is shutting down and cancelled the close
+        _closed_clients.add(client)
         if client._sync_task is not None:
             client._sync_task.cancel()
         for connection in client._conns.values():
             connection.close()
+
+
+def is_closed(client: AIOKafkaClient) -> bool:
+    """Return whether a client must open no more connections. A fetch or a lookup can outlive its consumer."""
+    return client in _closed_clients
 
 
 def start_metadata_updates(
