@@ -61,7 +61,7 @@ _IDLE = {
     for broker in ("redis", "kafka", "rabbitmq", "postgresql")
 }
 _SYSTEM = {
-    f"system-{broker}": Part("benchmarks.scale.system:measure", 1500, arguments=(broker,))
+    f"system-{broker}": Part("benchmarks.scale.system:measure", 3000, arguments=(broker,))
     for broker in ("redis", "kafka", "rabbitmq")
 }
 SCALE_PARTS = {

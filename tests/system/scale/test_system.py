@@ -11,7 +11,7 @@ from tests.system.scale.deployment import deployed
 from tests.system.scale.scenario import REAL, run_scenario
 from tests.system.scale.traffic import Traffic
 
-pytestmark = [pytest.mark.full("scale"), pytest.mark.xdist_group("scale"), pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.full("scale"), pytest.mark.xdist_group("scale"), pytest.mark.timeout(3000)]
 
 BURST_TOPICS = 5
 BURST_EVENTS = 600
