@@ -89,10 +89,11 @@ class KafkaPublisher:
         if self._external:
             batch = redirected(batch, self._external)
 
-        runs = [
-            (await self._look_up(topic, group, started_at, deadline), list(run))
-            for (topic, group), run in groupby(batch, DESTINATION)
-        ]
+        destinations = [(topic, group, list(run)) for (topic, group), run in groupby(batch, DESTINATION)]
+        if len(destinations) > 1:
+            self._topics.prefetch({topic for topic, _, _ in destinations}.difference(self._declarations.lost))
+
+        runs = [(await self._look_up(topic, group, started_at, deadline), run) for topic, group, run in destinations]
         records = [record for metadata, run in runs for record in self._enqueue(run, metadata, chains)]
         if not await wait_for_outcomes(records, deadline) or self._in_doubt:
             self._track_in_doubt(batch, records)

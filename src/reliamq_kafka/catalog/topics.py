@@ -106,6 +106,12 @@ class TopicCache:
             if started_at > since or (metadata is not None and metadata.serves(group)):
                 return metadata
 
+    def prefetch(self, topics: Collection[str]) -> None:
+        """Start looking up the topics that are not cached, so that a batch does not wait for one after another."""
+        for topic in topics:
+            if topic not in self._cache:
+                self._start_lookup(topic)
+
     async def preload(self, declarations: Declarations) -> Mapping[str, int]:
         """Return how many partitions each declared topic has, and add its groups to `declarations`.
 
