@@ -11,7 +11,8 @@ import pytest
 from sqlalchemy import make_url
 
 from reliamq import outbox
-from reliamq.outbox.standby.slots import SESSION_NAME
+from reliamq.outbox.standby.election import TOLERATED_ROUNDS
+from reliamq.outbox.standby.slots import SESSION_NAME, Slots
 from reliamq.outbox.wakeup.channel import LISTENER_NAME
 from tests.integrations.web.relay_host import Host
 from tests.support.memory_log import Fault, MemoryBroker
@@ -132,6 +133,27 @@ async def test_relays_that_cannot_send_are_replaced_and_can_return(postgresql_ur
             await hosts[0].commit()
             await wait_until_sent(postgresql_url)
             await eventually(lambda: sum(host.is_active for host in hosts) <= 3)
+
+
+@pytest.mark.full
+async def test_a_relay_keeps_its_slot_after_one_failed_batch(postgresql_url, monkeypatch):
+    faults = [Fault.LOST_REQUEST]
+    backend = MemoryBroker().backend(lambda operation, _: faults.pop() if operation == "append" and faults else None)
+    renewals = []
+    renew = Slots.renew
+    monkeypatch.setattr(Slots, "renew", lambda slots: renewals.append(slots) or renew(slots))
+    holder = f"SELECT pid {SESSIONS} AND application_name = '{SESSION_NAME}'"
+
+    host = Host(postgresql_url, backend, deadline="2s")
+    async with host.serving():
+        before = await sql(postgresql_url, holder)
+        await host.commit()
+        await wait_until_sent(postgresql_url)
+        renewals.clear()
+        await eventually(lambda: len(renewals) > TOLERATED_ROUNDS)
+
+        assert not faults
+        assert await sql(postgresql_url, holder) == before
 
 
 @pytest.mark.full

@@ -1,6 +1,6 @@
 """Decides when a relay is active.
 
-A relay becomes active when it gets a slot. If it fails to send, it gives the slot up, but keeps trying until other
+A relay becomes active when it gets a slot. If it keeps failing, it gives the slot up, but keeps trying until other
 relays hold all slots. So the relays take turns during an outage of the broker, instead of all becoming active.
 """
 
@@ -11,6 +11,7 @@ import logging
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import asynccontextmanager
+from math import inf
 from typing import Any
 
 import anyio
@@ -33,10 +34,12 @@ logger = logging.getLogger("reliamq.outbox")
 
 ROUND_SECONDS = 1.0
 TIMEOUT_SECONDS = 10.0
-MIN_TERM_ROUNDS = 5
-"""Even a failing relay keeps a new slot for this long, so that its predecessor sees that it has been replaced."""
+TOLERATED_ROUNDS = 20
+"""A relay keeps its slot until it has been failing for this long. A successor must connect and look up all topics
+first, so on a slow broker it would fail too, and no relay would ever get past its first batch.
+"""
 FAILING_SECONDS = 15.0
-"""A relay counts as failing for this long after a failure, which covers its backoff and its next attempt."""
+"""Failures up to this far apart are one series. That covers a relay's backoff and its next attempt."""
 HANDICAP_SECONDS = 60.0
 HANDICAP_ROUNDS = 2
 """For `HANDICAP_SECONDS` after a failure, a standby relay leaves a free slot to the others for this many rounds."""
@@ -122,13 +125,15 @@ class _Election:
     async def wait_until_replaced(self) -> None:
         """Hold a slot while the relay works, and return when other relays hold all slots."""
         started_at = time.monotonic()
-        rounds = 0
+        failing_since = inf
 
         while self.is_possible:
             await asyncio.sleep(ROUND_SECONDS)
-            rounds += 1
-            has_failed = self._health.failed_at > max(started_at, time.monotonic() - FAILING_SECONDS)
-            is_failing = rounds >= MIN_TERM_ROUNDS and (has_failed or self._health.problem is not None)
+            now = time.monotonic()
+            failed_at = self._health.failed_at if self._health.problem is None else now
+            is_recent = failed_at > max(started_at, now - FAILING_SECONDS)
+            failing_since = min(failing_since, failed_at) if is_recent else inf
+            is_failing = failed_at - failing_since >= TOLERATED_ROUNDS * ROUND_SECONDS
 
             async with self._round():
                 if self._slots.is_held:
