@@ -432,6 +432,7 @@ async def test_an_unreachable_cluster_raises_broker_unavailable() -> None:
         await declare(unreachable, spec("g"))
 
 
+@pytest.mark.usefixtures("kafka_connections_closed")
 async def test_a_coordinator_error_is_not_mistaken_for_missing_offsets(
     settings: KafkaSettings,
 ) -> None:
@@ -449,7 +450,8 @@ async def test_a_coordinator_error_is_not_mistaken_for_missing_offsets(
         return responses.pop(0)
 
     async with open_admin(settings) as admin:
-        admin._client = Client()
-        admin._send = send
-        assert await admin.committed("g@t", "t", [0, 1]) == {0: 7}
+        with pytest.MonkeyPatch.context() as patch:  # closing needs the real client
+            patch.setattr(admin, "_client", Client())
+            patch.setattr(admin, "_send", send)
+            assert await admin.committed("g@t", "t", [0, 1]) == {0: 7}
     assert responses == []
