@@ -73,6 +73,7 @@ class ComponentHealth:
         self.failed_at = -inf
         self._stall_timeout = stall_timeout
         self._active_at = -inf
+        self._stall_start = -inf  # `_active_at`, plus the time that was discounted since
         self._busy_at = -inf
 
     @property
@@ -84,22 +85,22 @@ class ComponentHealth:
     def is_stalled(self) -> bool:
         """True if the component has pending work and has made no progress within its stall timeout."""
         is_busy = time.monotonic() - self._busy_at <= IDLE_SECONDS
-        return is_busy and self._busy_at - self._active_at > self._stall_timeout
+        return is_busy and self._busy_at - self._stall_start > self._stall_timeout
 
     def has_work(self) -> None:
         """Record that work is pending. Call this every few seconds while work remains."""
         now = time.monotonic()
         if now - self._busy_at > IDLE_SECONDS:
-            self._active_at = now
+            self._active_at = self._stall_start = now
         self._busy_at = now
 
     def made_progress(self) -> None:
         """Record that some work was completed."""
-        self._active_at = time.monotonic()
+        self._active_at = self._stall_start = time.monotonic()
 
     def discount(self, seconds: float) -> None:
         """Leave time that was spent waiting for other components out of the time without progress."""
-        self._active_at = min(self._active_at + seconds, time.monotonic())
+        self._stall_start = min(self._stall_start + seconds, time.monotonic())
 
     def why_not_ready(self) -> Iterator[str]:
         """Yield the reason why the component is not ready, if there is one."""
@@ -107,4 +108,4 @@ class ComponentHealth:
         if reason := self.stop_reason or self.problem:
             yield f"{self.label}: {reason}"
         elif self.is_stalled:
-            yield f"{self.label}: messages are pending, but none was finished for {now - self._active_at:.0f} s"
+            yield f"{self.label}: messages are pending, but none was finished for {now - self._stall_start:.0f} s"

@@ -12,6 +12,7 @@ from reliamq import Backoff, Batch, Delivery, Reliamq, Settings
 from reliamq.app.limiters import Limiters
 from reliamq.runtime import read_ahead
 from reliamq.runtime.fair_limiter import FairLimiter
+from reliamq.telemetry.health import ComponentHealth
 from reliamq.telemetry.registry import metrics_registry
 from tests.support.local_app import Order, working
 from tests.support.memory_log import MemoryBroker
@@ -154,6 +155,20 @@ async def test_a_long_wait_is_measured_and_is_no_attempt_timeout_or_stall(limite
     series = metrics_registry.read().items()
     waits = [values[0] for (name, labels), values in series if name == "reliamq.slot.wait" and topic.name in labels[0]]
     assert waits == [pytest.approx(100, abs=3)]
+
+
+async def test_a_wait_is_no_activity_that_needs_a_checkpoint():
+    health = ComponentHealth("orders")
+    health.has_work()
+    active_at = health.active_at
+
+    for _ in range(100):
+        await anyio.sleep(1)
+        health.has_work()
+        health.discount(1)
+
+    assert not health.is_stalled
+    assert health.active_at == active_at
 
 
 @with_and_without_batches
