@@ -334,7 +334,7 @@ class Relay:
         if confirmed:
             self._health.made_progress()
             metrics_registry.set_max(names.RELAY_PROGRESS, (), time.time())
-        if unconfirmed or held:  # another relay would reject the same messages
+        if unconfirmed or held:  # rejected messages do not count, because they would fail on any relay
             self._health.failed_at = time.monotonic()
         if unconfirmed:
             self._unsent_log.warning(NOT_SENT, len(unconfirmed), len(rows), unconfirmed[0].detail)
