@@ -5,7 +5,7 @@ from typing import TypeVar
 
 from reliamq.logkit.contract import Extent, Log, Record
 from reliamq.runtime.read_ahead import Account
-from reliamq.runtime.tasks import gather_all
+from reliamq.runtime.tasks import map_in_chunks
 
 __all__ = ["FastPaths", "fast_paths_of", "for_each"]
 
@@ -58,8 +58,4 @@ def fast_paths_of(log: Log) -> FastPaths:
 
 async def for_each(log: Log, call: Callable[[Item], Awaitable[Result]], items: Sequence[Item]) -> list[Result]:
     """Return the result of a call for each item. The calls start in waves, so that a log can combine their requests."""
-    size = fast_paths_of(log).concurrency
-    results: list[Result] = []
-    for start in range(0, len(items), size):
-        results += await gather_all(map(call, items[start : start + size]))
-    return results
+    return await map_in_chunks(call, items, fast_paths_of(log).concurrency)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Awaitable, Collection, Coroutine, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine, Iterable, Sequence
 from contextlib import asynccontextmanager
 from typing import Any, TypeVar, cast
 
@@ -17,6 +17,7 @@ __all__ = [
     "gather_all",
     "gather_results",
     "keep_until_it_ends",
+    "map_in_chunks",
     "run_concurrently",
     "run_shielded",
 ]
@@ -24,6 +25,7 @@ __all__ = [
 logger = logging.getLogger("reliamq.backends")
 
 T = TypeVar("T")
+Item = TypeVar("Item")
 
 INSIST_SECONDS = 20.0
 """The time after which a task is cancelled again. Leaving a consumer group takes less."""
@@ -78,6 +80,14 @@ async def gather_all(awaitables: Iterable[Awaitable[T]]) -> list[T]:
         if isinstance(result, BaseException):
             raise result
     return cast("list[T]", results)
+
+
+async def map_in_chunks(function: Callable[[Item], Awaitable[T]], items: Sequence[Item], size: int) -> list[T]:
+    """Call a function on `size` items at once, chunk after chunk. After an error, no further chunk starts."""
+    results: list[T] = []
+    for start in range(0, len(items), size):
+        results += await gather_all(map(function, items[start : start + size]))
+    return results
 
 
 async def run_concurrently(work: Iterable[Coroutine[Any, Any, None]]) -> None:

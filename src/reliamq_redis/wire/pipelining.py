@@ -14,7 +14,7 @@ from hiredis import pack_command
 from redis.asyncio import Redis
 from redis.exceptions import ConnectionError as ClientConnectionError, ResponseError
 
-from reliamq.runtime.tasks import end_tasks, gather_all
+from reliamq.runtime.tasks import end_tasks, map_in_chunks
 from reliamq_redis.wire.connections import Connection, ConnectionPool
 from reliamq_redis.wire.errors import is_replica_error
 
@@ -147,8 +147,4 @@ def _fail(request: _Request, error: Exception) -> None:
 
 async def map_pipelined(function: Callable[[Item], Awaitable[Result]], items: Collection[Item]) -> list[Result]:
     """Call a function on several items at a time, so that their commands share round trips. An error ends the rest."""
-    ordered = list(items)
-    results: list[Result] = []
-    for start in range(0, len(ordered), CONCURRENT_CALLS):
-        results += await gather_all(map(function, ordered[start : start + CONCURRENT_CALLS]))
-    return results
+    return await map_in_chunks(function, list(items), CONCURRENT_CALLS)
