@@ -74,6 +74,7 @@ class CheckpointMonitor:
         self._expected = dict.fromkeys(self._groups, 0)  # lower bounds for the checkpoints on the broker
         self._reserved = dict.fromkeys(self._groups, 0)  # lower bounds for the checkpoints in the database
         self._written_at = dict.fromkeys(self._groups, -inf)
+        self._advanced_by_others: set[GroupKey] = set()  # the last writer of a checkpoint keeps reading it
         self._state: DatabaseState | None = None
         self._lead = 0.0
         self._clock_offset = time.time() - time.monotonic()
@@ -165,8 +166,8 @@ class CheckpointMonitor:
         due = set(self._active_groups())
         started = time.monotonic()
         reads_all = started >= self._read_all_at + IDLE_READ_SECONDS
-        groups = self._groups if reads_all else sorted(due)
-        stored = dict(zip(groups, await broker.read(groups), strict=True))
+        groups = sorted(due.union(self._unwatched_groups()) if reads_all else due)
+        stored = dict(zip(groups, await broker.read(groups), strict=True)) if groups else {}
         self._has_read_broker = True
 
         for group, value in stored.items():
@@ -185,9 +186,15 @@ class CheckpointMonitor:
         self._activity = activity
         if reads_all:
             self._read_all_at = started
+            self._advanced_by_others.clear()
         self._failures.discard(KEEP_ON_BROKER)
         self._outages.discard(KEEP_ON_BROKER)
         return True
+
+    def _unwatched_groups(self) -> list[GroupKey]:
+        """Return the groups that no other process has just checked. After connecting, return all."""
+        has_just_connected = self._read_all_at == -inf
+        return [group for group in self._groups if has_just_connected or group not in self._advanced_by_others]
 
     def _record_stored(self, group: GroupKey, value: int) -> None:
         self._expected[group] = max(self._expected[group], value)
@@ -233,6 +240,7 @@ class CheckpointMonitor:
         for group in groups:
             self._record_stored(group, value)
             self._written_at[group] = time.monotonic()
+        self._advanced_by_others.difference_update(groups)
 
         if database is not None:
             try:
@@ -280,6 +288,10 @@ class CheckpointMonitor:
         self._state = state
         self._lead = max(self._lead, state.lead)
         for group, value in state.confirmed.items():
+            if self._has_reserved and value > self._expected[group]:
+                self._record_stored(group, value)
+                self._written_at[group] = time.monotonic()
+                self._advanced_by_others.add(group)
             self._expected[group] = max(self._expected[group], value)
         return True
 
