@@ -12,15 +12,14 @@ from __future__ import annotations
 
 import os
 import uuid
-from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from hashlib import blake2b
 
 from aiokafka.cluster import ClusterMetadata
 from aiokafka.coordinator.assignors.sticky.sticky_assignor import StickyPartitionAssignor
 from aiokafka.coordinator.protocol import ConsumerProtocolMemberAssignment, ConsumerProtocolMemberMetadata
 
+from reliamq.parts.rendezvous import choose_workers
 from reliamq_kafka.catalog.declarations import Declarations
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import group_id
@@ -94,31 +93,14 @@ class Workload:
         }
         counts[group] = partitions
 
-        names = {member: (data.user_data or b"").partition(NAME_PREFIX)[2] for member, data in members.items()}
-        workers = set(names.values()) - {b""}
+        names = {member: (data.user_data or b"").partition(NAME_PREFIX)[2].hex() for member, data in members.items()}
+        workers = set(names.values()) - {""}
         if len(counts) == 1 or len(workers) < len(members):  # released versions send no name
             return None
 
-        spares = _plan_spares({name: count % len(workers) for name, count in counts.items()}, workers)
+        remainders = {name: count % len(workers) for name, count in counts.items()}
+        spares = choose_workers(remainders, dict.fromkeys(workers, sum(remainders.values()) // len(workers)))
         return {member: partitions // len(workers) + (name in spares[group]) for member, name in names.items()}
-
-
-def _plan_spares(counts: Mapping[str, int], workers: Collection[bytes]) -> dict[str, set[bytes]]:
-    """Choose that many workers for each group, by rendezvous hashing with a bound on each worker's load."""
-    pairs = [(group, worker) for group, count in counts.items() if count for worker in workers]
-    pairs.sort(key=lambda pair: blake2b(pair[0].encode() + b"/" + pair[1], digest_size=8).digest())
-
-    chosen = {group: set[bytes]() for group in counts}
-    loads = Counter[bytes]()
-    total = sum(counts.values())
-    limit = total // len(workers)
-    while loads.total() < total:
-        for group, worker in pairs:
-            if loads[worker] < limit and len(chosen[group]) < counts[group] and worker not in chosen[group]:
-                chosen[group].add(worker)
-                loads[worker] += 1
-        limit += 1
-    return chosen
 
 
 def _fill(

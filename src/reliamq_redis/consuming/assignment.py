@@ -21,7 +21,8 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import lru_cache
-from hashlib import blake2b
+
+from reliamq.parts.rendezvous import choose_workers
 
 __all__ = ["ConsumerNames", "assigned_partitions"]
 
@@ -95,21 +96,6 @@ def _spread_remainders(workers: tuple[str, ...], rows: int, remainder: int) -> S
 
 
 def _choose_workers(seed: str, items: int, per_item: int, quotas: Mapping[str, int]) -> Sequence[Collection[str]]:
-    """Choose `per_item` different workers for each item. A worker exceeds its quota only if no other one is left."""
-    pairs = sorted(
-        (blake2b(f"{seed} {item} {worker}".encode(), digest_size=8).digest(), item, worker)
-        for item in range(items)
-        for worker, quota in quotas.items()
-        if quota
-    )
-    chosen = [set[str]() for _ in range(items)]
-    loads = dict.fromkeys(quotas, 0)
-
-    excess = 0
-    while sum(loads.values()) < items * per_item:
-        for _, item, worker in pairs:
-            if len(chosen[item]) < per_item and loads[worker] < quotas[worker] + excess and worker not in chosen[item]:
-                chosen[item].add(worker)
-                loads[worker] += 1
-        excess += 1
-    return chosen
+    """Return `per_item` different workers for each item, from those that have a quota."""
+    wanted = {f"{seed} {item}": per_item for item in range(items)}
+    return list(choose_workers(wanted, {worker: quota for worker, quota in quotas.items() if quota}).values())
