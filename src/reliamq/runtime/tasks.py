@@ -17,6 +17,7 @@ __all__ = [
     "gather_all",
     "gather_results",
     "keep_until_it_ends",
+    "log_task_error",
     "map_in_chunks",
     "run_concurrently",
     "run_shielded",
@@ -112,7 +113,7 @@ async def background_tasks(*work: Coroutine[Any, Any, None], name: str | None = 
     """
     tasks = [asyncio.create_task(coroutine, name=name) for coroutine in work]
     for task in tasks:
-        task.add_done_callback(_log_task_error)
+        task.add_done_callback(log_task_error)
 
     try:
         yield
@@ -128,7 +129,8 @@ def keep_until_it_ends(task: asyncio.Task[Any]) -> None:
     task.add_done_callback(_log_cleanup_error)
 
 
-def _log_task_error(task: asyncio.Task[None]) -> None:
+def log_task_error(task: asyncio.Task[None]) -> None:
+    """A done callback for a task whose result nobody awaits."""
     if not task.cancelled() and (error := task.exception()) is not None:
         logger.error("a background task has failed", exc_info=error)
 

@@ -24,7 +24,7 @@ from reliamq.database.urls import shown
 from reliamq.runtime.errors import summarize_database_error
 from reliamq.runtime.fair_limiter import FairLimiter
 from reliamq.runtime.log_throttle import LogThrottle
-from reliamq.runtime.tasks import end_tasks, run_shielded
+from reliamq.runtime.tasks import end_tasks, log_task_error, run_shielded
 from reliamq.telemetry import otel
 
 __all__ = ["ConnectionBudget"]
@@ -73,6 +73,7 @@ class ConnectionBudget:
     def _start(self) -> None:
         if self._task is None or self._task.done():
             self._task = asyncio.create_task(self._run(), context=Context())  # the caller's is that of a message
+            self._task.add_done_callback(log_task_error)
 
     async def _run(self) -> None:
         with otel.quiet():
