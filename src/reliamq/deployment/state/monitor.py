@@ -28,7 +28,9 @@ FIRST_ROUND_SECONDS = 28.0
 """By then, the registrations of the previous version's processes have expired."""
 ROUND_SECONDS = 60.0
 RETRY_SECONDS = 5.0
-"""The time until the next round if a broker has not responded."""
+"""The shortest time until the next round if a broker has not responded."""
+RETRY_FACTOR = 10
+"""The pause is this multiple of the failed attempt. Quick retries by every process would keep a broker overloaded."""
 ROLLOUT_SECONDS = 600.0
 """For this long after startup, every round checks for former names. Afterwards, one round in this time does."""
 STARTUP_TIMEOUT_SECONDS = 3.0
@@ -49,6 +51,7 @@ class StateMonitor:
         self._brokers: dict[str | None, ConfiguredBroker] = {}  # those that have passed their audit
         self._unchecked: dict[str | None, ConfiguredBroker] = {}  # those whose former brokers are not reported yet
         self._has_all_responded = True
+        self._sync_seconds = 0.0
         self.has_started = False
         self._wakeup = asyncio.Event()
         self._was_woken = False
@@ -112,7 +115,9 @@ class StateMonitor:
         return self._seconds_until_round()
 
     def _seconds_until_round(self) -> float:
-        return self._due_at - time.monotonic() if self._has_all_responded else RETRY_SECONDS
+        if self._has_all_responded:
+            return self._due_at - time.monotonic()
+        return max(RETRY_SECONDS, min(RETRY_FACTOR * self._sync_seconds, ROUND_SECONDS))
 
     async def _finish(self, run: JobRun) -> None:
         if self._has_all_responded:
@@ -122,7 +127,9 @@ class StateMonitor:
     async def _sync_brokers(self, run: JobRun) -> None:
         await self.recorder.load()
         brokers = list(self._brokers.values())
+        started_at = time.monotonic()
         results = await gather_results(map(self.recorder.sync_broker, brokers))
+        self._sync_seconds = time.monotonic() - started_at
         self._has_all_responded = all(result is True for result in results)
 
         for broker, result in zip(brokers, results, strict=True):

@@ -11,7 +11,7 @@ from pathlib import Path
 import anyio
 import pytest
 
-from reliamq import Reliamq, Settings, Tenant
+from reliamq import BrokerUnavailable, Reliamq, Settings, Tenant
 from reliamq.app import Internals, broker_optional
 from reliamq.runtime.client_cache import borrow
 from tests.core.checkpoints.conftest import BROKERS, restorable_params
@@ -20,6 +20,7 @@ from tests.support.broker_app import Broker
 from tests.support.brokers import broker
 from tests.support.databases import MYSQL, database_url
 from tests.support.jobs import run_job, runner_of
+from tests.support.memory_log import MemoryBroker
 from tests.support.outbox import running
 from tests.support.tenants import sql
 from tests.support.waiting import eventually
@@ -296,3 +297,22 @@ async def test_a_broker_that_comes_up_after_the_application_gets_the_groups_firs
 
                 assert await shop.groups() == {"mail", "billing"}
                 await eventually(lambda: logged(caplog, "former broker", logging.ERROR))
+
+
+@pytest.mark.usefixtures("virtual_time")
+@pytest.mark.parametrize(("seconds", "pause"), [(0, 5), (8, 60)], ids=["down", "overloaded"])
+async def test_a_failed_round_is_repeated_soon_unless_the_broker_was_slow(tmp_path, monkeypatch, seconds, pause):
+    app = Reliamq(Settings(database=f"sqlite:///{tmp_path}/shop.db"), backend=MemoryBroker().backend())
+    app.topic("orders", Order)
+    attempts = []
+
+    async def fail(topics):
+        attempts.append(anyio.current_time())
+        await anyio.sleep(seconds)
+        raise BrokerUnavailable(app.backend.url, "no answer")
+
+    async with app:
+        monkeypatch.setattr(app.backend, "list_groups", fail)
+        await anyio.sleep(100)
+
+    assert attempts[1] - attempts[0] - seconds == pytest.approx(pause, rel=0.15)
