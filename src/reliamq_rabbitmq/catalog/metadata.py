@@ -8,8 +8,8 @@ Each call becomes the queue's single active consumer, reads up to a marker of it
 returns the current snapshot to the queue. The queue is never left empty, so the first delivery shows that the consumer
 is active.
 
-A reader that has to wait publishes a marker with a reply address. The active consumer answers all such markers with its
-snapshot, so many readers cost little more time than one.
+A call that has to wait publishes a marker with a reply address. The active consumer answers all such markers with its
+snapshot. So many readers cost little more time than one, and a writer whose revision is outdated needs no turn either.
 """
 
 from __future__ import annotations
@@ -76,14 +76,15 @@ class _Snapshot:
         return None
 
 
+ReplyFilter = Callable[[_Snapshot], bool]
+"""Returns whether a call can finish with a snapshot that the active consumer has sent."""
+
+
 class _Session:
-    """Consumes the queue on one channel.
+    """Consumes the queue on one channel."""
 
-    Attributes:
-        reply: The snapshot with which the active consumer has answered this reader, or None.
-    """
-
-    def __init__(self, channel: Channel, settings: RabbitmqSettings) -> None:
+    def __init__(self, channel: Channel, settings: RabbitmqSettings, accepts_reply: ReplyFilter) -> None:
+        self._accepts_reply = accepts_reply
         self._channel = channel
         self._timeout = settings.request_timeout_seconds
         self._snapshots: list[tuple[_Snapshot, Received]] = []
@@ -93,11 +94,13 @@ class _Session:
         self._is_cancelled = False
         self._requests: list[Received] = []
         self._marker_tag = 0
-        self.reply: _Snapshot | None = None
+        self._reply: _Snapshot | None = None
 
     @property
     def current(self) -> _Snapshot:
-        """The current snapshot among the records that have arrived."""
+        """The reply, or else the current snapshot among the records that have arrived."""
+        if self._reply is not None and not self.is_active:
+            return self._reply
         return self._winner()[0] if self._snapshots else _Snapshot()
 
     @property
@@ -108,21 +111,20 @@ class _Session:
     def _winner(self) -> tuple[_Snapshot, Received]:
         return max(self._snapshots, key=lambda pair: pair[0].version)  # the first of several maximums
 
-    async def open(self, *, accepts_reply: bool) -> None:
-        """Become the active consumer and read all records, unless a `reply` is accepted and arrives first."""
+    async def open(self) -> None:
+        """Become the active consumer and read all records, unless an acceptable reply arrives first."""
         consuming = self._channel.consume(
             METADATA, prefetch=MAX_RECORDS, on_delivery=self._handle_delivery, cancelled=self._handle_cancel
         )
         await await_reply(consuming, self._timeout)
 
         if not await wait_for_event(self._activity, ACTIVATION_SECONDS):
-            if accepts_reply:
-                await await_reply(self._channel.consume_replies(), self._timeout)
+            await await_reply(self._channel.consume_replies(), self._timeout)
             # If another consumer receives this marker, it leaves a record itself
-            await self._publish(b"", wants_reply=accepts_reply)
+            await self._publish(b"", wants_reply=True)
 
-        await self._wait_until(lambda: bool(self._tags) or self.reply is not None)
-        if self.reply is not None:
+        await self._wait_until(lambda: bool(self._tags) or self._reply is not None)
+        if self._reply is not None:
             return
 
         # A redelivery means that another consumer was active in between, and may have written after the marker
@@ -184,7 +186,8 @@ class _Session:
     def _handle_delivery(self, received: Received) -> None:
         self._activity.set()
         if received.routing_key.startswith(DIRECT_REPLY_TO):
-            self.reply = _Snapshot.decode(received.body)
+            if (reply := _Snapshot.decode(received.body)) is not None and self._accepts_reply(reply):
+                self._reply = reply
             return
 
         self._tags.append(received.tag)
@@ -226,16 +229,19 @@ class RabbitmqMetadata:
 
     async def read(self) -> Mapping[str, MetadataEntry]:
         async def entries_of(session: _Session) -> Mapping[str, MetadataEntry]:
-            return dict((session.reply or session.current).entries)
+            return dict(session.current.entries)
 
         async with self._connected("reading the metadata") as connection:
-            return await self._run(connection, entries_of, accepts_reply=True) or {}
+            return await self._run(connection, entries_of, lambda _: True) or {}
 
     async def write(self, name: str, value: bytes, *, revision: int) -> bool:
         may_be_first = False
 
+        def is_outdated(snapshot: _Snapshot) -> bool:
+            return _revision_of(snapshot, name) != revision
+
         async def store(session: _Session) -> bool | None:
-            while _revision_of(session.current, name) == revision:
+            while not is_outdated(session.current):
                 current = session.current
                 if not current.version and not may_be_first:
                     return None
@@ -244,7 +250,7 @@ class RabbitmqMetadata:
             return False
 
         async with self._connected("writing the metadata") as connection:
-            is_stored = await self._run(connection, store)
+            is_stored = await self._run(connection, store, is_outdated)
             if is_stored is None and not revision:
                 if self._was_missing:
                     async with open_topology(connection, self._settings) as topology:
@@ -252,7 +258,7 @@ class RabbitmqMetadata:
                 await wait_for_other_nodes(connection)  # a node that does not know the queue would report no entries
 
                 may_be_first = True
-                is_stored = await self._run(connection, store)
+                is_stored = await self._run(connection, store, is_outdated)
             return bool(is_stored)
 
     async def delete(self, name: str) -> None:
@@ -261,10 +267,10 @@ class RabbitmqMetadata:
                 await session.append({other: entry for other, entry in entries.items() if other != name})
 
         async with self._connected("deleting from the metadata") as connection:
-            await self._run(connection, remove)
+            await self._run(connection, remove, lambda snapshot: name not in snapshot.entries)
 
     async def _run(
-        self, connection: Connection, operation: Callable[[_Session], Awaitable[T]], *, accepts_reply: bool = False
+        self, connection: Connection, operation: Callable[[_Session], Awaitable[T]], accepts_reply: ReplyFilter
     ) -> T | None:
         """Run an operation as the active consumer, or on a reply. Return None if the queue does not exist."""
         async with temporary_channel(connection, self._settings, confirms=True) as channel:
@@ -274,9 +280,9 @@ class RabbitmqMetadata:
                 if result is PublishResult.RETURNED:
                     return None
 
-            session = _Session(channel, self._settings)
+            session = _Session(channel, self._settings, accepts_reply)
             try:
-                await session.open(accepts_reply=accepts_reply)
+                await session.open()
             except ChannelNotFoundEntity as error:
                 if NO_QUEUE not in str(error):
                     raise

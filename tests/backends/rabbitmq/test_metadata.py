@@ -55,9 +55,7 @@ async def test_polling_creates_nothing_and_causes_one_channel_error(
 ) -> None:
     sessions: list[object] = []
     open_session = module._Session.open
-    monkeypatch.setattr(
-        module._Session, "open", lambda session, **options: sessions.append(session) or open_session(session, **options)
-    )
+    monkeypatch.setattr(module._Session, "open", lambda session: sessions.append(session) or open_session(session))
 
     async with backend_for(rabbitmq).metadata() as metadata:
         for _ in range(5):
@@ -129,8 +127,8 @@ async def test_waiting_readers_get_a_reply_that_reflects_every_completed_write(
     open_session = module._Session.open
     written = 0
 
-    async def open_slowly(session: module._Session, *, accepts_reply: bool) -> None:
-        await open_session(session, accepts_reply=accepts_reply)
+    async def open_slowly(session: module._Session) -> None:
+        await open_session(session)
         sessions.append(session)
         await anyio.sleep(0.1 * session.is_active)
 
@@ -148,6 +146,29 @@ async def test_waiting_readers_get_a_reply_that_reflects_every_completed_write(
             written += 1
 
     assert not all(session.is_active for session in sessions)
+
+
+async def test_the_losers_of_a_race_do_not_all_wait_for_a_turn(
+    rabbitmq: RabbitmqCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """On a slow broker, all processes of a service try to write its heartbeat."""
+    await write(rabbitmq, "a", b"0")
+    writers = 6
+    turns: list[module._Session] = []
+    compact = module._Session.compact
+
+    async def compact_once_all_wait(session: module._Session) -> None:
+        turns.append(session)
+        await eventually(lambda: len(turns) > 1 or len(session._requests) >= writers - 1)
+        await compact(session)
+
+    async def overwrite() -> bool:
+        async with backend_for(rabbitmq).metadata() as metadata:
+            return await metadata.write("a", b"1", revision=1)
+
+    monkeypatch.setattr(module._Session, "compact", compact_once_all_wait)
+    assert sum(await asyncio.gather(*(overwrite() for _ in range(writers)))) == 1
+    assert len(turns) < writers
 
 
 async def test_a_frozen_reader_does_not_block_the_others_for_good(rabbitmq: RabbitmqCluster) -> None:
