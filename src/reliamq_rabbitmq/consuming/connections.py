@@ -77,7 +77,9 @@ class ConnectionPair:
             writer = await self._get_writer()
             yield writer
         except TimeoutError:
-            self.is_retired = True
+            # A node that still confirms probes is only slow. Another pair would add heartbeats to all workers.
+            if time.monotonic() - self.served_at > self._settings.request_timeout_seconds:
+                self.is_retired = True
             raise
         finally:
             self.reserved -= channels

@@ -521,9 +521,11 @@ def _encode_ack(channel: int, method: int, tag: int, bits: int) -> bytes:
 
 async def open_channel(connection: Connection, *, confirms: bool = False) -> Channel:
     """Open a channel without a timeout, with publisher confirms if `confirms` is set."""
-    channels = connection.underlying.channels
-    number = connection.next_channel_number()
-    channel = Channel(connection, number, confirms=confirms)
-    channels[number] = channel
-    await channel.open()
+    async with connection.opening_slots:
+        number = connection.next_channel_number()
+        channel = Channel(connection, number, confirms=confirms)
+        connection.underlying.channels[number] = channel
+        await channel.open()
+
+    connection.channel_opened_at = time.monotonic()
     return channel

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import ssl
+from math import inf
 from typing import cast
 
 import aio_pika
@@ -24,6 +25,8 @@ from reliamq_rabbitmq.wire.transport import LenientTransport
 __all__ = ["Connection", "TopologyChannel"]
 
 MAX_CHANNELS = 65_535
+MAX_OPENING_CHANNELS = 4
+"""The broker reads nothing else from a connection while it opens a channel, so all other requests wait behind these."""
 
 
 class Connection(aio_pika.Connection):
@@ -36,6 +39,8 @@ class Connection(aio_pika.Connection):
 
     Attributes:
         room_lock: Held by the channel that waits for room in the write queue.
+        opening_slots: Held by the channels that are being opened.
+        channel_opened_at: When the broker last opened a channel, on the monotonic clock.
     """
 
     def __init__(self, url: URL, name: str, ssl_context: ssl.SSLContext | None) -> None:
@@ -45,6 +50,8 @@ class Connection(aio_pika.Connection):
         self._underlying: aiormq.Connection | None = None
         self._channel_number = 0
         self.room_lock = asyncio.Lock()
+        self.opening_slots = asyncio.Semaphore(MAX_OPENING_CHANNELS)
+        self.channel_opened_at = -inf
 
     @property
     def underlying(self) -> aiormq.Connection:

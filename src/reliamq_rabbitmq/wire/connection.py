@@ -73,7 +73,7 @@ async def await_reply(
 ) -> T:
     """Await a client request with a timeout, and return the broker's reply. The client's errors pass through.
 
-    `progress_at` returns when the channel last received a delivery. The reply waits behind those, so they restart the
+    `progress_at` returns when something last arrived that the reply waits behind, such as a delivery. That restarts the
     timeout.
 
     Raises:
@@ -238,10 +238,10 @@ async def open_connection(
 
 
 async def new_channel(connection: Connection, settings: RabbitmqSettings, *, confirms: bool = False) -> Channel:
-    """Open a channel within the request timeout, with publisher confirms if `confirms` is set."""
+    """Open a channel, with publisher confirms if `confirms` is set. It times out only if no other one opens either."""
     opening = asyncio.ensure_future(open_channel(connection, confirms=confirms))
     try:
-        return await await_reply(opening, settings.request_timeout_seconds)
+        return await await_reply(opening, settings.request_timeout_seconds, lambda: connection.channel_opened_at)
     except BaseException:
         if opening.done() and not opening.cancelled() and opening.exception() is None:
             await close_channel(opening.result())

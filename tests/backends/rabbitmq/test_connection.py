@@ -14,7 +14,7 @@ from reliamq.spi import BrokerUnavailable, GroupSpec, TopicSpec
 from reliamq_rabbitmq.catalog.topology import count_partitions, exchange_exists, open_topology
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.storage import open_storage
-from reliamq_rabbitmq.wire.channel import ConnectionLost, PublishResult
+from reliamq_rabbitmq.wire.channel import Channel, ConnectionLost, PublishResult
 from reliamq_rabbitmq.wire.client import Connection
 from reliamq_rabbitmq.wire.connection import close, new_channel, open_connection, translate_errors
 from reliamq_rabbitmq.wire.journal import expired_marker
@@ -139,3 +139,24 @@ async def test_repeated_declarations_do_not_accumulate_on_a_connection(
         before = await futures_after(connection, 1)
 
         assert await futures_after(connection, 50) < before + 25
+
+
+@pytest.mark.full
+async def test_channels_that_a_slow_broker_opens_one_by_one_do_not_time_out(
+    settings: RabbitmqSettings, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """All subscriptions of a new worker open their channels at once."""
+    impatient = settings.model_copy(update={"request_timeout_seconds": 3.0})
+    reader = asyncio.Lock()
+    open_at_once = Channel.open
+
+    async def open_slowly(channel: Channel) -> None:
+        async with reader:
+            await asyncio.sleep(0.1)
+            await open_at_once(channel)
+
+    monkeypatch.setattr(Channel, "open", open_slowly)
+    async with open_connection(settings, "test") as connection:
+        channels = await asyncio.gather(*(new_channel(connection, impatient) for _ in range(40)))
+
+        assert all(channel.is_alive for channel in channels)

@@ -229,3 +229,24 @@ async def test_workers_do_not_expire_each_other_while_the_broker_delivers_no_hea
         await eventually(lambda: any(len(beats) > 4 * MAX_MISSED_HEARTBEATS for beats in withheld.values()))
 
         assert {len(beats[-1]["knows"].split()) for beats in withheld.values()} == {2}
+
+
+@pytest.mark.full
+async def test_a_timeout_on_a_node_that_still_confirms_writes_opens_no_further_connections(
+    rabbitmq, backend, proxy, monkeypatch
+):
+    worker = new_backend(rabbitmq, rabbitmq.proxied_url)
+    join = Roster.join
+    failures = [TimeoutError()]
+
+    async def time_out_once(roster: Roster) -> None:
+        if failures:
+            await eventually(lambda: roster._context.pair.served_at > 0)
+            raise failures.pop()
+        await join(roster)
+
+    async with consuming(worker, ["a"]):
+        monkeypatch.setattr(Roster, "join", time_out_once)
+        async with consuming(worker, ["b"]):
+            assert not failures
+            assert proxy.connections == 2
