@@ -37,8 +37,8 @@ __all__ = [
 
 T = TypeVar("T")
 PAGE_SIZE = 500
-NAMES_PER_REQUEST = 10
-"""The number of names in one request, which keeps the pattern short enough for a URL."""
+MAX_PATTERN_LENGTH = 3000
+"""Keeps a URL well below the limits of servers. Each request scans the whole virtual host, so there should be few."""
 CONNECT_SECONDS = 3.0
 KEEPALIVE_SECONDS = 3.0
 """By default, the server closes a connection after five seconds without a request."""
@@ -193,9 +193,9 @@ class ManagementClient:
     async def _search(self, path: str, parts: Sequence[str]) -> Mapping[str, Resource]:
         """Return the `exchanges` or `queues`, as `path` says, whose names contain one of `parts`."""
         found: dict[str, Resource] = {}
-        for start in range(0, len(parts), NAMES_PER_REQUEST):
+        for pattern in _patterns_for(parts):
             query: dict[str, str | int] = {
-                "name": "|".join(map(re.escape, parts[start : start + NAMES_PER_REQUEST])),
+                "name": pattern,
                 "use_regex": "true",
                 "disable_stats": "true",
                 "page_size": PAGE_SIZE,
@@ -306,3 +306,14 @@ async def _open_with_keepalive(settings: RabbitmqSettings) -> AsyncIterator[Mana
 
 async def _is_usable(management: ManagementClient | ManagementError) -> bool:
     return isinstance(management, ManagementClient) and await management.is_usable()
+
+
+def _patterns_for(parts: Sequence[str]) -> list[str]:
+    """Return regular expressions that together match all of `parts`."""
+    patterns: list[str] = []
+    for part in map(re.escape, parts):
+        if patterns and len(quote(joined := f"{patterns[-1]}|{part}", safe="")) <= MAX_PATTERN_LENGTH:
+            patterns[-1] = joined
+        else:
+            patterns.append(part)
+    return patterns

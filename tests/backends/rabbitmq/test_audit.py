@@ -579,7 +579,7 @@ async def test_invalid_management_replies_are_reported(
 @pytest.mark.full
 async def test_all_topics_and_all_pages_are_read(settings: RabbitmqSettings, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("reliamq_rabbitmq.audit.management.PAGE_SIZE", 2)
-    monkeypatch.setattr("reliamq_rabbitmq.audit.management.NAMES_PER_REQUEST", 1)
+    monkeypatch.setattr("reliamq_rabbitmq.audit.management.MAX_PATTERN_LENGTH", 1)
     specs = await declare_topics(settings, 2)
     found = await audit(settings, *specs)
     assert not [finding for finding in found if any(spec.name in finding.subject for spec in specs)]
