@@ -52,7 +52,7 @@ async def worker(broker, database):
     health = ComponentHealth("books")
     async with CheckpointMonitor(broker, {GROUP: health}, database, [GROUP], DatabaseLossReporter()).running():
         await anyio.sleep(2)
-        yield
+        yield health
 
 
 async def test_idle_workers_write_one_checkpoint_a_minute_together(database):
@@ -80,3 +80,18 @@ async def test_a_group_that_another_worker_has_checked_is_skipped_only_once(data
         broker.value = snapshot
         await anyio.sleep(IDLE_READ_SECONDS)
         assert len(loss_reports(caplog)) == 1
+
+
+async def test_one_of_several_busy_workers_advances_a_group_and_none_leaves_work_uncovered(database):
+    broker = Broker()
+    async with AsyncExitStack() as stack:
+        workers = [await stack.enter_async_context(worker(broker, database)) for _ in range(4)]
+        broker.requests.clear()
+        for step in range(80):
+            await anyio.sleep(0.25)
+            workers[step % 4].made_progress()
+        assert 15 <= broker.requests["write"] <= 25
+
+        before = broker.value
+        await anyio.sleep(3)
+        assert broker.value > before

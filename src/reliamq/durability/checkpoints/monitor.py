@@ -32,8 +32,8 @@ logger = logging.getLogger("reliamq.checkpoints")
 
 BUSY_INTERVAL_SECONDS = 1.0
 """The shortest time between two checkpoints. A loss of less data than this may go unreported."""
-PAUSE_FACTOR = 3
-"""The pause is at least this multiple of a check's duration, so that many busy groups do not overload a broker."""
+PAUSE_FACTOR = 10
+"""The pause is at least this multiple of a check's duration, so that many workers do not overload a broker."""
 MAX_PAUSE_SECONDS = 10.0
 IDLE_READ_SECONDS = 15.0
 IDLE_WRITE_SECONDS = 60.0
@@ -74,7 +74,7 @@ class CheckpointMonitor:
         self._expected = dict.fromkeys(self._groups, 0)  # lower bounds for the checkpoints on the broker
         self._reserved = dict.fromkeys(self._groups, 0)  # lower bounds for the checkpoints in the database
         self._written_at = dict.fromkeys(self._groups, -inf)
-        self._advanced_by_others: set[GroupKey] = set()  # the last writer of a checkpoint keeps reading it
+        self._other_writes: dict[GroupKey, float] = {}  # when another process was seen to be the last writer
         self._state: DatabaseState | None = None
         self._lead = 0.0
         self._clock_offset = time.time() - time.monotonic()
@@ -83,6 +83,7 @@ class CheckpointMonitor:
         self._has_reserved = False
         self._has_read_broker = False
         self._lacks_database = False
+        self._checked_at = -inf
         self._read_all_at = -inf
         self._failures = DetectorFailures()
         self._outages = DetectorFailures(tolerated=2)
@@ -114,7 +115,7 @@ class CheckpointMonitor:
         if self._broker is not None and self._active_groups():
             try:
                 async with asyncio.timeout(SHUTDOWN_SECONDS):
-                    await self._check(self._broker)
+                    await self._check(self._broker, is_last=True)
             except Exception as error:  # the previous checkpoint stays valid
                 logger.info("cannot write the last checkpoint: %s", summarize_error(error))
 
@@ -156,17 +157,22 @@ class CheckpointMonitor:
     def _active_groups(self) -> list[GroupKey]:
         return [group for group, component in self._components.items() if component.active_at != self._activity[group]]
 
-    async def _check(self, broker: Checkpoints) -> bool:
+    async def _check(self, broker: Checkpoints, *, is_last: bool = False) -> bool:
         """Compare the stored checkpoints with the expected ones, and advance them. False if the database failed."""
         may_advance = await self._load()
+
+        # One worker is enough to advance a busy group. For the others it stays active, until that worker stops writing.
+        postponed = set() if is_last else self._written_by_others(since=self._checked_at)
 
         # The expected values must be older than the read, or a concurrent write would look like a loss
         expected = dict(self._expected)
         activity = {group: component.active_at for group, component in self._components.items()}
-        due = set(self._active_groups())
+        due = set(self._active_groups()) - postponed
         started = time.monotonic()
+        self._checked_at = started
         reads_all = started >= self._read_all_at + IDLE_READ_SECONDS
-        groups = sorted(due.union(self._unwatched_groups()) if reads_all else due)
+        unwatched = set(self._groups) - self._written_by_others(since=self._read_all_at)
+        groups = sorted(due | unwatched if reads_all else due)
         stored = dict(zip(groups, await broker.read(groups), strict=True)) if groups else {}
         self._has_read_broker = True
 
@@ -183,18 +189,18 @@ class CheckpointMonitor:
         if due and not (may_advance and await self._advance(broker, sorted(due))):
             return False  # the same groups are due in the next round
 
-        self._activity = activity
+        self._activity |= {group: activity[group] for group in due}
         if reads_all:
             self._read_all_at = started
-            self._advanced_by_others.clear()
         self._failures.discard(KEEP_ON_BROKER)
         self._outages.discard(KEEP_ON_BROKER)
         return True
 
-    def _unwatched_groups(self) -> list[GroupKey]:
-        """Return the groups that no other process has just checked. After connecting, return all."""
-        has_just_connected = self._read_all_at == -inf
-        return [group for group in self._groups if has_just_connected or group not in self._advanced_by_others]
+    def _written_by_others(self, since: float) -> set[GroupKey]:
+        """Return the groups that another process has checked, or none if this one has just connected."""
+        if self._read_all_at == -inf:
+            return set()
+        return {group for group, seen_at in self._other_writes.items() if seen_at > since}
 
     def _record_stored(self, group: GroupKey, value: int) -> None:
         self._expected[group] = max(self._expected[group], value)
@@ -240,7 +246,7 @@ class CheckpointMonitor:
         for group in groups:
             self._record_stored(group, value)
             self._written_at[group] = time.monotonic()
-        self._advanced_by_others.difference_update(groups)
+            self._other_writes.pop(group, None)
 
         if database is not None:
             try:
@@ -291,7 +297,7 @@ class CheckpointMonitor:
             if self._has_reserved and value > self._expected[group]:
                 self._record_stored(group, value)
                 self._written_at[group] = time.monotonic()
-                self._advanced_by_others.add(group)
+                self._other_writes[group] = time.monotonic()
             self._expected[group] = max(self._expected[group], value)
         return True
 
