@@ -168,22 +168,24 @@ class Topology:
                 Queue.Bind(queue=queue, exchange=names.DELAYS_RETURN, arguments=match),
                 Queue.Bind(queue=queue, exchange=names.group_exchange(topic, group), routing_key=key),
             )
-        await await_replies(self.channel, bindings, self._settings.request_timeout_seconds)
+        await self._request_all(bindings)
 
     async def _declare_fallback_route(self, topic: str, group: str, partitions: int) -> None:
         """Route external messages whose routing key matches no partition to the first partition."""
         sorting = names.sorting_exchange(topic, group)
         others = names.others_exchange(topic, group)
-
-        # RabbitMQ has no binding for "nothing else matches", only alternate exchanges
-        await self._declare_exchange(sorting, "topic", alternate=others)
         exchange = names.group_exchange(topic, group)
         keys = [names.partition_binding_key(partition, partitions) for partition in range(partitions)]
-        bindings = [Exchange.Bind(destination=exchange, source=sorting, routing_key=key) for key in keys]
-        await await_replies(self.channel, bindings, self._settings.request_timeout_seconds)
-        await self._bind_exchange(sorting, topic)  # a message that reaches a queue by two routes is enqueued once
 
-        await self._declare_exchange(others, "fanout")
+        # RabbitMQ has no binding for "nothing else matches", only alternate exchanges
+        alternate: Arguments = {"alternate-exchange": others}
+        requests = [
+            Exchange.Declare(exchange=sorting, exchange_type="topic", durable=True, arguments=alternate),
+            *(Exchange.Bind(destination=exchange, source=sorting, routing_key=key) for key in keys),
+            Exchange.Bind(destination=sorting, source=topic),  # a queue that two routes reach gets the message once
+            Exchange.Declare(exchange=others, exchange_type="fanout", durable=True),
+        ]
+        await self._request_all(requests)
         await self._bind_queue(names.partition_queue(topic, group, 0), others)
 
     async def _declare_return_exchanges(self) -> None:
@@ -237,8 +239,13 @@ class Topology:
         is_complete = all([await exchange_exists(self._connection, self._settings, name) for name in later_exchanges])
         is_new = not is_complete or not await queue_exists(self._connection, self._settings, *queues)
 
-        for name, arguments in queues.items():
-            await self._declare_queue(name, arguments)
+        requests = [Queue.Declare(queue=name, durable=True, arguments=dict(queues[name])) for name in queues]
+        try:
+            await self._request_all(requests, QUEUE_TIMEOUT_FACTOR)
+        except ChannelPreconditionFailed:  # the difference may be acceptable
+            await self._reopen_channel()
+            for name, arguments in queues.items():
+                await self._declare_queue(name, arguments)
         return is_new
 
     async def declare_journal(self, name: str) -> None:
@@ -255,10 +262,12 @@ class Topology:
         except ChannelPreconditionFailed as error:
             if f"'{names.GROUP_SIZE}'" not in str(error):  # the audit reports a different member count
                 raise
+            await self._reopen_channel()
 
-            # The broker has closed the channel
-            self.channel = await new_channel(self._connection, self._settings)
-            self._client = TopologyChannel(self._connection, self.channel)
+    async def _reopen_channel(self) -> None:
+        """Replace the channel, which the broker closes when it refuses a request."""
+        self.channel = await new_channel(self._connection, self._settings)
+        self._client = TopologyChannel(self._connection, self.channel)
 
     async def delete_queue(self, name: str) -> None:
         """Delete a queue with its messages and bindings, if it exists."""
@@ -282,6 +291,9 @@ class Topology:
 
     async def _request(self, request: Awaitable[object], timeout_factor: int = 1) -> None:
         await await_reply(request, timeout_factor * self._settings.request_timeout_seconds)
+
+    async def _request_all(self, requests: Sequence[Frame], timeout_factor: int = 1) -> None:
+        await await_replies(self.channel, requests, timeout_factor * self._settings.request_timeout_seconds)
 
 
 def _delay_binding_key(step: int, digit: str) -> str:
