@@ -20,7 +20,6 @@ from tests.support.broker_app import Broker
 from tests.support.brokers import broker
 from tests.support.databases import MYSQL, database_url
 from tests.support.jobs import run_job, runner_of
-from tests.support.memory_log import MemoryBroker
 from tests.support.outbox import running
 from tests.support.tenants import sql
 from tests.support.waiting import eventually
@@ -302,8 +301,7 @@ async def test_a_broker_that_comes_up_after_the_application_gets_the_groups_firs
 @pytest.mark.usefixtures("virtual_time")
 @pytest.mark.parametrize(("seconds", "pause"), [(0, 5), (8, 60)], ids=["down", "overloaded"])
 async def test_a_failed_round_is_repeated_soon_unless_the_broker_was_slow(tmp_path, monkeypatch, seconds, pause):
-    app = Reliamq(Settings(database=f"sqlite:///{tmp_path}/shop.db"), backend=MemoryBroker().backend())
-    app.topic("orders", Order)
+    app = Service(tmp_path, handles=["mail"]).app
     attempts = []
 
     async def fail(topics):
