@@ -145,7 +145,7 @@ docs: $(VENV)/.installed-dev
 	NO_MKDOCS_2_WARNING=1 $(BIN)/python -m mkdocs build --strict --site-dir build/site
 
 # Compares reliamq with its peers, in an environment that has them, and writes docs/about/performance.md and the README's
-# figures. It takes about an hour, and refuses to start on a busy machine. Running clusters are stopped first: each
+# figures. It takes about two hours, and refuses to start on a busy machine. Running clusters are stopped first: each
 # starts empty, and runs only for its own parts.
 # Selected parts, without changing the page: make bench PARTS="job kafka". The page again, from the saved results:
 # make bench PARTS=--page. Chosen contestants: build/bench/bin/python -m benchmarks.job --help

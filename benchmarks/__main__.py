@@ -1,6 +1,6 @@
 """Measures the main job with reliamq and its peers, and what many topics and processes cost.
 
-A complete run takes about an hour on two slow cores, and needs an idle machine. It replaces the results in
+A complete run takes about two hours on two slow cores, and needs an idle machine. It replaces the results in
 build/benchmarks, and writes docs/about/performance.md and the figures in README.md. A run of only parts of `scale`
 replaces their results and their sections of that page. Any other run writes only to build/benchmarks-partial. To
 compare chosen contestants, use `python -m benchmarks.job`.
