@@ -130,7 +130,7 @@ def keep_until_it_ends(task: asyncio.Task[Any]) -> None:
 
 
 def log_task_error(task: asyncio.Task[None]) -> None:
-    """A done callback for a task whose result nobody awaits."""
+    """A done callback for a task that is never awaited."""
     if not task.cancelled() and (error := task.exception()) is not None:
         logger.error("a background task has failed", exc_info=error)
 
