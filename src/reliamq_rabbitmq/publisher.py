@@ -13,7 +13,7 @@ from dataclasses import replace
 from functools import lru_cache
 
 from reliamq.parts.chains import send_in_waves, too_large, unroutable
-from reliamq.runtime.tasks import gather_results
+from reliamq.runtime.tasks import gather_all, gather_results
 from reliamq.spi import (
     NO_FOREIGN,
     BrokerUnavailable,
@@ -112,7 +112,7 @@ class RabbitmqPublisher:
     async def _send_part(self, number: int, messages: Mapping[int, Message], deadline: float) -> Mapping[int, Outcome]:
         """Publish messages on channel `number`. Messages and outcomes are keyed by index in the batch."""
         channel = await self._pool.get(deadline, number)
-        outcomes, results = await self._send(channel, messages, deadline)
+        outcomes, results = await self._send_by_topic(channel, messages, deadline)
         if PublishResult.REFUSED in results:
             self._pool.renew(number, channel)
 
@@ -121,6 +121,23 @@ class RabbitmqPublisher:
             in_doubt = {index: message for index, message in messages.items() if isinstance(outcomes[index], InDoubt)}
             outcomes |= await self._send_individually(channel.owner, in_doubt, deadline)
         return outcomes
+
+    async def _send_by_topic(
+        self, channel: Channel, messages: Mapping[int, Message], deadline: float
+    ) -> tuple[dict[int, Outcome], Sequence[PublishResult]]:
+        """Like `_send`, but no message waits for the lookup of another topic."""
+        topics = {message.topic for message in messages.values()}
+        unknown = {topic for topic in topics if not self._size_limits.is_cached(topic)}
+        if not unknown:
+            return await self._send(channel, messages, deadline)
+
+        parts: dict[str | None, dict[int, Message]] = {}
+        for index, message in messages.items():
+            parts.setdefault(message.topic if message.topic in unknown else None, {})[index] = message
+
+        sent = await gather_all(self._send(channel, part, deadline) for part in parts.values())
+        outcomes = {index: outcome for part, _ in sent for index, outcome in part.items()}
+        return outcomes, [result for _, results in sent for result in results]
 
     async def _send_individually(
         self, connection: Connection, messages: Mapping[int, Message], deadline: float

@@ -28,6 +28,7 @@ from typing import TypeVar
 import anyio
 from sqlalchemy.exc import SQLAlchemyError
 
+from reliamq.outbox.batch_size import BatchSize
 from reliamq.outbox.rejections import OutboxLabel, loggable_detail, redact_rejection
 from reliamq.outbox.topic_backoff import TopicBackoff
 from reliamq.outbox.wakeup import Wakeup, register_wakeup
@@ -134,6 +135,7 @@ class Relay:
         self._send_lock = asyncio.Lock()
         self._backlog = asyncio.Event()
         self._backoff = TopicBackoff()
+        self._batch_size = BatchSize(batch)
 
     # Created on first use, because a subclass replaces the logger after this class's constructor
     @cached_property
@@ -265,7 +267,7 @@ class Relay:
         excluded = self._backoff.excluded_topics()
         started = time.monotonic()
         claim = self._store.claim(
-            owner, limit=self._batch, max_bytes=self._batch_bytes, lease=self._lease, resting=excluded
+            owner, limit=self._batch_size.rows, max_bytes=self._batch_bytes, lease=self._lease, resting=excluded
         )
         rows = await self._with_database_timeout(claim)
         if excluded:
@@ -351,6 +353,8 @@ class Relay:
         if confirmed or rejected or unconfirmed:  # otherwise nothing was sent, and no topic is at fault
             tried = {row.message.topic for row in rows} - held
             self._backoff.record_send(tried, available, held_seconds=time.monotonic() - started)
+            in_doubt = sum(isinstance(outcome, InDoubt) for outcome in unconfirmed)
+            self._batch_size.record(confirmed=len(confirmed), in_doubt=in_doubt)
         self._backoff.record_held(held)
         if confirmed and is_full:
             self._backoff.stop_throttling()

@@ -118,7 +118,7 @@ class RelaySettings(Section):
     """Settings of the outbox relay.
 
     Attributes:
-        batch: The maximum number of rows in a claim.
+        batch: The maximum number of rows in a claim. Claims shrink while the broker confirms too slowly.
         batch_bytes: The total body size at which no further row is added to a claim.
         poll: The polling interval while the outbox is empty. Unless it is set, a quiet relay polls less often while
             notifications work.

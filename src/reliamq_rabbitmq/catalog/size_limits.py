@@ -19,6 +19,9 @@ from reliamq_rabbitmq.wire.connection import CLIENT_ERRORS, permission_error
 
 __all__ = ["SizeLimitCache"]
 
+MAX_LOOKUPS = 4
+"""If all topics were looked up at once on a slow broker, no lookup would finish by the deadline."""
+
 
 class SizeLimitCache:
     """Caches the message size limit of each topic for one publisher."""
@@ -31,6 +34,7 @@ class SizeLimitCache:
         self._declarations = declarations
         self._limits: dict[str, int] = {}
         self._lookup_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._lookup_slots = asyncio.Semaphore(MAX_LOOKUPS)
 
     def forget(self) -> None:
         self._limits.clear()
@@ -42,7 +46,7 @@ class SizeLimitCache:
             The limit in bytes, None if the topic does not exist, or a Rejection without a message id if the lookup
             failed.
         """
-        if self._is_cached(topic):
+        if self.is_cached(topic):
             return self._limits[topic]
 
         try:
@@ -58,7 +62,7 @@ class SizeLimitCache:
             reason = RejectionReason.REFUSED if isinstance(cause, NotPermitted) else RejectionReason.UNAVAILABLE
             return Rejection("", reason, f"topic '{topic}' cannot be looked up: {cause!r}", cause)
 
-    def _is_cached(self, topic: str) -> bool:
+    def is_cached(self, topic: str) -> bool:
         return topic in self._limits and not self._is_lost(topic)  # a limit never changes while its topic exists
 
     async def _look_up_once(self, connection: Connection, topic: str) -> int | None:
@@ -70,10 +74,11 @@ class SizeLimitCache:
             await lock.acquire()
 
         try:
-            if self._is_cached(topic):
+            if self.is_cached(topic):
                 return self._limits[topic]
 
-            limit = await self._look_up_or_restore(connection, topic)
+            async with self._lookup_slots:
+                limit = await self._look_up_or_restore(connection, topic)
             # A missing topic is looked up again each time, because publishing to a missing exchange closes the channel
             if limit is not None:
                 self._limits[topic] = limit

@@ -25,6 +25,7 @@ from reliamq.spi import (
     TopicSpec,
 )
 from reliamq_rabbitmq.catalog import size_limits
+from reliamq_rabbitmq.catalog.facts import lock_topic
 from reliamq_rabbitmq.publisher import open_publisher
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.storage import open_storage
@@ -376,3 +377,19 @@ async def test_the_channels_of_a_publisher_share_one_lookup_of_the_size_limit(
 
     assert {type(outcome) for outcome in outcomes} == {Confirmation}
     assert read_facts.await_count == 1
+
+
+@pytest.mark.full
+async def test_a_slow_lookup_does_not_delay_the_other_topics_of_a_batch(settings: RabbitmqSettings, topic: str) -> None:
+    locked = await declare(settings, "billing")
+    batch = [message(locked, "first", "key"), message(topic, "second", "key")]
+
+    async with (
+        open_publisher(settings) as publisher,
+        open_connection(settings, "test") as connection,
+        lock_topic(connection, settings, locked),
+    ):
+        first, second = await publisher.send(batch, deadline=time.monotonic() + 7.5)
+
+    assert first.reason is RejectionReason.UNAVAILABLE
+    assert isinstance(second, Confirmation)

@@ -1,0 +1,49 @@
+"""A relay's progress while the broker leaves messages unconfirmed."""
+
+import pytest
+
+from reliamq.outbox import topic_backoff
+from reliamq.spi import InDoubt
+from tests.support.databases import servers_in_full
+from tests.support.outbox import Recorder, add, drain, relaying
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.anyio
+
+
+@pytest.fixture(autouse=True)
+def short_backoff(monkeypatch):
+    monkeypatch.setattr(topic_backoff, "MAX_BACKOFF_SECONDS", 0.01)
+
+
+class SlowBroker(Recorder):
+    """Stores 150 messages per deadline, and begins with those that earlier batches have left."""
+
+    queued = 0
+
+    async def send(self, batch, **options):
+        in_time = max(0, 150 - self.queued)
+        self.queued = max(0, self.queued + len(batch) - 150)
+        confirmed = await super().send(batch[:in_time], **options)
+        return [*confirmed, *(InDoubt(message.id, "no confirm in time") for message in batch[in_time:])]
+
+
+@servers_in_full
+async def test_a_backlog_drains_through_a_broker_that_cannot_confirm_a_full_batch(engine, store):
+    await add(engine, *((f"account-{number}", number) for number in range(600)))
+    broker = SlowBroker()
+
+    await drain(store, broker, batch=2000)
+
+    assert len({message.id for message in broker.stored}) == 600
+
+
+@servers_in_full
+async def test_rows_that_stay_in_doubt_do_not_block_later_rows_of_their_topic(engine, store):
+    await add(engine, *((f"stuck-{number}", number) for number in range(300)))
+    broker = Recorder(lambda message: InDoubt(message.id, "no quorum") if b"stuck" in message.key else None)
+
+    async with relaying(store, broker, batch=2000):
+        await eventually(lambda: broker.calls > 2)
+        await add(engine, ("ada", 1))
+        await eventually(lambda: broker.numbers("ada") == [1])
