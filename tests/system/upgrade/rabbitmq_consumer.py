@@ -21,7 +21,9 @@ async def consume(backend: Backend, topic: str) -> None:
 
 async def consume_all(url: str, *topics: str) -> None:
     backend = open_backend(url)
-    await asyncio.gather(*[consume(backend, topic) for topic in topics])
+    async with asyncio.TaskGroup() as tasks:  # after a cancellation, this waits until all consumers have closed
+        for topic in topics:
+            tasks.create_task(consume(backend, topic))
 
 
 if __name__ == "__main__":
