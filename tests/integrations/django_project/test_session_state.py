@@ -73,7 +73,7 @@ async def main():
                     await topic.publish(Job(changes=changes))
                 await eventually(lambda: len(seen) == 12)
 
-                print("modes:", {mode for mode, _ in seen})
+                print("modes: %s" % {mode for mode, _ in seen})  # in one write, because other threads log
                 assert (len({driver for _, driver in seen}) == 12) == changes, (topic, seen)
 
 

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 import sqlalchemy as sa
+from sqlalchemy.dialects.sqlite.base import SQLiteDialect
 
 from reliamq import ConfigurationError, Delivery, Reliamq, Settings
 from reliamq.testing import Cut, Stage, UnsafeToRepeat, crash_matrix
@@ -95,7 +96,10 @@ async def test_the_harmful_line_is_found_and_the_corrected_handler_passes(
 
 
 @pytest.mark.full
-async def test_a_crash_is_simulated_at_each_await_each_statement_and_the_end() -> None:
+async def test_a_crash_is_simulated_at_each_await_each_statement_and_the_end(monkeypatch) -> None:
+    # The shared statement cache is in the handler's package, so its calls would count as steps
+    monkeypatch.delattr(SQLiteDialect, "engine_created")
+
     cuts = await matrix_of(handlers.calls_with_a_key, "transaction", CHARGED | BOOKED)
 
     assert [cut.step for cut in cuts] == ["a call", "an await", "a database statement", "an await", "the end"]
