@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from reliamq.runtime.retrying import retry
 import asyncio
 import re
 from contextlib import suppress
 
 from reliamq.spi import BrokerUnavailable, KnowsIdentity
 from reliamq.testing.conformance._optional.selection import require
-from reliamq.testing.harness import Stage, promise
+from reliamq.testing.harness import PATIENCE, Stage, promise
 from reliamq.testing.proxy import Proxy
 
 __all__ = ["test_all_backends_of_a_broker_read_the_same_identity", "test_the_identity_does_not_depend_on_the_address"]
@@ -18,7 +19,7 @@ __all__ = ["test_all_backends_of_a_broker_read_the_same_identity", "test_the_ide
 async def test_all_backends_of_a_broker_read_the_same_identity(stage: Stage) -> None:
     backends = [require(stage.make_backend(), KnowsIdentity) for _ in range(3)]
 
-    identities = await asyncio.gather(*(backend.read_identity() for backend in backends))
+    identities = await asyncio.gather(*(_read_first(backend) for backend in backends))
     await stage.declare()
     identity = await require(stage.backend, KnowsIdentity).read_identity()
 
@@ -37,3 +38,13 @@ async def test_the_identity_does_not_depend_on_the_address(stage: Stage, kit_pro
         kit_proxy.cut()
         with suppress(BrokerUnavailable):
             assert await proxied.read_identity() == identity
+
+
+async def _read_first(backend: KnowsIdentity) -> str:
+    """Read the identity. Its storage may be unavailable while a concurrent first call creates it."""
+    return await retry(
+        backend.read_identity,
+        when=lambda error: isinstance(error, BrokerUnavailable),
+        on_retry=lambda _error: None,
+        max_wait=PATIENCE.total_seconds(),
+    )
