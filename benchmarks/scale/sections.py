@@ -138,7 +138,8 @@ def _idle(results: Results) -> Iterator[str]:
     yield _idle_table(results, *costs, with_peers=True)
     yield paragraph("""
         The peers do less. Each is one process with empty handlers, and without a relay, an inbox, reconciliation or
-        health checks. FastStream uses no database.""")
+        health checks. FastStream uses no database. Most of reliamq's statements come from continuous reconciliation,
+        which keeps reading the inbox to detect a restored database.""")
     yield paragraph(f"""
         The first start creates the topics and tables, and ends when the service is ready. The first message comes from
         a separate web process after the {size.settling_seconds + size.seconds:g} quiet seconds. Both are single

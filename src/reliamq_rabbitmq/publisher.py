@@ -125,7 +125,7 @@ class RabbitmqPublisher:
     async def _send_by_topic(
         self, channel: Channel, messages: Mapping[int, Message], deadline: float
     ) -> tuple[dict[int, Outcome], Sequence[PublishResult]]:
-        """Like `_send`, but no message waits for the lookup of another topic."""
+        """Like `_send`, but each uncached topic is sent separately, so that its lookup delays no cached topic."""
         topics = {message.topic for message in messages.values()}
         unknown = {topic for topic in topics if not self._size_limits.is_cached(topic)}
         if not unknown:

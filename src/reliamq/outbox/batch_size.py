@@ -10,8 +10,10 @@ __all__ = ["BatchSize"]
 
 SMALL_BATCH_ROWS = 50
 DRAINED_PER_BATCH = 2 * SMALL_BATCH_ROWS
-"""Even an overloaded broker stores this many messages during one batch. If it is still silent when it should have
-caught up, the cause is another one. Full batches then resume, so that the rows of a failed partition do not fill them.
+"""The messages that an overloaded broker is assumed to store during one batch; a slower one needs a smaller maximum.
+
+If the broker is still silent when it should have caught up, the cause is probably another one. Full batches then
+resume, so that the rows of a failed partition do not fill them.
 """
 
 

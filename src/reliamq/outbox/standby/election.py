@@ -35,8 +35,8 @@ logger = logging.getLogger("reliamq.outbox")
 ROUND_SECONDS = 1.0
 TIMEOUT_SECONDS = 10.0
 TOLERATED_ROUNDS = 20
-"""A relay keeps its slot until it has been failing for this long. A successor must look up all topics first,
-so on a slow broker it would fail too, and no relay would ever get past its first batch.
+"""A relay keeps its slot until it has been failing for this long. A successor starts with empty caches and a
+full batch, so on a slow broker it would fail too, and no relay would ever get past its first batch.
 """
 FAILING_SECONDS = 15.0
 """Failures up to this far apart are one series. That covers a relay's backoff and its next attempt."""

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from reliamq.runtime.retrying import retry
 import asyncio
 import re
 from contextlib import suppress
 
+from reliamq.runtime.retrying import retry
 from reliamq.spi import BrokerUnavailable, KnowsIdentity
 from reliamq.testing.conformance._optional.selection import require
 from reliamq.testing.harness import PATIENCE, Stage, promise
