@@ -45,8 +45,8 @@ class MysqlClaims(PlainClaims):
         # Reading thousands of large rows to return only a few would take longer than a lease
         if sum(len(row.body) for row in found) >= max_bytes:
             self._row_limit = 2 * len(found)
-        elif len(found) == row_limit:
-            self._row_limit = 2 * row_limit
+        elif len(found) == self._row_limit:
+            self._row_limit *= 2
         return found
 
     async def has_synchronous_standby(self, connection: AsyncConnection) -> bool:
