@@ -23,14 +23,20 @@ class BatchSize:
     def __init__(self, maximum: int) -> None:
         self._maximum = maximum
         self._queued = 0  # an estimate of the messages that the broker has yet to store
+        self._is_first_of_pair = False
         self.rows = maximum
 
     def record(self, *, confirmed: int, in_doubt: int) -> None:
         """Adjust the limit after a batch with these numbers of outcomes."""
         if confirmed:
             self._queued = in_doubt
+            self._is_first_of_pair = False
             rows = self.rows if in_doubt else 2 * self.rows
         else:
             self._queued = max(0, self._queued + in_doubt - DRAINED_PER_BATCH)
-            rows = SMALL_BATCH_ROWS if self._queued else self._maximum
+            # Claims alternate between two halves of the buckets. Small batches come in pairs, or the same half could
+            # get every full batch, and the other would never get past its oldest rows
+            is_small = self._is_first_of_pair or self._queued > 0
+            self._is_first_of_pair = is_small and not self._is_first_of_pair
+            rows = SMALL_BATCH_ROWS if is_small else self._maximum
         self.rows = min(rows, self._maximum)

@@ -40,10 +40,11 @@ async def test_a_backlog_drains_through_a_broker_that_cannot_confirm_a_full_batc
 
 @servers_in_full
 async def test_rows_that_stay_in_doubt_do_not_block_later_rows_of_their_topic(engine, store):
-    await add(engine, *((f"stuck-{number}", number) for number in range(300)))
+    await add(engine, *((f"stuck-{number}", number) for number in range(240)))
     broker = Recorder(lambda message: InDoubt(message.id, "no quorum") if b"stuck" in message.key else None)
 
     async with relaying(store, broker, batch=2000):
-        await eventually(lambda: broker.calls > 2)
-        await add(engine, ("ada", 1))
-        await eventually(lambda: broker.numbers("ada") == [1])
+        for number in range(3):  # each confirm changes which buckets get the full batches
+            await eventually(lambda before=broker.calls: broker.calls > before + 2)
+            await add(engine, ("ada", number))
+            await eventually(lambda number=number: number in broker.numbers("ada"))
