@@ -39,8 +39,9 @@ async def test_a_backlog_drains_through_a_broker_that_cannot_confirm_a_full_batc
 
 
 @servers_in_full
-async def test_rows_that_stay_in_doubt_do_not_block_later_rows_of_their_topic(engine, store):
-    await add(engine, *((f"stuck-{number}", number) for number in range(240)))
+@pytest.mark.parametrize("stuck", [240, 300])
+async def test_rows_that_stay_in_doubt_do_not_block_later_rows_of_their_topic(engine, store, stuck):
+    await add(engine, *((f"stuck-{number}", number) for number in range(stuck)))
     broker = Recorder(lambda message: InDoubt(message.id, "no quorum") if b"stuck" in message.key else None)
 
     async with relaying(store, broker, batch=2000):
