@@ -6,7 +6,7 @@ import asyncio
 import re
 from contextlib import suppress
 
-from reliamq.runtime.retrying import retry
+from reliamq.brokers.availability import retry_until_available
 from reliamq.spi import BrokerUnavailable, KnowsIdentity
 from reliamq.testing.conformance._optional.selection import require
 from reliamq.testing.harness import PATIENCE, Stage, promise
@@ -19,7 +19,11 @@ __all__ = ["test_all_backends_of_a_broker_read_the_same_identity", "test_the_ide
 async def test_all_backends_of_a_broker_read_the_same_identity(stage: Stage) -> None:
     backends = [require(stage.make_backend(), KnowsIdentity) for _ in range(3)]
 
-    identities = await asyncio.gather(*(_read_first(backend) for backend in backends))
+    # The identity's storage may be unavailable while a concurrent first call creates it
+    timeout = PATIENCE.total_seconds()
+    identities = await asyncio.gather(
+        *(retry_until_available(stage.backend, backend.read_identity, max_wait=timeout) for backend in backends)
+    )
     await stage.declare()
     identity = await require(stage.backend, KnowsIdentity).read_identity()
 
@@ -38,13 +42,3 @@ async def test_the_identity_does_not_depend_on_the_address(stage: Stage, kit_pro
         kit_proxy.cut()
         with suppress(BrokerUnavailable):
             assert await proxied.read_identity() == identity
-
-
-async def _read_first(backend: KnowsIdentity) -> str:
-    """Read the identity. Its storage may be unavailable while a concurrent first call creates it."""
-    return await retry(
-        backend.read_identity,
-        when=lambda error: isinstance(error, BrokerUnavailable),
-        on_retry=lambda _error: None,
-        max_wait=PATIENCE.total_seconds(),
-    )
