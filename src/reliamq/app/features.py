@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from typing import TYPE_CHECKING, Any
 
+from reliamq.deployment.declarations.extension import DeclarationsExtension
 from reliamq.deployment.migration.backend import MigratingBackend
 from reliamq.deployment.migration.extension import MigrationExtension
 from reliamq.deployment.state.extension import DeploymentStateExtension
@@ -55,11 +56,13 @@ class Features:
         self.extensions: list[Extension] = []
         self.schedules = ScheduleExtension(app, schedules)
         self.history = HistoryExtension(app)
+        migration = MigrationExtension(app)
 
         self.add(self.schedules)
         self.add(DeploymentStateExtension(app))
         self.add(self.history)
-        self.add(MigrationExtension(app))
+        self.add(DeclarationsExtension(app, migration.sessions))
+        self.add(migration)
         if tenants is not None:
             self.add(TenantExtension())
 

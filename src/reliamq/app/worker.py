@@ -22,6 +22,7 @@ from reliamq.consuming.crash_isolation import CrashIsolation
 from reliamq.consuming.hung_threads import HungThreads
 from reliamq.consuming.observer import Observer
 from reliamq.consuming.pause_state import PauseState
+from reliamq.consuming.peers import Peers
 from reliamq.consuming.rate_limiter import RateLimitStore
 from reliamq.consuming.restarts import RestartingConsumers
 from reliamq.durability.recent_losses import RecentLosses
@@ -114,6 +115,7 @@ class Worker:
         self._crash_isolation = CrashIsolation()
         self._hung_threads = HungThreads()
         self._database_monitor = DatabaseMonitor()
+        self._peers: dict[GroupKey, Peers] = {}
         self._pause_states = {group: PauseState() for _, group in registry.handlers}
 
     async def run(self, health: HealthMonitor) -> None:
@@ -235,6 +237,7 @@ class Worker:
             self._listeners.append,
             self._losses,
             self._consumers.restart,
+            self._peers,
         )
         for extension in self._extensions:
             await stack.enter_async_context(extension.running(context))
@@ -291,6 +294,7 @@ class Worker:
             is_external=is_external(self._backend, topic),
             clock=self._environment.clock,
             redact=Redactor(self._registry.redactors),
+            peers=self._peers.get(key),
         )
 
         return Consumer(

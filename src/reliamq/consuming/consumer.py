@@ -7,6 +7,8 @@ Handlers run in the consumer's own tasks, because a broker's client cancels its 
 While its group is paused, a consumer releases its deliveries and stops receiving. The backend then removes it from the
 group, as it does with any idle consumer, so it holds nothing that a broker's timeout or delivery limit could count.
 A consumer whose database is unreachable is suspended in the same way, so that its partitions go to other workers.
+So is one that has received a type which only workers of another version handle. It stays ready, or a deploy that
+removes a handler could never stop those workers.
 """
 
 from __future__ import annotations
@@ -106,7 +108,8 @@ class Consumer:
 
         self._group_pause = group_pause or PauseState()
         self._suspension = PauseState()
-        self._pauses = (self._group_pause, self._suspension)
+        self._standby = PauseState()
+        self._pauses = (self._group_pause, self._suspension, self._standby)
 
         self._in_flight: InFlightSet | None = None  # while the subscription is open
         self._membership: TellsJoined | None = None
@@ -118,6 +121,7 @@ class Consumer:
         if self._pipeline.largest_batch > self._settings.prefetch:
             logger.warning(BATCH_TOO_LARGE, self._label, self._settings.prefetch, self._pipeline.largest_batch)
 
+        await self._pipeline.peers.announce()
         with closing(delivery_account()) as account:
             await self._subscribe_and_consume(account, stop)
 
@@ -182,12 +186,18 @@ class Consumer:
             self._observer.paused(HEARTBEAT_SECONDS)
         self._observer.flush()
         self._suspend_without_database(in_flight)
+        if self._pipeline.peers.should_take_over() != self._standby.is_paused:
+            self._standby.update(is_paused=not self._standby.is_paused)
         self._update_health(in_flight)
 
     def _update_health(self, in_flight: InFlightSet) -> None:
         health = self._observer.health
         if self._suspension.is_paused:
             health.problem = "its database is unreachable"
+        elif self._pipeline.peers.is_announcing():
+            health.problem = "the other workers are still learning which types it handles"
+        elif self._standby.is_paused:
+            health.problem = None
         else:
             is_missing = self._membership is not None and not self._membership.joined
             health.problem = "it is not in its group" if is_missing and not self._group_pause.is_paused else None

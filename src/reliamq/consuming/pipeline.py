@@ -21,6 +21,7 @@ from reliamq.consuming.failure_log import FailureLog
 from reliamq.consuming.inputs import Decoded
 from reliamq.consuming.invoker import BatchItem, HandlerInvoker
 from reliamq.consuming.overflow import Overflow
+from reliamq.consuming.peers import Peers
 from reliamq.consuming.postponed import Postponed
 from reliamq.consuming.rate_limiter import RateLimitStore
 from reliamq.consuming.replay import EXTERNAL_HEADER, describe_missing_handler
@@ -28,7 +29,7 @@ from reliamq.consuming.retry import Disposition, after_crashes, after_failure, d
 from reliamq.consuming.scope import Scope
 from reliamq.consuming.slots import Slots
 from reliamq.consuming.time_limit import MIDDLEWARE, TimeLimit
-from reliamq.consuming.unknown import UnknownTypes
+from reliamq.consuming.unknown import NON_BLOCKING_SECONDS, UnknownTypes
 from reliamq.consuming.unwrapping import Unwrapper
 from reliamq.handlers import Backoff, Batch, Handler
 from reliamq.handlers.handler import CALL_GUARD, call_of, guard_name, models_of
@@ -55,6 +56,7 @@ logger = logging.getLogger("reliamq.consuming")
 DEFAULT_RETRY = Backoff()
 """The retry policy of a message that failed before a handler was chosen."""
 OUTAGE_PAUSE = timedelta(seconds=2)
+PEER_WAIT_SECONDS = 2.0
 NOT_DUE = "it was published with a delay"
 NO_BATCHES = "handler %s commits each message alone in spite of batch=, because middleware runs around each commit"
 
@@ -78,6 +80,7 @@ class Pipeline:
         is_external: Whether the topic is external, so that a replay must not publish to it.
         clock: The application's clock.
         redact: Applied to error text before it goes to the broker.
+        peers: The other workers of the group.
     """
 
     def __init__(
@@ -98,7 +101,9 @@ class Pipeline:
         is_external: bool = False,
         clock: Clock | None = None,
         redact: Redact = str,
+        peers: Peers | None = None,
     ) -> None:
+        self.peers = peers or Peers()
         self._topic = topic
         self._reader = topic.reader
         self._codec = topic.codec
@@ -217,6 +222,8 @@ class Pipeline:
                 current = self._upcast(current)
                 limit.upcast_type = current.type
             if (invoker := self._invokers.get(current.type)) is None:
+                if await self.peers.handle(seen.message.type, current.type):
+                    return self._leave_to_peers(delivery, current.type)
                 return self._on_no_handler(delivery, current.type, limit)
             model = Decoded(self._decoders[current.type], current)
             if seen.failures + seen.crashes >= invoker.retries:
@@ -421,6 +428,15 @@ class Pipeline:
         error = Undecodable(self._group, delivery.message.id, reason)
         mark_safe(error)
         raise error
+
+    def _leave_to_peers(self, delivery: Delivery, message_type: str) -> Retry:
+        """Postpone a message until its partition belongs to a worker that handles it (C14)."""
+        self._record_postponement()  # a rolling deploy continues only while its workers are ready
+
+        is_blocking = self._topic.knows(message_type) or self._topic.unknown != "give way"
+        delay = timedelta(seconds=PEER_WAIT_SECONDS if is_blocking else NON_BLOCKING_SECONDS)
+        reason = f"only other workers of the group handle type '{message_type}'"
+        return self._overflow.place(Retry(delivery, delay, keep_order=is_blocking, counts=False, reason=reason))
 
     def _on_no_handler(self, delivery: Delivery, message_type: str, limit: TimeLimit) -> Disposition:
         """Skip a message that the group does not handle, or postpone one of an unknown type (C14).

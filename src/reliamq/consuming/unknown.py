@@ -11,7 +11,7 @@ from reliamq.runtime.clock import Clock
 from reliamq.runtime.log_throttle import LogThrottle
 from reliamq.spi import Delivery, Retry
 
-__all__ = ["UnknownTypes"]
+__all__ = ["NON_BLOCKING_SECONDS", "UnknownTypes"]
 
 logger = logging.getLogger("reliamq.consuming")
 MIN_DELAY_SECONDS = 1.0

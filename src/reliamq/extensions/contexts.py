@@ -7,6 +7,7 @@ from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from typing import Any
 
+from reliamq.consuming.peers import Peers
 from reliamq.durability.recent_losses import RecentLosses
 from reliamq.handlers import Handler
 from reliamq.handlers.handler import HandlerFactory
@@ -71,6 +72,7 @@ class WorkerContext:
         add_listener: Adds a listener for this worker only. Call it while entering `Extension.running`.
         losses: Tells a handler whether its database has lost data.
         resubscribe: Makes the consumers of a topic finish their running handlers, and open new subscriptions.
+        peers: The other workers of each group. Fill it while entering `Extension.running`.
     """
 
     settings: Settings
@@ -80,6 +82,7 @@ class WorkerContext:
     add_listener: Callable[[Listener], None]
     losses: RecentLosses
     resubscribe: Callable[[str], None]
+    peers: dict[tuple[str, str], Peers]
 
     def runs_group(self, name: str) -> bool:
         """Return whether the worker runs a consumer group on any topic."""

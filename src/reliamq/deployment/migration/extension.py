@@ -40,7 +40,7 @@ class MigrationExtension(Extension):
 
     def __init__(self, app: AppContext) -> None:
         self._app = app
-        self._sessions = Sessions(self._identify)
+        self.sessions = Sessions(self._identify)
         self._service: Service | None = None
 
     async def _identify(self) -> Service:
@@ -90,7 +90,7 @@ class MigrationExtension(Extension):
 
     @asynccontextmanager
     async def _open_gate(self, backend: Backend) -> AsyncIterator[Publisher]:
-        async with self._sessions.use(backend) as session:
+        async with self.sessions.use(backend) as session:
             session.usage.topics.update(self._topics_on(backend))
             if isinstance(backend, MigratingBackend):
                 opening = open_migrating_gate(session, backend.brokers)
@@ -113,7 +113,7 @@ class MigrationExtension(Extension):
         async with AsyncExitStack() as stack:
             sessions: dict[Session, Backend] = {}
             for backend in filter(has_metadata, brokers_of(self._app.get_backend()).backends()):
-                session = await stack.enter_async_context(self._sessions.use(backend))
+                session = await stack.enter_async_context(self.sessions.use(backend))
                 session.usage.topics.update(self._topics_on(backend))
 
                 brokers = brokers_of(self._app.get_backend())

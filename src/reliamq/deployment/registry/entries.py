@@ -74,6 +74,7 @@ class Registration(_Stored):
         partner: The identity of their other broker during a migration, or empty if they have not reached it.
         topics: The topics that they declare or publish.
         groups: The topic and name of each group whose handlers they run.
+        handled_types: The topic, the name and the message types of each of those groups. Version 0.3 omits them.
     """
 
     _PREFIX = "presence/"
@@ -84,6 +85,7 @@ class Registration(_Stored):
     partner: str
     topics: tuple[str, ...]
     groups: tuple[tuple[str, str], ...]
+    handled_types: tuple[tuple[str, str, tuple[str, ...]], ...] = ()
 
     @property
     def key(self) -> str:

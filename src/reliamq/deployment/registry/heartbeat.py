@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterator
 
 from reliamq.deployment.registry.entries import Leader, Registration, Service
 from reliamq.deployment.registry.snapshot import HEARTBEAT_SECONDS, Snapshot
@@ -33,11 +34,13 @@ class Usage:
     Attributes:
         topics: The topics that it declares or has published, except external ones.
         groups: How many of its workers run each (topic, group).
+        handled_types: The message types of each of those groups.
     """
 
     def __init__(self) -> None:
         self.topics: set[str] = set()
         self.groups = Counter[tuple[str, str]]()
+        self.handled_types: dict[tuple[str, str], frozenset[str]] = {}
 
 
 class Heartbeat:
@@ -59,12 +62,27 @@ class Heartbeat:
         self._identify = identify
         self._done: tuple[Snapshot, int, int] | None = None
         self._has_warned = False
+        self._lock = asyncio.Lock()
 
     async def run(self) -> None:
         """Write heartbeats until cancelled."""
         await poll(self._beat, TICK_SECONDS, self._report)
 
+    async def beat_now(self) -> None:
+        """Write the registration if it is due, and read it back. Errors are logged."""
+        try:
+            await self._beat()
+        except Exception as error:
+            self._report(error)
+        else:
+            if self._watcher.error is None:
+                await self._watcher.try_refresh()
+
     async def _beat(self) -> None:
+        async with self._lock:
+            await self._write_if_due()
+
+    async def _write_if_due(self) -> None:
         watcher = self._watcher
         if watcher.error is not None:
             return
@@ -79,7 +97,7 @@ class Heartbeat:
         is_due = stored is None or snapshot.age_of(stored) >= HEARTBEAT_SECONDS
         revision = 0 if stored is None else stored.revision
         if is_due and await watcher.write(Registration.name_for(registration.key), registration, revision):
-            for name in _obsolete(snapshot, registration):
+            for name in _obsolete(snapshot, registration, watcher.possibly_live()):
                 await watcher.delete(name)
 
         self._done = state
@@ -89,7 +107,9 @@ class Heartbeat:
         topics = tuple(sorted(self._usage.topics))
         groups = tuple(sorted(+self._usage.groups))
         partner = "" if self._partner is None else self._partner.identity
-        return Registration(service.name, service.database_id, self._watcher.role, partner, topics, groups)
+        types = self._usage.handled_types
+        handled = tuple((*group, tuple(sorted(types[group]))) for group in groups if group in types)
+        return Registration(service.name, service.database_id, self._watcher.role, partner, topics, groups, handled)
 
     def _report(self, error: Exception) -> float | None:
         if isinstance(error, BrokerUnavailable) or self._watcher.error is not None:  # the watcher reports these
@@ -100,10 +120,10 @@ class Heartbeat:
         return DENIED_SECONDS if isinstance(error, ConfigurationError) else None
 
 
-def _obsolete(snapshot: Snapshot, own: Registration) -> Iterator[str]:
+def _obsolete(snapshot: Snapshot, own: Registration, possibly_live: Collection[Registration]) -> Iterator[str]:
     for key, entry in snapshot.registrations.items():
         limit = REPLACED_SECONDS if entry.value.owner == own.owner else RETIRED_SECONDS
-        if snapshot.age_of(entry) > limit and entry.value != own:
+        if snapshot.age_of(entry) > limit and entry.value != own and entry.value not in possibly_live:
             yield Registration.name_for(key)
 
     for key, leader in snapshot.leaders.items():

@@ -73,6 +73,8 @@ class Session:
         self.usage = Usage()
         self._identify = identify
         self._context = copy_context()  # the first publish may come from a handler or a request
+        self._heartbeats: list[Heartbeat] = []
+        self._has_heartbeats = asyncio.Event()
         self._tasks: list[asyncio.Task[None]] = []
 
     @property
@@ -92,6 +94,11 @@ class Session:
                 self._start(poll(partial(_read_identity, watcher), IDENTITY_SECONDS, _retry_identity))
             if self._identify is not None:
                 self._start(self._send_heartbeats(watcher, partner, self._identify))
+
+    async def register(self) -> None:
+        """Write the registration of a started session now, instead of with the next heartbeat. Errors are logged."""
+        await self._has_heartbeats.wait()
+        await asyncio.gather(*(heartbeat.beat_now() for heartbeat in self._heartbeats))
 
     @contextmanager
     def shared_with_jobs(self, backend: Backend) -> Iterator[None]:
@@ -116,7 +123,11 @@ class Session:
                 while not partner.identity:  # noqa: ASYNC110  # once for each process
                     await asyncio.sleep(0.1)
 
-        await Heartbeat(watcher, partner, self.usage, identify).run()
+        heartbeat = Heartbeat(watcher, partner, self.usage, identify)
+        self._heartbeats.append(heartbeat)
+        if len(self._heartbeats) == len(self.watchers):
+            self._has_heartbeats.set()
+        await heartbeat.run()
 
     async def close(self) -> None:
         with anyio.CancelScope(shield=True):

@@ -17,7 +17,7 @@ from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.outage_log import OutageLog
 from reliamq.spi import Backend, BrokerUnavailable, ConfigurationError, KeepsMetadata, KnowsIdentity, Metadata
 
-__all__ = ["LONG_LEASE_SECONDS", "SHORT_LEASE_SECONDS", "Watcher"]
+__all__ = ["LONG_LEASE_SECONDS", "POLL_SECONDS", "SHORT_LEASE_SECONDS", "Watcher"]
 
 logger = logging.getLogger("reliamq.deployment")
 
@@ -30,6 +30,10 @@ SHORT_LEASE_SECONDS = 1.0
 POLL_SECONDS = 5.0
 CHANGING_POLL_SECONDS = 1.0
 REQUEST_TIMEOUT_SECONDS = 60.0
+STOPPED_SECONDS = 30.0
+"""A process has certainly stopped if it has not renewed its registration for this long while the broker was up."""
+LONGEST_OUTAGE_SECONDS = 3600.0
+"""No outage is taken to explain a registration that is older than this."""
 
 UNREADABLE = (
     "cannot read the metadata on %s, so this process would not notice a broker migration or added partitions: %s"
@@ -67,6 +71,7 @@ class Watcher:
         self.identity = ""
         self._requests = asyncio.Queue[_Request]()
         self._fail_open_until = -math.inf
+        self._readable_since = -math.inf
         self._has_warned = False
         self._failed_at: dict[str, float] = {}
         self._failure_log = OutageLog(logger)
@@ -88,6 +93,20 @@ class Watcher:
         """Return whether enough of a topic's lease is left for an ordinary send."""
         return time.monotonic() + SHORT_LEASE_SECONDS / 2 < self.lease_end(topic)
 
+    @property
+    def is_failing_open(self) -> bool:
+        """Whether the process works without the metadata, because the broker responds but withholds it."""
+        return time.monotonic() < self._fail_open_until
+
+    def possibly_live(self) -> list[Registration]:
+        """Return the registrations whose processes may be running. An outage or a wrong clock makes them look old."""
+        if (snapshot := self.snapshot) is None:
+            return []
+
+        has_watched = snapshot.read_at >= self._readable_since + STOPPED_SECONDS
+        limit = STOPPED_SECONDS if has_watched else LONGEST_OUTAGE_SECONDS
+        return [entry.value for entry in snapshot.registrations.values() if snapshot.age_of(entry) < limit]
+
     # --- requests --------------------------------------------------------------------------------------------------
 
     async def refresh(self) -> Snapshot:
@@ -98,7 +117,11 @@ class Watcher:
         async def read(metadata: Metadata) -> Snapshot:
             if self.snapshot is None or self.snapshot is known or self.snapshot.read_at <= requested_at:
                 started = time.monotonic()
-                self.snapshot = parse(await metadata.read(), started, self.snapshot)
+                entries = await metadata.read()
+                if self.snapshot is None or started > self.snapshot.read_at + LONG_LEASE_SECONDS:
+                    self._readable_since = started
+
+                self.snapshot = parse(entries, started, self.snapshot)
                 self.error = None
                 self._fail_open_until = -math.inf
             return self.snapshot
@@ -219,20 +242,21 @@ class Watcher:
 
     async def _poll_once(self) -> bool:
         """Read the metadata, and return False if that should be retried soon."""
-        if (error := await self._try_refresh()) is None:
+        if (error := await self.try_refresh()) is None:
             return True
         if isinstance(error, ConfigurationError) and self.role is Role.ONLY:  # `refresh` has reported it
             return True
 
         if self.role is not Role.ONLY:
             self._failure_log.warning("waiting for %s: %s", self.backend.url, summarize_error(error))
-        elif await self._responds() and (error := await self._try_refresh()) is not None and await self._responds():
+        elif await self._responds() and (error := await self.try_refresh()) is not None and await self._responds():
             self._fail_open(error)
         else:
             self._fail_open_until = -math.inf
         return error is None
 
-    async def _try_refresh(self) -> Exception | None:
+    async def try_refresh(self) -> Exception | None:
+        """Like `refresh`, but return the error."""
         try:
             await self.refresh()
         except Exception as error:  # publishers report it if it stops them

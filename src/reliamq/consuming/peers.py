@@ -1,0 +1,32 @@
+"""What a consumer needs to know about the other workers of its group, which may run another version."""
+
+from __future__ import annotations
+
+__all__ = ["Peers"]
+
+
+class Peers:
+    """The other workers of one group. This base class knows of none, as on a broker without metadata."""
+
+    async def announce(self) -> None:
+        """Tell the other workers which types this one handles. This takes at most a few seconds, and does not raise."""
+
+    def is_announcing(self) -> bool:
+        """Return whether another worker may still skip a type that this one handles."""
+        return False
+
+    async def handle(self, published_type: str, current_type: str) -> bool:
+        """Return whether another worker handles a message for which this one has no handler.
+
+        Args:
+            published_type: The type of the message on the broker.
+            current_type: Its type after this worker's upcasts.
+
+        Raises:
+            Postponed: That is unknown at the moment.
+        """
+        return False
+
+    def should_take_over(self) -> bool:
+        """Return whether this worker should leave its partitions to workers that handle more types."""
+        return False

@@ -1,0 +1,1 @@
+"""Compares what the running processes declare, through their registrations."""

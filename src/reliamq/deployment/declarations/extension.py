@@ -1,0 +1,109 @@
+"""Connects the comparison of declarations to the application."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import defaultdict
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import replace
+from math import inf
+from typing import cast
+from weakref import WeakKeyDictionary
+
+from reliamq.brokers import brokers_of
+from reliamq.brokers.composite import members_of
+from reliamq.deployment.declarations.handled_types import RegisteredPeers, find_mixed_groups, types_of
+from reliamq.deployment.registry.entries import Registration
+from reliamq.deployment.registry.sessions import Sessions, has_metadata, read_current_snapshot
+from reliamq.extensions import AppContext, Extension, WorkerContext
+from reliamq.handlers import Handler
+from reliamq.monitoring import Status
+from reliamq.parts._acceptance import apply_acceptance
+from reliamq.runtime.errors import summarize_error
+from reliamq.settings import Settings
+from reliamq.settings.brokers import DEFAULT_BROKER
+from reliamq.spi import Backend, Finding, KeepsMetadata, Severity
+from reliamq.stores import Databases
+from reliamq.topics.groups import GroupKey
+
+__all__ = ["DeclarationsExtension"]
+
+READ_TIMEOUT_SECONDS = 30.0
+FINDINGS_CACHE_SECONDS = 10.0
+
+
+class DeclarationsExtension(Extension):
+    """Registers what a process declares, and reports where running processes disagree.
+
+    It must precede the extension that starts the sessions, so that a worker's first registration is complete.
+    """
+
+    def __init__(self, app: AppContext, sessions: Sessions) -> None:
+        self._app = app
+        self._sessions = sessions
+        self._cached_findings = WeakKeyDictionary[Databases, tuple[float, Sequence[Finding]]]()
+
+    def _handlers_by_group(self) -> Mapping[GroupKey, Sequence[Handler]]:
+        handlers = defaultdict[GroupKey, list[Handler]](list)
+        for handler in self._app.get_handlers():
+            handlers[handler.topic.name, handler.group].append(handler)
+        return handlers
+
+    @asynccontextmanager
+    async def running(self, worker: WorkerContext) -> AsyncIterator[None]:
+        brokers = brokers_of(self._app.get_backend())
+        handlers = self._handlers_by_group()
+
+        async with AsyncExitStack() as stack:
+            for group in worker.groups:
+                if has_metadata(backend := brokers.backend_for(group[0])):
+                    session = await stack.enter_async_context(self._sessions.use(backend))
+                    types = types_of(handlers[group])
+                    session.usage.handled_types[group] = types
+                    worker.peers[group] = RegisteredPeers(session, group, types)
+            yield
+
+    async def status(self, status: Status, databases: Databases) -> Status:
+        checked_at, findings = self._cached_findings.get(databases, (-inf, ()))
+        if time.monotonic() >= checked_at + FINDINGS_CACHE_SECONDS:
+            findings = await self._compare(unavailable=status.away)
+            self._cached_findings[databases] = (time.monotonic(), findings)
+
+        findings = apply_acceptance(findings, self._app.get_settings().accepted_findings)
+        return replace(status, findings=(*status.findings, *findings))
+
+    async def audit(self, settings: Settings) -> Sequence[Finding]:
+        return await self._compare()
+
+    async def _compare(self, unavailable: Collection[str] = ()) -> Sequence[Finding]:
+        topics = [topic for topic in self._app.topics.values() if (topic.broker or DEFAULT_BROKER) not in unavailable]
+        if not topics:
+            return ()
+
+        brokers = brokers_of(self._app.get_backend())
+        findings: list[Finding] = []
+        for backend in filter(has_metadata, brokers.backends()):
+            own = {topic.name: topic for topic in topics if brokers.backend_for(topic.name) is backend}
+            try:
+                registrations = await _read_registrations(backend) if own else ()
+            except Exception as error:  # the rest of the status does not depend on this check
+                findings.append(_describe_failure(error))
+            else:
+                findings += find_mixed_groups(
+                    [key for key in self._handlers_by_group() if key[0] in own], registrations
+                )
+        return findings
+
+
+async def _read_registrations(backend: Backend) -> Sequence[Registration]:
+    async with asyncio.timeout(READ_TIMEOUT_SECONDS):
+        snapshots = [await read_current_snapshot(cast("KeepsMetadata", member)) for member in members_of(backend)]
+    return [registration for snapshot in snapshots for registration in snapshot.live_registrations()]
+
+
+def _describe_failure(error: Exception) -> Finding:
+    why = f"It failed: {summarize_error(error)}."
+    fix = "Check again when the broker's metadata can be read."
+    return Finding(Severity.UNSEEN, "declarations of other processes", "the check", "incomplete", "complete", why, fix)

@@ -1,0 +1,172 @@
+"""Keeps a worker from skipping a message type that another worker of its group handles (C14).
+
+A worker registers its types before it subscribes. Before a worker skips a type for the first time, it reads the
+registry. Further skips rely on the regular reads for `SKIP_LEASE_SECONDS`, so they cost no request. In return, a worker
+with an additional type is ready only when those leases have ended.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Collection, Iterable, Iterator
+from math import inf
+
+import anyio
+
+from reliamq.consuming.peers import Peers
+from reliamq.consuming.postponed import Postponed
+from reliamq.deployment.registry.entries import Registration
+from reliamq.deployment.registry.sessions import Session
+from reliamq.deployment.registry.snapshot import Snapshot
+from reliamq.deployment.registry.watcher import POLL_SECONDS, Watcher
+from reliamq.handlers import Handler
+from reliamq.spi import Finding, Severity
+from reliamq.topics.groups import GroupKey
+
+__all__ = ["RegisteredPeers", "find_mixed_groups", "types_of"]
+
+logger = logging.getLogger("reliamq.deployment")
+
+SKIP_LEASE_SECONDS = POLL_SECONDS + 2.0
+ROUTINE_SECONDS = 60.0
+"""A type is skipped routinely while its messages are at most this far apart."""
+MAX_ROUTINE_TYPES = 1000
+REQUEST_SECONDS = 5.0
+RETRY_SECONDS = 2.0
+MAX_ANNOUNCING_SECONDS = 60.0
+"""A worker that cannot write its registration becomes ready after this long. The heartbeat reports the error."""
+
+UNREADABLE = "cannot read from the broker whether another worker of the group handles this type"
+LEFT_TO_OTHERS = "topic '%s', group '%s': only workers of another version handle %s, so they get these messages"
+NO_LONGER_HANDLED = (
+    "topic '%s', group '%s': the last worker that handled %s has stopped, so these messages no longer wait for it"
+)
+
+
+def types_of(handlers: Collection[Handler]) -> frozenset[str]:
+    """Return what the handlers of one group accept. An upcast counts too, because it may return any type."""
+    upcasts = {_upcast_of(name) for handler in handlers for name in handler.topic.reader.upcasts}
+    return frozenset({handler.message_type for handler in handlers} | upcasts)
+
+
+def _upcast_of(message_type: str) -> str:
+    return f"{message_type} (upcast)"
+
+
+def _versions_of(group: GroupKey, registrations: Iterable[Registration]) -> set[frozenset[str]]:
+    """Return the distinct sets of types that the workers of a group handle."""
+    return {
+        frozenset(types)
+        for registration in registrations
+        for topic, name, types in registration.handled_types
+        if (topic, name) == group
+    }
+
+
+class RegisteredPeers(Peers):
+    """The other workers of a group, according to the registry.
+
+    Args:
+        session: The registry of the topic's broker.
+        group: The topic and the group.
+        types: The result of `types_of` in this worker.
+    """
+
+    def __init__(self, session: Session, group: GroupKey, types: frozenset[str]) -> None:
+        self._session = session
+        self._group = group
+        self._types = types
+
+        self._snapshots: list[Snapshot | None] = []
+        self._versions: list[set[frozenset[str]]] = []  # for each broker of a migration
+        self._missing_types = frozenset[str]()  # other workers handle them
+        self._awaited_types = set[str]()  # those of them that this worker has received
+        self._checked_at: dict[str, float] = {}  # by type
+        self._announced_at = time.monotonic() + MAX_ANNOUNCING_SECONDS
+
+    async def announce(self) -> None:
+        self._update()
+        if len(self._types) > 1 or self._has_narrower_peer():
+            with anyio.move_on_after(REQUEST_SECONDS):
+                await self._session.register()
+
+    def is_announcing(self) -> bool:
+        self._update()
+        return time.monotonic() < self._announced_at and self._has_narrower_peer()
+
+    def _has_narrower_peer(self) -> bool:
+        return any(self._types - types for versions in self._versions for types in versions)
+
+    async def handle(self, published_type: str, current_type: str) -> bool:
+        now = time.monotonic()
+        is_counted = published_type in self._checked_at or len(self._checked_at) < MAX_ROUTINE_TYPES
+        name = published_type if is_counted else ""
+        is_routine = now < self._checked_at.get(name, -inf) + ROUTINE_SECONDS
+
+        for watcher in self._session.watchers:
+            is_leased = watcher.snapshot is not None and now < watcher.snapshot.read_at + SKIP_LEASE_SECONDS
+            if not (is_routine and is_leased):
+                await self._refresh(watcher)
+        self._checked_at[name] = now
+
+        self._update()
+        if not self._missing_types:
+            return False
+
+        awaited = self._missing_types & {published_type, current_type, _upcast_of(published_type)}
+        if not awaited <= self._awaited_types:
+            logger.warning(LEFT_TO_OTHERS, *self._group, sorted(awaited))
+            self._awaited_types |= awaited
+        return bool(awaited)
+
+    async def _refresh(self, watcher: Watcher) -> None:
+        if watcher.error is None:  # otherwise the watcher is retrying already
+            await watcher.try_refresh()
+
+        # During a migration, the topics of one broker continue while the other is down
+        if all(each.error is not None for each in self._session.watchers) and not watcher.is_failing_open:
+            raise Postponed(RETRY_SECONDS, UNREADABLE)
+
+    def should_take_over(self) -> bool:
+        # If each version lacks a type of the other, both keep their partitions, and only those messages wait
+        self._update()
+        return bool(self._awaited_types) and all(
+            any(types > self._types for types in versions) for versions in self._versions
+        )
+
+    def _update(self) -> None:
+        watchers = self._session.watchers
+        snapshots = [watcher.snapshot for watcher in watchers]
+        if snapshots == self._snapshots:
+            return
+
+        self._snapshots = snapshots
+        self._versions = [_versions_of(self._group, watcher.possibly_live()) for watcher in watchers]
+        handled = frozenset(name for versions in self._versions for types in versions for name in types)
+        self._missing_types = handled - self._types
+
+        if all(self._types in versions for versions in self._versions):
+            self._announced_at = min(self._announced_at, time.monotonic() + SKIP_LEASE_SECONDS)
+        if abandoned := self._awaited_types - self._missing_types:
+            logger.warning(NO_LONGER_HANDLED, *self._group, sorted(abandoned))
+            self._awaited_types -= abandoned
+
+
+def find_mixed_groups(groups: Iterable[GroupKey], registrations: Collection[Registration]) -> Iterator[Finding]:
+    """Yield a finding for each group whose running workers handle different types."""
+    for topic, group in groups:
+        versions = _versions_of((topic, group), registrations)
+        if len(versions) > 1:
+            disputed = frozenset.union(*versions) - frozenset.intersection(*versions)
+            yield Finding(
+                Severity.RISKS,
+                f"group '{group}' of topic '{topic}'",
+                "the set of handled types",
+                "different between workers",
+                "the same",
+                f"Only some workers handle {', '.join(sorted(disputed))}. These messages wait for those workers, and "
+                "are no longer handled once the last one has stopped.",
+                "Finish the deploy. If the workers belong to different services, give each its own group.",
+                promise="C14",
+            )

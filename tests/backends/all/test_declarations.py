@@ -1,0 +1,29 @@
+"""Processes with different declarations, side by side on each broker."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.core.deployment.declarations.support import Order, Refund, Version, events
+from tests.support.broker_app import Broker, make_app
+from tests.support.waiting import eventually
+
+pytestmark = [pytest.mark.anyio, pytest.mark.full]
+
+
+async def test_a_widened_handler_gets_every_message_in_order(broker: Broker, tmp_path: Path, topic: str) -> None:
+    handled: list[Any] = []
+    old = Version(make_app(broker, tmp_path), Order, handled, topic=topic)
+    new = Version(make_app(broker, tmp_path), Order | Refund, handled, topic=topic)
+
+    async with old.working(), new.working():
+        await new.publish([*events(Refund), *events(Order)])
+        await eventually(lambda: all(order in handled for order in events(Order)))
+        await eventually(lambda: old.is_ready)
+
+    assert len(handled) == 40
+    for number in range(20):
+        assert [type(event) for event in handled if event.number == number] == [Refund, Order]
