@@ -6,7 +6,7 @@ import json
 import sys
 from collections.abc import Iterator
 from contextlib import redirect_stdout
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Annotated
@@ -20,7 +20,7 @@ from reliamq.cli.arguments import Json, Target, Yes
 from reliamq.cli.progress import progress_printer
 from reliamq.cli.runner import run_async
 from reliamq.cli.target import with_target
-from reliamq.cli.terminal import EXIT_ERROR, confirm, print_notice
+from reliamq.cli.terminal import EXIT_ERROR, confirm, fail, print_notice
 from reliamq.cli.times import SINCE_FORMATS, format_time, parse_since, parse_time
 from reliamq.history.results import GroupTotals, Reconciliation
 from reliamq.runtime.text import visible
@@ -33,13 +33,27 @@ __all__ = ["reconcile"]
 EXIT_MISSING = 1
 EXIT_UNVERIFIED = 3
 IDS_PER_WRITE = 1000
-STATES = ("handled", "skipped", "dead", "dropped", "pending", "missing", "unknown")
+STATES = ("handled", "skipped", "dead", "dropped", "pending", "missing", "unknown", "diverged", "reviewed")
+NOTHING_CHECKED = (
+    "nothing was checked, because the outbox has no sent rows; if this application has published, check the setting "
+    "'database', and that every relay has outbox.keep"
+)
+LIST_CHANGED = (
+    "nothing was marked, because no list of diverged messages has this checksum: the list has changed, is already "
+    "reviewed, or cannot be read; `{}` prints the current lists"
+)
 
 
 def reconcile(
+    context: typer.Context,
     target: Target,
     since: Annotated[
-        str, typer.Option(metavar="TIME", help=f"Messages sent at or after this time: {SINCE_FORMATS}.")
+        str,
+        typer.Option(
+            metavar="TIME",
+            help=f"Messages sent at or after this time: {SINCE_FORMATS}. With --strict or --repair, it is all unless "
+            "you give it.",
+        ),
     ] = "1d",
     until: Annotated[str | None, typer.Option(metavar="TIME", help="Only messages sent before this time.")] = None,
     tenant: Annotated[str | None, typer.Option(help="Only this tenant. Default: all tenants.")] = None,
@@ -47,27 +61,47 @@ def reconcile(
         bool, typer.Option("--repair", help="Republish each missing message to the groups that miss it.")
     ] = False,
     strict: Annotated[
-        bool, typer.Option("--strict", help="Exit with code 3 if a message is unknown or a group was not checked.")
+        bool,
+        typer.Option(
+            "--strict",
+            help="Exit with code 3 if a message is unknown or diverged, a group was not checked, or no row is kept.",
+        ),
     ] = False,
+    mark_reviewed: Annotated[
+        str | None,
+        typer.Option(metavar="CHECKSUM", help="Accept the listed diverged messages. The check prints this command."),
+    ] = None,
     yes: Yes = False,
     as_json: Json = False,
 ) -> None:
     """Check that every message that the outbox has sent is accounted for in each group, and list the missing ids.
 
     This needs the setting outbox.keep, and does not cover topic.publish. Exit code 1: messages are missing, and were
-    not repaired. Exit code 2: a broker or a database could not be read.
+    not repaired. Exit code 2: a broker or a database could not be read. Exit code 3: a repair has left unknown
+    messages that may be lost, or --strict has failed.
     """
     from reliamq.history.reconciliation.reconciler import open_reconciler
+
+    source = context.get_parameter_source("since")
+    if (strict or repair) and source is not None and source.name == "DEFAULT":
+        since = "all"  # the oldest rows are often kept just because their messages are missing
 
     start = parse_since(since)
     end = None if until is None else parse_time("--until", until)
     app = load_shared_app(target)
 
-    async def run() -> Reconciliation:
+    async def review(checksum: str) -> int:
+        async with open_reconciler(Internals(app).history.snapshot()) as reconciler:
+            await reconciler.check(start, end, tenant)
+            return await reconciler.mark_reviewed(checksum)
+
+    async def run() -> int:
         async with open_reconciler(Internals(app).history.snapshot()) as reconciler:
             reconciler.on_progress = progress_printer()
             await reconciler.check(start, end, tenant)
             reconciler.explain_range()
+            if repair:
+                reconciler.presume_losses()
             await reconciler.note_repeats()
             checked = reconciler.result()
             if not as_json:
@@ -80,6 +114,7 @@ def reconcile(
                     confirm(f"Republish {reconciler.missing} missing messages?", yes, interactive_only=True)
                 await reconciler.repair()
 
+            is_unfinished = repair and reconciler.explain_repair()
             result = reconciler.result()
             for note in result.notes:
                 if note not in checked.notes:
@@ -89,38 +124,59 @@ def reconcile(
                 _print_json(reconciler, result)
             elif repair:
                 typer.echo(f"{result.repaired} republished")
-            return result
 
-    result = run_async(run)
+            if strict and result.is_complete and not reconciler.has_kept_rows:
+                print_notice(NOTHING_CHECKED)
+            is_verified = reconciler.has_kept_rows and not result.unknown and not result.unchecked
+            return _exit_code(result, is_unverified=is_unfinished or (strict and not is_verified))
+
+    if mark_reviewed is not None:
+        if not (marked := run_async(partial(review, mark_reviewed))):
+            fail(LIST_CHANGED.format(with_target(target, "reliamq reconcile --since all")))
+        print_notice(f"{marked} marked as reviewed")
+
+    if code := run_async(run):
+        raise typer.Exit(code)
+
+
+def _exit_code(result: Reconciliation, *, is_unverified: bool) -> int:
     if result.missing > result.repaired:
-        raise typer.Exit(EXIT_MISSING)
+        return EXIT_MISSING
     if not result.is_complete:
-        raise typer.Exit(EXIT_ERROR)
-    if strict and (result.unknown or result.unchecked):
-        raise typer.Exit(EXIT_UNVERIFIED)
+        return EXIT_ERROR
+    return EXIT_UNVERIFIED if is_unverified else 0
 
 
 def _print_text(reconciler: Reconciler, result: Reconciliation, target: str) -> None:
     from reliamq.history.resending.commands import advice_for_unknown
+    from reliamq.history.tracking.reused_ids import DIVERGED
 
     for totals in result.groups:
-        terms = [f"{count} {state}" for state in STATES if (count := getattr(totals, state))]
+        disjoint = replace(totals, handled=totals.handled - totals.reviewed, unknown=totals.unknown - totals.diverged)
+        terms = [f"{count} {state}" for state in STATES if (count := getattr(disjoint, state))]
         typer.echo(visible(f"{_label(totals)}: {totals.sent} sent = {' + '.join(terms)}"))
 
         for reason in totals.unknown_reasons:
-            typer.echo(visible(f"  unknown: {reason}"))
-        if totals.replay_command or (totals.unknown and not result.is_complete):
+            is_diverged = any(reason == verdict.detail for verdict in DIVERGED)
+            typer.echo(visible(f"  {reason}" if is_diverged else f"  unknown: {reason}"))
+        if totals.replay_command or (disjoint.unknown and not result.is_complete):
             typer.echo(visible(f"  {advice_for_unknown(totals, partial(with_target, target))}"))
         for ids in _in_pages(reconciler.missing_ids(totals)):
             typer.echo("\n".join(f"  missing: {visible(message_id)}" for message_id in ids))
+        for ids in _in_pages(reconciler.diverged_ids(totals)):
+            typer.echo("\n".join(f"  diverged: {visible(message_id)}" for message_id in ids))
+        if totals.review_command:
+            command = with_target(target, totals.review_command)
+            typer.echo(visible(f"  when you have corrected or accepted each difference, run: {command}"))
 
     for line in describe_unchecked(result.unchecked):
         typer.echo(visible(f"not checked: {line}"))
 
     caveat = "" if result.is_complete and not result.unchecked else ", but not every group was checked"
+    diverged = f", {result.diverged} diverged" if result.diverged else ""
     typer.echo(
-        f"{result.missing} missing and {result.unknown} unknown among the messages sent from "
-        f"{format_time(result.since)} to {format_time(result.until)}{caveat}"
+        f"{result.missing} missing{diverged} and {result.unknown - result.diverged} unknown among the messages "
+        f"sent from {format_time(result.since)} to {format_time(result.until)}{caveat}"
     )
 
 
@@ -140,6 +196,7 @@ def _print_json(reconciler: Reconciler, result: Reconciliation) -> None:
         "until": result.until.isoformat(),
         "missing": result.missing,
         "unknown": result.unknown,
+        "diverged": result.diverged,
         "repaired": result.repaired,
         "is_complete": result.is_complete,
         "unchecked": [asdict(entry) for entry in result.unchecked],
@@ -148,13 +205,19 @@ def _print_json(reconciler: Reconciler, result: Reconciliation) -> None:
     typer.echo(_begin_object(summary, "groups"), nl=False)
 
     for index, totals in enumerate(result.groups):
-        counts = {name: value for name, value in asdict(totals).items() if name != "missing_ids"}
+        counts = {name: value for name, value in asdict(totals).items() if name not in ("missing_ids", "diverged_ids")}
         typer.echo((", " if index else "") + _begin_object(counts, "missing_ids"), nl=False)
-        for page, ids in enumerate(_in_pages(reconciler.missing_ids(totals))):
-            typer.echo((", " if page else "") + ", ".join(map(json.dumps, ids)), nl=False)
+        _print_elements(reconciler.missing_ids(totals))
+        typer.echo('], "diverged_ids": [', nl=False)
+        _print_elements(reconciler.diverged_ids(totals))
         typer.echo("]}", nl=False)
 
     typer.echo("]}")
+
+
+def _print_elements(ids: Iterator[str]) -> None:
+    for index, page in enumerate(_in_pages(ids)):
+        typer.echo((", " if index else "") + ", ".join(map(json.dumps, page)), nl=False)
 
 
 def _begin_object(members: dict[str, object], array: str) -> str:

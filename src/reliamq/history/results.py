@@ -174,6 +174,11 @@ class GroupTotals:
         unknown_reasons: Why messages are unknown, and which settings would reveal their state.
         replay_command: The command that sends the unknown messages again, without its `MODULE:APP`. It is None if
             there are none, or if a server could not be read.
+        diverged: How many of the unknown messages the group has discarded as duplicates, although their key or body
+            differs from that of the message that it has handled.
+        diverged_ids: The ids of the first diverged messages. The list is incomplete if it is shorter than `diverged`.
+        review_command: The command that marks the diverged messages as reviewed, without its `MODULE:APP`, or None.
+        reviewed: How many of the handled messages were diverged until an operator marked them as reviewed.
     """
 
     topic: str
@@ -192,6 +197,10 @@ class GroupTotals:
     missing_ids: Sequence[str] = ()
     unknown_reasons: Sequence[str] = ()
     replay_command: str | None = None
+    diverged: int = 0
+    diverged_ids: Sequence[str] = ()
+    review_command: str | None = None
+    reviewed: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -225,6 +234,11 @@ class Reconciliation:
         return sum(totals.unknown for totals in self.groups)
 
     @property
+    def diverged(self) -> int:
+        """How many of the unknown messages in all groups are diverged; see `GroupTotals`."""
+        return sum(totals.diverged for totals in self.groups)
+
+    @property
     def repaired(self) -> int:
         """The number of missing messages in all groups that this run has republished."""
         return sum(totals.repaired for totals in self.groups)
@@ -244,6 +258,7 @@ class ReconciliationStatus:
             tenant, or was run by a version of reliamq that does not list the broker's groups.
         topics: The topics that the result covers: those with kept rows in the outbox, except external ones.
         unchecked: Their groups that could not be checked, up to 30 for each outbox.
+        diverged: How many of the unknown messages are diverged; see `GroupTotals`.
     """
 
     checked_at: datetime
@@ -253,3 +268,4 @@ class ReconciliationStatus:
     is_complete: bool = True
     topics: Sequence[str] = ()
     unchecked: Sequence[UncheckedGroup] = ()
+    diverged: int = 0

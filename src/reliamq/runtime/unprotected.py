@@ -1,11 +1,20 @@
-"""Warns when a transactional handler asks reliamq for an effect outside its transaction, which a retry would repeat."""
+"""Warns when a transactional handler asks reliamq for an effect that a retry or a restore would repeat or lose."""
 
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from contextvars import ContextVar
 
-__all__ = ["DIRECT_PUBLISH", "SECOND_TRANSACTION", "UnprotectedEffects", "current_effects", "warn_if_transactional"]
+__all__ = [
+    "DIRECT_PUBLISH",
+    "IDS_BY_POSITION",
+    "SECOND_TRANSACTION",
+    "UnprotectedEffects",
+    "current_effects",
+    "warn_if_transactional",
+    "warning_listeners",
+]
 
 logger = logging.getLogger("reliamq.consuming")
 
@@ -17,6 +26,14 @@ SECOND_TRANSACTION = (
     "handler %s opens a second transaction, whose writes and messages a retry would repeat; use the handler's own "
     "transaction instead"
 )
+IDS_BY_POSITION = (
+    "handler %s sends several messages of one type with no key or the same key, so their ids depend on their order; if "
+    "it sends other ones after a restore of the database, consumers discard some and repeat others. Give each message "
+    "its own key with the topic's key=, or pass an id= that combines the handled message's id with its subject"
+)
+
+warning_listeners: list[Callable[[str, str], None]] = []
+"""Called with each logged warning and the name of its handler."""
 
 
 class UnprotectedEffects:
@@ -31,6 +48,8 @@ class UnprotectedEffects:
         if warning not in self._logged:
             self._logged.add(warning)
             logger.warning(warning, self._handler)
+            for listener in warning_listeners:
+                listener(warning, self._handler)
 
 
 current_effects: ContextVar[UnprotectedEffects | None] = ContextVar("reliamq.unprotected_effects", default=None)

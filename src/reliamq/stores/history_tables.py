@@ -77,6 +77,8 @@ class Event(StrEnum):
     """The dead letter was replayed. Recorded before the dead letter is removed."""
     REPAIRED = "repaired"
     """Reconciliation republished the message. Recorded in the publisher's database."""
+    REVIEWED = "reviewed"
+    """An operator reviewed a diverged message. Recorded next to its sent row, whose `sent_at` is the detail."""
 
 
 _metadata = MetaData()

@@ -36,7 +36,7 @@ class Shop:
         attempted: The numbers of the orders that it has retried.
     """
 
-    def __init__(self, broker_url, folder, topic):
+    def __init__(self, broker_url, folder, topic, **settings):
         self.topic = topic
         self.retries = {}
         self.attempted = set()
@@ -48,6 +48,7 @@ class Shop:
             durability="development",
             outbox={"keep": "1h"},
             relay={"poll": 0.1},
+            **settings,
         )
         with closing(sqlite3.connect(self._path)) as connection:
             connection.execute("CREATE TABLE effects (group_name text, number integer)")

@@ -3,17 +3,23 @@
 from __future__ import annotations
 
 import sqlite3
+import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import asynccontextmanager, closing, nullcontext
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import anyio
+import pytest
 from pydantic import BaseModel
 from sqlalchemy.ext.asyncio import AsyncSession
+from typer.testing import CliRunner, Result
 
 from reliamq import DeadLetter, Delivery, GroupSpec, Reliamq, RetryAfter, Settings, outbox
+from reliamq.cli.commands import command
 from reliamq.history.results import GroupTotals, Reconciliation, ReconciliationStatus
 from tests.support.tenants import sql
 from tests.support.waiting import eventually, wait_while_progressing
@@ -165,6 +171,15 @@ async def next_status(shop: Service) -> ReconciliationStatus:
 
     async with shop.running(shop.app.run_relay):
         return await eventually(new_status)
+
+
+async def run_reconcile(app: Reliamq, *arguments: str) -> Result:
+    """Run `reliamq reconcile checked:app` for a closed application."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setitem(sys.modules, "checked", SimpleNamespace(app=app))
+        patch.setattr(sys, "path", list(sys.path))
+        invoke = partial(CliRunner().invoke, command("reconcile"), ["checked:app", *arguments], catch_exceptions=False)
+        return await anyio.to_thread.run_sync(invoke)
 
 
 def totals_of(result: Reconciliation, group: str = "billing", tenant: str | None = None) -> GroupTotals:

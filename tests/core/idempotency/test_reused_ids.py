@@ -62,7 +62,9 @@ async def repeat_one_id_and_reuse_two(shop, caplog, tenant=None):
     assert "first was not applied" in first
     assert "second was not applied" in second
     assert len(shop.effects) == 3
-    assert counts_of(await shop.app.reconcile(), tenant=tenant) == {"handled": 2, "unknown": 4}
+    result = await shop.app.reconcile()
+    assert counts_of(result, tenant=tenant) == {"handled": 2, "unknown": 4}
+    assert [set(totals.diverged_ids) for totals in result.groups] == [{"first", "second"}]
 
 
 async def test_new_orders_with_the_ids_of_lost_ones_do_not_count_as_handled(tmp_path, caplog):
@@ -150,8 +152,8 @@ async def test_the_first_version_of_a_message_with_a_derived_id_stands(tmp_path,
     await shop.work()
 
     result = await shop.app.reconcile()
-    assert counts_of(result) == {"handled": 4}
-    assert "first versions stand" in "".join(result.notes)
+    assert counts_of(result) == {"unknown": 4}
+    assert result.diverged == 4
     assert len(logged(caplog, "the first version stands", logging.WARNING)) == 1
     assert logged(caplog, "") == []
 

@@ -44,7 +44,8 @@ def test_missing_ids_are_listed_as_text_until_they_are_repaired(shop: Service, t
     repaired = reconcile("--repair")
     after = reconcile("--repair")
 
-    assert (found.code, repaired.code, after.code) == (1, 0, 0)
+    assert (found.code, repaired.code, after.code) == (1, 3, 3)  # the group `mail` has lost them too
+    assert "the repair is incomplete" in repaired.err
     assert found.out.splitlines()[:4] == [
         "topic 'orders', group 'billing': 3 sent = 1 pending + 2 missing",
         "  missing: a",
@@ -81,7 +82,7 @@ def test_a_terminal_user_must_confirm_a_repair(shop: Service, monkeypatch: pytes
 
     assert (declined.code, declined.out) == (1, "")
     assert "Republish 2 missing messages?" in declined.err
-    assert (confirmed.code, json.loads(confirmed.out)["repaired"]) == (0, 2)
+    assert (confirmed.code, json.loads(confirmed.out)["repaired"]) == (3, 2)
 
 
 @pytest.mark.full

@@ -73,7 +73,7 @@ class _Lookup:
         messages = as_trees(selected, await self._outcomes_of(selected))
 
         settings = self._context.settings
-        notes = [*self._notes, *describe_limits(settings, self._searches), *self._tracker.notes]
+        notes = [*self._notes, *describe_limits(settings, self._searches), *self._tracker.gaps]
         notes += await self._tracker.describe_unchecked()
         if not messages:
             notes += describe_search(settings, self._searches, self._has_read_dead_letters)

@@ -17,14 +17,17 @@ from typing import NamedTuple
 
 from reliamq.brokers.groups import UncheckedGroup
 from reliamq.history.context import HistoryContext
+from reliamq.history.reconciliation.diverged import DivergedMessages
 from reliamq.history.reconciliation.unlisted import UnlistedMessages
+from reliamq.history.recording.events import operator_event_retention
 from reliamq.history.resending.commands import ReplayCommand
 from reliamq.history.resending.repeats import describe_repeats
 from reliamq.history.resending.resender import OutboxResender
 from reliamq.history.results import GroupState, GroupTotals, Reconciliation
-from reliamq.history.tracking.decision import MARGIN_SECONDS, MISSING, UNLISTED_RETRIES, Verdict
-from reliamq.history.tracking.groups import NO_EVENT
+from reliamq.history.tracking.decision import MARGIN_SECONDS, RECORDED_RETRY, UNLISTED_RETRIES, Verdict
+from reliamq.history.tracking.groups import EXTERNAL, NO_EVENT, NO_RECORD, UPCAST
 from reliamq.history.tracking.reader import DATABASE_ERRORS, ServiceReader
+from reliamq.history.tracking.reused_ids import DIVERGED
 from reliamq.history.tracking.sent_rows import SentRow, by_kind, read_outbox_state, read_sent_rows, sendings_of
 from reliamq.history.tracking.spool import ReferenceList, Spool
 from reliamq.history.tracking.tracker import NO_GROUP, Tracker, open_tracker
@@ -40,13 +43,15 @@ Moment = datetime | timedelta
 """A point in time, or how long ago it was by the clock of the outbox's database."""
 
 MAX_LISTED_IDS = 1000
-"""The length of `GroupTotals.missing_ids`."""
+"""The length of `GroupTotals.missing_ids` and `GroupTotals.diverged_ids`."""
 EARLY_EVENT_SECONDS = 5.0
 """A fast handler can record its event this long before the relay records the sent row."""
 NOT_KEPT = (
     "sent rows are not kept, so there is nothing to reconcile; set outbox.keep, such as '1d', to keep the rows that "
     "are sent from then on"
 )
+NEVER_DECIDED = {verdict.detail for verdict in (EXTERNAL, NO_RECORD, UPCAST, *DIVERGED)}
+"""The reasons for unknown messages that are no sign of a loss."""
 
 
 class _Key(NamedTuple):
@@ -63,9 +68,20 @@ class _Counts:
     missing: ReferenceList
     replay: ReplayCommand
     unlisted: UnlistedMessages
+    diverged: DivergedMessages
     states: Counter[GroupState] = field(default_factory=Counter)
     unknown_reasons: dict[str, None] = field(default_factory=dict)
     repaired: int = 0
+    records_retries: bool = True
+
+    def count_as_missing(self, references: ReferenceList, verdict: Verdict) -> None:
+        """Change the state of all messages that have a verdict."""
+        for page in references.pages():
+            self.missing.extend(page)
+
+        self.states[verdict.state] -= len(references)
+        self.states[GroupState.MISSING] += len(references)
+        self.unknown_reasons.pop(verdict.detail, None)
 
 
 class Reconciler:
@@ -80,7 +96,7 @@ class Reconciler:
             could not be read, it is the start of the range, or 0 if even that is unknown. A tenant without such a
             message has no entry. A single outbox has the key None.
         on_progress: Is called often, with a description of the progress.
-        presumes_loss: Whether a message counts as missing if it is either that or a retry that the broker cannot list.
+        has_kept_rows: Whether any checked outbox has a sent row, in the range or outside it.
     """
 
     def __init__(
@@ -88,7 +104,7 @@ class Reconciler:
     ) -> None:
         self.open_since: dict[str | None, float] = {}
         self.on_progress: Callable[[str], None] = lambda _: None
-        self.presumes_loss = False
+        self.has_kept_rows = False
         self._context = context
         self._tracker = tracker
         self._spool = spool
@@ -146,6 +162,7 @@ class Reconciler:
         self._kept_since = max(self._kept_since, now - self._context.settings.outbox.keep.total_seconds())
         self._since = min(self._since, start)
         self._until = max(self._until, end, start)
+        self.has_kept_rows |= oldest is not None
         if oldest is not None and oldest < start:
             self._oldest_omitted = min(self._oldest_omitted, oldest)
 
@@ -182,13 +199,15 @@ class Reconciler:
 
             for group in groups:
                 counted, verdicts = self._without_expired(its_rows, await self._tracker.verdicts(group, kind, sendings))
-                if self.presumes_loss:
-                    verdicts = [MISSING if verdict is UNLISTED_RETRIES else verdict for verdict in verdicts]
                 if counted:
                     key = self._key_of(tenant, topic, group.name, group.service)
                     self._count(key, counted, verdicts)
                     expectation = await self._tracker.expectation_of(group, kind)
                     self._counts[key].replay.include_unknown(counted, verdicts, expectation, outbox.offset)
+                    if not all(row.history_seconds for row in group.handler_rows(kind.type)):
+                        self._counts[key].records_retries = False
+                    if RECORDED_RETRY in verdicts:
+                        self._unchecked[UncheckedGroup(topic, group.name, RECORDED_RETRY.detail)] = None
 
             self._unchecked |= dict.fromkeys(await self._tracker.unchecked(tenant, topic))
 
@@ -205,12 +224,15 @@ class Reconciler:
         key = _Key(tenant, topic, group)
         if key not in self._counts:
             replay = ReplayCommand(tenant, topic, "" if self._context.is_external(topic) else group)
-            self._counts[key] = _Counts(service, ReferenceList(self._spool), replay, UnlistedMessages(self._spool))
+            unlisted = UnlistedMessages(self._spool)
+            diverged = DivergedMessages(self._spool, *key)
+            self._counts[key] = _Counts(service, ReferenceList(self._spool), replay, unlisted, diverged)
         return key
 
     def _count(self, key: _Key, rows: Sequence[SentRow], verdicts: Sequence[Verdict]) -> None:
         counts = self._counts[key]
         counts.states.update(verdict.state for verdict in verdicts)
+        counts.diverged.add(rows, verdicts)
 
         reasons = [verdict.detail for verdict in verdicts if verdict.state is GroupState.UNKNOWN]
         counts.unknown_reasons.update(dict.fromkeys(reasons))
@@ -248,6 +270,39 @@ class Reconciler:
     def missing(self) -> int:
         """The number of missing messages whose ids the checks have found in all groups."""
         return sum(counts.states[GroupState.MISSING] for counts in self._counts.values())
+
+    def presume_losses(self, *, is_loss_known: bool = False) -> None:
+        """Count as missing what may also be a retry that the broker cannot list. Call it once, before a repair.
+
+        The inbox discards a needless copy, and a non-blocking retry has already left the order of its key. But the
+        copy runs early, so it takes a sign of a loss: a missing message, more candidates than the broker has retries,
+        or a group that would have recorded the retry.
+        """
+        recorded = Counter[tuple[str, str]]()
+        possible = Counter[tuple[str, str]]()
+        for key, counts in self._counts.items():  # tenants share their groups
+            recorded[key.topic, key.group] += len(counts.unlisted.recorded_retries)
+            possible[key.topic, key.group] += len(counts.unlisted.possible_retries)
+
+        has_loss = is_loss_known or self.missing > 0 or bool(self._exceeding_backlog(recorded + possible))
+        with_lost_retries = self._exceeding_backlog(recorded)
+        certain = self.missing
+
+        for key, counts in self._counts.items():
+            if has_loss or counts.records_retries:
+                counts.count_as_missing(counts.unlisted.possible_retries, UNLISTED_RETRIES)
+            if (key.topic, key.group) in with_lost_retries and not self._tracker.problems:
+                counts.count_as_missing(counts.unlisted.recorded_retries, RECORDED_RETRY)
+
+        if presumed := self.missing - certain:
+            self._note(
+                f"{presumed} messages count as missing although some may wait for a retry, which the broker cannot "
+                "list; such a message runs early, and takes effect once"
+            )
+
+    def _exceeding_backlog(self, counts: Counter[tuple[str, str]]) -> set[tuple[str, str]]:
+        bounds = {group: self._tracker.observer.max_unlisted(*group) for group in counts}
+        return {group for group, bound in bounds.items() if bound is not None and counts[group] > bound}
 
     async def note_repeats(self) -> Sequence[str]:
         """Add a note for each reason why a repair may repeat an effect, and return the new notes."""
@@ -297,12 +352,35 @@ class Reconciler:
         if resender.recording_error is not None:
             self._note(f"{subject}: the repair was not recorded: {summarize_error(resender.recording_error)}")
 
+    def explain_repair(self) -> bool:
+        """Add a note about what a repair has not sent, and return whether that may be part of a loss."""
+        result = self.result()
+        unsent = result.missing - result.repaired
+        undecided = result.unknown - result.diverged
+        if not unsent and not undecided:
+            return False
+
+        self._note(
+            f"the repair is incomplete: {unsent} missing messages were not republished, and neither were {undecided} "
+            "unknown ones, which may be lost"
+        )
+        return result.missing > 0 or any(set(totals.unknown_reasons) - NEVER_DECIDED for totals in result.groups)
+
+    async def mark_reviewed(self, checksum: str) -> int:
+        """Mark a group's diverged messages as reviewed. Return their number, or 0 if no list has this checksum."""
+        for key, counts in self._counts.items():
+            if counts.diverged and counts.diverged.checksum() == checksum:
+                outbox = await self._tracker.sources.own(key.tenant)
+                await counts.diverged.mark_reviewed(outbox, operator_event_retention(self._context.settings))
+                return len(counts.diverged)
+        return 0
+
     # --- results ---------------------------------------------------------------------------------------------------
 
     def result(self) -> Reconciliation:
         """Return the totals of all checks and repairs so far."""
         keys = sorted(self._counts, key=lambda key: (key.tenant or "", key.topic, key.group))
-        notes = [*self._tracker.notes, *self._notes, *self._describe_losses_without_ids(keys)]
+        notes = [*self._tracker.gaps, *self._notes, *self._describe_losses_without_ids(keys)]
 
         now = datetime.now(UTC).timestamp()  # for an application without any tenant
         since, until = (self._since, self._until) if math.isfinite(self._since) else (now, now)
@@ -317,16 +395,17 @@ class Reconciler:
 
     def missing_ids(self, totals: GroupTotals) -> Iterator[str]:
         """Yield the ids of all messages that a group in the result misses, as the outbox has them, in its order."""
-        return self._missing_ids(_Key(totals.tenant, totals.topic, totals.group))
+        return self._counts[_Key(totals.tenant, totals.topic, totals.group)].missing.ids()
 
-    def _missing_ids(self, key: _Key) -> Iterator[str]:
-        for page in self._counts[key].missing.pages():
-            yield from (message_id for _, message_id in page)
+    def diverged_ids(self, totals: GroupTotals) -> Iterator[str]:
+        """Like `missing_ids`, for the diverged messages."""
+        return self._counts[_Key(totals.tenant, totals.topic, totals.group)].diverged.references.ids()
 
     def _totals(self, key: _Key) -> GroupTotals:
         counts = self._counts[key]
         states = counts.states
         lost = self._lost_without_ids(key)
+        can_replay = states[GroupState.UNKNOWN] > len(counts.diverged) and not self._tracker.problems
         return GroupTotals(
             key.topic,
             key.group,
@@ -341,9 +420,13 @@ class Reconciler:
             missing=states[GroupState.MISSING] + lost,
             unknown=states[GroupState.UNKNOWN] - lost,
             repaired=counts.repaired,
-            missing_ids=tuple(islice(self._missing_ids(key), MAX_LISTED_IDS)),
+            missing_ids=tuple(islice(counts.missing.ids(), MAX_LISTED_IDS)),
             unknown_reasons=tuple(counts.unknown_reasons),
-            replay_command=None if self._tracker.problems else counts.replay.text(),
+            replay_command=counts.replay.text() if can_replay else None,
+            diverged=len(counts.diverged),
+            diverged_ids=tuple(islice(counts.diverged.references.ids(), MAX_LISTED_IDS)),
+            review_command=counts.diverged.review_command(),
+            reviewed=counts.diverged.reviewed,
         )
 
     @property
@@ -398,5 +481,7 @@ async def reconcile(
         await reconciler.check(since, until, tenant)
         reconciler.explain_range()
         if repair:
+            reconciler.presume_losses()
             await reconciler.repair()
+            reconciler.explain_repair()
         return reconciler.result()

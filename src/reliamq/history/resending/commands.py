@@ -11,11 +11,11 @@ from datetime import UTC, datetime
 
 from reliamq.history.results import GroupState, GroupTotals
 from reliamq.history.tracking.decision import Expectation, Verdict
-from reliamq.history.tracking.reused_ids import REUSED
+from reliamq.history.tracking.reused_ids import DIVERGED
 from reliamq.history.tracking.sent_rows import SentRow, sendings_of
 from reliamq.parts.data_loss import REPAIR_COMMAND
 
-__all__ = ["ReplayCommand", "advice_for_unknown", "needs_confirmation"]
+__all__ = ["ReplayCommand", "advice_for_unknown", "needs_confirmation", "range_options"]
 
 ALLOW_REPEATS = "--allow-repeats"
 
@@ -44,7 +44,7 @@ class ReplayCommand:
         unknown = [
             row
             for row, verdict in zip(rows, verdicts, strict=True)
-            if verdict.state is GroupState.UNKNOWN and verdict is not REUSED  # the inbox would discard that again
+            if verdict.state is GroupState.UNKNOWN and verdict not in DIVERGED  # the inbox would discard that again
         ]
 
         now = time.monotonic()
@@ -56,9 +56,8 @@ class ReplayCommand:
         if self.first_sent_at > self.last_sent_at:
             return None
 
-        # Rounded outward to milliseconds, so that the confirmation covers hardly any other rows
-        words = ["reliamq", "outbox", "replay", "--since", _timestamp(self.first_sent_at - 0.001)]
-        words += ["--until", _timestamp(self.last_sent_at + 0.002), "--topic", self.topic]
+        words = ["reliamq", "outbox", "replay", *range_options(self.first_sent_at, self.last_sent_at)]
+        words += ["--topic", self.topic]
         if self.group:
             words += ["--group", self.group]
         if self.tenant is not None:
@@ -80,6 +79,11 @@ def advice_for_unknown(totals: GroupTotals, spell: Callable[[str], str] = str) -
 
     condition = ", and you accept that some may take effect twice" if needs_confirmation(totals) else ""
     return f"if the unknown messages were lost{condition}, run: {spell(totals.replay_command)}"
+
+
+def range_options(first_sent_at: float, last_sent_at: float) -> Sequence[str]:
+    """Return `--since` and `--until`, rounded outward to milliseconds, so that they cover hardly any other rows."""
+    return ["--since", _timestamp(first_sent_at - 0.001), "--until", _timestamp(last_sent_at + 0.002)]
 
 
 def _timestamp(seconds: float) -> str:

@@ -76,7 +76,7 @@ class OutboxReplay:
     @property
     def notes(self) -> Sequence[str]:
         """What could not be read or recorded, and why follow-up messages may repeat."""
-        return [*self._tracker.notes, *self._notes]
+        return [*self._tracker.gaps, *self._notes]
 
     @property
     def is_complete(self) -> bool:

@@ -9,7 +9,7 @@ from reliamq.history.results import GroupState
 from reliamq.history.tracking.decision import Expectation, Sending, Verdict
 from reliamq.history.tracking.deploys import BEFORE_DEPLOY
 from reliamq.history.tracking.groups import NO_HANDLER, OLDER_THAN_GROUP, Group
-from reliamq.history.tracking.reused_ids import REUSED
+from reliamq.history.tracking.reused_ids import DIVERGED, REVIEWED
 from reliamq.history.tracking.tracker import OTHER_GROUP
 
 __all__ = ["Choice", "Decision", "Facts", "choose_for_backfill", "choose_for_replay", "tolerates_broadcast"]
@@ -61,7 +61,7 @@ def choose_for_replay(facts: Facts, *, allow_repeats: bool) -> Decision:
     verdict, sending, expectation, now, is_complete = facts
     if verdict.state is GroupState.MISSING:
         return Choice.SEND, ""
-    if verdict is REUSED:  # the inbox would discard it again
+    if verdict in DIVERGED:  # the inbox would discard it again
         return Choice.OMIT, verdict.state
 
     is_safe = is_complete and expectation.tolerates_copy(sending, now)
@@ -79,7 +79,7 @@ def choose_for_replay(facts: Facts, *, allow_repeats: bool) -> Decision:
 def tolerates_broadcast(facts: Facts) -> bool:
     """Return whether a group that does not need a message would be unharmed by a copy that goes to all groups."""
     verdict, sending, expectation, now, is_complete = facts
-    if not is_complete:
+    if not is_complete or verdict is REVIEWED:  # a broadcast renews the sent row, which would need another review
         return False
     if verdict.state in (GroupState.HANDLED, GroupState.PENDING):
         return expectation.tolerates_copy(sending, now + DELIVERY_SECONDS)
@@ -92,7 +92,7 @@ def choose_for_backfill(facts: Facts, group: Group, message_type: str) -> Decisi
     is_older = verdict in (OLDER_THAN_GROUP, BEFORE_DEPLOY)
     if verdict.state is GroupState.MISSING:
         return Choice.SEND, ""
-    if verdict is REUSED or not (is_older or verdict.state is GroupState.UNKNOWN):
+    if verdict in DIVERGED or not (is_older or verdict.state is GroupState.UNKNOWN):
         return Choice.OMIT, verdict.state
     if not is_complete:
         return Choice.HOLD, UNREADABLE

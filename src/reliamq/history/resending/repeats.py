@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from reliamq.history.tracking.groups import Group
 from reliamq.history.tracking.reader import ServiceReader
 from reliamq.runtime.text import visible
+from reliamq.stores.history_tables import Evidence
 from reliamq.stores.progress_table.notices import read_repeat_risks
 from reliamq.topics.derived_ids import RepeatRisk
 
@@ -29,16 +30,24 @@ REASONS: Mapping[str, str] = {
 }
 UNKNOWN_REASON = "it has recorded a reason that this version of reliamq does not know"
 RANDOM_IDS = "it may have sent messages with random ids, as reliamq 0.2 and earlier do, and would send them anew"
+UNRECORDED_RISKS = (
+    "if the database of {} has lost data, its handlers run again, and the risks that they recorded after the backup "
+    "are lost: a follow-up can repeat if its key is new, and can take another's id if their ids depend on their order; "
+    "when the handlers have caught up, 'reliamq reconcile --since all' in their application lists the diverged ones"
+)
 
 
 async def describe_repeats(group: Group, oldest_sent_at: float) -> Sequence[str]:
     """Return the warnings about sending messages to a group again, the oldest of which was sent at this local time."""
-    return [
-        f"if the database of {reader.name} has lost data, an effect may repeat: {reason}"
-        for reader in group.readers
-        if reader.groups.of(group.topic, group.name).handlers
-        for reason in await _read_reasons(reader, oldest_sent_at)
-    ]
+    warnings = []
+    for reader in group.readers:
+        handlers = reader.groups.of(group.topic, group.name).handlers.values()
+        reasons = await _read_reasons(reader, oldest_sent_at) if handlers else ()
+        warnings += [f"if the database of {reader.name} has lost data, an effect may repeat: {why}" for why in reasons]
+
+        if any(handler.evidence is Evidence.INBOX for handler in handlers):
+            warnings.append(UNRECORDED_RISKS.format(reader.name))
+    return warnings
 
 
 async def _read_reasons(reader: ServiceReader, oldest_sent_at: float) -> Sequence[str]:

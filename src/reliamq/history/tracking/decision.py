@@ -23,6 +23,7 @@ __all__ = [
     "MISSING",
     "NO_EVENTS",
     "PENDING_OR_LOST",
+    "RECORDED_RETRY",
     "UNLISTED_RETRIES",
     "BrokerView",
     "Expectation",
@@ -79,6 +80,7 @@ def unknown(reason: str, *, is_temporary: bool = False) -> Verdict:
 MISSING = Verdict(GroupState.MISSING, is_open=True)
 PENDING = Verdict(GroupState.PENDING, is_open=True)
 RETRYING = Verdict(GroupState.RETRYING, is_open=True)
+RECORDED_RETRY = RETRYING._replace(detail="a retry is recorded, but the broker cannot confirm that it still has it")
 NO_SENT_ROW = unknown(
     "the message has no sent row; set outbox.keep, and publish with outbox.add instead of topic.publish"
 )
@@ -96,7 +98,7 @@ PENDING_OR_LOST = MAYBE_PENDING._replace(
 """If more messages have this verdict than the backlog holds, the excess is certainly lost."""
 UNLISTED_RETRIES = unknown(
     "the broker does not list the messages in non-blocking retries, and history.keep has not recorded one for this "
-    "message; check again when the retries are over, or use 'reliamq outbox replay' after a known loss",
+    "message; check again when the retries are over, or use --repair after a loss",
     is_temporary=True,
 )
 RETIRED = unknown(
@@ -286,7 +288,7 @@ def _find_in_backlog(
     if not expectation.has_records:  # so it may just as well have been handled
         return None
     if backlog.unlisted_retries and events.retry_at > observed_at:
-        return RETRYING
+        return RECORDED_RETRY
     if sending.sent_at is None:
         return None
 

@@ -26,7 +26,18 @@ from reliamq.history.tracking.reader import ServiceReader
 from reliamq.stores.group_table.rows import REFRESH_SECONDS, GroupRow, RecordedGroup
 from reliamq.stores.history_tables import Evidence
 
-__all__ = ["ELSEWHERE", "HANDLER_REMOVED", "NO_EVENT", "NO_HANDLER", "WITHOUT_RECORD", "Group", "find_groups"]
+__all__ = [
+    "ELSEWHERE",
+    "EXTERNAL",
+    "HANDLER_REMOVED",
+    "NO_EVENT",
+    "NO_HANDLER",
+    "NO_RECORD",
+    "UPCAST",
+    "WITHOUT_RECORD",
+    "Group",
+    "find_groups",
+]
 
 STALE_SECONDS = REFRESH_SECONDS + MARGIN_SECONDS
 """No worker was running this long after the `last_seen_at` of its rows."""

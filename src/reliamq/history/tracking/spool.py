@@ -161,6 +161,10 @@ class ReferenceList(_Collection):
             yield [(position, _decode(message_id)) for position, message_id in rows]
             after, _ = rows[-1]
 
+    def ids(self) -> Iterator[str]:
+        for page in self.pages():
+            yield from (message_id for _, message_id in page)
+
 
 class SpooledMessage(NamedTuple):
     position: int

@@ -42,7 +42,7 @@ from reliamq.history.tracking.dropped_ids import find_dropped
 from reliamq.history.tracking.groups import ELSEWHERE, Group, find_groups
 from reliamq.history.tracking.observation import Observation, Observer
 from reliamq.history.tracking.reader import EventRow, ServiceReader, summarize_events
-from reliamq.history.tracking.reused_ids import SETTLE_SECONDS, ReusedIds
+from reliamq.history.tracking.reused_ids import DIVERGED, REVIEWED, SETTLE_SECONDS, find_diverged, is_reviewed
 from reliamq.history.tracking.spool import Spool
 from reliamq.spi import GroupListing, Message
 from reliamq.stores import Databases
@@ -64,6 +64,8 @@ VANISHED = (
 ONLY_COUNTED = "the broker only counts part of the backlog, which can hide a loss until the group has caught up"
 BY_ABSENCE = (GroupState.MISSING, GroupState.SKIPPED, GroupState.UNKNOWN)
 """The states that rest on the absence of a record."""
+MAY_BE_LOST = (MISSING, PENDING_OR_LOST, UNLISTED_RETRIES)
+"""The verdicts from which a loss is concluded."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,7 +128,7 @@ class Tracker:
     """Finds the state of messages in their consumer groups. Create it with `open_tracker`.
 
     It reads the groups and the clock of each database once, so it is meant for one lookup or one reconciliation. An
-    error of the application's own database is raised. Other errors make states unknown, and appear in `notes`.
+    error of the application's own database is raised. Other errors make states unknown, and appear in `gaps`.
 
     Attributes:
         sources: The databases.
@@ -143,7 +145,6 @@ class Tracker:
         self._listings: dict[str, GroupListing] = {}
         self._deploys: dict[str | None, Deploys] = {}  # by tenant
         self._expectations: dict[tuple[Group, Kind], Expectation] = {}
-        self._reused = ReusedIds()
         self._shared_leases: ServiceReader | None = None
 
     @property
@@ -157,11 +158,6 @@ class Tracker:
         """What could not be read so far, and how to fix that."""
         lacking = [_describe_missing_tables(reader) for reader in self._readers.values() if reader.missing_tables]
         return [*self.problems, *lacking]
-
-    @property
-    def notes(self) -> Sequence[str]:
-        """The `gaps`, and the messages that a repeated step has changed."""
-        return [*self.gaps, *self._reused.notes]
 
     async def outcomes(self, messages: Sequence[SentMessage]) -> Sequence[Sequence[GroupOutcome]]:
         """Return the state of each message in each group. Backlogs are read only if the databases leave doubt."""
@@ -304,15 +300,29 @@ class Tracker:
             observed = self._decide(remaining, expectation, records, observation)
             for index, verdict in zip(doubtful, observed, strict=True):
                 verdicts[index] = verdict
-            doubtful = [index for index in doubtful if verdicts[index] in (MISSING, PENDING_OR_LOST)]
+            doubtful = [index for index in doubtful if verdicts[index] in MAY_BE_LOST]
 
         # With an observation, every message has a verdict
         decided: Sequence[Verdict] = [verdict for verdict in verdicts if verdict is not None]
         decided = (await self.deploys(kind.tenant)).explain(group, kind.type, sendings, decided)
+        decided = await self._apply_reviews(group, kind, sendings, decided)
         decided = _doubt_if_unreadable(group.readers, BY_ABSENCE, decided)
 
         # Any service may share the group or have dropped a dead letter, and only its own database would say so
         return _doubt_if_unreadable(await self.readers(kind.tenant), (GroupState.MISSING,), decided)
+
+    async def _apply_reviews(
+        self, group: Group, kind: Kind, sendings: Sequence[Sending], verdicts: Sequence[Verdict]
+    ) -> Sequence[Verdict]:
+        ids = [sending.id for sending, verdict in zip(sendings, verdicts, strict=True) if verdict in DIVERGED]
+        if not ids:
+            return verdicts
+
+        events = await self._read_events(group, kind, ids)
+        return [
+            REVIEWED if verdict in DIVERGED and is_reviewed(sending, events.get(sending.id, ())) else verdict
+            for sending, verdict in zip(sendings, verdicts, strict=True)
+        ]
 
     async def expectation_of(self, group: Group, kind: Kind) -> Expectation:
         """Return what it means if a group has no record of a message of this kind."""
@@ -366,15 +376,13 @@ class Tracker:
         for evidence in tables:
             for reader in group.readers:
                 holder = await self._lease_reader(reader) if evidence is Evidence.LEASE else reader
-                found = await holder.processed(evidence, group.topic, group.name, kind.type, ids)
+                inbox = Inbox(evidence, group.topic, group.name, kind.type)
+                found = await holder.processed(*inbox, ids)
                 processed = _as_handled(found, group.retention_in(reader))
-                for message_id in await find_dropped(
-                    holder, Inbox(evidence, group.topic, group.name, kind.type), found
-                ):
+                for message_id in await find_dropped(holder, inbox, found):
                     processed[message_id] = processed[message_id]._replace(state=GroupState.DROPPED)
 
-                reused = await self._reused.verdicts(holder, evidence, group.topic, group.name, kind.type, found)
-                records.handled.update({**processed, **reused})
+                records.handled.update({**processed, **await find_diverged(holder, inbox, found)})
                 records.handled_earlier.update(_handled_earlier(sendings, processed, reader.offset))
 
                 ids = [message_id for message_id in ids if message_id not in found]
@@ -425,7 +433,7 @@ def _doubt_if_unreadable(
         return verdicts
 
     doubt = unknown(problem, is_temporary=True)
-    return [doubt if verdict.state in states or verdict is PENDING_OR_LOST else verdict for verdict in verdicts]
+    return [doubt if verdict.state in states or verdict in MAY_BE_LOST else verdict for verdict in verdicts]
 
 
 def _describe_missing_tables(reader: ServiceReader) -> str:

@@ -50,6 +50,7 @@ class StoredStatus:
     is_complete: bool
     topics: Sequence[str]
     unchecked: Sequence[Mapping[str, Any]]
+    diverged: int = 0
 
 
 @dataclass(slots=True)
@@ -134,6 +135,7 @@ def _decode_status(text: str) -> StoredStatus:
         is_complete=state.get("is_complete", False),
         topics=state.get("topics", ()),
         unchecked=state.get("unchecked", ()),
+        diverged=state.get("diverged", 0),
     )
 
 

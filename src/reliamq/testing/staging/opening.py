@@ -25,6 +25,7 @@ from reliamq.testing.staging._tenants import TenantOutboxes, TenantSandbox
 from reliamq.testing.staging.broker import StagedBackend
 from reliamq.testing.staging.clock import StageClock, check_time_runs
 from reliamq.testing.staging.database import check_is_for_tests, create_all, new_database
+from reliamq.testing.staging.handler_warnings import showing_handler_warnings
 from reliamq.testing.staging.ledger import Ledger
 from reliamq.testing.staging.outbox import StagedOutbox
 from reliamq.testing.staging.published import Published
@@ -116,6 +117,7 @@ class Plan:
         services: list[Service] = []
 
         async with AsyncExitStack() as stack:
+            stack.enter_context(showing_handler_warnings())
             bodies = stack.enter_context(TemporaryDirectory(prefix="reliamq-bodies-"))
             broker = SharedBroker(url, clock, Ledger({}, clock), ObjectStoreSettings(url=bodies))
 

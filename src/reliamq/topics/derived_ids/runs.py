@@ -14,6 +14,7 @@ from hashlib import blake2b
 from itertools import count
 from typing import Any
 
+from reliamq.runtime.unprotected import IDS_BY_POSITION, warn_if_transactional
 from reliamq.spi import Delivery
 from reliamq.topics.derived_ids.attribution import Attribution
 from reliamq.topics.derived_ids.content import content_of, listed_strings, values_in
@@ -134,6 +135,8 @@ class HandlerRun:
     def _next_id(self, parts: Parts) -> str:
         if position := self._count(0, parts):
             self._origin.risks.add(RepeatRisk.POSITION)
+            if parts[0] == "position":  # the caller of `named_id` can choose neither a key nor an id
+                warn_if_transactional(IDS_BY_POSITION)
         return self._derive(0, parts, position)
 
     def _find_cause(self, body: bytes, key: bytes | None) -> int | None:

@@ -19,6 +19,9 @@ SegmentState = Literal["open", "unknown", "verified"]
 
 VERSION = 1
 CANARIES_FIELD = "witnesses"
+DIVERGED_PREFIX = "diverged/"
+"""With a segment's start, names the stored entry for its `diverged`. Version 0.3 fails on a new field, but preserves
+the entries of `debts` that it does not know."""
 MAX_SEGMENTS = 200
 """Keeps the JSON well below 64 KB, the size of a text column on MySQL."""
 
@@ -36,6 +39,7 @@ class Segment:
         open_since: When the oldest message was sent that is pending, missing or temporarily unknown, or None.
         repairs: How often its missing messages were republished.
         repair_after: The earliest time for the next repair.
+        diverged: How many of the unknown messages are diverged.
     """
 
     start: float
@@ -46,6 +50,7 @@ class Segment:
     open_since: float | None = None
     repairs: int = 0
     repair_after: float = 0.0
+    diverged: int = 0
 
     @property
     def is_open(self) -> bool:
@@ -88,12 +93,23 @@ class ReconciliationProgress:
             return None
 
         values["canaries"] = values.pop(CANARIES_FIELD, {})
-        return cls(**{**values, "segments": [Segment(*fields) for fields in values["segments"]]})
+        progress = cls(**{**values, "segments": [Segment(*fields) for fields in values["segments"]]})
+        for name in [name for name in progress.debts if name.startswith(DIVERGED_PREFIX)]:
+            progress._add_diverged(float(name.removeprefix(DIVERGED_PREFIX)), int(progress.debts.pop(name)))
+        return progress
+
+    def _add_diverged(self, start: float, count: int) -> None:
+        # Version 0.3 may have merged the segment since, and counted these messages as handled
+        for index, segment in enumerate(self.segments):
+            if segment.start <= start < segment.end:
+                diverged = segment.diverged + count
+                self.segments[index] = replace(segment, diverged=diverged, unknown=max(segment.unknown, diverged))
 
     def to_json(self) -> str:
         """Return the state for `from_json`."""
-        segments = [astuple(segment) for segment in self.segments]
-        values = asdict(replace(self, segments=[]))
+        segments = [astuple(segment)[:-1] for segment in self.segments]
+        diverged = {f"{DIVERGED_PREFIX}{part.start}": part.diverged for part in self.segments if part.diverged}
+        values = asdict(replace(self, segments=[], debts={**self.debts, **diverged}))
         values[CANARIES_FIELD] = values.pop("canaries")
         return json.dumps({"version": VERSION, **values, "segments": segments})
 
@@ -117,6 +133,11 @@ class ReconciliationProgress:
         """The number of messages in all segments whose state is unknown."""
         return sum(segment.unknown for segment in self.segments)
 
+    @property
+    def diverged(self) -> int:
+        """How many of the unknown messages are diverged."""
+        return sum(segment.diverged for segment in self.segments)
+
     def append(self, segment: Segment) -> None:
         """Add the result for a range that starts at `checked_until`."""
         self.segments.append(segment)
@@ -135,6 +156,7 @@ class ReconciliationProgress:
             size=max(0, old.size - new.size),
             missing=max(0, old.missing - new.missing),
             unknown=max(0, old.unknown - new.unknown),
+            diverged=max(0, old.diverged - new.diverged),
             open_since=None if old.open_since is None else max(old.open_since, new.end),
         )
         self.segments[index : index + 1] = [new, rest]
@@ -194,6 +216,7 @@ def _merge(first: Segment, second: Segment) -> Segment:
         size=first.size + second.size,
         missing=first.missing + second.missing,
         unknown=first.unknown + second.unknown,
+        diverged=first.diverged + second.diverged,
         open_since=first.open_since if first.is_open else second.open_since,
         repairs=max(first.repairs, second.repairs),
         repair_after=max(first.repair_after, second.repair_after),

@@ -261,9 +261,10 @@ class Round:
             return Segment(old.start, end)
 
         reconciler = self._create_reconciler()
-        reconciler.presumes_loss = repair and self.restores.presumes_loss(old)
         await reconciler.check(_as_datetime(old.start), _as_datetime(end), self._source.tenant)
-        if reconciler.missing > old.missing and not reconciler.presumes_loss:
+        if repair and self.restores.presumes_loss(old):
+            reconciler.presume_losses(is_loss_known=True)
+        elif reconciler.missing > old.missing:
             self.restores.note_loss()
 
         repair = repair and reconciler.missing > 0 and await self.restores.allows_repair()
@@ -274,15 +275,17 @@ class Round:
         open_since = reconciler.open_since.get(self._source.tenant)
         is_overdue = open_since is not None and self._now - open_since > MAX_UNLISTED_SECONDS
         unknown = result.unknown if is_overdue else result.unknown - reconciler.unlisted
-        new = Segment(old.start, end, size, result.missing, unknown, open_since)
+        new = Segment(old.start, end, size, result.missing, unknown, open_since, diverged=result.diverged)
         self._log(result, is_news=new.missing > old.missing, was_repaired=repair and reconciler.missing > 0)
         if new.unknown:
             self._unknown_log.report(result)
 
         if open_since is None:
             return new
-        if not result.is_complete:  # an unreachable server makes missing messages unknown, but does not bring them back
-            new = replace(new, missing=max(new.missing, old.missing) if end >= old.end else new.missing)
+        if not result.is_complete and end >= old.end:  # an unreachable server hides findings, but does not resolve them
+            diverged = max(new.diverged, old.diverged)
+            unknown = max(unknown, diverged)
+            new = replace(new, missing=max(new.missing, old.missing), unknown=unknown, diverged=diverged)
         if repair and reconciler.missing:
             delay = exponential_delay(self._every, steps=old.repairs + 1, ceiling=MAX_REPAIR_DELAY_SECONDS)
             return replace(new, repairs=old.repairs + 1, repair_after=self._now + delay)

@@ -42,6 +42,7 @@ async def store_progress(
         verified_until=progress.verified_until,
         missing=progress.missing,
         unknown=progress.unknown,
+        diverged=progress.diverged,
         is_complete=is_complete and coverage.is_caught_up,
         topics=coverage.topics,
         unchecked=[asdict(entry) for entry in unchecked],

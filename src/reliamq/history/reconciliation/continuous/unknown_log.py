@@ -28,6 +28,14 @@ class UnknownLog:
             subject = ", ".join(f"{label} '{name}'" for label, name in names.items() if name)
             reasons = "; ".join(totals.unknown_reasons)
 
+            if totals.diverged and self._throttle.admit(subject):
+                logger.error(
+                    "%s: %d sent messages of one time range have diverged: they were discarded as duplicates, although "
+                    "their key or body differs. `reliamq reconcile --since all` lists them for a review",
+                    subject,
+                    totals.diverged,
+                )
+
             if totals.replay_command is not None and self._throttle.admit((subject, reasons)):
                 logger.log(
                     logging.WARNING if needs_confirmation(totals) else logging.INFO,  # such as a repeatable handler's
