@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from reliamq.deployment.declarations.extension import DeclarationsExtension
 from reliamq.deployment.migration.backend import MigratingBackend
 from reliamq.deployment.migration.extension import MigrationExtension
+from reliamq.deployment.relays.extension import RelayExtension
 from reliamq.deployment.state.extension import DeploymentStateExtension
 from reliamq.extensions import AppContext, Extension, Listener
 from reliamq.history.extension import HistoryExtension
@@ -46,6 +47,7 @@ class Features:
         extensions: All extensions, in the order in which their hooks are called.
         schedules: The extension for schedules.
         history: The extension for message history and reconciliation.
+        relays: The extension that protects the outbox from relays with other settings.
     """
 
     def __init__(self, app: AppContext, schedules: dict[str, Schedule], tenants: Tenants | None) -> None:
@@ -56,10 +58,12 @@ class Features:
         self.extensions: list[Extension] = []
         self.schedules = ScheduleExtension(app, schedules)
         self.history = HistoryExtension(app)
+        self.relays = RelayExtension(app)
         migration = MigrationExtension(app)
 
         self.add(self.schedules)
         self.add(DeploymentStateExtension(app))
+        self.add(self.relays)
         self.add(self.history)
         self.add(DeclarationsExtension(app, migration.sessions))
         self.add(migration)

@@ -113,6 +113,10 @@ class Internals:
         """Declare, before opening, that this process neither creates nor decodes messages, and so needs no schemas."""
         self._app._is_relay_only = True
 
+    def set_development(self) -> None:
+        """Keep the relay of this process from counting as a production relay, whatever its profile."""
+        self._app._features.relays.is_recorded = False
+
     @contextmanager
     def allowing_standby(self) -> Iterator[None]:
         """Let a relay that starts during the block stand by while those of other web processes are active."""

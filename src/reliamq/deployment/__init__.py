@@ -8,6 +8,7 @@ The subpackages, from the lowest layer up:
 - `migration` changes the routes, to move a topic to another broker or to more partitions without losing or reordering
   a message.
 - `declarations` compares the registrations: the types that each group handles, and the key of each topic.
+- `relays` keeps a relay with other settings from taking or deleting the rows of a production outbox.
 - `state` records the application's brokers, topics, groups and sagas in its database. From that, it declares the groups
   on a new or wiped broker, and reports what a deploy has left behind, such as the backlog of a renamed group.
 

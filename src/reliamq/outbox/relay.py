@@ -28,6 +28,7 @@ from typing import TypeVar
 import anyio
 from sqlalchemy.exc import SQLAlchemyError
 
+from reliamq.outbox.admission import NotAdmitted
 from reliamq.outbox.batch_size import BatchSize
 from reliamq.outbox.rejections import OutboxLabel, loggable_detail, redact_rejection
 from reliamq.outbox.topic_backoff import TopicBackoff
@@ -233,6 +234,10 @@ class Relay:
             rows = await self._claim(owner)
             if rows:
                 await self._relay_with_deadline(owner, rows, started)
+        except NotAdmitted as error:
+            self._health.problem = str(error)
+            self._health.failed_at = time.monotonic()
+            return None
         except (SQLAlchemyError, BrokerUnavailable, OSError) as error:  # asyncpg's connect raises OSError
             server = "broker" if isinstance(error, BrokerUnavailable) else "database"
             self._outage_log.warning("the relay waits for the %s: %s", server, error)

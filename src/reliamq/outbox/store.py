@@ -20,6 +20,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from reliamq.database import READING, REPEATED, now_seconds, permanent_errors
 from reliamq.database.replication import touched
+from reliamq.outbox.admission import may_expire_rows, require_admission
 from reliamq.outbox.autocommit import Executor, reader_of
 from reliamq.outbox.claims import claims_on
 from reliamq.outbox.claims.linger import Linger
@@ -32,7 +33,7 @@ from reliamq.outbox.positions import CHUNK, remove, without_reused_positions
 from reliamq.outbox.rejections import report_parked
 from reliamq.outbox.sent import ReplayRequest, SentRows
 from reliamq.outbox.settlement import release_leases, settle_unchanged
-from reliamq.outbox.table import BUCKETS, OutboxTables, add_missing_leases, outbox_tables
+from reliamq.outbox.table import BUCKETS, OutboxTables, add_missing_leases, describe_missing_retention, outbox_tables
 from reliamq.outbox.transaction_settings import set_idle_timeout
 from reliamq.outbox.wakeup import is_woken, was_woken
 from reliamq.parts.replays import as_replayed
@@ -85,6 +86,8 @@ class SqlOutboxStore:
         self._relaying = engine.execution_options(**{REPEATED: True})  # a lost claim or settlement only resends (O4)
 
         self._max_attempts = max_attempts
+        self._keep = keep
+        self._adopted_keep = timedelta(0)
         self._sent = SentRows(engine, self._tables, keep) if keep else None
         self._linger = Linger(engine.dialect.name, tables)
         self._later = LaterRows(engine, tables, has_own_locks=has_tenants)
@@ -105,6 +108,8 @@ class SqlOutboxStore:
     ) -> Sequence[OutboxRow]:
         """See `reliamq.spi.OutboxClaims.claim`. This also moves delayed messages that are due into the outbox."""
         await self._check_permissions()
+        if (keep := await require_admission()) != self._adopted_keep:
+            await self._adopt_retention(keep)
         if self._sent is not None:
             await self._sent.check()
 
@@ -128,6 +133,14 @@ class SqlOutboxStore:
         self._idle = not rows
         self._linger.record_claim(rows, limit=limit, max_bytes=max_bytes, seconds=seconds)
         return rows
+
+    async def _adopt_retention(self, keep: timedelta) -> None:
+        """Keep sent rows for as long as other relays do, even if this store's own `keep` is 0."""
+        if not self._keep:
+            async with self._reading.connect() as connection:  # the other relays may never have seen a new tenant
+                is_kept = keep and not await connection.run_sync(describe_missing_retention, self._tables)
+            self._sent = SentRows(self._engine, self._tables, keep) if is_kept else None
+        self._adopted_keep = keep
 
     async def _peek(self, lease_seconds: float) -> tuple[bool, float]:
         """Poll for `reliamq.outbox.quiet`, usually with one statement.
@@ -445,7 +458,9 @@ class SqlOutboxStore:
 
     async def clean(self, *, limit: int) -> int:
         """See `reliamq.spi.OutboxClaims.clean`."""
-        return 0 if self._sent is None else await self._sent.clean(limit)
+        if self._sent is None or not await may_expire_rows():
+            return 0
+        return await self._sent.clean(limit)
 
     def _sent_rows(self) -> SentRows:
         if self._sent is None:

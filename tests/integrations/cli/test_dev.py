@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import py_compile
@@ -18,6 +19,7 @@ from pathlib import Path
 import httpx
 import pytest
 
+from tests.core.deployment.state.support import Service
 from tests.integrations.cli import RELIAMQ
 from tests.integrations.cli.conftest import Run
 from tests.support.dev_command import READY, WAITING, Dev, replace_in, running_dev
@@ -469,6 +471,17 @@ def test_an_application_that_cannot_keep_sent_rows_runs_without_them(folder: Pat
         assert dev.stop() == 0
 
     assert "sent messages are not kept, so the search will not find them" in dev.output
+
+
+@pytest.mark.full
+def test_a_production_database_is_refused(folder: Path) -> None:
+    production = Service(folder, "production", handles=["billing"], profile="production")
+    asyncio.run(production.relay([1]))
+
+    with dev_in(folder, "--no-ui", RELIAMQ_DATABASE=production.app.settings.database) as dev:
+        assert dev.wait() == 2
+
+    assert "set RELIAMQ_DATABASE to a development database" in dev.output
 
 
 @pytest.mark.full

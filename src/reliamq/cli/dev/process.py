@@ -22,14 +22,17 @@ from reliamq.cli.dev.channel import EXIT_REFUSED, Loaded, receive_password, send
 from reliamq.cli.dev.history import run_with_history
 from reliamq.cli.dev.imports import ImportReporter
 from reliamq.cli.dev.message_log import MessageLog
+from reliamq.cli.dev.production import ProductionDatabase, refuse_production_database
 from reliamq.cli.errors import describe_transient_error
 from reliamq.cli.orphan_guard import OrphanGuard
 from reliamq.cli.runner import run_async, serve
 from reliamq.cli.terminal import EXIT_ERROR, fail, print_notice
 from reliamq.cli.worker_process import NonBlockingExecutor, exit_despite_threads
+from reliamq.runtime.errors import summarize_error
 from reliamq.settings import masked
 from reliamq.spi import ReliamqError
 
+CHECK_TIMEOUT_SECONDS = 10.0
 STOP_MARGIN_SECONDS = 15.0
 """The time that a shutdown gets after `worker.stop_deadline`, to settle messages and close connections."""
 
@@ -62,6 +65,9 @@ def main(
     with imports.reporting():
         app = _load(target)
 
+    Internals(app).set_development()
+    is_checked = _check_database(app)
+
     log_to_stderr(target, log_level, None)
     for handler in logging.getLogger().handlers:
         if type(handler) is logging.StreamHandler:  # the terminal; log files stay complete
@@ -82,7 +88,7 @@ def main(
     send_report(reloader, Loaded(stop_seconds, uses_password))
     imports.start()
 
-    code = _run(app, serving)
+    code = _run(app, serving, is_checked)
     exit_despite_threads(code)
     raise typer.Exit(code)
 
@@ -123,6 +129,21 @@ def _load(target: str) -> Reliamq:
     return app
 
 
+def _check_database(app: Reliamq) -> bool:
+    """Exit if production uses the database. Return False if that cannot be checked before the application opens."""
+    if app.tenants is not None:  # the function that lists them may depend on the lifespan, and on its event loop
+        return False
+
+    try:
+        asyncio.run(asyncio.wait_for(refuse_production_database(app), CHECK_TIMEOUT_SECONDS))
+    except ProductionDatabase as error:
+        fail(str(error), EXIT_REFUSED)
+    except Exception as error:  # the startup meets the same error, and reports it
+        logger.debug("cannot check the database yet: %s", summarize_error(error))
+        return False
+    return True
+
+
 def _is_mistyped(target: str) -> bool:
     """Return whether the target is malformed or its package is missing, so that editing a file will not help."""
     module, _, attribute = target.partition(":")
@@ -130,13 +151,13 @@ def _is_mistyped(target: str) -> bool:
     return not is_well_formed or module.endswith(".py") or find_spec(module.partition(".")[0]) is None
 
 
-def _run(app: Reliamq, dashboard: AbstractAsyncContextManager[None]) -> int:
+def _run(app: Reliamq, dashboard: AbstractAsyncContextManager[None], is_checked: bool) -> int:
     """Run the application, and return the exit code."""
 
     async def serve_all() -> None:
         asyncio.get_running_loop().set_default_executor(NonBlockingExecutor())
         async with dashboard:  # it also runs while the broker is down
-            await run_with_history(app, partial(serve, app, partial(_work, app), describe_transient_error))
+            await run_with_history(app, partial(serve, app, partial(_work, app, is_checked), describe_transient_error))
 
     try:
         run_async(serve_all, uvloop=app.settings.uvloop)
@@ -150,7 +171,10 @@ def _run(app: Reliamq, dashboard: AbstractAsyncContextManager[None]) -> int:
     return 0
 
 
-async def _work(app: Reliamq, stop: anyio.Event) -> None:
+async def _work(app: Reliamq, is_checked: bool, stop: anyio.Event) -> None:
+    if not is_checked:
+        await refuse_production_database(app)
+
     has_outbox = databases_of(app).has_outbox
     worker = "the worker" if app.handlers else "no worker (the application has no handlers)"
     relay = "the relay" if has_outbox else "no relay (the application has no database)"

@@ -71,16 +71,20 @@ async def forget_former_brokers(app: AppContext, *, dry_run: bool) -> Sequence[s
     Raises:
         OSError: The database is unreachable. This may also be a SQLAlchemy error.
         BrokerUnavailable: The current broker is unreachable.
+        ConfigurationError: A relay with the production profile still uses such a broker.
     """
     async with app.create_databases() as databases:
         if not databases.has_outbox:
             return []
 
+        from reliamq.deployment.relays.queries import forget_relays
         from reliamq.group_catalog.storage import DeploymentStore
 
+        urls = await forget_relays(app, databases, dry_run=dry_run)
         store = DeploymentStore(databases)
         former = await find_former_brokers(Layout(app), await store.read())
         if former and not dry_run:
             await store.update(lambda state: drop_brokers(state, former))
 
-    return list(dict.fromkeys(broker.url for broker in former if not broker.is_drained))
+    urls += [broker.url for broker in former if not broker.is_drained]
+    return list(dict.fromkeys(urls))

@@ -11,7 +11,7 @@ from functools import partial
 from math import inf
 
 from reliamq.deployment.state import changes
-from reliamq.deployment.state.checks.former_brokers import describe_former_broker, find_former_brokers_of
+from reliamq.deployment.state.checks.former_brokers import describe_former_brokers, find_former_brokers_of
 from reliamq.deployment.state.checks.former_names import find_former_names
 from reliamq.deployment.state.layout import ConfiguredBroker, Layout
 from reliamq.deployment.state.recorder import Recorder
@@ -153,9 +153,10 @@ class StateMonitor:
         """Report once, because the broker of a newer version would look like a former one later."""
         for broker in list(self._unchecked.values()):
             former = await find_former_brokers_of(broker, self.recorder.state)
+            async with self._layout.app.maintenance.databases() as databases:
+                self._log(logging.ERROR, await describe_former_brokers(self._layout, databases, former))
             self._unchecked.pop(broker.name, None)
 
-            self._log(logging.ERROR, [describe_former_broker(old) for old in former if not old.is_drained])
             if drained := [old for old in former if old.is_drained]:
                 await self.recorder.store(partial(changes.drop_brokers, brokers=drained))
 

@@ -158,6 +158,8 @@ class Recorder:
                 further_change(state)
 
         async with self._open_store() as store:
+            if await self._is_stray(results):
+                return
             if retired:
                 await store.retire(retired)
             self.state = await store.update(change)
@@ -166,6 +168,17 @@ class Recorder:
             self._unstored = {name: result for name, result in self._unstored.items() if result not in results}
             if self._app_record is app_record:
                 self._app_record = None
+
+    async def _is_stray(self, results: Sequence[_SyncResult]) -> bool:
+        """Return whether this process's broker is unrelated to production's, which would report it as a former one."""
+        from reliamq.deployment.relays.queries import has_unrelated_relays
+
+        known = {identity for topic in self.state.topics.values() for identity in topic.brokers}
+        if not known or all(seen.identity in known for result in results for seen in result.observations):
+            return False
+
+        async with self.layout.app.maintenance.databases() as databases:
+            return await has_unrelated_relays(self.layout.app, databases)
 
     def with_remembered_topics(self, broker: ConfiguredBroker) -> ConfiguredBroker:
         """Return a broker for a relay that declares no topics, and sends whatever the outbox has."""

@@ -21,6 +21,7 @@ from reliamq.history.tracking.sent_rows import SentRow, read_sent_rows
 from reliamq.history.tracking.spool import Spool
 from reliamq.history.tracking.tracker import PAGE, Tracker, open_tracker
 from reliamq.maintenance import Job, JobRun
+from reliamq.outbox.admission import may_expire_rows
 from reliamq.outbox.sent import SentRows
 from reliamq.outbox.table import outbox_tables
 from reliamq.runtime.errors import summarize_error
@@ -104,7 +105,7 @@ class _Expiry:
     async def _expire(self, run: JobRun, tracker: Tracker, tenant: str | None, totals: _Totals) -> None:
         source = await tracker.sources.own(tenant)
         table = self._sent_rows(source.engine)
-        if (cutoff := await table.expired_before()) is None:
+        if (cutoff := await table.expired_before()) is None or not await may_expire_rows():
             return
 
         finder = HoldFinder(self._context, tracker, self._warn)

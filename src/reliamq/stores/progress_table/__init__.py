@@ -12,6 +12,7 @@
 | `deployment` | `deployment/revision` | a counter, which each write of the following rows locks |
 | | `deployment/topic/TOPIC` | the options, brokers and groups of a topic |
 | | `deployment/lineups` | the groups and sagas of each application's latest version |
+| `relays` | `relay/ID` | the brokers and the `outbox.keep` of a relay with the production profile |
 
 Every module except `deployment_state` loads SQLAlchemy.
 """

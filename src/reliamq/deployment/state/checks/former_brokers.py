@@ -16,9 +16,10 @@ from reliamq.group_catalog.observation import identify, is_same_broker
 from reliamq.runtime.errors import summarize_error
 from reliamq.settings import masked
 from reliamq.spi import Backend, BrokerUnavailable, ConfigurationError, Finding, KeepsMetadata, Severity
+from reliamq.stores import Databases
 from reliamq.stores.progress_table.deployment_state import DeploymentState, TopicRecord
 
-__all__ = ["describe_former_broker", "find_former_brokers", "find_former_brokers_of", "read_routes"]
+__all__ = ["describe_former_brokers", "find_former_brokers", "find_former_brokers_of", "read_routes"]
 
 logger = logging.getLogger("reliamq.deployment")
 
@@ -81,7 +82,19 @@ async def read_routes(backend: Backend) -> Snapshot:
     return Snapshot(0.0)
 
 
-def describe_former_broker(broker: FormerBroker) -> Finding:
+async def describe_former_brokers(
+    layout: Layout, databases: Databases, former: Sequence[FormerBroker]
+) -> Sequence[Finding]:
+    """Report the brokers that are not drained. A process of another environment is not advised to drain them."""
+    from reliamq.deployment.relays.queries import find_unrelated_broker  # it loads SQLAlchemy
+
+    findings = [_describe(broker) for broker in former if not broker.is_drained]
+    if findings and (unrelated := await find_unrelated_broker(layout.app, databases)):
+        return [unrelated]
+    return findings
+
+
+def _describe(broker: FormerBroker) -> Finding:
     return Finding(
         Severity.RISKS,
         f"former broker {broker.url}",

@@ -6,7 +6,7 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 
-from reliamq.deployment.state.checks.former_brokers import describe_former_broker, find_former_brokers
+from reliamq.deployment.state.checks.former_brokers import describe_former_brokers, find_former_brokers
 from reliamq.deployment.state.checks.former_names import find_former_names
 from reliamq.deployment.state.checks.moved_topics import find_moved_topics
 from reliamq.deployment.state.checks.partitions import find_ignored_partitions
@@ -44,7 +44,7 @@ async def run_checks(layout: Layout, databases: Databases, *, with_partitions: b
 
     async def check_brokers() -> Sequence[Finding]:
         former = await find_former_brokers(layout, state)
-        return [describe_former_broker(broker) for broker in former if not broker.is_drained]
+        return await describe_former_brokers(layout, databases, former)
 
     async def check_names() -> Sequence[Finding]:
         return (await find_former_names(layout, state, databases, time.time())).findings

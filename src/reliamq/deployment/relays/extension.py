@@ -1,0 +1,39 @@
+"""Connects the protection of the outbox to the application's relays."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterable
+from contextlib import asynccontextmanager
+from weakref import WeakKeyDictionary
+
+from reliamq.extensions import AppContext, Extension
+from reliamq.maintenance import Job
+from reliamq.stores import Databases
+
+__all__ = ["RelayExtension"]
+
+
+class RelayExtension(Extension):
+    """Gives each relay its guard.
+
+    Attributes:
+        is_recorded: False under `reliamq dev`, whose relay never counts as a production relay.
+    """
+
+    def __init__(self, app: AppContext) -> None:
+        self.is_recorded = True
+        self._app = app
+        self._jobs = WeakKeyDictionary[Databases, list[Job]]()
+
+    @asynccontextmanager
+    async def relaying(self, databases: Databases) -> AsyncIterator[None]:
+        from reliamq.deployment.relays.guard import RelayGuard
+        from reliamq.outbox.admission import admitted_by
+
+        guard = RelayGuard(self._app, is_recorded=self.is_recorded)
+        self._jobs[databases] = [guard.job()] if databases.has_outbox else []
+        with admitted_by(guard.admit):
+            yield
+
+    def relay_jobs(self, databases: Databases) -> Iterable[Job]:
+        return self._jobs[databases]
