@@ -25,7 +25,7 @@ class JobRun:
 
     databases: Databases
     errors: dict[str | None, Exception] = field(default_factory=dict)
-    active_at: float = field(default_factory=time.monotonic)
+    active_at: float = field(default_factory=lambda: time.monotonic())  # late, for a replaced clock
 
     def record_error(self, error: Exception, tenant: str | None = None) -> None:
         """Mark the run as failed without ending it, so that one tenant's failure does not affect the others."""

@@ -58,7 +58,7 @@ class EventRecord:
     attempt: int | None = None
     retry_delay: timedelta | None = None
     detail: str | None = None
-    created: float = field(default_factory=time.monotonic)
+    created: float = field(default_factory=lambda: time.monotonic())  # late, for a replaced clock
 
     @classmethod
     def from_message(cls, event: Event, message: Message, group: str, keep: timedelta) -> EventRecord:
