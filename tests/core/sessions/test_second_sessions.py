@@ -81,6 +81,27 @@ async def test_a_second_session_on_the_connection_is_flushed_or_fails_the_attemp
     assert (shop.names(), shop.count("reliamq_processed")) == (["committed", "left open"], 2)
 
 
+@pytest.mark.full
+@both_kinds
+async def test_a_second_session_that_chooses_the_connection_itself_keeps_its_writes(shop):
+    def route_to(session):
+        class RoutingSession(Session):
+            def get_bind(self, mapper=None, clause=None):
+                return session.connection()
+
+        return RoutingSession()
+
+    def rename(session):
+        route_to(session).scalars(select(Item)).one().name = "renamed"
+
+    async with shop.running() as handle:
+        assert await handle(lambda session: route_to(session).add(Item(name="added"))) is None
+        assert shop.names() == ["added"]
+        assert await handle(rename) is None
+
+    assert shop.names() == ["renamed"]
+
+
 async def test_an_async_second_session_may_discard_changes_only_after_an_exception(shop):
     @shop.app.handler(shop.orders, group="g", effects="transaction", retry=Backoff(attempts=1))
     async def handle(order: Order, session: AsyncSession):

@@ -5,12 +5,13 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 from functools import partial
+from weakref import WeakKeyDictionary
 
 from sqlalchemy import Connection, event
 from sqlalchemy.ext.asyncio import async_session
 from sqlalchemy.orm import Session
 
-__all__ = ["CLOSED_WITH_CHANGES", "SECOND_CONNECTION", "SecondSession", "connections_of"]
+__all__ = ["CLOSED_WITH_CHANGES", "SECOND_CONNECTION", "SecondSession", "connections_of", "note_connection"]
 
 CLOSED_WITH_CHANGES = (
     "the handler closed a second session with uncommitted changes, which would be lost; annotate the parameter of the "
@@ -23,10 +24,17 @@ SECOND_CONNECTION = (
 )
 CLOSING_METHODS = ("close", "reset")
 
+_chosen: WeakKeyDictionary[Session, Connection] = WeakKeyDictionary()
+
+
+def note_connection(session: Session, connection: Connection) -> None:
+    """Remember that a session's `get_bind` has chosen a handler's connection."""
+    _chosen[session] = connection
+
 
 def connections_of(session: Session) -> list[Connection]:
-    """Return the connections, as opposed to engines, to which a session is bound."""
-    binds = (session.bind, *getattr(session, "binds", {}).values())  # SQLAlchemy 2.0 hides the latter
+    """Return the connections, as opposed to engines, to which a session is known to be bound."""
+    binds = (session.bind, _chosen.get(session), *getattr(session, "binds", {}).values())  # hidden in SQLAlchemy 2.0
     return [bind for bind in binds if isinstance(bind, Connection)]
 
 
@@ -73,6 +81,7 @@ class SecondSession:
         return bool(session.new or session.deleted) or any(map(session.is_modified, session.dirty))
 
     def release(self) -> None:
+        _chosen.pop(self._session, None)
         for name in CLOSING_METHODS:
             vars(self._session).pop(name, None)
         if self._async_session is not None:

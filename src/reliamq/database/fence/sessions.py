@@ -10,13 +10,19 @@ from weakref import WeakKeyDictionary, ref
 
 from sqlalchemy import Connection, Engine, event
 from sqlalchemy.exc import DBAPIError
-from sqlalchemy.orm import Session, SessionTransaction
+from sqlalchemy.orm import Session, SessionTransaction, object_mapper
 from sqlalchemy.pool import ConnectionPoolEntry, Pool, PoolProxiedConnection
 
 from reliamq.database.dialect_hooks import commit_hooks
 from reliamq.database.faults import has_failed
 from reliamq.database.fence.dbapi import GONE, MUST_NOT_END, CommitFence, allow_driver_commit, refuse_driver_commit
-from reliamq.database.fence.second_sessions import CLOSED_WITH_CHANGES, SECOND_CONNECTION, SecondSession, connections_of
+from reliamq.database.fence.second_sessions import (
+    CLOSED_WITH_CHANGES,
+    SECOND_CONNECTION,
+    SecondSession,
+    connections_of,
+    note_connection,
+)
 from reliamq.database.fence.statements import may_write
 from reliamq.database.tables import MYSQL
 from reliamq.spi import ProcessedId, TransactionRequired
@@ -184,6 +190,28 @@ def _note_second_session(session: Session, transaction: SessionTransaction) -> N
 
     fence = exclusive_fence()
     if fence is not None and any(selects(session) for selects in fence._selectors):
+        fence.watch(session)
+
+
+@event.listens_for(Session, "after_attach")
+def _note_added_object(session: Session, instance: object) -> None:
+    if not _fenced or session in _fenced:
+        return
+
+    try:
+        bind = session.get_bind(object_mapper(instance))
+    except Exception as error:  # the session is not bound yet, or its class needs further arguments
+        logger.debug("cannot tell to which connection a session will write: %s", type(error).__name__)
+    else:
+        if isinstance(bind, Connection):
+            _note_chosen_connection(session, None, bind)
+
+
+@event.listens_for(Session, "after_begin")
+def _note_chosen_connection(session: Session, _transaction: object, connection: Connection) -> None:
+    fence = fence_of(connection)
+    if fence is not None and session not in _fenced and connection not in connections_of(session):
+        note_connection(session, connection)
         fence.watch(session)
 
 
