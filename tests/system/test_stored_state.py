@@ -28,7 +28,8 @@ PREFIXES = {
     "route/": REGISTRY,
     "leader/": REGISTRY,
     "groups/": "reliamq/group_catalog/tags.py",
-    "rename/": "reliamq/operations/groups/journal.py",
+    "rename/": "reliamq/group_catalog/journal.py",
+    "retired/": "reliamq/group_catalog/retirements.py",
 }
 EXPRESSIONS = {
     r"WHOLE_GROUP": GROUPS,

@@ -29,6 +29,7 @@ from reliamq.app.session_setup import with_contexts
 from reliamq.app.worker import Worker
 from reliamq.brokers import brokers_of
 from reliamq.consuming import DeadLetterDesk
+from reliamq.deployment.state.checks.retired_groups import check_resume
 from reliamq.durability.reporting import LossReporters
 from reliamq.extensions import Extension
 from reliamq.handlers.connections import ASYNC_CONNECTIONS, require_connection_name
@@ -117,7 +118,7 @@ class Reliamq(Lifecycle):
             lifespan=nullcontext if lifespan is None else partial(call_lifespan, lifespan, self),
             tenants=tenants,
         )
-        self._health = HealthMonitor(self._poll_gauges, self._maintenance.problems)
+        self._health = HealthMonitor(self._poll_gauges, self._maintenance.problems, self._obstacles)
         self._loss_reporters = LossReporters()
         self._web_lifespans: list[Any] = []
         self._running_workers = 0
@@ -461,8 +462,11 @@ class Reliamq(Lifecycle):
         await self._pauses().pause(group, by)
 
     async def resume(self, group: str, *, by: str) -> None:
-        """Resume a group if it is paused. Arguments, errors and cancellation are as for `pause`."""
-        await self._pauses().resume(group, by)
+        """Resume a group if it is paused. Arguments, errors and cancellation are as for `pause`.
+
+        A group that was renamed or removed is refused with a `ConfigurationError` that says how to bring it back.
+        """
+        await self._pauses().resume(group, by, partial(check_resume, self._create_context()))
 
     async def paused(self) -> Mapping[str, Paused]:
         """Return the paused groups by name. Without a database, there are none. The application need not be open.
@@ -518,6 +522,9 @@ class Reliamq(Lifecycle):
         The worker and the relay do this automatically when needed. Call it in an open application that runs neither.
         """
         await self._health.watch()
+
+    def _obstacles(self) -> list[str]:
+        return [obstacle for extension in self._features.extensions for obstacle in extension.obstacles()]
 
     async def _poll_gauges(self, health: ComponentHealth) -> None:
         gauges = [gauge for extension in self._features.extensions for gauge in extension.gauges(self.settings)]

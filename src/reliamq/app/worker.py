@@ -141,7 +141,7 @@ class Worker:
             with otel.quiet():
                 await self._start_polling_pauses(stack)
                 await self._start_notifying(stack)
-                await self._start_extensions(stack)
+                await self._start_extensions(stack, feeds)
 
             # Outside `quiet`, because SQLAlchemy's instrumentation skips engines that are created inside it
             opening_guards = open_when_available(
@@ -228,7 +228,7 @@ class Worker:
             forwarder = Forwarder(engine, url, settings.tables, is_required=settings.relay.listen, waits_for_jobs=False)
             await stack.enter_async_context(forwarder.running())
 
-    async def _start_extensions(self, stack: AsyncExitStack) -> None:
+    async def _start_extensions(self, stack: AsyncExitStack, feeds: Sequence[_Feed]) -> None:
         context = WorkerContext(
             self._settings,
             self._environment.clock,
@@ -237,6 +237,8 @@ class Worker:
             self._listeners.append,
             self._losses,
             self._consumers.restart,
+            lambda key: [feed.health for feed in feeds if feed.key == key],
+            lambda group: self._pause_states[group].paused_by,
             self._peers,
         )
         for extension in self._extensions:

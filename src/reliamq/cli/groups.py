@@ -1,4 +1,4 @@
-"""`reliamq groups`: lists, removes, renames and backfills consumer groups."""
+"""`reliamq groups`: lists, removes, restores, renames and backfills consumer groups."""
 
 from __future__ import annotations
 
@@ -19,12 +19,13 @@ from reliamq.cli.arguments import AllowRepeats, App, Json, Yes, command_group
 from reliamq.cli.progress import progress_printer
 from reliamq.cli.runner import run_async
 from reliamq.cli.terminal import EXIT_ERROR, confirm, escape_controls, fail, print_notice, print_records
-from reliamq.cli.times import TIME_FORMATS, parse_since, parse_time
+from reliamq.cli.times import TIME_FORMATS, format_precise_time, parse_since, parse_time
 
 if TYPE_CHECKING:  # the commands import these late, because they load SQLAlchemy
     from reliamq.operations.groups.backfill import Backfill
     from reliamq.operations.groups.removal import Removal
     from reliamq.operations.groups.rename import Rename
+    from reliamq.operations.groups.restoration import Restoration
 
 __all__ = ["commands"]
 
@@ -106,6 +107,51 @@ def _print_removal(removal: Removal, keep_dead_letters: bool) -> None:
 
     for note in removal.notes:
         print_notice(note)
+
+
+@commands.command()
+def restore(app: App, group: Group, dry_run: DryRun = False, yes: Yes = False) -> None:
+    """Bring a removed group back, as after a rollback. It continues where it had stopped, and its workers start.
+
+    Exit code 1: the broker may lack some of the messages since then, and the output says how to send them.
+    """
+    from reliamq.operations.groups.inventory import Inventory
+    from reliamq.operations.groups.restoration import Restoration
+
+    application = load_shared_app(app)
+
+    async def plan() -> Restoration:
+        restoration = Restoration(Inventory(application), group, progress_printer())
+        await restoration.plan()
+        return restoration
+
+    restoration = run_async(plan)
+    if not restoration.positions:
+        _echo(f"group '{group}' is not removed, so there is nothing to restore")
+        return
+
+    _print_restoration(restoration, group)
+    if dry_run:
+        _echo(f"group '{group}' would be restored")
+        return
+
+    confirm(escape_controls(f"Restore group '{group}'?"), yes)
+    with _interrupting_on_sigterm():
+        run_async(restoration.run)
+    _echo(f"group '{group}' is restored; its workers start within a few seconds")
+    raise typer.Exit(EXIT_UNFINISHED if any(position.has_gap for position in restoration.positions) else 0)
+
+
+def _print_restoration(restoration: Restoration, group: str) -> None:
+    for position in restoration.positions:
+        since = format_precise_time(position.since)
+        _echo(f"topic '{position.topic}': the group gets the messages since {since} that it has not finished")
+        if position.has_gap:
+            print_notice(
+                f"topic '{position.topic}': the broker may lack some of them. Afterwards, in each service that "
+                f"publishes the topic, run `reliamq groups backfill MODULE:APP {group} --topic {position.topic} "
+                f"--since {since} --from-outbox`"
+            )
 
 
 @commands.command()

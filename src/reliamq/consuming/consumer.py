@@ -122,6 +122,11 @@ class Consumer:
             logger.warning(BATCH_TOO_LARGE, self._label, self._settings.prefetch, self._pipeline.largest_batch)
 
         await self._pipeline.peers.announce()
+        while self._observer.health.suspension is not None:
+            with anyio.move_on_after(HEARTBEAT_SECONDS):
+                await stop.wait()
+                return
+
         with closing(delivery_account()) as account:
             await self._subscribe_and_consume(account, stop)
 

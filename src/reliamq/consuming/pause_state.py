@@ -27,6 +27,7 @@ class PauseState:
 
     def __init__(self) -> None:
         self.is_paused = False
+        self.paused_by: str | None = None
         self._changed = asyncio.Event()
 
     def update(self, *, is_paused: bool) -> None:

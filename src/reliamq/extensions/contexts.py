@@ -17,6 +17,7 @@ from reliamq.runtime.clock import Clock
 from reliamq.settings import Settings
 from reliamq.spi import Backend, Confirmation, Message, TopicSpec
 from reliamq.stores import Databases
+from reliamq.telemetry.health import ComponentHealth
 from reliamq.topics import Topic
 
 __all__ = ["AppContext", "WorkerContext"]
@@ -72,6 +73,8 @@ class WorkerContext:
         add_listener: Adds a listener for this worker only. Call it while entering `Extension.running`.
         losses: Tells a handler whether its database has lost data.
         resubscribe: Makes the consumers of a topic finish their running handlers, and open new subscriptions.
+        health_of: Returns the health of the consumers of one of `groups`.
+        paused_by: Returns who has paused a group, or None.
         peers: The other workers of each group. Fill it while entering `Extension.running`.
     """
 
@@ -82,6 +85,8 @@ class WorkerContext:
     add_listener: Callable[[Listener], None]
     losses: RecentLosses
     resubscribe: Callable[[str], None]
+    health_of: Callable[[tuple[str, str]], Sequence[ComponentHealth]]
+    paused_by: Callable[[str], str | None]
     peers: dict[tuple[str, str], Peers]
 
     def runs_group(self, name: str) -> bool:

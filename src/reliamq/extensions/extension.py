@@ -108,6 +108,10 @@ class Extension:
         """Return the callbacks for events, if any. This is called whenever a publisher, a relay or a worker starts."""
         return None
 
+    def obstacles(self) -> Sequence[str]:
+        """Return why the running worker or relay is not ready. Any thread may call this, and probes show the text."""
+        return ()
+
     async def status(self, status: Status, databases: Databases) -> Status:
         """Return a copy of `status` with the feature's fields. An error reaches the caller of `Reliamq.status`."""
         return status

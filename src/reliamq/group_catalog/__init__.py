@@ -15,5 +15,8 @@ A group that a broker no longer lists is *deleted*, and is not declared on anoth
 command has deleted it, which leaves a tag. Each service that finds the tag retires the group in its own database.
 Until then, its reconciliation still expects the group.
 
-`queries` has the answers. `storage` has the changes that concern several records or databases.
+`retirements` says what became of a retired group, and `journal` has the unfinished renames. From both, `suspensions`
+decides whether a worker must wait.
+
+`queries` has the other answers. `storage` has the changes that concern several records or databases.
 """

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
 
 import anyio
@@ -25,11 +25,16 @@ class HealthMonitor:
     Args:
         poll_gauges: Polls the broker until cancelled, and records in its argument whether it responds.
         get_warnings: Returns `Health.warnings`, in any thread.
+        get_obstacles: Returns the reasons of features why the process is not ready, in any thread.
     """
 
     def __init__(
-        self, poll_gauges: Callable[[ComponentHealth], Awaitable[None]], get_warnings: Callable[[], Sequence[str]]
+        self,
+        poll_gauges: Callable[[ComponentHealth], Awaitable[None]],
+        get_warnings: Callable[[], Sequence[str]],
+        get_obstacles: Callable[[], Iterable[str]] = tuple,
     ) -> None:
+        self._get_obstacles = get_obstacles
         self._get_warnings = get_warnings
         self._poll_gauges = poll_gauges
         self._components: dict[str, ComponentHealth] = {}  # a stopped component stays until it runs again
@@ -51,6 +56,7 @@ class HealthMonitor:
 
         if components:
             not_ready = [reason for component in components for reason in component.why_not_ready()]
+            not_ready += dict.fromkeys(self._get_obstacles())
         else:
             not_ready = ["nothing has started yet"]
 

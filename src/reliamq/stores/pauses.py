@@ -6,7 +6,7 @@ A pause is a row in the database, so it survives restarts. Each worker reads the
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncIterator, Callable, Collection, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
 
@@ -60,9 +60,11 @@ class Pauses:
             note = "" if await store.add(group, operator) else "; it was paused already"
             logger.warning("group '%s' is paused by %s%s", group, operator, note)
 
-    async def resume(self, group: str, by: str) -> None:
-        """See `reliamq.Reliamq.resume`."""
+    async def resume(self, group: str, by: str, check: Callable[[str, Paused | None], Awaitable[None]]) -> None:
+        """See `reliamq.Reliamq.resume`. `check` gets the group and its pause, and raises if it must not resume."""
         operator = self._validate("resume", group, by)
+        await check(group, (await self.read()).get(group))
+
         async with open_pauses(self._settings) as store:
             note = "" if await store.remove(group) else "; it was not paused"
             logger.warning("group '%s' is resumed by %s%s", group, operator, note)
@@ -136,6 +138,7 @@ class _PausePoller:
 
     def _apply(self, paused: Mapping[str, Paused]) -> None:
         for group, state in self._states.items():
+            state.paused_by = paused[group].by if group in paused else None
             if group in paused and not state.is_paused:
                 logger.warning("group '%s' stops consuming, because %r has paused it", group, paused[group].by)
                 state.update(is_paused=True)

@@ -61,6 +61,7 @@ class ComponentHealth:
     Attributes:
         problem: Why the component cannot work now, or None. It must not quote errors, as probes are unauthenticated.
         stop_reason: Set once the component is stopping or has stopped. It takes precedence over `problem`.
+        suspension: Why a consumer must not subscribe to its group, or None. It takes precedence over `problem`.
         not_live: Why the component cannot recover without a restart of the process, or None.
         failed_at: When a relay last failed to send a row, in seconds on the monotonic clock.
     """
@@ -69,6 +70,7 @@ class ComponentHealth:
         self.label = label
         self.problem: str | None = problem
         self.stop_reason: str | None = None
+        self.suspension: str | None = None
         self.not_live: str | None = None
         self.failed_at = -inf
         self._stall_timeout = stall_timeout
@@ -105,7 +107,7 @@ class ComponentHealth:
     def why_not_ready(self) -> Iterator[str]:
         """Yield the reason why the component is not ready, if there is one."""
         now = time.monotonic()
-        if reason := self.stop_reason or self.problem:
+        if reason := self.stop_reason or self.suspension or self.problem:
             yield f"{self.label}: {reason}"
         elif self.is_stalled:
             yield f"{self.label}: messages are pending, but none was finished for {now - self._stall_start:.0f} s"

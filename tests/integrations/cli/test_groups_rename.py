@@ -12,7 +12,8 @@ import pytest
 from pydantic import BaseModel
 
 from reliamq import IdempotencyKey, Reliamq, Saga, SagaContext, Tenant
-from reliamq.operations.groups import handover, journal, pauses, records, rename, transfer
+from reliamq.group_catalog import journal
+from reliamq.operations.groups import handover, pauses, records, rename, transfer
 from reliamq.spi import BrokerUnavailable
 from tests.core.history.reconciling import Order, Refund, Service
 from tests.integrations.cli.grouping import dead_letters, handled, reliamq, settle_dead_letter, without_log

@@ -13,7 +13,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Collection
+from collections.abc import AsyncIterator, Collection
+from contextlib import asynccontextmanager
 from dataclasses import replace
 from typing import cast
 
@@ -25,7 +26,7 @@ from reliamq.deployment.registry.entries import Phase, Route
 from reliamq.deployment.registry.snapshot import Observed
 from reliamq.deployment.registry.watcher import LONG_LEASE_SECONDS, SHORT_LEASE_SECONDS, Watcher
 from reliamq.runtime.errors import summarize_error
-from reliamq.runtime.tasks import run_concurrently
+from reliamq.runtime.tasks import background_tasks, run_concurrently
 from reliamq.spi import ListsGroups, ReliamqError
 
 __all__ = ["Barrier", "has_timed_out", "reopened"]
@@ -97,6 +98,29 @@ class Barrier:
     async def hold(self) -> bool:
         """Stop the publishers."""
         return await self.advance(replace(self.route, phase=Phase.HOLDING, hold_seconds=self._hold_seconds))
+
+    @asynccontextmanager
+    async def holding(self) -> AsyncIterator[bool]:
+        """Stop the publishers for as long as the block takes. Yield False if another process is changing the route."""
+
+        async def renew() -> None:
+            while self._written is not None:
+                await asyncio.sleep(self._hold_seconds / 3)
+                async with writing:
+                    await self.hold()
+
+        writing = asyncio.Lock()  # after a cancelled renewal, the revision for the release would be unknown
+        try:
+            if not (await self.announce() and await self.hold()):
+                yield False
+                return
+
+            await self._outlast(SHORT_LEASE_SECONDS)
+            async with background_tasks(renew()):
+                yield True
+                await writing.acquire()
+        finally:
+            await self.release()
 
     async def wait_until_drained(self) -> bool:
         """Wait until every message that was published before the hold is finished, or is in a non-blocking retry."""

@@ -14,6 +14,7 @@ from reliamq.deployment.migration.readiness import Readiness
 from reliamq.deployment.migration.routing import assign_active_broker
 from reliamq.deployment.registry.entries import Phase
 from reliamq.deployment.registry.watcher import Watcher
+from reliamq.group_catalog.retirements import change_retirements, record_migration
 from reliamq.spi import ListsGroups
 
 __all__ = ["Cutover"]
@@ -47,6 +48,7 @@ class Cutover:
             if await barrier.announce():
                 async with self._slots:
                     if await self._is_ready(topic):
+                        await change_retirements([self._target.backend, self._source.backend], topic, record_migration)
                         await self._switch(barrier, topic)
         finally:
             await barrier.release()

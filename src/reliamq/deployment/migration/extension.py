@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from dataclasses import replace
 from typing import cast
@@ -12,6 +12,7 @@ from typing import cast
 import anyio
 
 from reliamq.brokers import Brokers, brokers_of
+from reliamq.deployment.migration.admission import GroupAdmission
 from reliamq.deployment.migration.backend import MigratingBackend
 from reliamq.deployment.migration.coordinator import Coordinator
 from reliamq.deployment.migration.gate import open_gate, open_migrating_gate
@@ -42,6 +43,7 @@ class MigrationExtension(Extension):
         self._app = app
         self.sessions = Sessions(self._identify)
         self._service: Service | None = None
+        self._supervisors: list[Supervisor] = []
 
     async def _identify(self) -> Service:
         if self._service is not None:
@@ -101,15 +103,14 @@ class MigrationExtension(Extension):
                 yield gate
 
     def relaying(self, databases: Databases) -> AbstractAsyncContextManager[None]:
-        return self._taking_part((), None)
+        return self._taking_part(None)
 
     def running(self, worker: WorkerContext) -> AbstractAsyncContextManager[None]:
-        return self._taking_part(worker.groups, worker.resubscribe)
+        return self._taking_part(worker)
 
     @asynccontextmanager
-    async def _taking_part(
-        self, groups: Collection[tuple[str, str]], resubscribe: Callable[[str], None] | None
-    ) -> AsyncIterator[None]:
+    async def _taking_part(self, worker: WorkerContext | None) -> AsyncIterator[None]:
+        groups = () if worker is None else worker.groups
         async with AsyncExitStack() as stack:
             sessions: dict[Session, Backend] = {}
             for backend in filter(has_metadata, brokers_of(self._app.get_backend()).backends()):
@@ -125,17 +126,34 @@ class MigrationExtension(Extension):
                 stack.enter_context(session.shared_with_jobs(backend))
                 sessions[session] = backend
 
-            if resubscribe is not None:
+            if worker is not None:
                 await _wait_for_first_reads(list(sessions))
 
-            work = [Supervisor(session, resubscribe).run() for session in sessions]
+            work = []
             for session, backend in sessions.items():
+                supervisor = self._create_supervisor(session, backend, worker)
+                self._supervisors.append(supervisor)
+                stack.callback(self._supervisors.remove, supervisor)
+                work.append(supervisor.run())
+
                 if isinstance(backend, MigratingBackend):
                     specs = {spec.name: spec for spec in backend.specs_for(backend.brokers[0])}
                     work.append(Coordinator(session, backend.brokers[0], specs).run())
 
             async with background_tasks(*work, name="reliamq migration"):
                 yield
+
+    def _create_supervisor(self, session: Session, backend: Backend, worker: WorkerContext | None) -> Supervisor:
+        if worker is None:
+            return Supervisor(session, None, None)
+
+        topics = self._topics_on(backend)
+        admission = GroupAdmission(session, worker, [key for key in worker.groups if key[0] in topics])
+        admission.update()
+        return Supervisor(session, worker.resubscribe, admission)
+
+    def obstacles(self) -> Sequence[str]:
+        return [obstacle for supervisor in self._supervisors.copy() for obstacle in supervisor.obstacles()]
 
     async def status(self, status: Status, databases: Databases) -> Status:
         if (migration := self._find_migration()) is None:
@@ -146,7 +164,7 @@ class MigrationExtension(Extension):
 
 
 async def _wait_for_first_reads(sessions: Sequence[Session]) -> None:
-    """Read the routes before a worker subscribes, so that it notices every later change of partitions."""
-    watchers = [watcher for session in sessions for watcher in session.watchers if watcher.snapshot is None]
+    """Read the metadata before a worker subscribes, so that it knows the retired groups and the partitions."""
+    watchers = [watcher for session in sessions for watcher in session.watchers]
     with anyio.move_on_after(FIRST_READ_SECONDS):
         await gather_results(watcher.refresh() for watcher in watchers)

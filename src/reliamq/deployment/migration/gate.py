@@ -20,6 +20,7 @@ import anyio
 from reliamq.brokers.routes import Broker
 from reliamq.brokers.splitting import send_in_parts
 from reliamq.deployment.migration.endpoint import Endpoint, open_endpoint
+from reliamq.deployment.migration.moved import describe_moved
 from reliamq.deployment.migration.routing import assign_active_broker, find_active_broker
 from reliamq.deployment.registry.entries import Phase, Role, Route
 from reliamq.deployment.registry.sessions import Session
@@ -40,7 +41,7 @@ from reliamq.spi import (
     ReliamqError,
 )
 
-__all__ = ["Gate", "describe_moved", "open_gate", "open_migrating_gate"]
+__all__ = ["Gate", "open_gate", "open_migrating_gate"]
 
 TOPIC = attrgetter("topic")
 NO_ROUTE = Route()
@@ -148,7 +149,7 @@ class Gate:
         route = active.route_of(topic) or NO_ROUTE
         lease_end = active.lease_end(topic)
         if route.phase == Phase.CLOSED:
-            return _Refusal(Rejection, describe_moved(topic, route))
+            return _Refusal(Rejection, describe_moved(topic, route, active.backend.url, active.snapshot))
         if not route.accepts and active.error is None:
             return _Refusal(HeldBack, HELD.format(topic))
         if route.accepts and time.monotonic() < lease_end:
@@ -170,7 +171,8 @@ class Gate:
         routes = [watcher.route_of(topic) or NO_ROUTE for watcher in self._watchers]
         latest = max(routes, key=attrgetter("epoch"))
         if latest.phase == Phase.CLOSED and known.isdisjoint((latest.successor, latest.successor_url)):
-            return _Refusal(Rejection, describe_moved(topic, latest))
+            closed = self._watchers[routes.index(latest)]
+            return _Refusal(Rejection, describe_moved(topic, latest, closed.backend.url, None))
         return _Refusal(HeldBack, HELD.format(topic))
 
     # --- sending ---------------------------------------------------------------------------------------------------
@@ -257,15 +259,6 @@ def _unreadable(watcher: Watcher) -> _Refusal:
 
 def _reject(message: Message, refusal: _Refusal) -> Rejection:
     return refusal.kind(message.id, RejectionReason.UNAVAILABLE, refusal.detail, refusal.cause)
-
-
-def describe_moved(topic: str, route: Route) -> str:
-    """Return the error for a process whose settings lack the active broker of a topic."""
-    return (
-        f"topic '{topic}' is published on {route.successor_url} because of a broker migration, and this process does "
-        "not use that broker; set broker and previous_broker as in the other services. If that broker is gone for "
-        "good, run: reliamq forget-broker MODULE:APP"
-    )
 
 
 @asynccontextmanager

@@ -9,8 +9,8 @@ from typing import cast
 
 from reliamq.brokers.backlog import read_lag
 from reliamq.deployment.migration.backlog import describe_lag
-from reliamq.deployment.migration.gate import describe_moved
 from reliamq.deployment.migration.leftovers import describe_pending, find_dead_letters
+from reliamq.deployment.migration.moved import describe_moved
 from reliamq.deployment.migration.readiness import Readiness
 from reliamq.deployment.migration.routing import require_distinct
 from reliamq.deployment.registry.entries import Phase, Role, Route
@@ -78,7 +78,7 @@ async def _read_staying(
     for topic, listing in listings.items():
         route = readiness.source.route_of(topic) or Route()
         if route.phase == Phase.CLOSED and route.successor != readiness.target_identity:
-            progress[topic] = TopicMigration("unknown", [describe_moved(topic, route)])
+            progress[topic] = TopicMigration("unknown", [describe_moved(topic, route, source.url, None)])
         elif route.phase != Phase.OPEN:
             progress[topic] = TopicMigration("switching")
         else:

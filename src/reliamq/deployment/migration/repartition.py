@@ -15,7 +15,7 @@ from reliamq.brokers.backlog import read_lag
 from reliamq.brokers.composite import CompositeBackend
 from reliamq.deployment.migration.backlog import describe_lag
 from reliamq.deployment.migration.barrier import Barrier, reopened
-from reliamq.deployment.migration.gate import describe_moved
+from reliamq.deployment.migration.moved import describe_moved
 from reliamq.deployment.registry.entries import Phase, Role, Route
 from reliamq.deployment.registry.sessions import has_metadata, open_session
 from reliamq.deployment.registry.snapshot import Observed
@@ -101,7 +101,7 @@ async def _finish_other_change(watcher: Watcher, topic: str) -> None:
         return
 
     if entry.value.phase == Phase.CLOSED:
-        raise ConfigurationError(describe_moved(topic, entry.value))
+        raise ConfigurationError(describe_moved(topic, entry.value, watcher.backend.url, snapshot))
     if entry.value.phase == Phase.RESIZING:
         await finish_resizing(watcher, topic, entry)
     elif entry.value.is_changing:

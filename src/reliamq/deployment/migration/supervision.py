@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
+from reliamq.deployment.migration.admission import GroupAdmission
 from reliamq.deployment.migration.barrier import has_timed_out, reopened
-from reliamq.deployment.migration.gate import describe_moved
+from reliamq.deployment.migration.moved import describe_moved
 from reliamq.deployment.migration.repartition import finish_resizing
 from reliamq.deployment.registry.entries import Phase, Role, Route
 from reliamq.deployment.registry.sessions import Session
@@ -24,6 +25,7 @@ TICK_SECONDS = 1.0
 RETRY_SECONDS = 5.0
 REPEAT_SECONDS = 600.0
 
+MOVED = "topic '{}': it is on another broker; the log has the settings broker and previous_broker for it"
 STUCK = "topic '%s' is held, because the process that was changing it has stopped, and this one cannot finish: %s"
 
 
@@ -33,9 +35,13 @@ class Supervisor:
     Args:
         session: The metadata of the broker, or of both brokers.
         resubscribe: Makes a worker reopen the subscriptions of a topic. A relay has none.
+        admission: Suspends a worker's retired groups.
     """
 
-    def __init__(self, session: Session, resubscribe: Callable[[str], None] | None) -> None:
+    def __init__(
+        self, session: Session, resubscribe: Callable[[str], None] | None, admission: GroupAdmission | None
+    ) -> None:
+        self._admission = admission
         self._session = session
         self._resubscribe = resubscribe
         self._throttle = LogThrottle(REPEAT_SECONDS)
@@ -52,7 +58,19 @@ class Supervisor:
         """Supervise until cancelled."""
         await poll(self._check_routes, TICK_SECONDS)
 
+    def obstacles(self) -> Sequence[str]:
+        """Name the topics that are on a broker which this process lacks. Any thread may call this."""
+        watcher = self._session.watchers[0]
+        if watcher.role is not Role.ONLY or watcher.snapshot is None:
+            return []
+
+        closed = [topic for topic, entry in watcher.snapshot.routes.items() if entry.value.phase == Phase.CLOSED]
+        return [MOVED.format(topic) for topic in sorted(closed) if topic in self._session.usage.topics]
+
     async def _check_routes(self) -> float | None:
+        if self._admission is not None:
+            self._admission.update()
+
         delay = None
         for watcher in self._session.watchers:
             routes = {} if watcher.snapshot is None or watcher.error is not None else watcher.snapshot.routes
@@ -64,7 +82,7 @@ class Supervisor:
 
     def _react(self, watcher: Watcher, topic: str, route: Route) -> None:
         if route.phase == Phase.CLOSED and watcher.role is Role.ONLY and self._throttle.admit(topic):
-            logger.error("%s", describe_moved(topic, route))
+            logger.error("%s", describe_moved(topic, route, watcher.backend.url, watcher.snapshot))
 
         is_new_epoch = self._epochs.get((watcher, topic), 0) != route.epoch
         self._epochs[watcher, topic] = route.epoch

@@ -56,12 +56,14 @@ class Snapshot:
         registrations: The registrations, by `Registration.key`.
         routes: The routes, by topic.
         leaders: The leaders, by service.
+        entries: All entries in their stored form, by name.
     """
 
     read_at: float
     registrations: Mapping[str, Observed[Registration]] = field(default_factory=dict)
     routes: Mapping[str, Observed[Route]] = field(default_factory=dict)
     leaders: Mapping[str, Observed[Leader]] = field(default_factory=dict)
+    entries: Mapping[str, MetadataEntry] = field(default_factory=dict)
 
     def age_of(self, entry: Observed[T]) -> float:
         """Return how many seconds old an entry was when it was read."""
@@ -91,6 +93,7 @@ def parse(entries: Mapping[str, MetadataEntry], read_at: float, previous: Snapsh
         _parse_kind(Registration, entries, earlier.registrations, earlier.read_at),
         _parse_kind(Route, entries, earlier.routes, earlier.read_at),
         _parse_kind(Leader, entries, earlier.leaders, earlier.read_at),
+        entries=dict(entries),
     )
 
 

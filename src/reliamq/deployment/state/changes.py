@@ -42,12 +42,18 @@ class FormerBroker:
         url: Its last URL, without secrets.
         topics: Those topics.
         is_drained: Whether a migration has left nothing of them on it.
+        is_active: Whether a migration has put some of them there, so that it is the settings that are outdated.
     """
 
     identity: str
     url: str
     topics: Sequence[str]
     is_drained: bool
+    is_active: bool
+
+    @property
+    def is_abandoned(self) -> bool:
+        return not self.is_drained and not self.is_active
 
 
 def recognize(state: DeploymentState, seen: Observation) -> Observation:

@@ -182,7 +182,11 @@ class DeploymentStateExtension(Extension):
         if time.monotonic() >= checked_at + FINDINGS_CACHE_SECONDS:
             layout = Layout(self._app)
             layout.brokers = [broker for broker in layout.brokers if (broker.name or DEFAULT_BROKER) not in status.away]
-            findings = tuple(await run_checks(layout, databases, with_partitions=True)) if layout.brokers else ()
+            findings = (
+                tuple(await run_checks(layout, databases, status.paused or {}, with_partitions=True))
+                if layout.brokers
+                else ()
+            )
             self._cached_findings[databases] = (time.monotonic(), findings)
 
         findings = apply_acceptance(findings, self._app.get_settings().accepted_findings)
@@ -194,4 +198,4 @@ class DeploymentStateExtension(Extension):
             return ()
 
         async with self._app.create_databases() as databases:
-            return await run_checks(layout, databases, with_partitions=False)
+            return await run_checks(layout, databases, {}, with_partitions=False)

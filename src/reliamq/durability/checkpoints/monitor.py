@@ -172,6 +172,9 @@ class CheckpointMonitor:
         self._checked_at = started
         reads_all = started >= self._read_all_at + IDLE_READ_SECONDS
         unwatched = set(self._groups) - self._written_by_others(since=self._read_all_at)
+        suspended = {group for group, component in self._components.items() if component.suspension is not None}
+        due -= suspended  # a command has deleted their checkpoints
+        unwatched -= suspended
         groups = sorted(due | unwatched if reads_all else due)
         stored = dict(zip(groups, await broker.read(groups), strict=True)) if groups else {}
         self._has_read_broker = True

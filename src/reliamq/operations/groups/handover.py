@@ -13,19 +13,23 @@ from collections.abc import Callable, Collection, Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
 from functools import partial
+from math import inf
 from typing import Any, ClassVar, Literal
 
 from reliamq.app import Internals
 from reliamq.brokers.publishing import open_publisher
+from reliamq.deployment.migration.barrier import Barrier
+from reliamq.deployment.registry.sessions import open_session
+from reliamq.group_catalog.journal import RenameProgress, Step, read_progress, write_progress
+from reliamq.group_catalog.retirements import Retirements, read_entries, retirements_in
 from reliamq.handlers import Handler
-from reliamq.history.tracking.groups import Group
-from reliamq.history.tracking.reader import summarize_events
 from reliamq.history.tracking.spool import IdSet, Spool
-from reliamq.history.tracking.tracker import Tracker, divide_by_kind, open_tracker
-from reliamq.operations.groups.inventory import Inventory, read_dead_letters
-from reliamq.operations.groups.journal import RenameProgress, Step, read_progress, write_progress
+from reliamq.history.tracking.tracker import open_tracker
+from reliamq.operations.groups import pauses
+from reliamq.operations.groups.inventory import Inventory, delete_group, read_dead_letters, renew_checkpoint
 from reliamq.operations.groups.pending import CatchUp, Pending, scan_pending
 from reliamq.operations.groups.records import GroupRecords, LeaseCopier
+from reliamq.operations.groups.settled import find_recorded
 from reliamq.operations.groups.transfer import Skipper, drain
 from reliamq.parts.identity import identity_of
 from reliamq.parts.replays import with_replay_header, without_replay_header
@@ -92,6 +96,8 @@ class Handover(ABC):
         progress: The journal entry.
         old_status: The old group as `refresh` has found it, or None if it does not exist.
         new_status: The same for the new group.
+        retirements: The retired groups of the topic.
+        is_rollback: Whether the new name is a retired one. If such a group exists, an old release has declared it.
         is_exact: Whether settled messages are recognized without a record in a database.
     """
 
@@ -109,6 +115,8 @@ class Handover(ABC):
         self.progress = RenameProgress(topic, context.old, context.new)
         self.old_status: GroupStatus | None = None
         self.new_status: GroupStatus | None = None
+        self.retirements: Retirements = {}
+        self.is_rollback = False
 
         self._context = context
         self._metadata = metadata
@@ -138,6 +146,16 @@ class Handover(ABC):
                 )
             self.progress = stored if self.new_status else replace(self.progress, revision=stored.revision)
 
+        self.retirements = retirements_in(await read_entries([self.backend]), self.topic)
+        paused = (await pauses.read_pauses(context.inventory.app.settings, context.new)).get(context.new)
+        was_renamed = paused is not None and paused.by == pauses.BY_RENAME and not self.progress.revision
+        self.is_rollback = was_renamed or context.new in self.retirements
+
+    @property
+    def republishes_backlog(self) -> bool:
+        """Whether the new group gets every pending message from `forward`."""
+        return self.progress.declared_at == inf
+
     async def advance(self, step: int, **changes: Any) -> None:
         """Record that a step is complete."""
         self.progress = await write_progress(self._metadata, replace(self.progress, step=step, **changes))
@@ -145,12 +163,17 @@ class Handover(ABC):
     async def declare(self) -> None:
         """Create the new group, or check that an existing one can take over."""
         inventory = self._context.inventory
+        if self.is_rollback:  # it may have started anywhere, and has no message that the old group has not had
+            await delete_group(self.backend, self.topic, self._context.new)
+
         if await inventory.read_status(self.backend, self.topic, self._context.new) is None:
             async with self.backend.storage() as storage:
                 await storage.declare([inventory.spec_of(self.topic, GroupSpec(self._context.new, self._start))])
         else:
             await self._adopt()
 
+        if self.is_rollback:
+            await renew_checkpoint(self.backend, self.topic, self._context.new)
         await self.advance(Step.DECLARED, declared_at=time.time())
 
     async def check(self) -> None:  # noqa: B027  # most brokers need no check
@@ -216,7 +239,8 @@ class LogHandover(Handover):
         self._replayed: set[str] = set()  # the ids that are addressed to the new group
 
     async def check(self) -> None:
-        if self.progress.step == Step.NONE and self.old_status is not None and self.new_status is not None:
+        has_both = self.old_status is not None and self.new_status is not None
+        if self.progress.step == Step.NONE and has_both and not self.is_rollback:
             await self._adopt()
 
     async def _adopt(self) -> None:
@@ -319,6 +343,8 @@ class QueueHandover(Handover):
     """For a broker whose new groups get only new messages. The old workers must first finish the earlier ones.
 
     Meanwhile they also settle some that the new group has. The inbox, the dead letters and the drops identify those.
+
+    After a rollback, those workers are gone. The backlog is then republished while the topic's publishers are held.
     """
 
     is_exact = False
@@ -340,9 +366,17 @@ class QueueHandover(Handover):
         def show_progress() -> None:
             context.on_progress(f"topic '{self.topic}': waiting for group '{context.old}': {catch_up.obstacle}")
 
-        if not await catch_up.wait(CATCH_UP_SECONDS if has_workers else 0.0, show_progress):
+        if await catch_up.wait(CATCH_UP_SECONDS if has_workers else 0.0, show_progress):
+            await self.advance(Step.COVERED, has_early_retries=context.dead_letters_retries)
+        elif has_workers or not self.is_rollback:
             raise Unfinished(self._describe_backlog(catch_up, has_workers))
-        await self.advance(Step.COVERED, has_early_retries=context.dead_letters_retries)
+        elif catch_up.has_unlisted_retries and not context.dead_letters_retries:
+            raise Unfinished(
+                f"group '{context.old}' may have delayed retries, which this broker cannot list; run this command "
+                "again when they are due. With --dead-letter-retries, they become dead letters instead"
+            )
+        else:
+            await self.advance(Step.COVERED, has_early_retries=True, declared_at=inf)
 
     def _describe_backlog(self, catch_up: CatchUp, has_workers: bool) -> str:
         context = self._context
@@ -364,11 +398,12 @@ class QueueHandover(Handover):
         dead = {
             identity_of(record.message) for record in await read_dead_letters(self.backend, self.topic, context.old)
         }
-        async with open_tracker(Internals(context.inventory.app).history.snapshot()) as tracker:
+        history = Internals(context.inventory.app).history.snapshot()
+        async with open_tracker(history) as tracker:
 
             async def find_settled(deliveries: Sequence[Delivery]) -> Collection[int]:
                 messages = [delivery.message for delivery in deliveries]
-                recorded = await self._find_recorded(tracker, messages)
+                recorded = await find_recorded(history, tracker, context.old, messages, context.leases)
                 context.on_progress(f"topic '{self.topic}': skipped {skipper.skipped} settled messages")
                 return {
                     index
@@ -381,35 +416,9 @@ class QueueHandover(Handover):
             await skipper.run(self.backend, self.topic, context.new, lambda: skipper.idle_seconds > QUIET_SECONDS)
 
     def _is_ignored(self, message: Message) -> bool:
-        """Return whether a worker would acknowledge a message without calling a handler."""
+        """Return whether a worker would acknowledge a message without calling a handler, or gets it from `forward`."""
         is_unhandled = message.type in self._reader.by_type and message.type not in self._handled_types
-        return is_unhandled or message.only_group is not None
-
-    async def _find_recorded(self, tracker: Tracker, messages: Sequence[Message]) -> Collection[int]:
-        """Return the indexes of the messages that the old group has handled, or whose dead letters were dropped."""
-        context = self._context
-        history = Internals(context.inventory.app).history.snapshot()
-        tenants = {None, *await tracker.sources.tenants()}
-
-        recorded: set[int] = set()
-        for kind, indexes in divide_by_kind(history.databases(), messages).items():
-            if kind.tenant not in tenants:
-                continue
-
-            ids = [messages[index].id for index in indexes]
-            readers = await tracker.readers(kind.tenant)
-            group = Group(history, self.topic, context.old, readers)
-            group.readers = [reader for reader in readers if reader.source.service is None]
-
-            found = set(await tracker.handled(group, kind, ids))
-            for message_id, events in (await tracker._read_events(group, kind, ids)).items():
-                if summarize_events(events).dropped is not None:
-                    found.add(message_id)
-            if context.leases is not None:
-                found.update(await context.leases.copy(self.topic, kind.type, ids))
-
-            recorded.update(index for index in indexes if messages[index].id in found)
-        return recorded
+        return is_unhandled or message.only_group is not None or self.republishes_backlog
 
     async def forward(self) -> int:
         progress = self.progress
@@ -420,7 +429,16 @@ class QueueHandover(Handover):
             may_be_early |= message.time.timestamp() < progress.declared_at
             return message.only_group is not None or (progress.has_early_retries and may_be_early)
 
-        return await self._forward(is_needed)
+        if not self.republishes_backlog:
+            return await self._forward(is_needed)
+
+        self._context.on_progress(f"topic '{self.topic}': telling the publishers to hold new messages")
+        async with open_session(self.backend) as session, Barrier(session.watchers[0], self.topic).holding() as is_held:
+            if not is_held:
+                raise Unfinished(f"another command is changing topic '{self.topic}'; run this one again in a minute")
+
+            await self.skip_settled()
+            return await self._forward(is_needed)
 
 
 def create_handover(context: RenameContext, topic: str) -> Handover:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Collection, Sequence
 from contextlib import aclosing
 from dataclasses import replace
@@ -20,13 +21,14 @@ from reliamq.spi import (
     DeletesGroups,
     GroupSpec,
     GroupStatus,
+    KeepsCheckpoints,
     KeepsMetadata,
     NotSupported,
     TopicSpec,
     return_topic,
 )
 
-__all__ = ["Inventory", "delete_group", "read_dead_letters", "read_registrations"]
+__all__ = ["Inventory", "delete_group", "read_dead_letters", "read_registrations", "renew_checkpoint"]
 
 
 class Inventory:
@@ -95,8 +97,10 @@ class Inventory:
         """Return the status of a group, or None if it does not exist."""
         return next(iter(await self.read_statuses(backend, topic, [group])), None)
 
-    async def describe_consumers(self, backend: Backend, status: GroupStatus | None, *, is_paused: bool) -> str | None:
-        """Say which consumers a group has, or return None if it has none."""
+    async def describe_consumers(
+        self, backend: Backend, status: GroupStatus | None, *, is_paused: bool, is_suspended: bool = False
+    ) -> str | None:
+        """Say which consumers a group has, or return None. The workers of a suspended group are no consumers."""
         if status is None:
             return None
 
@@ -106,7 +110,7 @@ class Inventory:
 
         # A broker may not notice a paused consumer, or one that has not answered in time
         is_uncertain = is_paused or (backend.capabilities.networked and "members" in status.estimates)
-        registrations = await read_registrations(backend) if is_uncertain else ()
+        registrations = await read_registrations(backend) if is_uncertain and not is_suspended else ()
         if services := services_running(registrations, (status.topic, status.group)):
             return f"{subject} has workers in {', '.join(services)} (a stopped one counts for {LIVE_SECONDS:g} s)"
         return None
@@ -138,3 +142,10 @@ async def delete_group(backend: Backend, topic: str, group: str) -> None:
     if not isinstance(backend, DeletesGroups):
         raise ConfigurationError(f"backend '{backend.name}' cannot delete groups; use the broker's own tools")
     await backend.delete_group(topic, group)
+
+
+async def renew_checkpoint(backend: Backend, topic: str, group: str) -> None:
+    """Give a recreated group a checkpoint after those that the database remembers, so that no loss is reported."""
+    if isinstance(backend, KeepsCheckpoints):
+        async with backend.checkpoints() as checkpoints:
+            await checkpoints.write([(topic, group)], int(time.time() * 500) * 2)  # an odd value would be reserved

@@ -19,7 +19,7 @@ from reliamq.outbox.due import was_due_at
 from reliamq.runtime.tasks import run_shielded
 from reliamq.spi import Backend, ConfigurationError, Delivery, GroupSpec, Message
 
-__all__ = ["PastMessages", "read_log", "read_outboxes"]
+__all__ = ["PastMessages", "read_log", "read_outboxes", "time_of"]
 
 
 @dataclass(slots=True)
@@ -68,7 +68,7 @@ async def read_log(
     async def collect(deliveries: Sequence[Delivery]) -> None:
         nonlocal count
         for message in (delivery.message for delivery in deliveries if delivery.message.only_group is None):
-            at = _time_of(message)
+            at = time_of(message)
             past.oldest = min(past.oldest, at)
             if past.since <= at < past.until:
                 past.messages.add(message, at)
@@ -120,7 +120,7 @@ async def read_outboxes(sources: Sources, past: PastMessages, keep: float, on_pr
             async for batch in load_sent_messages(source, [row.reference for row in rows]):
                 for position, message in batch.items():
                     # A replay renews `sent_at`, but not the inbox row that the first delivery has left
-                    at = min(sent_at[position], _time_of(message)) if was_replayed else sent_at[position]
+                    at = min(sent_at[position], time_of(message)) if was_replayed else sent_at[position]
                     past.messages.add(message, at)
             on_progress(f"topic '{past.topic}': read {len(past.messages)} rows")
 
@@ -130,7 +130,7 @@ async def read_outboxes(sources: Sources, past: PastMessages, keep: float, on_pr
         past.limits.append(f"rows sent before {_format(complete_from)} may have expired (outbox.keep)")
 
 
-def _time_of(message: Message) -> float:
+def time_of(message: Message) -> float:
     """Return when a message was created, or was due if the outbox has delayed it."""
     return max(message.time.timestamp(), was_due_at(message.headers))
 

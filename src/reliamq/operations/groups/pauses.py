@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from reliamq.group_catalog.suspensions import BY_RENAME
 from reliamq.settings import Settings
 from reliamq.stores.pauses import Paused, open_pauses
 
 __all__ = ["BY_RENAME", "hold", "read_pauses", "release"]
-
-BY_RENAME = "reliamq groups rename"
 
 
 async def read_pauses(settings: Settings, *groups: str) -> Mapping[str, Paused]:

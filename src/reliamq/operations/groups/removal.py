@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from datetime import UTC, datetime
 
 from reliamq.app import Internals
+from reliamq.brokers.composite import members_of
 from reliamq.deployment.state import forget_group
+from reliamq.group_catalog.journal import RenameProgress, Step, discard_progress, find_renames
+from reliamq.group_catalog.retirements import Retirement, change_retirements, read_entries, retirements_in
 from reliamq.operations.groups import pauses
 from reliamq.operations.groups.inventory import Inventory, delete_group, read_dead_letters
-from reliamq.operations.groups.journal import RenameProgress, Step, discard_progress, find_renames
 from reliamq.operations.groups.listing import read_records
 from reliamq.parts.paging import remove_from
 from reliamq.spi import Backend, ConfigurationError, DeadLetterRecord, GroupStatus
@@ -48,6 +51,7 @@ class Removal:
         self._group = group
         self._only_topic = only_topic
         self._is_last = only_topic is None
+        self._planned_at = datetime.now(UTC)
 
     async def plan(self) -> None:
         """Find the group. This changes nothing.
@@ -117,9 +121,12 @@ class Removal:
         """
         app = self._inventory.app
         group = self._group
+        was_renamed = await self._was_renamed()
 
         for remains in self.remains:
             await delete_group(remains.backend, remains.topic, group)
+            if not was_renamed:
+                await self._retire(remains)
             for rename in remains.renames:
                 await pauses.release(app.settings, rename.old if group == rename.new else rename.new)
                 await discard_progress(remains.backend, rename)
@@ -129,6 +136,29 @@ class Removal:
                 async with remains.backend.dead_letters() as store:
                     await remove_from(store, remains.dead_letters)
 
-        if self._is_last:
+        if self._is_last and not was_renamed:
             is_retired = all(handler.group != group for handler in app.handlers)
             await pauses.release(app.settings, group, by_anyone=is_retired)
+
+    async def _was_renamed(self) -> bool:
+        """Return whether the group is paused as the old name of a rename. The next rollback needs that pause too."""
+        paused = (await pauses.read_pauses(self._inventory.app.settings, self._group)).get(self._group)
+        if paused is None or paused.by != pauses.BY_RENAME:
+            return False
+
+        for remains in self.remains:
+            if self._group in retirements_in(await read_entries(members_of(remains.backend)), remains.topic):
+                return True
+        return not any(remains.renames or self._inventory.runs(remains.topic, self._group) for remains in self.remains)
+
+    async def _retire(self, remains: Remains) -> None:
+        """Make the workers of an old release wait, unless the removal only resets the group or cancels a rename."""
+        is_cancellation = any(rename.new == self._group for rename in remains.renames)
+        if is_cancellation or self._inventory.runs(remains.topic, self._group):
+            return
+
+        age = None if remains.status is None else remains.status.oldest_seconds
+        since = self._planned_at.timestamp() - (age or 0.0)
+        members = members_of(remains.backend)
+        retirement = Retirement(since=since, has_moved=len(members) > 1)
+        await change_retirements(members, remains.topic, lambda retired: retired.setdefault(self._group, retirement))

@@ -5,7 +5,7 @@
 3. The inbox, the leases, the history and the dead letters follow, and then the replays in the old backlog.
 4. The old group is deleted, and the new one resumes.
 
-`reliamq.operations.groups.journal` records the steps that must not run again. The others can be repeated.
+`reliamq.group_catalog.journal` records the steps that must not run again. The others can be repeated.
 """
 
 from __future__ import annotations
@@ -14,15 +14,18 @@ import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
+from functools import partial
 
 from reliamq.app import Internals
 from reliamq.deployment.state import forget_group
+from reliamq.group_catalog.journal import Step, discard_progress
+from reliamq.group_catalog.retirements import change_retirements, record_rename
+from reliamq.group_catalog.tags import read_tags
 from reliamq.handlers import Handler, IdempotencyKey
 from reliamq.handlers.handler import call_of
 from reliamq.operations.groups import pauses
 from reliamq.operations.groups.handover import Handover, RenameContext, Unfinished, create_handover
 from reliamq.operations.groups.inventory import Inventory, delete_group, read_dead_letters
-from reliamq.operations.groups.journal import Step, discard_progress
 from reliamq.operations.groups.records import open_lease_copier, open_records
 from reliamq.operations.groups.transfer import Stalled
 from reliamq.parts.paging import pages_of, remove_from
@@ -74,7 +77,7 @@ class Rename:
             self.dead_letters[topic] = len(await read_dead_letters(handover.backend, topic, context.old))
 
             is_left = handover.old_status is not None or handover.progress.step or self.dead_letters[topic]
-            if is_left or await context.records.has_processed(topic, context.old):
+            if is_left or self._is_reversal(handover) or await context.records.has_processed(topic, context.old):
                 found.append(handover)
 
         if not found:
@@ -89,15 +92,33 @@ class Rename:
 
         paused = (await pauses.read_pauses(self._app.settings, context.old)).get(context.old)
         for handover in self._unfinished():
-            if paused is not None and paused.by == pauses.BY_RENAME and not handover.progress.revision:
+            is_paused = paused is not None and paused.by == pauses.BY_RENAME
+            if not handover.progress.revision and await self._was_renamed(handover, is_paused):
                 raise ConfigurationError(
                     f"group '{context.old}' was renamed before, and an old release has declared it again on topic "
-                    f"'{handover.topic}'; replace that release, and run 'reliamq groups remove {context.old}'"
+                    f"'{handover.topic}'; replace that release, and run "
+                    f"`reliamq groups remove MODULE:APP {context.old}`"
                 )
 
             await handover.check()
             if handover.progress.step < Step.SKIPPED:
                 self.risks += self._describe_risks(handover)
+
+    async def _was_renamed(self, handover: Handover, is_paused: bool) -> bool:
+        """Return whether the old name is already that of an earlier rename, so that its group is not the real one."""
+        context = self._context
+        if retirement := handover.retirements.get(context.old):
+            return bool(retirement.successor)
+        if not self._is_reversal(handover):
+            return is_paused
+
+        # Either version 0.3 has renamed the group back, or a restore of the database has brought the pause back
+        removed = (await read_tags(handover.backend)).of(handover.topic).removed
+        return is_paused and removed.get(context.old, 0.0) > removed.get(context.new, 0.0)
+
+    def _is_reversal(self, handover: Handover) -> bool:
+        retirement = handover.retirements.get(self._context.new)
+        return retirement is not None and retirement.successor == self._context.old
 
     def _unfinished(self) -> Sequence[Handover]:
         """Return the topics whose old group may still have something that the new one lacks."""
@@ -118,14 +139,20 @@ class Rename:
                 continue  # only replays are left to forward, which does not depend on the new group's backlog
 
             status = await inventory.read_status(handover.backend, handover.topic, group)
-            if consumers := await inventory.describe_consumers(handover.backend, status, is_paused=is_paused):
+            is_suspended = group == self._context.new and (handover.is_rollback or bool(handover.progress.step))
+            is_suspended |= group == self._context.old and handover.progress.step >= Step.SKIPPED
+            consumers = await inventory.describe_consumers(
+                handover.backend, status, is_paused=is_paused, is_suspended=is_suspended
+            )
+            if consumers:
                 return consumers
         return None
 
     def _describe_risks(self, handover: Handover) -> Sequence[str]:
         status = handover.old_status
         has_work = bool(self.dead_letters[handover.topic] or (status and (status.unfinished or status.members)))
-        can_overlap = not handover.is_exact and bool(handover.new_status or (status and status.members))
+        is_kept = handover.new_status is not None and (handover.progress.step or not handover.is_rollback)
+        can_overlap = not handover.is_exact and bool(is_kept or (status and status.members))
 
         risks = []
         for handler in handover.handlers:
@@ -238,14 +265,22 @@ class Rename:
             try:
                 await handover.forward()
             except Stalled:
-                if handover.is_exact:
+                if handover.is_exact or handover.republishes_backlog:
                     raise
+                await self._retire_old_name(handover)
                 return False
             await handover.advance(Step.FORWARDED)
+
+        if handover.progress.step or self._is_reversal(handover):
+            await self._retire_old_name(handover)
         if handover.progress.step:
             await delete_group(handover.backend, topic, context.old)
         await forget_group(Internals(self._app).context, topic, context.old)
         return True
+
+    async def _retire_old_name(self, handover: Handover) -> None:
+        change = partial(record_rename, self._context.old, self._context.new)
+        await change_retirements([handover.backend], handover.topic, change)
 
     async def _move_dead_letters(self, handover: Handover) -> None:
         context = self._context

@@ -68,7 +68,7 @@ async def test_a_relay_with_the_old_settings_does_not_publish_a_topic_that_has_m
     assert (await system.app("shop").status()).outbox.waiting == 1
     errors = [record.getMessage() for record in caplog.records if record.levelno == logging.ERROR]
     assert any(f"topic 'orders' is published on {NEW}" in error for error in errors)
-    with pytest.raises(Rejected, match="set broker and previous_broker as in the other services"):
+    with pytest.raises(Rejected, match=f'set `broker = "{NEW}"` and `previous_broker = "{OLD}"`'):
         await system.app("shop").topics["orders"].publish(Order(number=0, account=0))
 
     await system.deploy("shop", NEW, OLD)

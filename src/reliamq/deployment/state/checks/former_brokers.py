@@ -9,7 +9,9 @@ from collections.abc import Mapping, Sequence
 from reliamq.brokers.groups import Unavailable, list_groups
 from reliamq.brokers.single import SingleBroker
 from reliamq.deployment.migration.drained import is_drained
-from reliamq.deployment.registry.snapshot import Snapshot, read_snapshot
+from reliamq.deployment.registry.entries import Phase
+from reliamq.deployment.registry.sessions import read_current_snapshot
+from reliamq.deployment.registry.snapshot import Snapshot
 from reliamq.deployment.state.changes import FormerBroker
 from reliamq.deployment.state.layout import ConfiguredBroker, Layout
 from reliamq.group_catalog.observation import identify, is_same_broker
@@ -56,7 +58,9 @@ async def find_former_brokers_of(broker: ConfiguredBroker, state: DeploymentStat
         urls = next(iter(by_topic.values()))
         if not any(is_same_broker(identity, urls, *known) for known in current):
             drained = all(is_drained(snapshots, identity, name) for name in by_topic)
-            former.append(FormerBroker(identity, urls[-1], sorted(by_topic), drained))
+            routes = [snapshots[0].route_of(name) for name in by_topic] if len(snapshots) == 1 else []
+            is_active = any(route is not None and route.phase == Phase.CLOSED for route in routes)
+            former.append(FormerBroker(identity, urls[-1], sorted(by_topic), drained, is_active))
     return former
 
 
@@ -76,7 +80,7 @@ async def read_routes(backend: Backend) -> Snapshot:
     """Return a broker's metadata, which is empty if the backend has none or the user may not read it."""
     if isinstance(backend, KeepsMetadata):
         try:
-            return await read_snapshot(backend)
+            return await read_current_snapshot(backend)
         except ConfigurationError as error:  # a user without this permission has not migrated either
             logger.debug("cannot read the metadata of %s: %s", backend.url, summarize_error(error))
     return Snapshot(0.0)
@@ -88,7 +92,7 @@ async def describe_former_brokers(
     """Report the brokers that are not drained. A process of another environment is not advised to drain them."""
     from reliamq.deployment.relays.queries import find_unrelated_broker  # it loads SQLAlchemy
 
-    findings = [_describe(broker) for broker in former if not broker.is_drained]
+    findings = [_describe(broker) for broker in former if broker.is_abandoned]
     if findings and (unrelated := await find_unrelated_broker(layout.app, databases)):
         return [unrelated]
     return findings

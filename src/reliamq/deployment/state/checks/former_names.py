@@ -10,9 +10,11 @@ from reliamq.brokers import open_group_reader
 from reliamq.brokers.verification import required_durability
 from reliamq.deployment.registry.entries import Registration
 from reliamq.deployment.registry.service import identify_service
+from reliamq.deployment.state.checks.former_brokers import read_routes
 from reliamq.deployment.state.checks.registrations import read_registrations
 from reliamq.deployment.state.layout import ConfiguredBroker, Layout
 from reliamq.group_catalog.queries import own_groups, services_running
+from reliamq.group_catalog.retirements import retirements_in
 from reliamq.spi import Finding, GroupSpec, GroupStatus, Severity, TopicSpec, return_topic
 from reliamq.stores import Databases
 from reliamq.stores.progress_table.deployment_state import DeploymentState
@@ -55,11 +57,16 @@ async def find_former_names(layout: Layout, state: DeploymentState, databases: D
 
     statuses: dict[GroupKey, list[GroupStatus]] = {}
     registrations: list[Registration] = []
+    successors: dict[GroupKey, str] = {}
     for broker in layout.brokers:
         names = {name for name in topics | {topic for topic, _ in groups} if _is_on(broker, name, layout, state)}
         if names:
             statuses |= await _read_statuses(layout, broker, state, [key for key in groups if key[0] in names])
             registrations += await read_registrations(broker)
+            successors |= await _read_successors(broker, names)
+
+    # After a rollback, the group that has the backlog is only waiting for its old name
+    groups -= {(key[0], successor) for key, successor in successors.items() if key in layout.declared}
 
     own_id = (await identify_service(databases, may_write=False)).database_id if registrations else ""
     moved = {key for other in registrations if own_id and other.database_id != own_id for key in other.groups} & groups
@@ -74,7 +81,7 @@ async def find_former_names(layout: Layout, state: DeploymentState, databases: D
     from reliamq.deployment.state.checks.rows import count_rows
 
     topic_work, saga_work = await count_rows(databases, topics, sagas)
-    return FormerNames(list(_describe(topics, sagas, group_work, topic_work, saga_work)), moved)
+    return FormerNames(list(_describe(topics, sagas, group_work, topic_work, saga_work, successors)), moved)
 
 
 def _undeclared_names(layout: Layout, state: DeploymentState, now: float) -> tuple[set[str], set[GroupKey]]:
@@ -104,6 +111,12 @@ def _is_on(broker: ConfiguredBroker, topic: str, layout: Layout, state: Deployme
     if topic in layout.specs:
         return any(spec.name == topic for spec in broker.specs)
     return state.topics[topic].broker_name == broker.name
+
+
+async def _read_successors(broker: ConfiguredBroker, topics: Collection[str]) -> dict[GroupKey, str]:
+    """Return the present name of each retired group, which is empty if it was removed."""
+    entries = [(await read_routes(member)).entries for member in broker.members]
+    return {(topic, name): its.successor for topic in topics for name, its in retirements_in(entries, topic).items()}
 
 
 async def _read_statuses(
@@ -181,6 +194,7 @@ def _describe(
     group_work: Mapping[GroupKey, Work],
     topic_work: Mapping[str, Work],
     saga_work: Mapping[str, Work],
+    retired: Collection[GroupKey],
 ) -> Iterator[Finding]:
     for saga in sorted(sagas):
         in_groups = [work for (_, name), work in group_work.items() if name == saga]
@@ -206,7 +220,17 @@ def _describe(
             )
 
     for (topic, name), work in sorted(group_work.items()):
-        if work and topic not in topics and name not in sagas:
+        if not work or topic in topics or name in sagas:
+            continue
+
+        if (topic, name) in retired:
+            yield _finding(
+                f"former group '{name}' of topic '{topic}'",
+                work,
+                "It was renamed or removed, but an old release has created it again, and it keeps collecting messages.",
+                f"Run `reliamq groups remove MODULE:APP {name} --topic {topic}`",
+            )
+        else:
             yield _finding(
                 f"former group '{name}' of topic '{topic}'",
                 work,

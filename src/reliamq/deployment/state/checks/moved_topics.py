@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from reliamq.deployment.migration.moved import describe_settings
 from reliamq.deployment.registry.entries import Phase
 from reliamq.deployment.state.checks.former_brokers import read_routes
 from reliamq.deployment.state.layout import Layout
@@ -12,10 +13,6 @@ from reliamq.spi import Finding, Severity
 __all__ = ["find_moved_topics"]
 
 WHY = "A broker migration has put the topic there. This application receives none of its messages, and publishes none."
-FIX = (
-    "Set broker and previous_broker as in the other services; if that broker is gone for good, "
-    "run 'reliamq forget-broker MODULE:APP'"
-)
 
 
 async def find_moved_topics(layout: Layout) -> Sequence[Finding]:
@@ -30,7 +27,8 @@ async def find_moved_topics(layout: Layout) -> Sequence[Finding]:
         for spec in broker.specs:
             if (route := snapshot.route_of(spec.name)) is not None and route.phase == Phase.CLOSED:
                 subject = f"topic {spec.name}"
+                fix = f"Set {describe_settings(route, backend.url, snapshot)}"
                 findings.append(
-                    Finding(Severity.RISKS, subject, "its broker", route.successor_url, backend.url, WHY, FIX)
+                    Finding(Severity.RISKS, subject, "its broker", route.successor_url, backend.url, WHY, fix)
                 )
     return findings

@@ -10,12 +10,14 @@ from reliamq.deployment.state.checks.former_brokers import describe_former_broke
 from reliamq.deployment.state.checks.former_names import find_former_names
 from reliamq.deployment.state.checks.moved_topics import find_moved_topics
 from reliamq.deployment.state.checks.partitions import find_ignored_partitions
+from reliamq.deployment.state.checks.retired_groups import find_retired_groups
 from reliamq.deployment.state.checks.sharing import find_shared_groups
 from reliamq.deployment.state.checks.starts import describe_ignored_start, find_ignored_starts
 from reliamq.deployment.state.layout import Layout
 from reliamq.runtime.errors import summarize_error
 from reliamq.spi import Finding, Severity
 from reliamq.stores import Databases
+from reliamq.stores.pauses import Paused
 from reliamq.stores.progress_table.deployment_state import DeploymentState
 
 __all__ = ["run_checks"]
@@ -25,12 +27,15 @@ TIMEOUT_SECONDS = 60.0
 Check = Callable[[], Awaitable[Sequence[Finding]]]
 
 
-async def run_checks(layout: Layout, databases: Databases, *, with_partitions: bool) -> Sequence[Finding]:
+async def run_checks(
+    layout: Layout, databases: Databases, paused: Mapping[str, Paused], *, with_partitions: bool
+) -> Sequence[Finding]:
     """Return all findings. A check that fails becomes a finding too.
 
     Args:
         layout: The application.
         databases: Its databases.
+        paused: Its paused groups, as far as they are known.
         with_partitions: Whether to include the findings about partitions, which the audit of a broker has already.
     """
     state = DeploymentState()
@@ -58,6 +63,7 @@ async def run_checks(layout: Layout, databases: Databases, *, with_partitions: b
     if databases.settings.database is not None:
         checks["shared groups"] = lambda: find_shared_groups(layout, databases)
     checks["moved topics"] = lambda: find_moved_topics(layout)
+    checks["retired groups"] = lambda: find_retired_groups(layout, paused)
     checks["start positions"] = check_starts
     if with_partitions:
         checks["partitions"] = lambda: find_ignored_partitions(layout)

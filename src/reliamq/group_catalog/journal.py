@@ -9,9 +9,17 @@ from enum import IntEnum
 from hashlib import blake2b
 
 from reliamq.brokers.composite import members_of
-from reliamq.spi import Backend, ConfigurationError, KeepsMetadata
+from reliamq.spi import Backend, ConfigurationError, KeepsMetadata, MetadataEntry
 
-__all__ = ["RenameProgress", "Step", "discard_progress", "find_renames", "read_progress", "write_progress"]
+__all__ = [
+    "RenameProgress",
+    "Step",
+    "discard_progress",
+    "find_renames",
+    "read_progress",
+    "renames_in",
+    "write_progress",
+]
 
 PREFIX = "rename/"
 
@@ -40,7 +48,7 @@ class RenameProgress:
         old: The old name of the group.
         new: Its new name.
         step: A `Step`.
-        declared_at: A Unix time at which the new group existed.
+        declared_at: A Unix time at which the new group existed. Infinite if the whole backlog is republished.
         has_early_retries: Whether retries that the new group lacks may return to the old one.
         revision: The revision of the entry, or 0 if there is none.
     """
@@ -62,8 +70,11 @@ class RenameProgress:
 async def read_progress(backend: KeepsMetadata) -> Mapping[str, RenameProgress]:
     """Return the unfinished renames on a broker, by `RenameProgress.name`."""
     async with backend.metadata() as metadata:
-        entries = await metadata.read()
+        return renames_in(await metadata.read())
 
+
+def renames_in(entries: Mapping[str, MetadataEntry]) -> Mapping[str, RenameProgress]:
+    """Return the unfinished renames in a broker's metadata, by `RenameProgress.name`."""
     return {
         name: RenameProgress(**{**json.loads(entry.value), "revision": entry.revision})
         for name, entry in entries.items()
