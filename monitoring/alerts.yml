@@ -70,7 +70,7 @@ groups:
           summary: Consumer lag or outbox backlog cannot be measured
           description: The broker or the database is unavailable or denies a permission, or no worker or relay is scraped.
 
-      # The next three alerts need continuous reconciliation (the setting reconcile.every).
+      # The next four alerts need continuous reconciliation (the setting reconcile.every).
       - alert: ReliamqMessagesMissing
         expr: max by (reliamq_tenant) (reliamq_reconcile_missing) > 0
         labels: {severity: critical}
@@ -78,9 +78,16 @@ groups:
           summary: "{{ $value }} sent messages were never handled, and the broker will not deliver them"
           description: The broker or a consumer's database has lost data. Run reliamq reconcile --repair --since all in the application that reports this metric.
 
+      - alert: ReliamqMessagesDiverged
+        expr: max by (reliamq_tenant) (reliamq_reconcile_diverged) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} sent messages were discarded as duplicates, although their key or body differs"
+          description: A handler has sent other content after a restore, or an id was reused. reliamq reconcile --since all lists the messages, and the command that marks them as reviewed.
+
       # A message can be unknown for a few checks during a restart or a deploy.
       - alert: ReliamqMessagesUnknown
-        expr: max by (reliamq_tenant) (reliamq_reconcile_unknown) > 0
+        expr: max by (reliamq_tenant) (reliamq_reconcile_unknown - reliamq_reconcile_diverged or reliamq_reconcile_unknown) > 0
         for: 15m
         labels: {severity: warning}
         annotations:

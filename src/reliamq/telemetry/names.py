@@ -88,6 +88,9 @@ OUTBOX_AGE = Metric("reliamq.outbox.oldest.age", "gauge", "s", "Age of the oldes
 PARKED = Metric("reliamq.outbox.parked", "gauge", "{message}", "Outbox rows that the broker rejected on every attempt")
 MISSING = Metric("reliamq.reconcile.missing", "gauge", "{message}", "Sent messages that a group has lost")
 UNKNOWN = Metric("reliamq.reconcile.unknown", "gauge", "{message}", "Sent messages whose state in a group is unknown")
+DIVERGED = Metric(
+    "reliamq.reconcile.diverged", "gauge", "{message}", "Unknown messages that differ, but were discarded as duplicates"
+)
 VERIFIED_UNTIL = Metric(
     "reliamq.reconcile.verified_until", "gauge", "s", "Unix time before which no message is missing, pending or unknown"
 )

@@ -8,7 +8,7 @@ from tests.support.tenants import sql
 
 pytestmark = [
     pytest.mark.anyio,
-    pytest.mark.full,
+    pytest.mark.full("core"),  # a single node is enough
     pytest.mark.xdist_group("rabbitmq"),
     pytest.mark.usefixtures("_unhurried_history"),
 ]
@@ -16,7 +16,8 @@ pytestmark = [
 
 async def shop_with_a_retry(rabbitmq, folder, orders, history):
     """Return an application that has handled the orders from 1 on, and retries order 0 in an hour."""
-    shop = Shop(rabbitmq.url, folder, "orders", history={"keep": history})
+    url = f"{rabbitmq.url}?replicas={rabbitmq.size}&management_url={rabbitmq.management_url}"
+    shop = Shop(url, folder, "orders", history={"keep": history})
     shop.retries = {0: False}
     await shop.send(range(orders + 1))
     await shop.drain()

@@ -10,10 +10,14 @@ from pydantic import BaseModel
 from sqlalchemy.ext.asyncio import AsyncSession
 
 from reliamq import Reliamq, Tenant, outbox
+from reliamq.database import open_engine
 from reliamq.history.reconciliation.continuous import rounds
+from reliamq.history.reconciliation.status import status_gauges
+from reliamq.telemetry import names
 from reliamq.testing import run
 from tests.core.derived_ids.test_restore import copy_database
 from tests.core.history.reconciling import Order, Service, next_status, run_reconcile, shop_in
+from tests.core.history.test_retention import DAY, expire
 from tests.support.databases import KINDS, database_url
 from tests.support.tenants import sql
 
@@ -122,6 +126,19 @@ async def test_a_review_is_refused_if_the_list_has_grown(tmp_path):
 
 
 @pytest.mark.full
+async def test_the_sent_rows_are_held_until_the_review(tmp_path):
+    shop = Service(tmp_path).handle("billing")
+    await send_two_versions(shop, [FIRST])
+    await shop.send(["handled"])
+    await shop.work()
+    await shop.age(2 * DAY)
+    assert await expire(shop, "handled") == {FIRST}
+
+    await run_reconcile(shop.app, *review_options(await run_reconcile(shop.app, "--strict")))
+    assert await expire(shop, FIRST) == set()
+
+
+@pytest.mark.full
 async def test_each_tenant_is_reviewed_separately(tmp_path):
     tenants = [Tenant(name, database=f"sqlite:///{tmp_path}/{name}.db") for name in ("north", "south")]
     shop = Service(tmp_path, tenants=lambda: tenants).handle("billing")
@@ -144,6 +161,8 @@ async def test_continuous_reconciliation_counts_them_until_the_review(tmp_path, 
     shop = shop_in(tmp_path).handle("billing")
 
     assert (await next_status(shop)).diverged == 2
+    async with open_engine(shop.database) as engine:
+        assert (names.DIVERGED, (), 2) in await status_gauges(shop.app.settings.tables).read(engine)
     assert "2 sent messages of one time range have diverged" in caplog.text
     with monkeypatch.context() as patch:  # a round that has no budget to check them again
         patch.setattr(rounds, "UNKNOWN", rounds.Budget("unknown", "unknown", 0, 0))

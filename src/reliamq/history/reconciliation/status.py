@@ -18,7 +18,7 @@ from reliamq.telemetry import names
 
 __all__ = ["read_status", "status_gauges"]
 
-METRICS = (names.MISSING, names.UNKNOWN, names.VERIFIED_UNTIL, names.LAST_CHECK)
+METRICS = (names.MISSING, names.UNKNOWN, names.DIVERGED, names.VERIFIED_UNTIL, names.LAST_CHECK)
 DELAY_FACTOR = 2
 NEVER_CHECKED: Sequence[Gauge] = [(names.LAST_CHECK, (), 0)]
 """Lets an alert notice that no check succeeds."""
@@ -83,6 +83,7 @@ async def _read_gauges(tables: TableSettings, engine: AsyncEngine) -> Sequence[G
         (names.LAST_CHECK, (), status.checked_at.timestamp()),
         (names.MISSING, (), status.missing),
         (names.UNKNOWN, (), status.unknown),
+        (names.DIVERGED, (), status.diverged),
     ]
     if status.verified_until is not None:
         gauges.append((names.VERIFIED_UNTIL, (), status.verified_until.timestamp()))

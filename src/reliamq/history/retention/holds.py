@@ -13,6 +13,7 @@ from reliamq.history.context import HistoryContext
 from reliamq.history.results import GroupState
 from reliamq.history.tracking.decision import EXPIRED, MAYBE_PENDING, Sending, Verdict, unknown
 from reliamq.history.tracking.groups import Group
+from reliamq.history.tracking.reused_ids import DIVERGED
 from reliamq.history.tracking.sent_rows import SentRow, by_kind, sendings_of
 from reliamq.history.tracking.tracker import Kind, Tracker
 from reliamq.parts.data_loss import REPAIR_COMMAND
@@ -21,6 +22,7 @@ __all__ = ["Hold", "HoldFinder", "Need"]
 
 PENDING = "are still pending; start the group's workers, or delete the group if it is retired"
 UNLISTED = "may be in a backlog that the broker cannot list; let the group catch up, or delete it if it is retired"
+UNREVIEWED = "have diverged; `reliamq reconcile --since all` lists them for a review"
 MISSING = f"are missing; run '{REPAIR_COMMAND}'"
 
 
@@ -28,7 +30,7 @@ class Need(Enum):
     """How a group depends on a sent row."""
 
     CERTAIN = auto()
-    """The message is pending or missing."""
+    """The message is pending, missing or diverged."""
     POSSIBLE = auto()
     """The message could not be checked."""
     AFTER_RESTORE = auto()
@@ -76,6 +78,8 @@ class HoldFinder:
                 for row, verdict in zip(its_rows, await self._verdicts(group, kind, sendings), strict=True):
                     if verdict.is_open:
                         held[_hold_for(group, verdict)].append(row)
+                    elif verdict in DIVERGED:  # the row has the only copy of the discarded body
+                        held[Hold(Need.CERTAIN, _subject(group), UNREVIEWED)].append(row)
                     elif verdict.state is GroupState.HANDLED and (verdict.at or 0.0) > cutoff:
                         held[RECENTLY_HANDLED].append(row)
         return held
