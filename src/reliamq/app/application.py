@@ -281,6 +281,7 @@ class Reliamq(Lifecycle):
             async with self.outbox_store() as configured:
                 yield WithoutCleaning(configured)
 
+        await self._features.schedule_owners.load()
         brokers = self._brokers_for_publishing()
         async with databases_of(self) as databases:
             await databases.verify_application_engines()
@@ -378,6 +379,7 @@ class Reliamq(Lifecycle):
     @asynccontextmanager
     async def dead_letters(self) -> AsyncIterator[DeadLetterDesk]:
         """Open the dead-letter queue, to list, replay or drop messages. Replaying needs an open application."""
+        await self._features.schedule_owners.load()
         history = self._dead_letter_history()
         async with self.backend.dead_letters() as dead_letters, history.recording_removals() as before_removal:
             yield DeadLetterDesk(
@@ -414,6 +416,7 @@ class Reliamq(Lifecycle):
             ConfigurationError: An argument is invalid, or the tenant is unknown.
             OSError: The application's database is unreachable. This may also be a SQLAlchemy error.
         """
+        await self._features.schedule_owners.load()
         return await self._features.history.look_up(query, tenant=tenant, limit=limit)
 
     async def reconcile(
@@ -440,6 +443,7 @@ class Reliamq(Lifecycle):
             ConfigurationError: An argument is invalid, or sent rows are not kept.
             OSError: The database is unreachable. This may also be a SQLAlchemy error.
         """
+        await self._features.schedule_owners.load()
         return await self._features.history.reconcile(since=since, until=until, tenant=tenant, repair=repair)
 
     # --- pausing ---------------------------------------------------------------------------------------------------
@@ -531,10 +535,14 @@ class Reliamq(Lifecycle):
         await poll_gauges(brokers_of(self.backend), self.specs(), databases_of(self), self._maintenance, health, gauges)
 
 
-def status_reader(app: Reliamq) -> AbstractAsyncContextManager[Callable[[], Awaitable[Status]]]:
+@asynccontextmanager
+async def status_reader(app: Reliamq) -> AsyncIterator[Callable[[], Awaitable[Status]]]:
     """Open a function that returns the status of an application, over connections that stay open between calls."""
+    await app._features.schedule_owners.load()
+
     hooks = [extension.status for extension in app._features.extensions]
-    return open_status_reader(brokers_of(app.backend), app.specs(), app.settings, databases_of(app), hooks)
+    async with open_status_reader(brokers_of(app.backend), app.specs(), app.settings, databases_of(app), hooks) as read:
+        yield read
 
 
 @asynccontextmanager

@@ -10,6 +10,7 @@ from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontext
 from typing import TYPE_CHECKING, Any
 
 from reliamq.deployment.declarations.extension import DeclarationsExtension
+from reliamq.deployment.declarations.schedule_owners import ScheduleOwners
 from reliamq.deployment.migration.backend import MigratingBackend
 from reliamq.deployment.migration.extension import MigrationExtension
 from reliamq.deployment.relays.extension import RelayExtension
@@ -46,6 +47,7 @@ class Features:
     Attributes:
         extensions: All extensions, in the order in which their hooks are called.
         schedules: The extension for schedules.
+        schedule_owners: The extension that chooses their topics.
         history: The extension for message history and reconciliation.
         relays: The extension that protects the outbox from relays with other settings.
     """
@@ -57,15 +59,17 @@ class Features:
 
         self.extensions: list[Extension] = []
         self.schedules = ScheduleExtension(app, schedules)
+        self.schedule_owners = ScheduleOwners(app, schedules, self.schedules.move)
         self.history = HistoryExtension(app)
         self.relays = RelayExtension(app)
         migration = MigrationExtension(app)
 
+        self.add(self.schedule_owners)
         self.add(self.schedules)
         self.add(DeploymentStateExtension(app))
         self.add(self.relays)
         self.add(self.history)
-        self.add(DeclarationsExtension(app, migration.sessions))
+        self.add(DeclarationsExtension(app, migration.sessions, schedules))
         self.add(migration)
         if tenants is not None:
             self.add(TenantExtension())

@@ -105,6 +105,10 @@ class Internals:
         """Add an extension. Raises ConfigurationError if the application is open."""
         self._app._add_extension(extension)
 
+    async def load_schedule_topics(self) -> None:
+        """Give the schedules the topics that they have while the application is open."""
+        await self._app._features.schedule_owners.load()
+
     def check_selection(self, groups: Collection[str], topics: Collection[str]) -> None:
         """Raise ConfigurationError if a group or a topic selects no handler, as `Reliamq.run_worker` would."""
         self._app._registry.select(groups, topics)

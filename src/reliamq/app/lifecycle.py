@@ -114,6 +114,7 @@ class Lifecycle(Declarations):
             get_handlers=self._registry.all_handlers,
             handler_factory=self._handler_factory,
             add_handler=self._add_handler,
+            replace_topic=self._replace_topic,
             has_inbox=self._has_inbox,
             has_own_leases=self._lease_store is not None,
             get_settings=lambda: self.settings,
@@ -125,6 +126,10 @@ class Lifecycle(Declarations):
             opened=lambda: nullcontext() if self.is_open else self,
             publish=self._publish_stored,
         )
+
+    def _replace_topic(self, old: str, topic: Topic[Any]) -> None:
+        self.include(topic)
+        self._registry.replace_topic(old, topic)
 
     def _borrow_databases(self) -> AbstractAsyncContextManager[Databases]:
         sessions = self._sessions
@@ -276,6 +281,8 @@ class Lifecycle(Declarations):
 
                 stack.callback(close_senders, self.settings.database)
 
+            is_urgent = self._is_broker_optional or bool(self.settings.brokers)
+            await self._features.schedule_owners.choose_topics(is_urgent=is_urgent)
             specs = self.specs()
             self._brokers = self._brokers_for_publishing()
 
@@ -365,6 +372,9 @@ class Lifecycle(Declarations):
 
     async def declare(self) -> Sequence[Finding]:
         """Create missing topics and groups on the broker (S1), and report existing ones that differ."""
+        if not self.is_open:
+            await self._features.schedule_owners.choose_topics(is_urgent=False)
+
         specs = self.specs()
         async with AsyncExitStack() as stack:
             for name in brokers_of(self.backend).split(specs):
@@ -375,6 +385,7 @@ class Lifecycle(Declarations):
 
     async def audit(self) -> Sequence[Finding]:
         """Report the broker's live settings that are unsafe, without changing anything (S2)."""
+        await self._features.schedule_owners.load()
         async with self.backend.storage() as storage:
             return apply_acceptance(await storage.audit(self.specs()), self.settings.accepted_findings)
 

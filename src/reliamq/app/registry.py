@@ -19,7 +19,7 @@ from reliamq.consuming import Middleware
 from reliamq.consuming.dead_letter_hooks import DeadLetterHook
 from reliamq.handlers import Handler
 from reliamq.handlers.factories import Factories, Factory, factory_of
-from reliamq.handlers.handler import models_of, session_class_of, with_factories
+from reliamq.handlers.handler import models_of, session_class_of, with_factories, with_topic
 from reliamq.handlers.sessions import session_base
 from reliamq.schedules import Schedule
 from reliamq.spi import ConfigurationError, DuplicateHandler, GroupSpec
@@ -50,6 +50,15 @@ class Registry:
             need(isinstance(topic, Topic), "topic", "a Topic, created with app.topic(…) or Topic(…)", topic)
             if self.topics.setdefault(topic.name, topic) is not topic:
                 raise ConfigurationError(f"there are two topics named '{topic.name}'")
+
+    def replace_topic(self, old: str, topic: Topic[Any]) -> None:
+        """Move the handlers of a topic to another one that is included, and remove the old topic."""
+        for group in self.groups_of(old):
+            self.handlers[topic.name, group.name] = [
+                with_topic(handler, topic, list(self.providers), self.factories)
+                for handler in self.handlers.pop((old, group.name))
+            ]
+        del self.topics[old]
 
     def groups_of(self, topic: str) -> Sequence[GroupSpec]:
         """Return the groups that have handlers for a topic."""

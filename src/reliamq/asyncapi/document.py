@@ -13,12 +13,15 @@ from reliamq.asyncapi.schemas import Model, generate_schemas
 from reliamq.spi.messages import JSON
 from reliamq.topics import Plain, Topic
 from reliamq.topics.formats import JSON_FORMAT
+from reliamq.topics.key_samples import sample_key
 from reliamq.topics.reading import MessageType
 
-__all__ = ["UPCASTS", "document_of"]
+__all__ = ["KEYS", "UPCASTS", "document_of"]
 
 UPCASTS = "x-reliamq-upcasts"
 """The channel field that lists the message types for which the application has upcasts."""
+KEYS = "x-reliamq-keys"
+"""The channel field with the `KeySample` of each message type, or null for a type that has none."""
 Json = dict[str, Any]
 
 
@@ -72,10 +75,16 @@ def _channel(topic: Topic[Any], references: Mapping[Model, Json]) -> Json:
         "address": quote(topic.name, safe="".join(set(topic.name) - set("{}?#"))),  # reserved in an address
         "description": f"Messages are {message_format}.",
         "messages": {_to_key(name): _message(topic, declared, references) for name, declared in types},
+        KEYS: {name: _key_sample(topic, declared) for name, declared in types},
     }
     if topic.reader.upcasts:
         channel[UPCASTS] = sorted(topic.reader.upcasts)
     return channel
+
+
+def _key_sample(topic: Topic[Any], message_type: MessageType) -> Json | None:
+    sample = sample_key(topic.key, message_type.model)
+    return None if sample is None else {"checksum": sample.checksum, "fields": dict(sample.fields)}
 
 
 def _message(topic: Topic[Any], message_type: MessageType, references: Mapping[Model, Json]) -> Json:

@@ -16,7 +16,9 @@ from operator import attrgetter
 from pathlib import Path
 from types import ModuleType
 
-from reliamq.app import Reliamq
+import anyio
+
+from reliamq.app import Internals, Reliamq
 from reliamq.brokers import brokers_of
 from reliamq.cli.arguments import LogFormat, LogLevel
 from reliamq.cli.terminal import TRACEBACK_VARIABLE, fail, print_notice
@@ -46,8 +48,11 @@ def load_app(target: str) -> Reliamq:
     return app
 
 
-def load_shared_app(target: str) -> Reliamq:
-    """Like `load_app`, but also exit with code 2 if a broker cannot be shared between processes."""
+def load_shared_app(target: str, *, is_server: bool = False) -> Reliamq:
+    """Like `load_app`, but also exit with code 2 if a broker cannot be shared between processes.
+
+    This also looks up the topics of its schedules, except for a server, which does so in its own event loop.
+    """
     app = load_app(target)
     try:
         in_memory = [
@@ -63,6 +68,9 @@ def load_shared_app(target: str) -> Reliamq:
             f"{masked(in_memory[0].url)} is in the memory of one process, so this command cannot reach it; "
             "use embedded:///file.db or a networked broker"
         )
+
+    if app.schedules and not is_server:
+        anyio.run(Internals(app).load_schedule_topics)
     return app
 
 

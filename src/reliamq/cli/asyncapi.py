@@ -9,6 +9,7 @@ from typing import Annotated, Any
 import typer
 
 from reliamq.asyncapi import breaking_changes, document_of
+from reliamq.asyncapi.changes import uncompared_keys
 from reliamq.cli.application import load_app
 from reliamq.cli.arguments import Target
 from reliamq.cli.terminal import escape_controls, fail, print_notice
@@ -40,8 +41,13 @@ def asyncapi(
 
 def _changes_since(file: Path, document: dict[str, Any]) -> list[str]:
     try:
-        return breaking_changes(json.loads(file.read_bytes()), document)  # given bytes, json also detects UTF-16
+        old = json.loads(file.read_bytes())  # given bytes, json also detects UTF-16
+        changes = breaking_changes(old, document)
     except OSError as error:
         fail(f"{file} cannot be read: {error.strerror}")
     except (ValueError, RecursionError) as error:
         fail(f"{file}: {error}; pass the JSON that this command printed for the older version")
+
+    if topics := uncompared_keys(old, document):
+        print_notice(f"the keys of these topics could not be compared: {', '.join(topics)}")
+    return changes

@@ -40,7 +40,7 @@ def relay(
 
     If the broker or the database is unreachable, the relay retries with exponential backoff.
     """
-    app = load_shared_app(target)
+    app = load_shared_app(target, is_server=True)
     Internals(app).set_relay_only()
     log_to_stderr(target, log_level, log_format)
     if app.settings.brokers and not app.topics:

@@ -55,7 +55,8 @@ def run(
     from reliamq.cli.reports import ReportCollector
     from reliamq.cli.worker_pool import WorkerPool, worker_command
 
-    app = load_shared_app(target)  # report a broken application once, instead of once per worker
+    # Report a broken application once, instead of once per worker
+    app = load_shared_app(target, is_server=not any(name.startswith("schedule.") for name in topics or ()))
     log_to_stderr(target, log_level, log_format)
     _check_selection(app, groups or [], topics or [])
     if relay:

@@ -41,7 +41,7 @@ def ui(
     except (ModuleNotFoundError, MissingExtra):
         fail("the dashboard needs an extra; run: pip install 'reliamq[ui]'")
 
-    app = load_shared_app(target)
+    app = load_shared_app(target, is_server=True)
     log_to_stderr(target, log_level, log_format)
     settings = app.settings.ui.model_copy(update={"read_only": read_only or app.settings.ui.read_only})
     if not settings.has_login and not is_loopback(host):

@@ -69,7 +69,7 @@ def main(
     if reports is not None:
         os.set_inheritable(reports, False)
 
-    app = load_shared_app(target)
+    app = load_shared_app(target, is_server=True)
     log_to_stderr(target, log_level, log_format)
     metrics_registry.enabled |= counts
 

@@ -190,6 +190,7 @@ class Consumer:
         if self._group_pause.is_paused or self._pipeline.is_paused:
             self._observer.paused(HEARTBEAT_SECONDS)
         self._observer.flush()
+        self._pipeline.key_check.check_next()
         self._suspend_without_database(in_flight)
         if self._pipeline.peers.should_take_over() != self._standby.is_paused:
             self._standby.update(is_paused=not self._standby.is_paused)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from reliamq.spi import Message
+
 __all__ = ["Peers"]
 
 
@@ -26,6 +28,9 @@ class Peers:
             Postponed: That is unknown at the moment.
         """
         return False
+
+    def report_other_key(self, message: Message) -> None:
+        """Tell all processes that a message has another key than this worker's topic would give it."""
 
     def should_take_over(self) -> bool:
         """Return whether this worker should leave its partitions to workers that handle more types."""

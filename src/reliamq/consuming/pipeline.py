@@ -20,6 +20,7 @@ from reliamq.consuming.call_invoker import CallInvoker
 from reliamq.consuming.failure_log import FailureLog
 from reliamq.consuming.inputs import Decoded
 from reliamq.consuming.invoker import BatchItem, HandlerInvoker
+from reliamq.consuming.key_check import KeyCheck
 from reliamq.consuming.overflow import Overflow
 from reliamq.consuming.peers import Peers
 from reliamq.consuming.postponed import Postponed
@@ -124,6 +125,7 @@ class Pipeline:
         self._unwrapper = Unwrapper(topic, group) if topic.codec.needs_unwrap else None
         self._last_upcast_types: dict[str, str] = {}  # by stored type; predicts the handler of a wrapped message
         self._decoders = {handler.message_type: _decoder_for(topic, handler.model) for handler in handlers}
+        self.key_check = KeyCheck(topic, self._decoders, self.peers.report_other_key)
 
         self._invokers: dict[str, HandlerInvoker] = {}
         self._batches: dict[str, Batch] = {}

@@ -32,6 +32,7 @@ class AppContext:
         get_handlers: Returns its handlers.
         handler_factory: Creates a handler.
         add_handler: Registers a handler and its topic.
+        replace_topic: Moves the handlers of the topic with this name to a new topic, and removes the old one.
         has_inbox: Whether transactional handlers write to `reliamq_processed`. A user's own guard may not.
         has_own_leases: Whether the user has replaced the lease store.
         get_settings: Returns its settings.
@@ -49,6 +50,7 @@ class AppContext:
     get_handlers: Callable[[], Sequence[Handler]]
     handler_factory: HandlerFactory
     add_handler: Callable[[Handler], None]
+    replace_topic: Callable[[str, Topic[Any]], None]
     has_inbox: bool
     has_own_leases: bool
     get_settings: Callable[[], Settings]

@@ -228,6 +228,13 @@ def with_factories(handler: Handler, changed: type, types: Sequence[type], facto
     return replace(handler._recreate(provided=types, factories=factories), model=handler.model)
 
 
+def with_topic(handler: Handler, topic: Topic[Any], types: Sequence[type], factories: Factories) -> Handler:
+    """Return the same handler for another topic, on which its idempotency keys depend."""
+    if handler._recreate is None:
+        return replace(handler, topic=topic)
+    return replace(handler._recreate(topic=topic, provided=types, factories=factories), model=handler.model)
+
+
 def connection_class_of(handler: Handler) -> str | None:
     """Return the name of the native connection that a handler takes instead of a session, or None."""
     return handler._connection_class

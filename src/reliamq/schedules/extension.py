@@ -25,7 +25,7 @@ class ScheduleExtension(Extension):
 
     Args:
         app: The application.
-        schedules: Receives its schedules, by the name that the topic and the consumer group of each have.
+        schedules: Receives its schedules, by the name of their topic.
     """
 
     def __init__(self, app: AppContext, schedules: dict[str, Schedule]) -> None:
@@ -47,8 +47,9 @@ class ScheduleExtension(Extension):
         factories: Factories,
     ) -> None:
         """Register a scheduled function. See `reliamq.Reliamq.every`."""
-        label_of(function)  # rejects anything that is not a function, and so has no name
+        label = label_of(function)  # rejects anything that is not a function, and so has no name
         schedule = Schedule(function.__name__ if name is None else name, times, missed, broker)
+        schedule.function = label
         topic = schedule.topic
         if topic.name in self._app.topics:
             raise ConfigurationError(f"there is a topic '{topic.name}' already; give the schedule another name=…")
@@ -56,7 +57,7 @@ class ScheduleExtension(Extension):
         handler = self._app.handler_factory.create(
             taking_the_run(function, schedule),
             topic=topic,
-            group=topic.name,
+            group=schedule.group,
             effects=effects_for(function, provided, factories) if effects is None else effects,
             concurrency=1,
             timeout=timeout,
@@ -68,10 +69,20 @@ class ScheduleExtension(Extension):
         self._app.add_handler(handler)
         self._schedules[topic.name] = schedule
 
+    def move(self, old: str, new: str) -> None:
+        """Give the schedule of the topic `old` the topic `new`, while the application is closed."""
+        if old == new:
+            return
+
+        schedule = self._schedules[old]
+        schedule.use_topic(new)
+        self._schedules[new] = self._schedules.pop(old)
+        self._app.replace_topic(old, schedule.topic)
+
     def internal_topics(self) -> Collection[str]:
         return self._schedules.keys()
 
     def running(self, worker: WorkerContext) -> AbstractAsyncContextManager[object]:
         # Only the workers that handle a schedule add its runs. Otherwise, missed runs would pile up on the broker
-        schedules = [schedule for name, schedule in self._schedules.items() if worker.runs_group(name)]
+        schedules = [schedule for schedule in self._schedules.values() if worker.runs_group(schedule.group)]
         return running_schedules(schedules, worker.databases, worker.settings, worker.clock)

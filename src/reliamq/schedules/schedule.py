@@ -48,6 +48,8 @@ class Schedule:
     """A cron schedule and the topic of its runs. See `reliamq.Reliamq.every`.
 
     Attributes:
+        group: Its consumer group. The topic has the same name, unless another service owns that topic.
+        function: The qualified name of its function.
         backlogs: What this process knows about the queued runs, by tenant.
         is_starting: Whether a worker has started, and has not yet tried to read the progress.
     """
@@ -61,9 +63,16 @@ class Schedule:
         self.missed = missed
         self.backlogs = defaultdict[str | None, Backlog](Backlog)
         self.is_starting = False
+        self.function = ""
+        self.group = f"schedule.{name}"
+        self._broker = broker
+        self.use_topic(self.group)
+
+    def use_topic(self, name: str) -> None:
+        """Replace `topic` with a new one."""
         # All runs share one key, so that they are handled sequentially
-        self.topic = Topic(
-            f"schedule.{name}", ScheduledRun, key=lambda run: run.schedule, source=None, broker=broker, partitions=1
+        self.topic: Topic[ScheduledRun] = Topic(
+            name, ScheduledRun, key=lambda run: run.schedule, source=None, broker=self._broker, partitions=1
         )
 
     def advance(self, progress: ScheduleCursor | None, now: int) -> tuple[Sequence[ScheduledRun], ScheduleCursor]:

@@ -12,9 +12,11 @@ from math import inf
 from typing import cast
 from weakref import WeakKeyDictionary
 
-from reliamq.brokers import brokers_of
+from reliamq.brokers import TopicPublisher, brokers_of
 from reliamq.brokers.composite import members_of
 from reliamq.deployment.declarations.handled_types import RegisteredPeers, find_mixed_groups, types_of
+from reliamq.deployment.declarations.keys import find_different_keys, samples_of
+from reliamq.deployment.declarations.schedule_owners import DeclaredSchedule, find_shared_schedules
 from reliamq.deployment.registry.entries import Registration
 from reliamq.deployment.registry.sessions import Sessions, has_metadata, read_current_snapshot
 from reliamq.extensions import AppContext, Extension, WorkerContext
@@ -40,9 +42,10 @@ class DeclarationsExtension(Extension):
     It must precede the extension that starts the sessions, so that a worker's first registration is complete.
     """
 
-    def __init__(self, app: AppContext, sessions: Sessions) -> None:
+    def __init__(self, app: AppContext, sessions: Sessions, schedules: Mapping[str, DeclaredSchedule]) -> None:
         self._app = app
         self._sessions = sessions
+        self._schedules = schedules
         self._cached_findings = WeakKeyDictionary[Databases, tuple[float, Sequence[Finding]]]()
 
     def _handlers_by_group(self) -> Mapping[GroupKey, Sequence[Handler]]:
@@ -50,6 +53,19 @@ class DeclarationsExtension(Extension):
         for handler in self._app.get_handlers():
             handlers[handler.topic.name, handler.group].append(handler)
         return handlers
+
+    @asynccontextmanager
+    async def wrap_publisher(self, publisher: TopicPublisher) -> AsyncIterator[TopicPublisher]:
+        brokers = brokers_of(self._app.get_backend())
+        keyed = [topic for topic in self._app.topics.values() if topic.key is not None and topic.foreign is None]
+
+        async with AsyncExitStack() as stack:
+            for topic in keyed:
+                if has_metadata(backend := brokers.backend_for(topic.name)):
+                    session = await stack.enter_async_context(self._sessions.use(backend))
+                    for message_type, sample in samples_of(topic).items():
+                        session.usage.key_samples[topic.name, message_type] = sample
+            yield publisher
 
     @asynccontextmanager
     async def running(self, worker: WorkerContext) -> AsyncIterator[None]:
@@ -63,6 +79,8 @@ class DeclarationsExtension(Extension):
                     types = types_of(handlers[group])
                     session.usage.handled_types[group] = types
                     worker.peers[group] = RegisteredPeers(session, group, types)
+                    if (schedule := self._schedules.get(group[0])) is not None:
+                        session.usage.schedules[group] = schedule.function
             yield
 
     async def status(self, status: Status, databases: Databases) -> Status:
@@ -90,10 +108,13 @@ class DeclarationsExtension(Extension):
                 registrations = await _read_registrations(backend) if own else ()
             except Exception as error:  # the rest of the status does not depend on this check
                 findings.append(_describe_failure(error))
-            else:
-                findings += find_mixed_groups(
-                    [key for key in self._handlers_by_group() if key[0] in own], registrations
-                )
+                continue
+
+            findings += find_mixed_groups([key for key in self._handlers_by_group() if key[0] in own], registrations)
+            for name, topic in own.items():
+                findings += find_different_keys(topic, registrations)
+                if name in self._schedules:
+                    findings += find_shared_schedules(self._schedules[name], registrations)
         return findings
 
 

@@ -16,12 +16,13 @@ import anyio
 
 from reliamq.consuming.peers import Peers
 from reliamq.consuming.postponed import Postponed
+from reliamq.deployment.declarations.keys import describe_different_keys
 from reliamq.deployment.registry.entries import Registration
 from reliamq.deployment.registry.sessions import Session
 from reliamq.deployment.registry.snapshot import Snapshot
 from reliamq.deployment.registry.watcher import POLL_SECONDS, Watcher
 from reliamq.handlers import Handler
-from reliamq.spi import Finding, Severity
+from reliamq.spi import Finding, Message, Severity
 from reliamq.topics.groups import GroupKey
 
 __all__ = ["RegisteredPeers", "find_mixed_groups", "types_of"]
@@ -34,6 +35,7 @@ ROUTINE_SECONDS = 60.0
 MAX_ROUTINE_TYPES = 1000
 REQUEST_SECONDS = 5.0
 RETRY_SECONDS = 2.0
+KEY_REPORT_SECONDS = 3600.0
 MAX_ANNOUNCING_SECONDS = 60.0
 """A worker that cannot write its registration becomes ready after this long. The heartbeat reports the error."""
 
@@ -127,6 +129,15 @@ class RegisteredPeers(Peers):
         # During a migration, the topics of one broker continue while the other is down
         if all(each.error is not None for each in self._session.watchers) and not watcher.is_failing_open:
             raise Postponed(RETRY_SECONDS, UNREADABLE)
+
+    def report_other_key(self, message: Message) -> None:
+        topic = self._group[0]
+        now = time.monotonic()
+        reported_until = self._session.usage.key_mismatches
+        if now >= reported_until.get(topic, -inf):
+            evidence = f"Message {message.id} has another key than this worker declares."
+            logger.warning("%s", describe_different_keys(topic, evidence))
+        reported_until[topic] = now + KEY_REPORT_SECONDS
 
     def should_take_over(self) -> bool:
         # If each version lacks a type of the other, both keep their partitions, and only those messages wait

@@ -8,7 +8,7 @@ from enum import StrEnum
 from hashlib import blake2b
 from typing import Any, ClassVar, Self
 
-__all__ = ["Leader", "Phase", "Registration", "Role", "Route", "Service"]
+__all__ = ["Leader", "Phase", "Registration", "Role", "Route", "ScheduleOwner", "Service"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,6 +67,8 @@ class Role(StrEnum):
 class Registration(_Stored):
     """Says that processes with this configuration use the broker. They rewrite it as a heartbeat.
 
+    Version 0.3 omits the fields that have a default.
+
     Attributes:
         service: The name of their service.
         database_id: See `Service.database_id`.
@@ -74,7 +76,10 @@ class Registration(_Stored):
         partner: The identity of their other broker during a migration, or empty if they have not reached it.
         topics: The topics that they declare or publish.
         groups: The topic and name of each group whose handlers they run.
-        handled_types: The topic, the name and the message types of each of those groups. Version 0.3 omits them.
+        handled_types: The topic, the name and the message types of each of those groups.
+        schedules: The topic and the function of each schedule that they run.
+        key_samples: The topic, the message type and the `KeySample` of each type that has a key.
+        key_mismatches: The topics on which they have recently received a message with another key than they declare.
     """
 
     _PREFIX = "presence/"
@@ -86,6 +91,9 @@ class Registration(_Stored):
     topics: tuple[str, ...]
     groups: tuple[tuple[str, str], ...]
     handled_types: tuple[tuple[str, str, tuple[str, ...]], ...] = ()
+    schedules: tuple[tuple[str, str], ...] = ()
+    key_samples: tuple[tuple[str, str, tuple[Any, ...]], ...] = ()
+    key_mismatches: tuple[str, ...] = ()
 
     @property
     def key(self) -> str:
@@ -153,3 +161,20 @@ class Leader(_Stored):
     _PREFIX = "leader/"
 
     process: str
+
+
+@dataclass(frozen=True, slots=True)
+class ScheduleOwner(_Stored):
+    """Names the service whose runs are on the topic of a schedule.
+
+    Attributes:
+        service: The name of the service.
+        database_id: See `Service.database_id`.
+        function: The qualified name of the scheduled function, or empty if it is unknown.
+    """
+
+    _PREFIX = "schedule/"
+
+    service: str
+    database_id: str = ""
+    function: str = ""

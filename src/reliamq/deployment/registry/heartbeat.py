@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterator
 
@@ -13,6 +14,7 @@ from reliamq.deployment.registry.watcher import Watcher
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.polling import poll
 from reliamq.spi import BrokerUnavailable, ConfigurationError
+from reliamq.topics.key_samples import KeySample
 
 __all__ = ["Heartbeat", "Usage"]
 
@@ -35,12 +37,18 @@ class Usage:
         topics: The topics that it declares or has published, except external ones.
         groups: How many of its workers run each (topic, group).
         handled_types: The message types of each of those groups.
+        schedules: The function of each schedule, by topic and group.
+        key_samples: The samples of its keys, by topic and message type.
+        key_mismatches: Until when it reports a message with another key, by topic, on the monotonic clock.
     """
 
     def __init__(self) -> None:
         self.topics: set[str] = set()
         self.groups = Counter[tuple[str, str]]()
         self.handled_types: dict[tuple[str, str], frozenset[str]] = {}
+        self.schedules: dict[tuple[str, str], str] = {}
+        self.key_samples: dict[tuple[str, str], KeySample] = {}
+        self.key_mismatches: dict[str, float] = {}
 
 
 class Heartbeat:
@@ -107,9 +115,22 @@ class Heartbeat:
         topics = tuple(sorted(self._usage.topics))
         groups = tuple(sorted(+self._usage.groups))
         partner = "" if self._partner is None else self._partner.identity
-        types = self._usage.handled_types
-        handled = tuple((*group, tuple(sorted(types[group]))) for group in groups if group in types)
-        return Registration(service.name, service.database_id, self._watcher.role, partner, topics, groups, handled)
+        usage = self._usage
+        types = usage.handled_types
+        now = time.monotonic()
+
+        return Registration(
+            service.name,
+            service.database_id,
+            self._watcher.role,
+            partner,
+            topics,
+            groups,
+            handled_types=tuple((*group, tuple(sorted(types[group]))) for group in groups if group in types),
+            schedules=tuple((group[0], usage.schedules[group]) for group in groups if group in usage.schedules),
+            key_samples=tuple((*names, sample) for names, sample in sorted(usage.key_samples.items())),
+            key_mismatches=tuple(sorted(topic for topic, until in usage.key_mismatches.items() if now < until)),
+        )
 
     def _report(self, error: Exception) -> float | None:
         if isinstance(error, BrokerUnavailable) or self._watcher.error is not None:  # the watcher reports these

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Generic, TypeVar
 
-from reliamq.deployment.registry.entries import Leader, Registration, Route
+from reliamq.deployment.registry.entries import Leader, Registration, Route, ScheduleOwner
 from reliamq.spi import KeepsMetadata, MetadataEntry
 
 __all__ = ["HEARTBEAT_SECONDS", "LIVE_SECONDS", "Observed", "Snapshot", "parse", "read_snapshot"]
@@ -18,7 +18,7 @@ __all__ = ["HEARTBEAT_SECONDS", "LIVE_SECONDS", "Observed", "Snapshot", "parse",
 logger = logging.getLogger("reliamq.deployment")
 
 T = TypeVar("T")
-E = TypeVar("E", Registration, Route, Leader)
+E = TypeVar("E", Registration, Route, Leader, ScheduleOwner)
 
 HEARTBEAT_SECONDS = 7.0
 """A registration is rewritten when it is older than this."""
@@ -56,6 +56,7 @@ class Snapshot:
         registrations: The registrations, by `Registration.key`.
         routes: The routes, by topic.
         leaders: The leaders, by service.
+        schedule_owners: The owners of schedules, by topic.
         entries: All entries in their stored form, by name.
     """
 
@@ -63,6 +64,7 @@ class Snapshot:
     registrations: Mapping[str, Observed[Registration]] = field(default_factory=dict)
     routes: Mapping[str, Observed[Route]] = field(default_factory=dict)
     leaders: Mapping[str, Observed[Leader]] = field(default_factory=dict)
+    schedule_owners: Mapping[str, Observed[ScheduleOwner]] = field(default_factory=dict)
     entries: Mapping[str, MetadataEntry] = field(default_factory=dict)
 
     def age_of(self, entry: Observed[T]) -> float:
@@ -93,6 +95,7 @@ def parse(entries: Mapping[str, MetadataEntry], read_at: float, previous: Snapsh
         _parse_kind(Registration, entries, earlier.registrations, earlier.read_at),
         _parse_kind(Route, entries, earlier.routes, earlier.read_at),
         _parse_kind(Leader, entries, earlier.leaders, earlier.read_at),
+        _parse_kind(ScheduleOwner, entries, earlier.schedule_owners, earlier.read_at),
         entries=dict(entries),
     )
 

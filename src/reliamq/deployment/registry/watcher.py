@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any, TypeVar, cast
 
-from reliamq.deployment.registry.entries import Leader, Registration, Role, Route
+from reliamq.deployment.registry.entries import Leader, Registration, Role, Route, ScheduleOwner
 from reliamq.deployment.registry.snapshot import Snapshot, parse
 from reliamq.runtime.backoff import RetryDelay
 from reliamq.runtime.errors import summarize_error
@@ -134,7 +134,7 @@ class Watcher:
                 self._fail_open(error)
             raise
 
-    async def write(self, name: str, entry: Registration | Route | Leader, revision: int) -> bool:
+    async def write(self, name: str, entry: Registration | Route | Leader | ScheduleOwner, revision: int) -> bool:
         """Store an entry if it still has this revision, and return whether it had. Raises its errors."""
         try:
             is_written = await self._request(

@@ -41,6 +41,7 @@ class Deploys:
 
     def __init__(self, topics: Mapping[str, ObservedTopic], offset: float) -> None:
         self._offset = offset
+        self._is_continuous = False
         self.topics = defaultdict(ObservedTopic, topics)
 
     def note_sent(self, topic: str, sent_at: float) -> None:
@@ -60,6 +61,7 @@ class Deploys:
         """
         record = self.topics[topic]
         has_news = False
+        self._is_continuous = True
 
         for group in groups:
             absent_at: dict[str | None, float | None] = {}  # of whatever is new
@@ -111,7 +113,8 @@ class Deploys:
         for index, sent_at in times.items():
             if sent_at < start and verdicts[index] in WITHOUT_RECORD:
                 explained[index] = BEFORE_DEPLOY
-            elif sent_at > end and verdicts[index] is HANDLER_REMOVED:
+            elif sent_at > end and verdicts[index] is HANDLER_REMOVED and self._is_continuous:
+                # A removal must not raise an alert. It may be a rollback, though, so a requested check keeps the doubt
                 explained[index] = NO_HANDLER
         return explained
 

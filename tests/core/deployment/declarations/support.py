@@ -1,4 +1,4 @@
-"""Versions of a service that differ in their handlers or their key."""
+"""Versions of a service that differ in their handlers, their key or their schedule."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 
 from pydantic import BaseModel
 
-from reliamq import Backoff, Reliamq
+from reliamq import Backoff, Reliamq, ScheduledRun
 from tests.support.outbox import running
 from tests.support.waiting import eventually
 
@@ -71,3 +71,28 @@ class Version:
 
     async def findings(self, text: str) -> list[str]:
         return [str(finding) for finding in (await self.app.status()).findings if text in str(finding)]
+
+
+class Cleaner:
+    """A process with a schedule named `cleanup`, which appends the time of each run to `runs`."""
+
+    def __init__(self, app: Reliamq, runs: list[int] | None = None, *, module: str = "jobs") -> None:
+        self.app = app
+        self.runs = [] if runs is None else runs
+
+        async def cleanup(run: ScheduledRun) -> None:
+            self.runs.append(int(run.due_at.timestamp()))
+
+        cleanup.__module__ = module
+        app.every("*/2 * * * * *", missed="all", effects="repeatable")(cleanup)
+
+    @asynccontextmanager
+    async def working(self) -> AsyncIterator[None]:
+        async with self.app, running(self.app.run_worker, self.app.run_relay):
+            yield
+
+    async def wait_for_runs(self, count: int = 3) -> None:
+        """Wait for further runs, and check that each time has had exactly one."""
+        count += len(self.runs)
+        await eventually(lambda: len(self.runs) >= count, describe=lambda: f"runs: {self.runs}")
+        assert self.runs == list(range(self.runs[0], self.runs[-1] + 1, 2))
