@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from reliamq.deployment.declarations.extension import DeclarationsExtension
@@ -60,8 +61,8 @@ class Features:
         self.extensions: list[Extension] = []
         self.schedules = ScheduleExtension(app, schedules)
         self.schedule_owners = ScheduleOwners(app, schedules, self.schedules.move)
-        self.history = HistoryExtension(app)
         self.relays = RelayExtension(app)
+        self.history = HistoryExtension(replace(app, opened=self.relays.opened_for_resending))
         migration = MigrationExtension(app)
 
         self.add(self.schedule_owners)

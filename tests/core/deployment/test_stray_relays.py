@@ -130,6 +130,20 @@ class TestAnUnrelatedBroker:
             await anyio.sleep(60)
         assert await pending_and_kept(shop) == (1, 1)
 
+    async def test_a_replay_sends_nothing_to_it(self, tmp_path):
+        staging = production(tmp_path, broker=broker_in(tmp_path, "staging"))
+        async with relaying(production(tmp_path)) as shop:
+            await shop.add([1])
+            await shop.wait_until_sent()
+            await staging.start()
+
+            async with staging.app.outbox_store() as store:
+                with pytest.raises(ConfigurationError, match="nothing was sent"):
+                    await store.replay(since=timedelta(hours=1), group="billing", allow_repeats=True)
+
+            await staging.work()
+        assert staging.handled == []
+
     async def test_a_running_laptop_stops_sending_when_production_starts(self, tmp_path):
         async with relaying(service(tmp_path, broker=broker_in(tmp_path, "laptop"))) as laptop:
             assert not is_waiting(laptop)

@@ -83,8 +83,8 @@ class Comparison:
             "this process's broker",
             "another server at the same URL" if conflict.has_same_url else "unrelated",
             conflict.url,
-            "The database has relays with the production profile. Their consumers would never receive the messages "
-            "that this process sends, so its relay waits.",
+            "The database's production relays use another broker. Their consumers would never receive the messages "
+            "that this process sends, so it leaves the outbox alone.",
             fix,
         )
 

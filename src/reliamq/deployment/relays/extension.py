@@ -8,6 +8,7 @@ from weakref import WeakKeyDictionary
 
 from reliamq.extensions import AppContext, Extension
 from reliamq.maintenance import Job
+from reliamq.spi import ConfigurationError
 from reliamq.stores import Databases
 
 __all__ = ["RelayExtension"]
@@ -37,3 +38,16 @@ class RelayExtension(Extension):
 
     def relay_jobs(self, databases: Databases) -> Iterable[Job]:
         return self._jobs[databases]
+
+    @asynccontextmanager
+    async def opened_for_resending(self) -> AsyncIterator[None]:
+        """Open the application for a repair, a replay or a backfill, unless its relay would have to wait."""
+        async with self._app.maintenance.databases() as databases:
+            if databases.has_outbox:
+                from reliamq.deployment.relays.queries import find_unrelated_broker
+
+                if finding := await find_unrelated_broker(self._app, databases):
+                    raise ConfigurationError(f"nothing was sent. {finding.why} {finding.fix}")
+
+        async with self._app.opened():
+            yield
