@@ -70,6 +70,35 @@ groups:
           summary: Consumer lag or outbox backlog cannot be measured
           description: The broker or the database is unavailable or denies a permission, or no worker or relay is scraped.
 
+      - alert: ReliamqLagUnknown
+        expr: >-
+          max by (messaging_destination_name, messaging_consumer_group_name) (reliamq_group_members)
+          unless max by (messaging_destination_name, messaging_consumer_group_name) (reliamq_group_unfinished)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            The lag of group {{ $labels.messaging_consumer_group_name }} on
+            {{ $labels.messaging_destination_name }} is unknown
+          description: A partition or a queue does not answer, or the topic is on another broker. See reliamq status.
+
+      # Findings depend on the release and the settings, so these two keep the job. The delay outlasts a rolling deploy.
+      - alert: ReliamqFindings
+        expr: max by (job) (reliamq_findings{reliamq_severity=~"loses-messages|risks-messages"}) > 0
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: A deploy or a setting of {{ $labels.job }} puts messages at risk
+          description: Run reliamq status with the release and the settings of this job. It prints each finding with its fix.
+
+      - alert: ReliamqFindingsUnknown
+        expr: max by (job) (reliamq_findings{reliamq_severity="could-not-be-seen"}) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: The deployment of {{ $labels.job }} cannot be checked
+          description: A server is unavailable or denies a permission, so a finding would go unnoticed. See reliamq status.
+
       # The next four alerts need continuous reconciliation (the setting reconcile.every).
       - alert: ReliamqMessagesMissing
         expr: max by (reliamq_tenant) (reliamq_reconcile_missing) > 0

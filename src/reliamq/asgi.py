@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, MutableMapping
 from typing import Any
 
-from reliamq.app import Reliamq
+from reliamq.app import Internals, Reliamq, databases_of
+from reliamq.app.web_readiness import WebReadiness
 from reliamq.telemetry.pages import answer, health_pages, metrics_pages
 
 __all__ = ["Monitor"]
@@ -21,12 +22,18 @@ class Monitor:
     Args:
         app: The application to monitor.
         metrics: Whether to serve the `metrics` endpoint.
+        web: Whether this process serves requests, so that `readyz` passes while the database of its outbox answers,
+            and shows the problems of the worker, the relay and the broker as warnings. By default, that is so if `app`
+            is attached to a web framework. It has no effect without an outbox.
 
     Raises:
         ConfigurationError: `metrics` is true, and the `prometheus` extra is not installed.
     """
 
-    def __init__(self, app: Reliamq, *, metrics: bool = True) -> None:
+    def __init__(self, app: Reliamq, *, metrics: bool = True, web: bool | None = None) -> None:
+        self._app = app
+        self._web = web
+        self._web_readiness = WebReadiness(app)
         self._pages = {**health_pages(app.health), **(metrics_pages() if metrics else {})}
         app.health()  # the first call enables monitoring of the broker
 
@@ -43,8 +50,16 @@ class Monitor:
 
         # Servers differ in whether the path includes the mount point, so only its last segment is used
         endpoint = scope["path"].rstrip("/").rpartition("/")[2]
-        page = answer(self._pages, scope["method"], "/" + endpoint)
+        pages = self._pages
+        if endpoint == "readyz" and self._is_web_process():
+            health = await self._web_readiness.health()
+            pages = dict(health_pages(lambda: health))
+        page = answer(pages, scope["method"], "/" + endpoint)
 
         headers = [(b"content-type", page.content_type.encode()), (b"content-length", b"%d" % len(page.body))]
         await send({"type": "http.response.start", "status": page.status, "headers": headers})
         await send({"type": "http.response.body", "body": b"" if scope["method"] == "HEAD" else page.body})
+
+    def _is_web_process(self) -> bool:
+        serves_requests = Internals(self._app).is_attached if self._web is None else self._web
+        return serves_requests and databases_of(self._app).has_outbox

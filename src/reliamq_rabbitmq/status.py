@@ -115,7 +115,8 @@ class GroupStats:
         The broker reports a slow queue as empty and without consumers, so its counts alone may be wrong.
         """
         consumed = {partition for partition, queue in enumerate(self.queues) if queue.consumers}
-        return self.all_reported and self.partitions.keys() <= consumed
+        has_slow_queue = any(queue.may_have_timed_out for queue in self.queues)
+        return self.all_reported and self.partitions.keys() <= consumed and not has_slow_queue
 
 
 class RabbitmqStatus:
@@ -276,7 +277,7 @@ class RabbitmqStatus:
         dead = self._dead_letters
         inexact = {
             "unfinished": has_delayed_retries or not group.is_exact,
-            "oldest_seconds": group.unreported or not group.all_reported,
+            "oldest_seconds": group.unreported or not group.is_exact,
             "retrying": has_delayed_retries or group.unreported or not group.all_reported,
             "dead_letters": not dead.is_current,
             "members": not group.all_reported,

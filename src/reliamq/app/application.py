@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapp
 from contextlib import (
     AbstractAsyncContextManager,
     AbstractContextManager,
+    AsyncExitStack,
     asynccontextmanager,
     nullcontext,
 )
@@ -531,8 +532,16 @@ class Reliamq(Lifecycle):
         return [obstacle for extension in self._features.extensions for obstacle in extension.obstacles()]
 
     async def _poll_gauges(self, health: ComponentHealth) -> None:
-        gauges = [gauge for extension in self._features.extensions for gauge in extension.gauges(self.settings)]
-        await poll_gauges(brokers_of(self.backend), self.specs(), databases_of(self), self._maintenance, health, gauges)
+        extensions = self._features.extensions
+        gauges = [gauge for extension in extensions for gauge in extension.gauges(self.settings)]
+        checks = [extension.status for extension in extensions if extension.has_findings]
+
+        async with AsyncExitStack() as stack:
+            for extension in extensions:
+                await stack.enter_async_context(extension.watching())
+
+            brokers = brokers_of(self.backend)
+            await poll_gauges(brokers, self.specs(), databases_of(self), self._maintenance, health, gauges, checks)
 
 
 @asynccontextmanager

@@ -21,6 +21,7 @@ from reliamq.cli.arguments import Json, Target
 from reliamq.cli.runner import run_async
 from reliamq.cli.terminal import escape_controls, fail, print_notice
 from reliamq.monitoring import SagaStatus
+from reliamq.monitoring.findings import known_lag, stops_consuming
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.polling import poll
 from reliamq.runtime.text import visible
@@ -102,6 +103,9 @@ def _parse_max_age(text: str) -> float:
 
 def _age_violations(snapshot: Status, limit: float) -> Iterator[str]:
     """Yield a line for each group or outbox that has, or may have, a message older than `limit` seconds."""
+    for finding in filter(stops_consuming, snapshot.findings):
+        yield f"{finding.subject}: this application receives none of its messages, so they may be too old"
+
     for group in snapshot.groups or ():
         subject = f"topic '{group.topic}', group '{group.group}'"
         age = group.oldest_seconds or 0
@@ -129,7 +133,7 @@ def _age_violations(snapshot: Status, limit: float) -> Iterator[str]:
 
 
 def _as_json(snapshot: Status) -> dict[str, object]:
-    groups = [{**asdict(group), "estimates": sorted(group.estimates)} for group in snapshot.groups or ()]
+    groups = [_group_as_json(group) for group in snapshot.groups or ()]
     document: dict[str, object] = {
         "time": datetime.now(UTC).isoformat(timespec="seconds"),
         "groups": None if snapshot.groups is None else groups,
@@ -156,6 +160,11 @@ def _as_json(snapshot: Status) -> dict[str, object]:
     if snapshot.migration is not None:
         document["migration"] = {**asdict(snapshot.migration), "is_complete": snapshot.migration.is_complete}
     return document
+
+
+def _group_as_json(group: GroupStatus) -> dict[str, object]:
+    unknown = {"is_lag_unknown": True} if known_lag(group) is None else {}
+    return {**asdict(group), "estimates": sorted(group.estimates), **unknown}
 
 
 def _pauses_as_json(paused: Mapping[str, Paused]) -> dict[str, object]:
@@ -255,7 +264,7 @@ def _group_row(group: GroupStatus) -> tuple[str, ...]:
     return (
         group.topic,
         group.group,
-        cell("unfinished", f"{group.unfinished:,}"),
+        cell("unfinished", None if known_lag(group) is None else f"{group.unfinished:,}"),
         cell("oldest_seconds", None if group.oldest_seconds is None else _format_age(group.oldest_seconds), "-"),
         cell("retrying", f"{group.retrying:,}"),
         cell("dead_letters", None if group.dead_letters is None else f"{group.dead_letters:,}"),

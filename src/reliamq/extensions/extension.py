@@ -25,6 +25,9 @@ __all__ = ["Extension"]
 class Extension:
     """A feature that plugs into an application. Every hook is optional."""
 
+    has_findings = True
+    """Whether `status` may add findings. The gauges and the dashboard then call it too, without the backlog."""
+
     # --- declarations ----------------------------------------------------------------------------------------------
 
     def tables(self, settings: TableSettings) -> Sequence[Table]:
@@ -115,6 +118,10 @@ class Extension:
     async def status(self, status: Status, databases: Databases) -> Status:
         """Return a copy of `status` with the feature's fields. An error reaches the caller of `Reliamq.status`."""
         return status
+
+    def watching(self) -> AbstractAsyncContextManager[object]:
+        """Return a context manager that stays entered while gauges are polled. The application may be closed."""
+        return nullcontext()
 
     def gauges(self, settings: Settings) -> Sequence[DatabaseGauges]:
         """Return the gauges to poll from each database while metrics are being collected."""

@@ -17,10 +17,11 @@ import anyio
 
 from reliamq.brokers import Brokers, open_group_reader
 from reliamq.maintenance import Job, JobRun, MaintenanceRunner
+from reliamq.monitoring.findings import StatusHook, count_by_severity, known_lag, mark_cut_off, read_findings
 from reliamq.monitoring.status import count_outbox
 from reliamq.runtime.polling import poll
 from reliamq.settings import TableSettings
-from reliamq.spi import GroupStatus, NotPermitted, TopicSpec
+from reliamq.spi import Finding, GroupStatus, NotPermitted, TopicSpec
 from reliamq.spi._open_files import EXHAUSTED, name_exhaustion
 from reliamq.stores import Databases
 from reliamq.telemetry import names
@@ -41,6 +42,7 @@ POLL_INTERVAL_SECONDS = 10.0
 RETRY_SECONDS = 2.0
 DENIED_RETRY_SECONDS = 60.0
 MAX_DELAY_SECONDS = 300.0
+FINDINGS_SECONDS = 60.0
 
 OUTBOX_DELAY_FACTOR = 20
 """To spare a slow database, the delay after counting the outbox is at least this multiple of the count's duration."""
@@ -78,6 +80,7 @@ async def poll_gauges(
     maintenance: MaintenanceRunner,
     health: ComponentHealth,
     feature_gauges: Sequence[DatabaseGauges],
+    checks: Sequence[StatusHook],
 ) -> None:
     """Keep the gauges up to date until cancelled. Errors are logged.
 
@@ -88,22 +91,28 @@ async def poll_gauges(
         maintenance: Runs the jobs that read them. Brokers are polled separately, because readiness depends on them.
         health: Records whether any broker responds.
         feature_gauges: The gauges of its features.
+        checks: The hooks that add findings to its status.
     """
     has_gauges = metrics_registry.enabled and databases.has_outbox
     tables = [_outbox_gauges(databases.settings.tables), *feature_gauges] if has_gauges else []
     jobs = [Job(table.job, partial(_read_databases, table), every=POLL_INTERVAL_SECONDS) for table in tables]
 
+    by_broker = brokers.split(specs)
+    gauges = _BrokerGauges(by_broker, health)
+    if metrics_registry.enabled:
+        jobs.append(Job("finding-gauges", partial(_count_findings, checks, specs, gauges), every=FINDINGS_SECONDS))
+
     try:
         async with maintenance.sharing_connections(), maintenance.running(jobs), anyio.create_task_group() as tasks:
-            by_broker = brokers.split(specs)
-            gauges = _BrokerGauges(by_broker, health)
             for name, (backend, broker_specs) in by_broker.items():
                 source = "the broker" if name is None else f"broker '{name}'"
                 connect = partial(open_group_reader, backend, broker_specs, select=_needed_topics)
                 tasks.start_soon(poll_source, source, connect, partial(gauges.update, name), 0)
             await anyio.sleep_forever()
     finally:
-        metrics_registry.replace([*BROKER_METRICS, *(metric for table in tables for metric in table.metrics)], ())
+        metrics_registry.replace(
+            [names.FINDINGS, *BROKER_METRICS, *(metric for table in tables for metric in table.metrics)], ()
+        )
 
 
 def _needed_topics(specs: Sequence[TopicSpec]) -> Sequence[TopicSpec]:
@@ -175,7 +184,8 @@ class _BrokerGauges:
     def __init__(self, brokers: Iterable[str | None], health: ComponentHealth) -> None:
         self._health = health
         self._failures = dict.fromkeys(brokers, 0)
-        self._gauges: dict[str | None, list[Gauge]] = {}
+        self._results: dict[str | None, Sequence[GroupStatus] | Exception] = {}
+        self._findings: Sequence[Finding] = ()
 
     def update(self, broker: str | None, result: Sequence[GroupStatus] | Exception | None) -> None:
         # A broker that denies access is still up
@@ -188,27 +198,52 @@ class _BrokerGauges:
             self._health.problem = EXHAUSTED if EXHAUSTED in name_exhaustion(str(result)) else "it does not answer"
 
         if result is not None:
-            self._gauges[broker] = _broker_gauges(result, () if broker is None else ((BROKER_LABEL, broker),))
-            metrics_registry.replace(BROKER_METRICS, [gauge for gauges in self._gauges.values() for gauge in gauges])
+            self._results[broker] = result
+            self._publish()
 
+    def apply(self, findings: Sequence[Finding]) -> None:
+        """Leave out the lag that these findings show to be unknown."""
+        self._findings = findings
+        self._publish()
 
-def _broker_gauges(result: Sequence[GroupStatus] | Exception, labels: Labels) -> list[Gauge]:
-    if isinstance(result, Exception):
-        return [(names.BROKER_UP, labels, 0)]
-    return [(names.BROKER_UP, labels, 1), *(gauge for status in result for gauge in _group_gauges(status))]
+    def _publish(self) -> None:
+        gauges: list[Gauge] = []
+        for broker, result in self._results.items():
+            labels: Labels = () if broker is None else ((BROKER_LABEL, broker),)
+            gauges.append((names.BROKER_UP, labels, 0 if isinstance(result, Exception) else 1))
+            if not isinstance(result, Exception):
+                gauges += [gauge for status in mark_cut_off(result, self._findings) for gauge in _group_gauges(status)]
+
+        metrics_registry.replace(BROKER_METRICS, gauges)
 
 
 def _group_gauges(status: GroupStatus) -> list[Gauge]:
     """Return the gauges of a group whose values are known."""
     labels = ((names.TOPIC, status.topic), (names.GROUP, status.group))
     values = {
-        names.UNFINISHED: status.unfinished,
+        names.UNFINISHED: known_lag(status),
         names.GROUP_AGE: status.oldest_seconds if "oldest_seconds" in status.estimates else status.oldest_seconds or 0,
         names.RETRYING: status.retrying,
         names.MEMBERS: len(status.members),
         names.DEAD_LETTERS: status.dead_letters,
     }
     return [(metric, labels, value) for metric, value in values.items() if value is not None]
+
+
+async def _count_findings(
+    checks: Sequence[StatusHook], specs: Sequence[TopicSpec], broker_gauges: _BrokerGauges, run: JobRun
+) -> float:
+    started_at = time.monotonic()
+    findings = None  # for a run that fails or is cancelled
+    try:
+        findings = (await read_findings(checks, specs, run.databases)).findings
+        broker_gauges.apply(findings)
+    finally:
+        counts = count_by_severity(findings).items()
+        gauges = [(names.FINDINGS, ((names.SEVERITY, severity.value),), count) for severity, count in counts]
+        metrics_registry.replace([names.FINDINGS], gauges)
+
+    return min(max(FINDINGS_SECONDS, OUTBOX_DELAY_FACTOR * (time.monotonic() - started_at)), MAX_DELAY_SECONDS)
 
 
 async def _read_databases(gauges: DatabaseGauges, run: JobRun) -> float:

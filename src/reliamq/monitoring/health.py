@@ -16,7 +16,9 @@ from reliamq.telemetry import otel
 from reliamq.telemetry.health import HEARTBEAT_SECONDS, LIVENESS_TIMEOUT, ComponentHealth, Health
 from reliamq.telemetry.registry import metrics_registry
 
-__all__ = ["HealthMonitor"]
+__all__ = ["NOT_STARTED", "HealthMonitor"]
+
+NOT_STARTED = "nothing has started yet"
 
 
 class HealthMonitor:
@@ -58,7 +60,7 @@ class HealthMonitor:
             not_ready = [reason for component in components for reason in component.why_not_ready()]
             not_ready += dict.fromkeys(self._get_obstacles())
         else:
-            not_ready = ["nothing has started yet"]
+            not_ready = [NOT_STARTED]
 
         return Health(
             tuple(not_live), (*not_live, *not_ready), started=bool(heartbeats), warnings=tuple(self._get_warnings())

@@ -44,7 +44,8 @@ class GroupStatus:
         dead_letters: The number of the group's dead letters, or None if it is unknown.
         members: The current consumers of the group.
         estimates: The names of the fields whose values are approximate. An estimate of `unfinished` must become exact
-            for a small backlog that no longer changes.
+            for a small backlog that no longer changes. If part of the backlog could not be read, this names both
+            `unfinished` and `oldest_seconds`, and a lag of 0 then means unknown.
     """
 
     topic: str

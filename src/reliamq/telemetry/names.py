@@ -19,6 +19,7 @@ TYPE = "reliamq.message.type"
 OUTCOME = "reliamq.outcome"
 TENANT = "reliamq.tenant"
 SAGA = "reliamq.saga"
+SEVERITY = "reliamq.severity"
 # These two attributes appear only on spans
 MESSAGE_ID = "messaging.message.id"
 ATTEMPT = "reliamq.attempt"
@@ -95,6 +96,7 @@ VERIFIED_UNTIL = Metric(
     "reliamq.reconcile.verified_until", "gauge", "s", "Unix time before which no message is missing, pending or unknown"
 )
 LAST_CHECK = Metric("reliamq.reconcile.last_check", "gauge", "s", "Unix time of the last reconciliation; 0 if unknown")
+FINDINGS = Metric("reliamq.findings", "gauge", "{finding}", "Findings of the status, by severity")
 OPEN_SAGAS = Metric("reliamq.saga.open", "gauge", "{instance}", "Instances of a saga that have not completed")
 SAGA_AGE = Metric("reliamq.saga.oldest.age", "gauge", "s", "Age of a saga's oldest open instance; 0 if none")
 

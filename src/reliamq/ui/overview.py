@@ -9,6 +9,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcon
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import partial
+from itertools import chain
 from typing import Any
 
 import anyio
@@ -18,7 +19,6 @@ from reliamq.brokers import brokers_of
 from reliamq.brokers.groups import UncheckedGroup, find_other_groups
 from reliamq.deployment.migration.extension import MigrationExtension
 from reliamq.deployment.registry.service import service_name
-from reliamq.deployment.state.extension import DeploymentStateExtension
 from reliamq.history.results import ReconciliationStatus
 from reliamq.monitoring import (
     MigrationStatus,
@@ -29,6 +29,7 @@ from reliamq.monitoring import (
     poll_source,
     total_status,
 )
+from reliamq.monitoring.findings import known_lag, mark_cut_off, read_findings
 from reliamq.operations.audit import audit_all
 from reliamq.runtime.polling import poll
 from reliamq.spi import Finding, GroupStatus, OutboxStatus, Severity
@@ -79,6 +80,10 @@ class GroupRow:
     has_handlers: bool
     is_undeclared: bool
 
+    @property
+    def lag(self) -> int | None:
+        return None if self.status is None else known_lag(self.status)
+
 
 @dataclass(frozen=True, slots=True)
 class Sample:
@@ -91,7 +96,7 @@ class Sample:
 
     @classmethod
     def of(cls, rows: Sequence[GroupRow], outbox: OutboxStatus | None) -> Sample:
-        lag = _sum_if_known([row.status.unfinished if row.status else None for row in rows])
+        lag = _sum_if_known([row.lag for row in rows])
         dead_letters = _sum_if_known([row.status.dead_letters if row.status else None for row in rows])
         return cls(datetime.now(UTC), lag, dead_letters, outbox.waiting if outbox else None)
 
@@ -110,7 +115,7 @@ class GroupSample:
 
     @classmethod
     def of(cls, status: GroupStatus | None, at: datetime) -> GroupSample:
-        if status is None:
+        if status is None or known_lag(status) is None:
             return cls(at, None, None)
         return cls(at, status.unfinished, status.oldest_seconds if status.unfinished else 0)
 
@@ -287,7 +292,8 @@ class OverviewPoller:
     def _group_rows(self) -> list[GroupRow]:
         responses = [result for result in self._broker_results().values() if isinstance(result, Sequence)]
         all_responded = len(responses) == len(self._sources.keys() - set(OTHER_SOURCES))
-        statuses = {(status.topic, status.group): status for response in responses for status in response}
+        groups = mark_cut_off(chain.from_iterable(responses), self._deployment_status().findings)
+        statuses = {(status.topic, status.group): status for status in groups}
         pauses = self._results.get(PAUSES)
         own_groups = {handler.group for handler in self._app.handlers}
 
@@ -339,12 +345,11 @@ class OverviewPoller:
 
 async def _read_deployment(app: Reliamq) -> Status:
     """Return a status that has only the fields `findings` and `migration`."""
-    status = Status(None, (), None)
+    extensions = [
+        each for each in Internals(app).extensions if each.has_findings or isinstance(each, MigrationExtension)
+    ]
     async with databases_of(app) as databases:
-        for extension in Internals(app).extensions:
-            if isinstance(extension, DeploymentStateExtension | MigrationExtension):
-                status = await extension.status(status, databases)
-    return status
+        return await read_findings([extension.status for extension in extensions], app.specs(), databases)
 
 
 @asynccontextmanager

@@ -58,7 +58,7 @@ async def test_a_worker_on_the_broker_that_its_topic_has_left_is_not_ready(broke
 async def test_a_release_with_fewer_partitions_uses_all_of_them(broker: Broker, tmp_path: Path) -> None:
     def release(partitions: int) -> Service:
         topic = {"partitions": partitions}
-        return Service(tmp_path, broker=broker.url, durability="development", topic=topic).handle("billing")
+        return Service(tmp_path, broker=broker.url_with(), durability="development", topic=topic).handle("billing")
 
     old = release(2)
     new = release(5)

@@ -21,3 +21,24 @@ tests:
     alert_rule_test:
       - {alertname: ReliamqMessagesUnknown, eval_time: 10m, exp_alerts: []}
       - {alertname: ReliamqMessagesUnknown, eval_time: 23m, exp_alerts: []}
+
+  - interval: 1m
+    input_series:
+      - {series: 'reliamq_findings{job="rolled-back", reliamq_severity="risks-messages"}', values: 1+0x20}
+      - {series: 'reliamq_findings{job="deploying", reliamq_severity="risks-messages"}', values: 0+0x12 1+0x7}
+      - {series: 'reliamq_findings{job="healthy", reliamq_severity="risks-messages"}', values: 0+0x20}
+      - {series: 'reliamq_findings{job="healthy", reliamq_severity="accepted"}', values: 1+0x20}
+      - {series: 'reliamq_findings{job="healthy", reliamq_severity="note"}', values: 1+0x20}
+      - {series: 'reliamq_findings{job="denied", reliamq_severity="could-not-be-seen"}', values: 1+0x20}
+      - {series: 'reliamq_group_members{messaging_consumer_group_name="unread"}', values: 1+0x20}
+      - {series: 'reliamq_group_members{messaging_consumer_group_name="idle"}', values: 1+0x20}
+      - {series: 'reliamq_group_unfinished{messaging_consumer_group_name="idle"}', values: 0+0x20}
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertname=~"ReliamqFindings.*", alertstate="firing"})
+        eval_time: 18m
+        exp_samples:
+          - {labels: '{alertname="ReliamqFindings", job="rolled-back"}', value: 1}
+          - {labels: '{alertname="ReliamqFindingsUnknown", job="denied"}', value: 1}
+      - expr: count by (messaging_consumer_group_name) (ALERTS{alertname="ReliamqLagUnknown", alertstate="firing"})
+        eval_time: 18m
+        exp_samples: [{labels: '{messaging_consumer_group_name="unread"}', value: 1}]

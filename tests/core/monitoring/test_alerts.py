@@ -10,7 +10,7 @@ from tests.support.timeouts import TIMEOUT_SECONDS
 
 
 @pytest.mark.full
-def test_lasting_unknown_messages_fire_an_alert_and_passing_ones_do_not() -> None:
+def test_lasting_problems_fire_an_alert_and_passing_ones_do_not() -> None:
     command = [system_program("promtool", "prometheus"), "test", "rules", Path(__file__).with_name("alert_cases.yml")]
 
     done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_SECONDS, check=False)

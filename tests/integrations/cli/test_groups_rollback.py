@@ -20,6 +20,8 @@ from tests.integrations.cli.rolling_back import (
     roll_back_a_removal,
     roll_back_a_rename,
 )
+from tests.integrations.ui.conftest import operator_client, poll_page
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("_unhurried_history")]
 
@@ -176,3 +178,34 @@ async def test_a_group_that_was_renamed_and_then_removed_comes_back_in_two_steps
 
     await old.work()
     assert handled(old) == ["3", "4"]
+
+
+@pytest.mark.full
+async def test_the_dashboard_shows_the_command_and_refuses_to_resume(release) -> None:
+    await rename(release)
+    old = release("old")
+    assert "receives none of its messages" in (await reliamq(old, "status --max-age 1h", code=1)).stderr
+
+    async with operator_client(old.app) as client:
+        overview = await poll_page(client, "/", lambda page: page["deployment"])
+        response = await client.post("/resume", json={"group": "old"})
+
+    assert response.status_code == 400
+    assert command_in(response.text) == command_in(overview["deployment"]) == "groups rename new old"
+
+
+@pytest.mark.full
+async def test_a_migration_keeps_the_record_of_a_rename(release, tmp_path) -> None:
+    await rename(release)
+    url = f"embedded:///{tmp_path}/next.db"
+    brokers = {"broker": url, "previous_broker": f"embedded:///{tmp_path}/broker.db"}
+    assert "Deploy 'new' again" in await refusal_of(Service(tmp_path, **brokers).handle("old"), "old")
+
+    async def has_moved() -> bool:
+        return (await new.app.status()).migration.is_complete
+
+    new = Service(tmp_path, **brokers).handle("new")
+    async with new.running(new.app.run_worker):
+        await eventually(has_moved, 180)
+
+    assert command_in(await refusal_of(Service(tmp_path, broker=url).handle("old"), "old")) == "groups rename new old"

@@ -39,6 +39,8 @@ FIRST_READ_SECONDS = 5.0
 class MigrationExtension(Extension):
     """Makes every process follow the routes of its topics, and lets workers and relays advance a migration."""
 
+    has_findings = False
+
     def __init__(self, app: AppContext) -> None:
         self._app = app
         self.sessions = Sessions(self._identify)
@@ -151,6 +153,16 @@ class MigrationExtension(Extension):
         admission = GroupAdmission(session, worker, [key for key in worker.groups if key[0] in topics])
         admission.update()
         return Supervisor(session, worker.resubscribe, admission)
+
+    @asynccontextmanager
+    async def watching(self) -> AsyncIterator[None]:
+        """Let the checks share one connection to the metadata, also in a process without a worker or a relay."""
+        async with AsyncExitStack() as stack:
+            for backend in filter(has_metadata, brokers_of(self._app.get_backend()).backends()):
+                session = await stack.enter_async_context(self.sessions.use(backend))
+                session.serve()
+                stack.enter_context(session.shared_with_jobs(backend))
+            yield
 
     def obstacles(self) -> Sequence[str]:
         return [obstacle for supervisor in self._supervisors.copy() for obstacle in supervisor.obstacles()]

@@ -76,19 +76,23 @@ class Session:
         self._heartbeats: list[Heartbeat] = []
         self._has_heartbeats = asyncio.Event()
         self._tasks: list[asyncio.Task[None]] = []
+        self.is_started = False
 
-    @property
-    def is_started(self) -> bool:
-        return bool(self._tasks)
+    def serve(self) -> None:
+        """Answer requests, without polling or registering. The first request connects."""
+        if not self._tasks:
+            for watcher in self.watchers:
+                self._start(watcher.serve())
 
     def start(self) -> None:
         """Connect in the background. Further calls have no effect."""
         if self.is_started:
             return
 
+        self.is_started = True
+        self.serve()
         for watcher in self.watchers:
             partner = next((other for other in self.watchers if other is not watcher), None)
-            self._start(watcher.serve())
             self._start(watcher.poll())
             if partner is not None:
                 self._start(poll(partial(_read_identity, watcher), IDENTITY_SECONDS, _retry_identity))
@@ -102,7 +106,7 @@ class Session:
 
     @contextmanager
     def shared_with_jobs(self, backend: Backend) -> Iterator[None]:
-        """Let this started session answer `read_current_snapshot` for the members of `backend` during the block."""
+        """Let this serving session answer `read_current_snapshot` for the members of `backend` during the block."""
         loop = asyncio.get_running_loop()
         keys = [(loop, id(member)) for member in members_of(backend)]
         block = object()

@@ -14,6 +14,7 @@ from weakref import WeakKeyDictionary
 from reliamq.brokers import TopicPublisher
 from reliamq.brokers.groups import list_groups
 from reliamq.brokers.single import SingleBroker
+from reliamq.deployment.state.checks.partitions import PartitionCheck
 from reliamq.deployment.state.checks.renames import RenamedSaga, check_for_renames
 from reliamq.deployment.state.checks.sharing import SharingDetector
 from reliamq.deployment.state.checks.starts import describe_ignored_start, groups_from_latest, record_start_positions
@@ -24,6 +25,7 @@ from reliamq.deployment.state.relaying import RestoringPublisher
 from reliamq.extensions import AppContext, Extension, WorkerContext
 from reliamq.maintenance import Job
 from reliamq.monitoring import Status
+from reliamq.monitoring.findings import mark_cut_off
 from reliamq.parts._acceptance import apply_acceptance
 from reliamq.runtime.errors import summarize_error
 from reliamq.settings import Settings
@@ -48,6 +50,7 @@ class DeploymentStateExtension(Extension):
     def __init__(self, app: AppContext) -> None:
         self._app = app
         self._monitor: StateMonitor | None = None
+        self._partitions = PartitionCheck()
         self._cached_findings = WeakKeyDictionary[Databases, tuple[float, Sequence[Finding]]]()
 
     # --- opening ---------------------------------------------------------------------------------------------------
@@ -183,14 +186,15 @@ class DeploymentStateExtension(Extension):
             layout = Layout(self._app)
             layout.brokers = [broker for broker in layout.brokers if (broker.name or DEFAULT_BROKER) not in status.away]
             findings = (
-                tuple(await run_checks(layout, databases, status.paused or {}, with_partitions=True))
+                tuple(await run_checks(layout, databases, status.paused or {}, self._partitions))
                 if layout.brokers
                 else ()
             )
             self._cached_findings[databases] = (time.monotonic(), findings)
 
         findings = apply_acceptance(findings, self._app.get_settings().accepted_findings)
-        return replace(status, findings=(*status.findings, *findings))
+        groups = status.groups and mark_cut_off(status.groups, findings)
+        return replace(status, groups=groups, findings=(*status.findings, *findings))
 
     async def audit(self, settings: Settings) -> Sequence[Finding]:
         layout = Layout(self._app)
@@ -198,4 +202,4 @@ class DeploymentStateExtension(Extension):
             return ()
 
         async with self._app.create_databases() as databases:
-            return await run_checks(layout, databases, {}, with_partitions=False)
+            return await run_checks(layout, databases, {}, partitions=None)

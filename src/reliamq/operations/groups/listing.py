@@ -11,6 +11,7 @@ from reliamq.deployment.registry.entries import Registration
 from reliamq.group_catalog.queries import ServiceGroups, locally_recorded, services_running, services_with_handlers
 from reliamq.history.tracking.reader import DATABASE_ERRORS
 from reliamq.history.tracking.tracker import open_tracker
+from reliamq.monitoring.findings import known_lag
 from reliamq.operations.groups.inventory import Inventory, read_registrations
 from reliamq.runtime.errors import summarize_error
 from reliamq.spi import Backend, GroupStatus, ReliamqError
@@ -91,11 +92,11 @@ async def list_all_groups(inventory: Inventory, only_topic: str | None) -> Group
             await _list_broker(inventory, backend, its_topics, records, result)
 
     # With several brokers, each of them is asked for a former topic
-    found = {(entry.topic, entry.group) for entry in result.groups if entry.lag is not None}
+    found = {(entry.topic, entry.group) for entry in result.groups if entry.consumers is not None}
     entries = {
         (entry.topic, entry.group): entry
         for entry in result.groups
-        if entry.lag is not None or (entry.topic, entry.group) not in found
+        if entry.consumers is not None or (entry.topic, entry.group) not in found
     }
     return GroupList([entries[key] for key in sorted(entries)], list(dict.fromkeys(result.incomplete)))
 
@@ -157,7 +158,7 @@ def _entry(
     return GroupEntry(
         topic,
         group,
-        lag=None if status is None else status.unfinished,
+        lag=None if status is None else known_lag(status),
         dead_letters=None if status is None else status.dead_letters,
         consumers=None if status is None else len(status.members),
         run_by=run_by,

@@ -8,6 +8,7 @@ from reliamq.deployment.migration.moved import describe_settings
 from reliamq.deployment.registry.entries import Phase
 from reliamq.deployment.state.checks.former_brokers import read_routes
 from reliamq.deployment.state.layout import Layout
+from reliamq.monitoring.findings import MOVED
 from reliamq.spi import Finding, Severity
 
 __all__ = ["find_moved_topics"]
@@ -28,7 +29,5 @@ async def find_moved_topics(layout: Layout) -> Sequence[Finding]:
             if (route := snapshot.route_of(spec.name)) is not None and route.phase == Phase.CLOSED:
                 subject = f"topic {spec.name}"
                 fix = f"Set {describe_settings(route, backend.url, snapshot)}"
-                findings.append(
-                    Finding(Severity.RISKS, subject, "its broker", route.successor_url, backend.url, WHY, fix)
-                )
+                findings.append(Finding(Severity.RISKS, subject, MOVED, route.successor_url, backend.url, WHY, fix))
     return findings

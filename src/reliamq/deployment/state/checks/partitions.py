@@ -2,17 +2,38 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Sequence
+from math import inf
 
 from reliamq.deployment.state.layout import Layout
+from reliamq.runtime.client_cache import in_maintenance_job
 from reliamq.spi import AddsPartitions, Finding, NotPermitted, TopicSpec
 
-__all__ = ["find_ignored_partitions"]
+__all__ = ["PartitionCheck"]
 
 SETTING_NAMES = {"partitions", "shares"}
+RECHECK_SECONDS = 600.0
 
 
-async def find_ignored_partitions(layout: Layout) -> Sequence[Finding]:
+class PartitionCheck:
+    """Counting partitions needs a connection, and their number never falls. So a job rechecks only a finding."""
+
+    def __init__(self) -> None:
+        self._findings: Sequence[Finding] = ()
+        self._due_at = -inf
+
+    async def run(self, layout: Layout) -> Sequence[Finding]:
+        if not in_maintenance_job():
+            return await _find_ignored_partitions(layout)
+
+        if time.monotonic() >= self._due_at:
+            self._findings = await _find_ignored_partitions(layout)
+            self._due_at = time.monotonic() + RECHECK_SECONDS if self._findings else inf
+        return self._findings
+
+
+async def _find_ignored_partitions(layout: Layout) -> Sequence[Finding]:
     """Return the backends' findings about partitions. Only a topic whose number differs is audited."""
     findings: list[Finding] = []
     for broker in layout.brokers:

@@ -13,17 +13,16 @@ from reliamq.deployment.state.layout import Layout
 from reliamq.extensions import AppContext
 from reliamq.group_catalog import suspensions
 from reliamq.group_catalog.retirements import retirements_in
+from reliamq.monitoring.findings import SUSPENDED
 from reliamq.runtime.errors import summarize_error
 from reliamq.spi import ConfigurationError, Finding, ReliamqError, Severity
 from reliamq.stores.pauses import Paused
 
-__all__ = ["SUSPENDED", "check_resume", "find_retired_groups"]
+__all__ = ["check_resume", "find_retired_groups"]
 
 logger = logging.getLogger("reliamq.deployment")
 
 RESUME_TIMEOUT_SECONDS = 10.0
-SUSPENDED = "suspended"
-"""The `Finding.found` of a group whose workers wait."""
 
 
 async def find_retired_groups(layout: Layout, paused: Mapping[str, Paused]) -> Sequence[Finding]:

@@ -6,10 +6,11 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 
 from reliamq.brokers import open_group_reader
+from reliamq.deployment.state.checks.former_brokers import read_routes
 from reliamq.deployment.state.layout import ConfiguredBroker, Layout
 from reliamq.group_catalog.queries import own_groups
-from reliamq.group_catalog.tags import GroupTags, change_tags, read_tags
-from reliamq.spi import ConfigurationError, Finding, GroupListing, KeepsCheckpoints, KeepsMetadata, Severity
+from reliamq.group_catalog.tags import BrokerTags, GroupTags, change_tags, read_tags
+from reliamq.spi import Finding, GroupListing, KeepsCheckpoints, KeepsMetadata, Severity
 from reliamq.stores.progress_table.deployment_state import DeploymentState
 from reliamq.topics.groups import GroupKey
 
@@ -79,10 +80,7 @@ async def find_ignored_starts(layout: Layout) -> Sequence[GroupKey]:
     ignored: list[GroupKey] = []
     for broker in layout.brokers:
         if groups := groups_from_latest(broker):
-            try:
-                tags = await read_tags(broker.members[0])
-            except ConfigurationError:  # a user without this permission has written no tag either
-                continue
+            tags = BrokerTags((await read_routes(broker.members[0])).entries)
             ignored += [(topic, name) for topic, name in groups if tags.of(topic).started_latest.get(name) is False]
     return ignored
 

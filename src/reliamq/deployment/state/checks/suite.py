@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from reliamq.deployment.state.checks.former_brokers import describe_former_brokers, find_former_brokers
 from reliamq.deployment.state.checks.former_names import find_former_names
 from reliamq.deployment.state.checks.moved_topics import find_moved_topics
-from reliamq.deployment.state.checks.partitions import find_ignored_partitions
+from reliamq.deployment.state.checks.partitions import PartitionCheck
 from reliamq.deployment.state.checks.retired_groups import find_retired_groups
 from reliamq.deployment.state.checks.sharing import find_shared_groups
 from reliamq.deployment.state.checks.starts import describe_ignored_start, find_ignored_starts
@@ -28,7 +28,7 @@ Check = Callable[[], Awaitable[Sequence[Finding]]]
 
 
 async def run_checks(
-    layout: Layout, databases: Databases, paused: Mapping[str, Paused], *, with_partitions: bool
+    layout: Layout, databases: Databases, paused: Mapping[str, Paused], partitions: PartitionCheck | None
 ) -> Sequence[Finding]:
     """Return all findings. A check that fails becomes a finding too.
 
@@ -36,7 +36,7 @@ async def run_checks(
         layout: The application.
         databases: Its databases.
         paused: Its paused groups, as far as they are known.
-        with_partitions: Whether to include the findings about partitions, which the audit of a broker has already.
+        partitions: None to leave out the findings about partitions, which the audit of a broker has already.
     """
     state = DeploymentState()
 
@@ -65,8 +65,8 @@ async def run_checks(
     checks["moved topics"] = lambda: find_moved_topics(layout)
     checks["retired groups"] = lambda: find_retired_groups(layout, paused)
     checks["start positions"] = check_starts
-    if with_partitions:
-        checks["partitions"] = lambda: find_ignored_partitions(layout)
+    if partitions is not None:
+        checks["partitions"] = lambda: partitions.run(layout)
 
     return await _run_in_order(checks)
 
