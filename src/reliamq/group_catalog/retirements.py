@@ -13,6 +13,7 @@ from dataclasses import asdict, dataclass, replace
 from hashlib import blake2b
 from typing import Any
 
+from reliamq.group_catalog.tags import BrokerTags
 from reliamq.spi import Backend, KeepsMetadata, MetadataEntry
 
 __all__ = [
@@ -52,10 +53,20 @@ Retirements = dict[str, Retirement]
 """The retired groups of a topic, by name."""
 
 
-def retirements_in(brokers: Iterable[Entries], topic: str) -> Retirements:
+def retirements_in(brokers: Sequence[Entries], topic: str) -> Retirements:
     """Return the retired groups of a topic. Of the two brokers of a migration, the newer entry counts."""
-    groups = _newest(brokers, topic)["groups"]
-    return {name: Retirement(its["successor"], its["since"], its["has_moved"]) for name, its in groups.items()}
+    stored = _newest(brokers, topic)
+    outdated = {  # version 0.3 has deleted these since, probably to rename them back
+        name
+        for tags in (BrokerTags(entries).of(topic) for entries in brokers if stored["groups"])
+        for name, removed_at in tags.removed.items()
+        if removed_at > stored["written_at"] and name not in tags.recorded
+    }
+    return {
+        name: Retirement(its["successor"], its["since"], its["has_moved"])
+        for name, its in stored["groups"].items()
+        if its["successor"] not in outdated
+    }
 
 
 def record_rename(old: str, new: str, retirements: Retirements) -> None:

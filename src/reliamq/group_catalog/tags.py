@@ -22,15 +22,18 @@ class GroupTags:
     Attributes:
         removed: When each group was last deleted on purpose, as Unix time.
         started_latest: For each group that is declared with `start="latest"`, whether that has taken effect.
+        recorded: The groups in `removed` whose command has also updated `retirements`. Version 0.3 erases this.
     """
 
     removed: dict[str, float] = field(default_factory=dict)
     started_latest: dict[str, bool] = field(default_factory=dict)
+    recorded: list[str] = field(default_factory=list)
 
     def remove(self, group: str, now: float) -> None:
         self.started_latest.pop(group, None)
         self.removed.pop(group, None)
         self.removed = dict([*self.removed.items(), (group, now)][-MAX_REMOVED:])
+        self.recorded = sorted(self.removed.keys() & {*self.recorded, group})
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +45,7 @@ class BrokerTags:
     def of(self, topic: str) -> GroupTags:
         entry = self.entries.get(_entry_name(topic))
         stored = {} if entry is None else json.loads(entry.value)
-        return GroupTags(stored.get("removed", {}), stored.get("started_latest", {}))
+        return GroupTags(stored.get("removed", {}), stored.get("started_latest", {}), stored.get("recorded", []))
 
 
 async def read_tags(backend: Backend) -> BrokerTags:

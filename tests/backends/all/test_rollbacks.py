@@ -61,7 +61,7 @@ async def test_a_release_with_fewer_partitions_uses_all_of_them(broker: Broker, 
         return Service(tmp_path, broker=broker.url_with(), durability="development", topic=topic).handle("billing")
 
     old = release(2)
-    new = release(5)
+    new = release(4)
     await old.start()
     await reliamq(new, "repartition orders --yes", code=0 if isinstance(new.app.backend, AddsPartitions) else 2)
 

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from datetime import timedelta
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
 from reliamq import GroupSpec
+from reliamq.group_catalog import tags
 from reliamq.operations.groups import transfer
 from tests.core.history.reconciling import Service
 from tests.integrations.cli.grouping import handled, reliamq, settle_dead_letter
@@ -209,3 +211,16 @@ async def test_a_migration_keeps_the_record_of_a_rename(release, tmp_path) -> No
         await eventually(has_moved, 180)
 
     assert command_in(await refusal_of(Service(tmp_path, broker=url).handle("old"), "old")) == "groups rename new old"
+
+
+@pytest.mark.full
+async def test_a_group_that_version_0_3_has_renamed_back_does_not_wait(release, monkeypatch) -> None:
+    await rename(release)
+    old = release("old")
+    monkeypatch.setattr("reliamq.operations.groups.rename.change_retirements", AsyncMock())
+    await reliamq(old, "groups rename new old --yes")
+    await tags.change_tags(old.app.backend, "orders", lambda stored: stored.recorded.clear())
+
+    await old.work()
+    assert handled(old) == ["3"]
+    assert "it was renamed" in await refusal_of(release("new"), "new")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -15,10 +16,13 @@ from reliamq.operations.groups import pauses
 from reliamq.operations.groups.inventory import Inventory, delete_group, read_dead_letters
 from reliamq.operations.groups.listing import read_records
 from reliamq.parts.paging import remove_from
+from reliamq.runtime.errors import summarize_error
 from reliamq.spi import Backend, ConfigurationError, DeadLetterRecord, GroupStatus
 from reliamq.spi.arguments import check_name
 
 __all__ = ["Remains", "Removal"]
+
+logger = logging.getLogger("reliamq.deployment")
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,4 +165,7 @@ class Removal:
         since = self._planned_at.timestamp() - (age or 0.0)
         members = members_of(remains.backend)
         retirement = Retirement(since=since, has_moved=len(members) > 1)
-        await change_retirements(members, remains.topic, lambda retired: retired.setdefault(self._group, retirement))
+        try:
+            await change_retirements(members, remains.topic, lambda known: known.setdefault(self._group, retirement))
+        except ConfigurationError as error:  # a removal needs no permission to write the metadata
+            logger.warning("after a rollback, '%s' would start as a new group: %s", self._group, summarize_error(error))

@@ -20,7 +20,6 @@ from reliamq.app import Internals
 from reliamq.deployment.state import forget_group
 from reliamq.group_catalog.journal import Step, discard_progress
 from reliamq.group_catalog.retirements import change_retirements, record_rename
-from reliamq.group_catalog.tags import read_tags
 from reliamq.handlers import Handler, IdempotencyKey
 from reliamq.handlers.handler import call_of
 from reliamq.operations.groups import pauses
@@ -93,7 +92,7 @@ class Rename:
         paused = (await pauses.read_pauses(self._app.settings, context.old)).get(context.old)
         for handover in self._unfinished():
             is_paused = paused is not None and paused.by == pauses.BY_RENAME
-            if not handover.progress.revision and await self._was_renamed(handover, is_paused):
+            if not handover.progress.revision and self._was_renamed(handover, is_paused):
                 raise ConfigurationError(
                     f"group '{context.old}' was renamed before, and an old release has declared it again on topic "
                     f"'{handover.topic}'; replace that release, and run "
@@ -104,17 +103,11 @@ class Rename:
             if handover.progress.step < Step.SKIPPED:
                 self.risks += self._describe_risks(handover)
 
-    async def _was_renamed(self, handover: Handover, is_paused: bool) -> bool:
+    def _was_renamed(self, handover: Handover, is_paused: bool) -> bool:
         """Return whether the old name is already that of an earlier rename, so that its group is not the real one."""
-        context = self._context
-        if retirement := handover.retirements.get(context.old):
+        if retirement := handover.retirements.get(self._context.old):
             return bool(retirement.successor)
-        if not self._is_reversal(handover):
-            return is_paused
-
-        # Either version 0.3 has renamed the group back, or a restore of the database has brought the pause back
-        removed = (await read_tags(handover.backend)).of(handover.topic).removed
-        return is_paused and removed.get(context.old, 0.0) > removed.get(context.new, 0.0)
+        return is_paused and not self._is_reversal(handover)  # a restore may have brought an earlier pause back
 
     def _is_reversal(self, handover: Handover) -> bool:
         retirement = handover.retirements.get(self._context.new)
