@@ -122,6 +122,7 @@ class Reliamq(Lifecycle):
         self._health = HealthMonitor(self._poll_gauges, self._maintenance.problems, self._obstacles)
         self._loss_reporters = LossReporters()
         self._web_lifespans: list[Any] = []
+        self._is_attached = False
         self._running_workers = 0
 
     def __repr__(self) -> str:

@@ -70,6 +70,11 @@ class Internals:
         return self._app._web_lifespans
 
     @property
+    def is_attached(self) -> bool:
+        """Whether the lifespan of a web framework opens the application."""
+        return self._app._is_attached
+
+    @property
     def has_lifespan(self) -> bool:
         return self._app._lifespan is not nullcontext
 
@@ -112,6 +117,9 @@ class Internals:
     def check_selection(self, groups: Collection[str], topics: Collection[str]) -> None:
         """Raise ConfigurationError if a group or a topic selects no handler, as `Reliamq.run_worker` would."""
         self._app._registry.select(groups, topics)
+
+    def set_attached(self) -> None:
+        self._app._is_attached = True
 
     def set_relay_only(self) -> None:
         """Declare, before opening, that this process neither creates nor decodes messages, and so needs no schemas."""

@@ -54,6 +54,7 @@ class LifespanRunner:
         need(worker in ("here", "apart", None), "worker", '"here" or "apart"', worker)
         need(relay in ("here", "apart"), "relay", '"here" or "apart"', relay)
 
+        Internals(app).set_attached()
         self._app = app
         self._worker = worker
         self._relay = relay

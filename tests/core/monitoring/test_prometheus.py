@@ -160,7 +160,7 @@ def test_a_message_that_the_broker_has_lost_fires_an_alert(service: Service) -> 
 def test_alerts_dashboard_and_manual_name_only_metrics_that_exist() -> None:
     known = {metric.in_prometheus for metric in METRICS.values()}
     labels = {"reliamq_outcome", "reliamq_message_type", "messaging_destination_name", "messaging_consumer_group_name"}
-    labels |= {"reliamq_broker", "reliamq_tenant", "reliamq_saga"}
+    labels |= {"reliamq_broker", "reliamq_tenant", "reliamq_saga", "reliamq_severity"}
 
     def named(*paths: Path) -> set[str]:
         found = re.findall(r"\b(?:reliamq|messaging)_\w+", "".join(path.read_text("utf-8") for path in paths))

@@ -48,6 +48,7 @@ def test_every_metric_is_listed_and_no_other_is_mentioned() -> None:
     mentioned = set(re.findall(r"`((?:reliamq|messaging)_\w+[a-z])`", read("metrics.md")))
     labels = {"messaging_destination_name", "messaging_consumer_group_name", "reliamq_message_type", "reliamq_outcome"}
     labels |= {"messaging_system", "messaging_operation_name", "reliamq_broker", "reliamq_tenant", "reliamq_saga"}
+    labels |= {"reliamq_severity"}
 
     assert mentioned - labels == {metric.in_prometheus for metric in METRICS.values()}
 
