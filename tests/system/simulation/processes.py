@@ -54,15 +54,25 @@ class Process:
             self.task.cancel()
 
 
-def run_repeatably(main: Callable[[], Coroutine], seed: int) -> None:
-    """Run a coroutine function in virtual time. The seed determines reliamq's own jitter."""
+def current_process() -> Process | None:
+    return _current_process.get()
+
+
+def run_repeatably(main: Callable[[], Coroutine], seed: int, *, can_freeze: bool = True) -> None:
+    """Run a coroutine function in virtual time.
+
+    Args:
+        main: The function.
+        seed: Determines reliamq's own jitter.
+        can_freeze: Whether `Process.freeze` works, which slows down every callback.
+    """
     state = random.getstate()
     random.seed(seed)
     try:
         with use_virtual_time(START_TIME), pytest.MonkeyPatch.context() as patch:
             # anyio cancels scopes and tasks in the order of a set, which would depend on their memory addresses.
             patch.setattr(CancelScope, "__hash__", lambda _: 0)
-            with asyncio.Runner(loop_factory=_Loop) as runner:
+            with asyncio.Runner(loop_factory=_FreezingLoop if can_freeze else _Loop) as runner:
                 runner.run(main())
     finally:
         random.setstate(state)
@@ -78,7 +88,7 @@ class _NumberedTask(asyncio.Task):
 
 
 class _Loop(asyncio.SelectorEventLoop):
-    """Defers the callbacks of frozen processes."""
+    """Numbers its tasks, so that sets of them have a repeatable order."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -86,6 +96,10 @@ class _Loop(asyncio.SelectorEventLoop):
         self.set_task_factory(
             lambda loop, coroutine, **options: _NumberedTask(next(numbers), coroutine, loop=loop, **options)
         )
+
+
+class _FreezingLoop(_Loop):
+    """Defers the callbacks of frozen processes."""
 
     def call_soon(self, callback, *arguments, context=None):
         return self._schedule(super().call_soon, partial(callback, *arguments), context)
