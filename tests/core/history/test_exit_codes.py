@@ -19,6 +19,14 @@ async def test_both_cover_a_loss_that_is_older_than_a_day(tmp_path):
     assert (await run_reconcile(shop.app, "--repair")).stdout.endswith("\n1 republished\n")
 
 
+async def test_rows_that_were_sent_to_another_broker_are_missing(tmp_path):
+    shop = Service(tmp_path).handle("billing")
+    await shop.start()
+    await Service(tmp_path, broker=f"embedded:///{tmp_path}/laptop.db").handle("billing").send(["a"])
+
+    assert (await run_reconcile(shop.app, "--strict")).exit_code == 1
+
+
 async def test_strict_fails_if_no_row_was_kept(tmp_path):
     shop = Service(tmp_path).handle("billing")
     await shop.send(["a"])

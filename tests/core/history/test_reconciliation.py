@@ -74,7 +74,7 @@ async def test_every_state_is_counted_and_the_missing_messages_are_repaired(
     assert counts_of(result, "mail") == {"handled": 1, "skipped": 8, "missing": 1}
     assert totals_of(result).missing_ids == ("lost-2", "lost-1")
     assert (result.repaired, result.is_complete) == (3, True)
-    (note,) = result.notes
+    (note,) = [note for note in result.notes if "an effect may repeat" in note]
     assert "an effect may repeat: group 'mail'" in note
     assert sorted(message_id for _, message_id in shop.effects) == ["lost-1", "lost-2", "lost-refund", "waiting"]
     assert await shop.counts() == {"handled": 6, "skipped": 2, "dead": 1, "dropped": 1}
@@ -234,7 +234,8 @@ async def test_a_group_that_the_broker_rejects_does_not_stop_the_repair_of_other
     result = await shop.app.reconcile(repair=True)
 
     assert [(totals.missing, totals.repaired) for totals in result.groups] == [(2, 0), (2, 2)]
-    assert "group 'billing': the repair has stopped" in result.notes[0]
+    assert "group 'billing': the repair has stopped" in result.notes[-2]
+    assert "the repair is incomplete" in result.notes[-1]
 
 
 @pytest.mark.soak
