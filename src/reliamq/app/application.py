@@ -6,7 +6,7 @@ delegate to the packages that implement them.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import (
     AbstractAsyncContextManager,
     AbstractContextManager,
@@ -22,6 +22,7 @@ import anyio
 
 from reliamq.app.connect_hooks import connection_class_of_hook
 from reliamq.app.environment import Environment
+from reliamq.app.features import Features
 from reliamq.app.lifecycle import Lifecycle, databases_of, sessions_of
 from reliamq.app.lifespan import call_lifespan, check_lifespan
 from reliamq.app.recipients import Recipients
@@ -50,6 +51,7 @@ from reliamq.settings import Settings
 from reliamq.spi import (
     Backend,
     ConfigurationError,
+    DeadLetterRecord,
     EffectGuard,
     FencingToken,
     IdempotencyStore,
@@ -251,7 +253,7 @@ class Reliamq(Lifecycle):
         Args:
             tenant: The tenant whose outbox to open.
         """
-        return _open_outbox(databases_of(self), self._features.history, tenant)
+        return _open_outbox(databases_of(self), self._features, tenant, is_checked=self.is_open and tenant is None)
 
     async def run_relay(self, stop: anyio.Event, *, store: OutboxClaims | None = None) -> None:
         """Send the messages in the outbox, or in the outboxes of all tenants, until `stop` is set (O1–O8).
@@ -273,6 +275,9 @@ class Reliamq(Lifecycle):
             ):
                 if not await self._startup.wait_until_connected(stop):
                     return
+
+        if not await self._features.environment.admit(stop, is_open=self.is_open):
+            return
 
         @asynccontextmanager
         async def open_outbox() -> AsyncIterator[OutboxClaims]:
@@ -357,6 +362,9 @@ class Reliamq(Lifecycle):
         if self._startup is not None and not await self._startup.wait_until_connected(stop):
             return
 
+        if not await self._features.environment.admit(stop, is_open=self.is_open):
+            return
+
         registry = self._environment.registry_for_worker(selection)
         registry.handlers = with_contexts(registry.handlers, self._session_factories)
         databases = databases_of(self)
@@ -383,7 +391,16 @@ class Reliamq(Lifecycle):
         """Open the dead-letter queue, to list, replay or drop messages. Replaying needs an open application."""
         await self._features.schedule_owners.load()
         history = self._dead_letter_history()
-        async with self.backend.dead_letters() as dead_letters, history.recording_removals() as before_removal:
+        async with self.backend.dead_letters() as dead_letters, history.recording_removals() as record_removal:
+            is_checked = False
+
+            async def before_removal(records: Sequence[DeadLetterRecord], *, is_replayed: bool) -> None:
+                nonlocal is_checked
+                if not is_checked and not is_replayed:  # the publisher of a replay has checked its broker
+                    await self._features.environment.guard.check_change()
+                    is_checked = True
+                await record_removal(records, is_replayed=is_replayed)
+
             yield DeadLetterDesk(
                 dead_letters,
                 self._publish_stored,
@@ -557,9 +574,12 @@ async def status_reader(app: Reliamq) -> AsyncIterator[Callable[[], Awaitable[St
 
 @asynccontextmanager
 async def _open_outbox(
-    databases: Databases, history: HistoryExtension, tenant: str | None
+    databases: Databases, features: Features, tenant: str | None, *, is_checked: bool
 ) -> AsyncIterator[SqlOutboxStore]:
     async with databases:
         store = await databases.open_outbox(tenant)
-        store._replay_selectively = partial(history.replay_selectively, tenant)
+        if not is_checked:
+            await features.environment.guard.check_outbox(databases, tenant)
+
+        store._replay_selectively = partial(features.history.replay_selectively, tenant)
         yield store

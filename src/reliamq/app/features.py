@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from reliamq.deployment.declarations.extension import DeclarationsExtension
 from reliamq.deployment.declarations.schedule_owners import ScheduleOwners
+from reliamq.deployment.environment.extension import EnvironmentExtension
 from reliamq.deployment.migration.backend import MigratingBackend
 from reliamq.deployment.migration.extension import MigrationExtension
 from reliamq.deployment.relays.extension import RelayExtension
@@ -47,6 +48,7 @@ class Features:
 
     Attributes:
         extensions: All extensions, in the order in which their hooks are called.
+        environment: The extension that checks the marks of the servers.
         schedules: The extension for schedules.
         schedule_owners: The extension that chooses their topics.
         history: The extension for message history and reconciliation.
@@ -59,12 +61,14 @@ class Features:
         self._has_claim_checks = False
 
         self.extensions: list[Extension] = []
+        self.environment = EnvironmentExtension(app)
         self.schedules = ScheduleExtension(app, schedules)
         self.schedule_owners = ScheduleOwners(app, schedules, self.schedules.move)
         self.relays = RelayExtension(app)
         self.history = HistoryExtension(replace(app, opened=self.relays.opened_for_resending))
         migration = MigrationExtension(app)
 
+        self.add(self.environment)
         self.add(self.schedule_owners)
         self.add(self.schedules)
         self.add(DeploymentStateExtension(app))

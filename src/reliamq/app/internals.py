@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from reliamq.app.application import Reliamq
 from reliamq.app.environment import OnDemand
+from reliamq.deployment.environment.guard import EnvironmentGuard
 from reliamq.extensions import AppContext, Extension
 from reliamq.history.extension import HistoryExtension
 from reliamq.settings import TableSettings
@@ -40,6 +41,10 @@ class Internals:
     @property
     def extensions(self) -> Sequence[Extension]:
         return self._app._features.extensions
+
+    @property
+    def environment(self) -> EnvironmentGuard:
+        return self._app._features.environment.guard
 
     @property
     def history(self) -> HistoryExtension:

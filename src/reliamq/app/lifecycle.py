@@ -298,7 +298,7 @@ class Lifecycle(Declarations):
                     await startup.audit_required_broker()
                     await databases.prepare(self.create_tables)
 
-                    self._locks = await startup.open_locks(partial(open_locks, self.settings))
+                    self._locks = await startup.open_locks(self._open_locks)
                     publisher = await startup.open_publisher(self._open_publisher)
                     self._startup = startup
                     for extension in self._features.extensions:
@@ -309,6 +309,12 @@ class Lifecycle(Declarations):
                         await extension.opened(self._brokers, databases)
 
             return stack.pop_all()
+
+    @asynccontextmanager
+    async def _open_locks(self) -> AsyncIterator[DistributedLock | None]:
+        async with open_locks(self.settings) as locks:
+            await self._features.environment.guard.check_leases()
+            yield locks
 
     def _create_guards(self, handlers: Sequence[Handler], databases: Databases) -> Guards:
         return Guards(self.settings, handlers, databases, self._lease_store, self._transactions, self._has_inbox)

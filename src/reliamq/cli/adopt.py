@@ -7,7 +7,7 @@ from typing import Annotated, Protocol, runtime_checkable
 import typer
 
 from reliamq.brokers import brokers_of
-from reliamq.cli.application import check_topic, load_shared_app
+from reliamq.cli.application import check_topic, load_app_to_change
 from reliamq.cli.arguments import Target
 from reliamq.cli.runner import run_async
 from reliamq.cli.terminal import fail
@@ -38,7 +38,7 @@ def adopt(target: Target, topic: Annotated[str, typer.Argument(metavar="TOPIC", 
     By default, reliamq deletes nothing from such a topic, because external systems may need the messages. After
     adoption, a message is retained until the consumer groups of all applications have read it.
     """
-    app = load_shared_app(target)
+    app = load_app_to_change(target)
     check_topic(app, topic)
     if app.topics[topic].foreign is not None:
         fail(f"topic '{topic}' is declared as external, so reliamq deletes nothing from it; remove external= first")

@@ -21,13 +21,14 @@ import anyio
 from reliamq.app import Internals, Reliamq
 from reliamq.brokers import brokers_of
 from reliamq.cli.arguments import LogFormat, LogLevel
+from reliamq.cli.runner import run_async
 from reliamq.cli.terminal import TRACEBACK_VARIABLE, fail, print_notice
 from reliamq.settings import masked
 from reliamq.spi import ReliamqError
 from reliamq.telemetry import JsonFormatter, MessageFilter, TextFormatter
 from reliamq.telemetry.logs import enable_loggers
 
-__all__ = ["check_topic", "load_app", "load_shared_app", "log_to_stderr"]
+__all__ = ["check_topic", "load_app", "load_app_to_change", "load_shared_app", "log_to_stderr"]
 
 
 def load_app(target: str) -> Reliamq:
@@ -71,6 +72,16 @@ def load_shared_app(target: str, *, is_server: bool = False) -> Reliamq:
 
     if app.schedules and not is_server:
         anyio.run(Internals(app).load_schedule_topics)
+    return app
+
+
+def load_app_to_change(target: str) -> Reliamq:
+    """Like `load_shared_app`, but also exit with code 2 if a server belongs to another environment.
+
+    This is for a command that changes a broker without opening the application.
+    """
+    app = load_shared_app(target)
+    run_async(Internals(app).environment.check_change)
     return app
 
 

@@ -23,6 +23,7 @@ COMMANDS_BY_TASK = {
     "Deploy and run": {
         "audit": ("reliamq.cli.audit:audit", "Report live settings that can lose messages."),
         "declare": ("reliamq.cli.declare:declare", "Create the missing topics, groups and tables."),
+        "environment": ("reliamq.cli.environment:commands", "Mark an environment's servers; reset a database copy."),
         "schemas": ("reliamq.cli.schemas:commands", "Check and register schemas in the schema registry."),
         "run": ("reliamq.cli.run:run", "Run the application's handlers in worker processes."),
         "relay": ("reliamq.cli.relay:relay", "Relay messages from the outbox to the broker."),

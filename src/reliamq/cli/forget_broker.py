@@ -8,7 +8,7 @@ import typer
 
 from reliamq.app import Internals, Reliamq
 from reliamq.brokers import brokers_of
-from reliamq.cli.application import load_shared_app
+from reliamq.cli.application import load_app_to_change
 from reliamq.cli.arguments import Target, Yes
 from reliamq.cli.runner import run_async
 from reliamq.cli.terminal import confirm, escape_controls, fail
@@ -28,7 +28,7 @@ def forget_broker(
     Their messages, retries and dead letters are no longer reported. Topics that had moved to such a broker are
     published to the configured one again. If the broker still exists, set previous_broker to it instead.
     """
-    app = load_shared_app(target)
+    app = load_app_to_change(target)
     if app.settings.previous_broker is not None:
         fail("previous_broker is set; remove it first if that broker is gone for good")
 

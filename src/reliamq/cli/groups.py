@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from reliamq.cli.application import check_topic, load_shared_app
+from reliamq.cli.application import check_topic, load_app_to_change, load_shared_app
 from reliamq.cli.arguments import AllowRepeats, App, Json, Yes, command_group
 from reliamq.cli.progress import progress_printer
 from reliamq.cli.runner import run_async
@@ -76,7 +76,7 @@ def remove(
     from reliamq.operations.groups.inventory import Inventory
     from reliamq.operations.groups.removal import Removal
 
-    application = load_shared_app(app)
+    application = load_app_to_change(app)
 
     async def plan() -> Removal:
         removal = Removal(Inventory(application), group, topic)
@@ -118,7 +118,7 @@ def restore(app: App, group: Group, dry_run: DryRun = False, yes: Yes = False) -
     from reliamq.operations.groups.inventory import Inventory
     from reliamq.operations.groups.restoration import Restoration
 
-    application = load_shared_app(app)
+    application = load_app_to_change(app)
 
     async def plan() -> Restoration:
         restoration = Restoration(Inventory(application), group, progress_printer())
@@ -181,7 +181,7 @@ def rename(
     from reliamq.operations.groups.inventory import Inventory
     from reliamq.operations.groups.rename import open_rename
 
-    application = load_shared_app(app)
+    application = load_app_to_change(app)
 
     async def run() -> str | None:
         """Return why the rename is unfinished, or None."""
@@ -256,7 +256,7 @@ def backfill(
     if start >= end:
         fail("--since must be in the past, and before --until")
 
-    application = load_shared_app(app)
+    application = load_app_to_change(app)
     if topic is not None:
         check_topic(application, topic)
     request = BackfillRequest(group, topic, start, end, from_outbox, allow_repeats)

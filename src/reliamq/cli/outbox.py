@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from reliamq.app import Reliamq, databases_of
+from reliamq.app import Internals, Reliamq, databases_of
 from reliamq.cli.application import load_app
 from reliamq.cli.arguments import App, Ids, Json, Limit, MessageId, Reveal, TenantName, Yes, command_group
 from reliamq.cli.outbox_replay import replay
@@ -214,6 +214,7 @@ def create_indexes(
                     for statement in await indexes.index_statements(engine, tables):
                         _print_statement(statement)
                 else:
+                    await Internals(application).environment.check_outbox(databases, name)
                     created += await indexes.create_indexes(engine, tables, _print_statement)
         return created
 

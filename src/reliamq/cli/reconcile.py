@@ -15,7 +15,7 @@ import typer
 
 from reliamq.app import Internals
 from reliamq.brokers.groups import describe_unchecked
-from reliamq.cli.application import load_shared_app
+from reliamq.cli.application import load_app_to_change, load_shared_app
 from reliamq.cli.arguments import Json, Target, Yes
 from reliamq.cli.progress import progress_printer
 from reliamq.cli.runner import run_async
@@ -88,7 +88,7 @@ def reconcile(
 
     start = parse_since(since)
     end = None if until is None else parse_time("--until", until)
-    app = load_shared_app(target)
+    app = load_app_to_change(target) if repair or mark_reviewed else load_shared_app(target)
 
     async def review(checksum: str) -> int:
         async with open_reconciler(Internals(app).history.snapshot()) as reconciler:

@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from reliamq.brokers import brokers_of
-from reliamq.cli.application import check_topic, load_shared_app
+from reliamq.cli.application import check_topic, load_app_to_change
 from reliamq.cli.arguments import Target, Yes
 from reliamq.cli.runner import run_async
 from reliamq.cli.terminal import confirm, fail, print_notice
@@ -32,7 +32,7 @@ def repartition(
     New messages wait for a few seconds until every group has finished the earlier ones, so each key keeps its order.
     The number cannot be lowered again. Exit code 1: a group did not catch up, and nothing was changed.
     """
-    app = load_shared_app(target)
+    app = load_app_to_change(target)
     check_topic(app, topic)
     if app.topics[topic].foreign is not None:
         fail(f"topic '{topic}' is external, so its partitions belong to another system")

@@ -11,6 +11,7 @@ The subpackages, from the lowest layer up:
 - `relays` keeps a relay with other settings from taking or deleting the rows of a production outbox.
 - `state` records the application's brokers, topics, groups and sagas in its database. From that, it declares the groups
   on a new or wiped broker, and reports what a deploy has left behind, such as the backlog of a renamed group.
+- `environment` refuses a process on servers that are marked with another name than its setting `environment`.
 
 Two classes are on the publishing path even if nothing migrates. `migration.gate.Gate` obeys the routes, which another
 service may change at any time. `state.relaying.RestoringPublisher` keeps a relay's rows in the outbox until a wiped

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
-from reliamq.app import Reliamq, databases_of
+from reliamq.app import Internals, Reliamq, databases_of
 from reliamq.parts.identity import qualified_id
 from reliamq.parts.paging import pages_of
 from reliamq.spi import DeadLetterRecord, Message, ParkedRow
@@ -218,6 +218,9 @@ class ParkedMessages:
 
         Rows that were parked after the selection are kept, because the user has not confirmed their deletion.
         """
+        async with databases_of(self._app) as databases:
+            await Internals(self._app).environment.check_outbox(databases, self._tenant)
+
         async with self._open_rows() as rows:
             return await rows.purge(message_ids, list(selection.counts), selection.latest)
 

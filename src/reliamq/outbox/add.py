@@ -29,6 +29,7 @@ from sqlalchemy.orm import Session, class_mapper, object_session, scoped_session
 from reliamq.database import has_table
 from reliamq.database.direct import insert_directly
 from reliamq.database.driver_connections import refuse_autocommit, require_transactional_connection
+from reliamq.database.environment_mark import check_engine_once
 from reliamq.database.sqlalchemy_internals import cache_flush_tables, flush_last
 from reliamq.outbox.due import Due, cancellation, checked_id, due_of, explain_missing_table, missing_table, replacement
 from reliamq.outbox.duplicates import SESSION_TABLE, IgnorableId, duplicate_error, ignore_duplicates_on, is_duplicate
@@ -306,6 +307,7 @@ def _cancel(session: Session, topic: Topic[Any], id: str) -> bool:
 
     connection = session.connection(bind_arguments={"mapper": class_mapper(OutboxMessage)})
     require_transactional_connection(connection)
+    _check_environment(connection, target_of(topic))
 
     with explain_missing_table(table):
         missed = None
@@ -321,6 +323,7 @@ def _cancel(session: Session, topic: Topic[Any], id: str) -> bool:
 
 def _before_delayed_insert(_mapper: object, connection: Connection, message: _NewDelayedMessage) -> None:
     require_transactional_connection(connection)
+    _check_environment(connection, message.target)
     _require_table(connection, message.target.tables.later)
     if isinstance(message.message_id, IgnorableId):
         ignore_duplicates_on(connection)
@@ -349,7 +352,12 @@ def _before_insert(_mapper: object, connection: Connection, message: _NewMessage
 
 def _prepare_insert(connection: Connection, added: Sequence[_NewMessage]) -> None:
     require_transactional_connection(connection)
+    _check_environment(connection, added[0].target)
     _lock_keys(connection, added)
+
+
+def _check_environment(connection: Connection, target: Target) -> None:
+    check_engine_once(connection, target.tables.settings, target.environment, will_write=True)
 
 
 def _lock_keys(connection: Connection, added: Sequence[_NewMessage]) -> None:

@@ -13,14 +13,16 @@ import inspect
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from datetime import datetime, timedelta
-from functools import cache
+from functools import cache, partial
 from typing import Any, TypeVar
+from weakref import WeakSet
 
 from sqlalchemy import BigInteger, ClauseElement, Dialect, Double, Insert, Table, bindparam, insert as insert_into
 from sqlalchemy.engine import Compiled
 from sqlalchemy.sql.compiler import SQLCompiler
 
 from reliamq.database.driver_connections import dialect_of, drivers_of, require_transaction
+from reliamq.database.environment_mark import MarkQuery
 from reliamq.database.fence.loan import loan_of
 from reliamq.outbox.due import Due, cancellation, checked_id, due_of, explain_missing_table, replacement
 from reliamq.outbox.duplicates import describe_duplicate, insert_or_skip, is_duplicate, may_have_skipped
@@ -28,8 +30,9 @@ from reliamq.outbox.key_locks import check_locked, key_locks, lock_number, locke
 from reliamq.outbox.messages import create_message, may_be_pending
 from reliamq.outbox.skipped import compare_with_pending, select_pending
 from reliamq.outbox.table import NEW_ROW, columns_of
-from reliamq.outbox.target import Target, target_of
+from reliamq.outbox.target import Target, settings_of, target_of
 from reliamq.outbox.wakeup import destination_of
+from reliamq.runtime.environment import require_environment
 from reliamq.spi import ConfigurationError, Message, TransactionRequired
 from reliamq.spi.messages import NO_HEADERS
 from reliamq.topics import Topic
@@ -41,6 +44,10 @@ KEY_LOCK = "key_lock"
 """The name of the INSERT parameter for the key's lock number."""
 Statement = tuple[str, Any, bool]
 """SQL text, its parameters in the driver's format, and whether the statement locks and returns rows."""
+DATABASE = "the connection's database"
+
+_checked = WeakSet[object]()
+"""The topics, or their bindings, that have checked the environment. Django may connect anew for each request."""
 
 
 def insert(
@@ -57,7 +64,8 @@ def insert(
 ) -> str:
     """Add a message to the outbox in the connection's transaction (O1).
 
-    This executes one INSERT. On MySQL, a preceding statement locks the message's key, if it has a key.
+    This executes one INSERT. On MySQL, a preceding statement locks the message's key, if it has a key. A topic's
+    first message in a process also checks the environment of the database.
 
     Args:
         connection: A connection of sqlite3, psycopg or PyMySQL, or `django.db.connection` inside `atomic()`.
@@ -86,6 +94,7 @@ def insert(
     message = create_message(connection, topic, model, id=id, headers=headers, correlation_id=correlation_id, due=due)
     ignore_duplicate = ignore_duplicate or may_be_pending(connection, message)
     target = target_of(topic)
+    _check_environment(driver_connection, dialect, topic)
 
     if due is not None:
         with (
@@ -141,6 +150,7 @@ async def insert_async(
     due = due_of(topic.name, at, delay)
     message = create_message(connection, topic, model, id=id, headers=headers, correlation_id=correlation_id, due=due)
     ignore_duplicate = ignore_duplicate or may_be_pending(connection, message)
+    await _check_environment_async(connection, dialect, topic)
 
     if due is not None:
         text, parameters = _delayed_statement(target.tables.later, message, due, dialect, ignore_duplicate)
@@ -165,6 +175,7 @@ def cancel_inserted(connection: Any, topic: Topic[Any], id: str) -> bool:
     driver_connection, dialect = _check_sync_connection(connection, "cancel_inserted")
     table = target_of(topic).tables.later
     names = {"topic": topic.name, "id": checked_id(topic.name, id)}
+    _check_environment(driver_connection, dialect, topic)
 
     with explain_missing_table(table), closing(driver_connection.cursor()) as cursor:
         missed = None
@@ -185,6 +196,7 @@ async def cancel_inserted_async(connection: Any, topic: Topic[Any], id: str) -> 
     dialect = _check_async_connection(connection, "cancel_inserted", "cancel")
     table = target_of(topic).tables.later
     names = {"topic": topic.name, "id": checked_id(topic.name, id)}
+    await _check_environment_async(connection, dialect, topic)
 
     with explain_missing_table(table):
         missed = None
@@ -194,6 +206,43 @@ async def cancel_inserted_async(connection: Any, topic: Topic[Any], id: str) -> 
                 return False
             missed = found
     return True
+
+
+def _check_environment(connection: Any, dialect: Dialect, topic: Topic[Any]) -> None:
+    if (query := _pending_check(connection, dialect, topic)) is not None:
+        _finish_check(topic, query.run(partial(_scalar, connection, dialect), will_write=True))
+
+
+async def _check_environment_async(connection: Any, dialect: Dialect, topic: Topic[Any]) -> None:
+    if (query := _pending_check(connection, dialect, topic)) is not None:
+        (privilege,) = await _fetch_one(connection, dialect, query.privilege, ())
+        row = await _fetch_one(connection, dialect, query.select, ()) if query.may_select(privilege) else None
+        _finish_check(topic, row[0] if row else None)
+
+
+def _pending_check(connection: Any, dialect: Dialect, topic: Topic[Any]) -> MarkQuery | None:
+    """Return the query for the database's environment, unless this topic or the connection's lender has checked it."""
+    if (topic.home or topic) in _checked or loan_of(connection) is not None:
+        return None
+
+    settings = settings_of(topic)
+    return MarkQuery(dialect, settings.tables.prefix, settings.tables.schema, settings.environment, DATABASE)
+
+
+def _finish_check(topic: Topic[Any], mark: str | None) -> None:
+    require_environment(settings_of(topic).environment, mark, DATABASE)
+    _checked.add(topic.home or topic)
+
+
+def _scalar(connection: Any, dialect: Dialect, text: str) -> Any:
+    with closing(connection.cursor()) as cursor:
+        _reset_row_factory(cursor, dialect)
+        cursor.execute(text)
+        rows = cursor.fetchall()
+
+    if not rows:
+        return None
+    return next(iter(rows[0].values())) if isinstance(rows[0], Mapping) else rows[0][0]
 
 
 def _wake_on_commit(connection: Any, topic: Topic[Any], target: Target, dialect: Dialect) -> None:

@@ -21,15 +21,18 @@ class Target:
         tables: Its tables.
         has_own_locks: Whether its key locks are separate from those of other outboxes in the database. The default
             outbox has fixed lock numbers, because processes of all versions must take the same locks.
+        environment: The producer's setting `environment`.
     """
 
     tables: OutboxTables
     has_own_locks: bool
+    environment: str | None
 
 
 def target_of(topic: Topic[Any]) -> Target:
     """Return the outbox of the topic's application, or the configured outbox if the topic has no application."""
-    return target_for(settings_of(topic).tables, topic.namespaces.has_own_locks)
+    settings = settings_of(topic)
+    return target_for(settings.tables, topic.namespaces.has_own_locks, settings.environment)
 
 
 def settings_of(topic: Topic[Any]) -> Settings:
@@ -43,13 +46,13 @@ def configured_settings() -> Settings:
     return Settings()
 
 
-def target_for(tables: TableSettings, has_own_locks: bool) -> Target:
+def target_for(tables: TableSettings, has_own_locks: bool, environment: str | None = None) -> Target:
     """Return the outbox in these tables. If the user has chosen their prefix or schema, it always has its own locks."""
     has_chosen_schema = tables.schema is not None and "schema" in tables.model_fields_set
     has_own_locks = has_own_locks or has_chosen_schema or tables.prefix != DEFAULT_TABLES.prefix
-    return _cached_target(tables.prefix, tables.schema, has_own_locks)
+    return _cached_target(tables.prefix, tables.schema, has_own_locks, environment)
 
 
 @cache  # keyed by strings, because comparing settings objects would cost a third as much as an INSERT
-def _cached_target(prefix: str, schema: str | None, has_own_locks: bool) -> Target:
-    return Target(outbox_tables(TableSettings(prefix=prefix, schema=schema)), has_own_locks)
+def _cached_target(prefix: str, schema: str | None, has_own_locks: bool, environment: str | None) -> Target:
+    return Target(outbox_tables(TableSettings(prefix=prefix, schema=schema)), has_own_locks, environment)

@@ -30,6 +30,7 @@ from pydantic_settings import (
     SettingsConfigDict,
 )
 
+from reliamq.runtime.environment import NAME_FORM, is_environment_name
 from reliamq.runtime.masking import masked
 from reliamq.settings.app_path import is_app_path
 from reliamq.settings.brokers import DEFAULT_BROKER, BrokerUrl, check_broker_names
@@ -331,6 +332,8 @@ class Settings(BaseSettings):
             Commands read it before they import the application, so setting it in code has no effect.
         profile: `production` makes losses visible and repairable, and needs a database. It changes the defaults of
             `outbox.keep` to 3 days, of `history.keep` to `outbox.keep`, and of `reconcile.every` to 15 seconds.
+        environment: The name of the deployment, such as `production`. Servers that `reliamq environment mark` has
+            marked refuse a process with another name, or none. Set it in the deployment, and not in a committed file.
         broker: The URL of the broker. It has no default, because an unconfigured application would otherwise relay
             its outbox to a broker that has no consumers.
         previous_broker: The URL of the broker from which the topics of `broker` are moving. Workers consume from both.
@@ -370,6 +373,7 @@ class Settings(BaseSettings):
 
     app: str | None = None
     profile: Literal["default", "production"] = "default"
+    environment: str | None = None
     broker: str | None = Field(default=None, repr=False)
     previous_broker: str | None = Field(default=None, repr=False)
     brokers: Annotated[dict[str, BrokerUrl], BeforeValidator(check_broker_names)] = Field(default={}, repr=False)
@@ -413,6 +417,13 @@ class Settings(BaseSettings):
             raise ValueError("is not MODULE:APP; write a module and the name of the application in it, like shop:app")
         return value
 
+    @field_validator("environment")
+    @classmethod
+    def _check_environment(cls, value: str | None) -> str | None:
+        if value is not None and not is_environment_name(value):
+            raise ValueError(f"must be {NAME_FORM}, like production")
+        return value
+
     @field_validator("accepted_findings")
     @classmethod
     def _check_finding_names(cls, value: tuple[str, ...]) -> tuple[str, ...]:
@@ -433,7 +444,7 @@ class Settings(BaseSettings):
         except ConfigurationError as error:
             raise ValueError(str(error).removeprefix("durability ")) from None
 
-    @field_validator("app", "broker", "previous_broker", "leases", "database", mode="before")
+    @field_validator("app", "environment", "broker", "previous_broker", "leases", "database", mode="before")
     @classmethod
     def _strip_whitespace(cls, value: object) -> object:
         # A secret that is mounted as a file ends with a line break

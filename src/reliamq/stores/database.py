@@ -22,6 +22,7 @@ from reliamq.database.sqlite import is_in_memory
 from reliamq.runtime.errors import summarize_error
 from reliamq.settings import Settings
 from reliamq.spi import ConfigurationError, NotPermitted
+from reliamq.stores.lock_table.environment import DatabaseMark
 from reliamq.stores.optional_tables import create_optional_tables, is_optional
 from reliamq.stores.setup import SESSION_CONNECTION, TransactionSetup
 
@@ -177,6 +178,7 @@ class Database:
 
 async def create_tables_in(engine: AsyncEngine, settings: Settings, extra_tables: Sequence[Table]) -> None:
     """Create the missing tables for the outbox, the inbox, leases and locks, and `extra_tables`."""
+    await DatabaseMark(engine, settings).check()
     await outbox.create_tables_async(engine, keep=bool(settings.outbox.keep), tables=settings.tables)
     await idempotency.create_tables_async(engine, tables=settings.tables)
 

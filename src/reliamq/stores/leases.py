@@ -15,6 +15,7 @@ from reliamq.stores.contract import require_database
 __all__ = [
     "DEFAULT_LOCK_LEASE",
     "check_lock_arguments",
+    "lease_server",
     "lease_statements",
     "open_lease_store",
     "open_locks",
@@ -53,7 +54,7 @@ async def open_lease_store(settings: Settings) -> AsyncIterator[IdempotencyStore
     remember = settings.worker.processed_window
 
     if settings.leases is not None:
-        async with _lease_server(settings, settings.leases).idempotency_store(remember=remember) as store:
+        async with lease_server(settings, settings.leases).idempotency_store(remember=remember) as store:
             yield store
     else:
         from reliamq.stores.database_leases import open_database_leases
@@ -66,7 +67,7 @@ async def open_lease_store(settings: Settings) -> AsyncIterator[IdempotencyStore
 async def open_locks(settings: Settings) -> AsyncIterator[DistributedLock | None]:
     """Open the lock store, or yield None if neither `leases` nor `database` is set."""
     if settings.leases is not None:
-        async with _lease_server(settings, settings.leases).lock() as lock:
+        async with lease_server(settings, settings.leases).lock() as lock:
             yield lock
     elif settings.database is not None:
         from reliamq.database.idle_transactions import end_idle_transactions
@@ -86,10 +87,11 @@ def lease_statements(settings: Settings) -> Sequence[Finding]:
     """Return what the operator has stated about the server in `leases`, without connecting to it."""
     if settings.leases is None:
         return ()
-    return getattr(_lease_server(settings, settings.leases), "statements", ())  # not part of the SPI
+    return getattr(lease_server(settings, settings.leases), "statements", ())  # not part of the SPI
 
 
-def _lease_server(settings: Settings, url: str) -> Leases:
+def lease_server(settings: Settings, url: str) -> Leases:
+    """Return the server at the URL in the setting `leases`, without connecting."""
     # By default, leases must be replicated, regardless of the broker's durability (S3)
     required = Durability.REPLICATED if settings.durability is None else settings.durability
     return open_leases(url, settings.backends, durability=required)

@@ -57,6 +57,7 @@ class Pauses:
         """See `reliamq.Reliamq.pause`."""
         operator = self._validate("pause", group, by)
         async with open_pauses(self._settings) as store:
+            await store.check_environment(self._settings)
             note = "" if await store.add(group, operator) else "; it was paused already"
             logger.warning("group '%s' is paused by %s%s", group, operator, note)
 
@@ -66,6 +67,7 @@ class Pauses:
         await check(group, (await self.read()).get(group))
 
         async with open_pauses(self._settings) as store:
+            await store.check_environment(self._settings)
             note = "" if await store.remove(group) else "; it was not paused"
             logger.warning("group '%s' is resumed by %s%s", group, operator, note)
 

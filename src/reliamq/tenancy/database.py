@@ -16,6 +16,7 @@ from reliamq.outbox.table import describe_missing_retention, outbox_tables
 from reliamq.settings import Settings, Tenant
 from reliamq.spi import ConfigurationError
 from reliamq.stores.database import create_tables_in
+from reliamq.stores.lock_table.environment import DatabaseMark
 from reliamq.stores.optional_tables import create_optional_tables, has_all_tables, is_optional
 from reliamq.tenancy.pools import DatabasePools
 from reliamq.tenancy.search_path import search_schema_first
@@ -86,6 +87,7 @@ class TenantDatabase:
     async def prepare(self) -> None:
         """Create the tables of a new tenant. For an existing tenant, this only runs a few short queries."""
         engine = await self.engine()
+        await DatabaseMark(engine, self.settings).check()
         optional = [table for table in self.extra_tables if is_optional(table)]
 
         with lasting_faults(engine.url):

@@ -6,6 +6,7 @@ therefore fails when it adds a message.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager
@@ -18,6 +19,7 @@ from reliamq import idempotency
 from reliamq.database import has_table, open_engine
 from reliamq.database.server_limit import retry_while_full
 from reliamq.outbox.table import outbox_tables
+from reliamq.runtime.environment import WrongEnvironment
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.tasks import background_tasks
 from reliamq.settings import Settings
@@ -25,11 +27,12 @@ from reliamq.spi import ConfigurationError, EffectGuard, Message, StoreUnavailab
 from reliamq.spi.arguments import need
 from reliamq.stores import Databases, InboxFactory, OutboxOpener, Relays, SessionSource
 from reliamq.stores.engine_cache import EngineCache
+from reliamq.stores.lock_table.environment import DatabaseMark
 from reliamq.stores.setup import TransactionSetup
 from reliamq.telemetry import otel
 from reliamq.tenancy.context import TenantScope
 from reliamq.tenancy.database import TenantDatabase
-from reliamq.tenancy.directory import TenantDirectory, for_each_tenant
+from reliamq.tenancy.directory import TENANT_TIMEOUT_SECONDS, TenantDirectory, for_each_tenant
 from reliamq.tenancy.guards import TenantLeases, TenantNativeGuard, TenantTransactions
 from reliamq.tenancy.listing import Tenants
 from reliamq.tenancy.relay import TenantRelays
@@ -68,7 +71,12 @@ class TenantDatabases(Databases):
         _warn_of_fallback_tenants(tenant_dbs)
         await retry_while_full(self._create_shared_tables)
 
-        if failures := _describe_failures(await for_each_tenant(tenant_dbs, TenantDatabase.prepare)):
+        results = await for_each_tenant(tenant_dbs, TenantDatabase.prepare)
+        for result in results.values():
+            if isinstance(result, WrongEnvironment):
+                raise result
+
+        if failures := _describe_failures(results):
             logger.warning("starting although some tenants are unavailable: %s", failures)
 
     async def create_tables(self, tenant: str | None) -> None:
@@ -104,13 +112,20 @@ class TenantDatabases(Databases):
             raise ConfigurationError("each tenant has its own outbox; select one with tenant=… or --tenant")
 
         await self._list()
-        return await self._directory.require(tenant).engine()
+        return await self._engine_of(self._directory.require(tenant))
+
+    async def _engine_of(self, tenant_db: TenantDatabase) -> AsyncEngine:
+        engine = await tenant_db.engine()
+        if self._cache is not None:  # jobs change tenants that this process has never prepared
+            async with asyncio.timeout(TENANT_TIMEOUT_SECONDS):
+                await DatabaseMark(engine, self.settings).check_once()
+        return engine
 
     async def for_each(
         self, work: Callable[[AsyncEngine], Awaitable[T]], *, feature: str = "the outbox"
     ) -> Mapping[str | None, T | Exception]:
         async def run(tenant_db: TenantDatabase) -> T:
-            return await work(await tenant_db.engine())
+            return await work(await self._engine_of(tenant_db))
 
         results = await for_each_tenant(await self._list(), run)
         return dict(results.items())
@@ -189,6 +204,7 @@ class TenantDatabases(Databases):
             return
 
         async with open_engine(self.settings.database) as engine:
+            await DatabaseMark(engine, self.settings).check()
             await idempotency.create_tables_async(engine, tables=self.settings.tables)
             async with engine.connect() as connection:
                 await connection.run_sync(self._reject_unowned_outbox)

@@ -20,7 +20,7 @@ from reliamq.tenancy.database import TenantDatabase
 from reliamq.tenancy.listing import Tenants, list_tenants
 from reliamq.tenancy.pools import DatabasePools
 
-__all__ = ["TenantDirectory", "for_each_tenant"]
+__all__ = ["TENANT_TIMEOUT_SECONDS", "TenantDirectory", "for_each_tenant"]
 
 logger = logging.getLogger("reliamq.tenants")
 T = TypeVar("T")

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import logging
 from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from datetime import timedelta
 
 from reliamq.parts.rules import Audit
-from reliamq.spi import Durability, DurabilityError, Severity
+from reliamq.spi import Durability, DurabilityError, Metadata, Severity
 from reliamq_redis.audit.audit import audit_servers
 from reliamq_redis.audit.hosted import statements_of
 from reliamq_redis.audit.inspector import Inspector
 from reliamq_redis.audit.rules import fix_placeholders
+from reliamq_redis.catalog.metadata import open_metadata
 from reliamq_redis.leases.client import LeaseClient
 from reliamq_redis.leases.lock import RedisLock
 from reliamq_redis.leases.store import RedisLeaseStore
@@ -63,6 +64,10 @@ class RedisLeases:
         """Open the distributed locks; see `reliamq.spi.Leases.lock`."""
         async with self._open_client(LOCK_RETENTION) as client:
             yield RedisLock(client)
+
+    def metadata(self) -> AbstractAsyncContextManager[Metadata]:
+        """Open the metadata, which has the server's environment. A broker on the same server shares it."""
+        return open_metadata(self._settings, self._durability)
 
     @asynccontextmanager
     async def _open_client(self, remember: timedelta) -> AsyncIterator[LeaseClient]:

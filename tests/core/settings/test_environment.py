@@ -21,6 +21,7 @@ DIGITS = "123456789012"  # text that is also valid JSON
 
 # The text of the variable and the same value in code, where the type of the setting does not suggest them
 EXAMPLES: dict[str, str | tuple[str, object]] = {
+    "environment": ("staging", "staging"),
     "accepted_findings": ("unseen:cluster:tls,risks:cluster:nodes", ["unseen:cluster:tls", "risks:cluster:nodes"]),
     "app": "shop:app",
     "broker": "kafka://host",

@@ -1,8 +1,9 @@
-"""The page on environments: what separates them, what sharing a server does, and how to copy a database."""
+"""The page on environments: what separates them, what marks refuse, and how to copy a database."""
 
 import os
 import sqlite3
 import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -10,20 +11,27 @@ from unittest.mock import patch
 
 import psycopg
 import pytest
+from sqlalchemy import make_url
 
+from reliamq.operations.environments.activity import WRITE_TIMES
+from reliamq.stores.lock_table.environment import address_of
 from tests.support.brokers import on_rabbitmq, on_redis
 from tests.support.docs import commands, python, reliamq, running, titled
+from tests.support.environments import contents
+from tests.support.forked_cli import run_forked
 from tests.support.servers.nats import run_nats
 from tests.support.servers.postgresql import postgresql_18
 from tests.support.waiting import wait_until
+from tests.system.upgrade import released
 
 pytestmark = pytest.mark.full("tutorial")
 
 PAGE = "operations/environments.md"
+REFUSAL = "belongs to environment 'production'"
 SHOP = """
-import asyncio, os, sys
+import asyncio, sys
 from pydantic import BaseModel
-from reliamq import Reliamq, outbox
+from reliamq import Backoff, Reliamq, outbox
 
 class Order(BaseModel):
     name: str
@@ -31,16 +39,14 @@ class Order(BaseModel):
 app = Reliamq()
 orders = app.topic("orders", Order, key=lambda order: "ada", partitions=1)
 
-@app.handler(orders, group="billing", effects=os.environ.get("EFFECTS", "lease"))
+@app.handler(orders, group="billing", effects="lease", retry=Backoff(attempts=1))
 async def bill(order: Order) -> None:
+    assert order.name != "poison"
     with open("handled", "a") as file:
         print(order.name, file=file)
 
 async def place(name):
     async with app:
-        if app.settings.database is None:
-            await orders.publish(Order(name=name), id=name)
-            return
         async with app.transaction() as session:
             outbox.add(session, orders, Order(name=name), id=name)
 
@@ -76,6 +82,10 @@ class Environment:
     def command(self, name: str, *options: str) -> str:
         with patch.dict(os.environ, self.variables):
             return reliamq(self.folder, name, "shop:app", *options).stdout
+
+    def run(self, line: str) -> subprocess.CompletedProcess[str]:
+        variables = {**os.environ, **self.variables, "RELIAMQ_APP": "shop:app"}
+        return run_forked(line.split(), folder=self.folder, files=self.folder, environment=variables)
 
     @contextmanager
     def running(self, name: str, *options: str) -> Iterator[Path]:
@@ -121,7 +131,7 @@ def assert_separate(production: Environment, staging: Environment) -> None:
 
 @pytest.mark.xdist_group("rabbitmq")
 def test_virtual_hosts_are_separate(production, staging, rabbitmq, postgresql_url) -> None:
-    broker_variable, database_variable = (words[0].partition("=")[0] for words in commands(PAGE, "export"))
+    _, broker_variable, database_variable = (words[0].partition("=")[0] for words in commands(PAGE, "export"))
     staging.variables[database_variable] = postgresql_url
 
     with rabbitmq.isolated() as other:
@@ -156,101 +166,89 @@ def test_postgresql_databases_are_separate(production, staging, postgresql_broke
         assert_separate(production, staging)
 
 
-def test_messages_that_staging_takes_from_the_broker_are_reported_and_repaired(production, staging) -> None:
-    staging.configure(broker=production.broker_file)
+def mark(production: Environment) -> None:
+    production.configure(environment="production")
+    assert "all servers are marked" in production.run("environment mark").stdout
+
+
+CHANGES = (
+    "run --relay",
+    "relay",
+    "declare",
+    "publish orders orders.jsonl",
+    "pause billing",
+    "resume billing",
+    "adopt orders",
+    "repartition orders 2",
+    "forget-broker --yes",
+    "reconcile --repair --yes",
+    "groups remove old --yes",
+    "groups restore billing --yes",
+    "groups rename old billing --yes",
+    "groups backfill billing --since all --yes",
+    "outbox replay --since all --yes",
+    "outbox requeue --all",
+    "outbox purge --all --yes",
+    "outbox migrate",
+    "dead-letters replay --all",
+    "dead-letters drop --all --yes",
+)
+
+
+def test_a_laptop_can_read_marked_servers_but_no_command_changes_them(production, staging) -> None:
+    mark(production)
+    production.place("poison")
     production.process("first")
-    production.send("taken")
+    production.place("parked")
+    with closing(sqlite3.connect(production.folder / "orders.db")) as connection, connection:
+        connection.execute("UPDATE reliamq_outbox SET parked_at = 1, error = 'rejected'")
 
-    staging.work_until("taken", logged="the database has lost data")
-    assert "1 republished" in production.command("reconcile", "--repair", "--since", "all", "--yes")
-    production.work_until("taken")
+    servers = {"broker": production.broker_file, "database": f"sqlite:///{production.folder}/orders.db"}
+    before = list(map(contents, servers.values()))
+    staging.configure(**servers)
+    (staging.folder / "orders.jsonl").write_text('{"name": "trial"}')
 
-    with staging.running("run"):
-        production.work_until("taken", logged="the number of databases is 2")
-    assert production.handled() == ["first", "taken"]
+    results = {line: staging.run(line) for line in CHANGES}
+    assert {line: done for line, done in results.items() if REFUSAL not in done.stderr or not done.returncode} == {}
 
+    staging.configure(profile="default", database="sqlite:///orders.db")
+    with staging.running("dev", "--no-ui") as log:
+        wait_until(lambda: REFUSAL in log.read_text(), describe=log.read_text)
 
-def test_workers_without_a_database_do_not_notice_a_shared_broker(production, staging) -> None:
-    for environment in (production, staging):
-        (environment.folder / "reliamq.toml").unlink()
-        environment.variables = {"EFFECTS": "repeatable", "RELIAMQ_BROKER": production.broker_file}
+    staging.configure(**servers)
+    assert "poison" in staging.run("dead-letters list").stdout
+    assert staging.run("environment show").stdout.count(": production") == 2
+    assert "'environment' is missing" in staging.run("environment unmark --yes").stderr
+    assert list(map(contents, servers.values())) == before
 
-    for environment, name in ((production, "first"), (staging, "taken"), (production, "last")):
-        production.place(name)
-        with environment.running("run") as log:
-            wait_until(lambda environment=environment, name=name: name in environment.handled())
-        assert "ERROR" not in log.read_text()
-
-    assert production.handled() == ["first", "last"]
-
-
-def test_production_handles_what_staging_publishes_to_its_broker(production, staging) -> None:
-    staging.configure(broker=production.broker_file)
-    production.process("first")
-    staging.send("trial")
-
-    assert "ERROR" not in production.work_until("trial") + (staging.folder / "relay.log").read_text()
+    production.run("environment unmark --yes")
+    assert staging.run("environment show").stdout.count(": not marked") == 2
 
 
-def test_a_shared_database_is_reported_as_a_former_broker(production, staging) -> None:
-    staging.configure(database=f"sqlite:///{production.folder}/orders.db")
-    production.process("first")
-    production.place("taken")
+def test_the_release_without_marks_runs_beside_them(production) -> None:
+    mark(production)
+    production.place("first")
 
-    staging.work_until("taken", logged="former broker")
+    variables = {**released.environment("fad23493"), **production.variables}
+    del variables["RELIAMQ_ENVIRONMENT"]
+    program = [sys.executable, "-c", "from reliamq.cli.main import main; main()", "run", "shop:app", "--relay"]
+    with subprocess.Popen(program, cwd=production.folder, env=variables) as old:
+        try:
+            wait_until(lambda: production.handled() == ["first"])
+            assert production.run("environment unmark --yes").returncode == 0
+            mark(production)
+            production.process("second")
+        finally:
+            old.terminate()
 
-    assert "former broker" in production.command("status")
-    assert "2 sent = 2 handled" in production.command("reconcile", "--since", "all")
-    assert production.handled() == ["first"]
-
-
-@pytest.mark.xdist_group("redis")
-def test_shared_leases_make_production_skip_an_id_that_staging_has_handled(production, staging, redis) -> None:
-    production.configure(leases=redis.url)
-    staging.configure(leases=redis.url)
-    staging.process("order-1")
-    production.place("order-1")
-
-    assert "ERROR" not in production.process("last")
-    assert production.handled() == ["last"]
-    assert "2 sent = 2 handled" in production.command("reconcile", "--since", "all")
+    assert production.run("environment show").stdout.count(": production") == 3
 
 
-def copy_with_an_unsent_order(production: Environment, staging: Environment, *, emptied: bool) -> None:
-    production.process("first")
-    production.place("unsent")
-
-    with (
-        closing(sqlite3.connect(production.folder / "orders.db")) as source,
-        closing(sqlite3.connect(staging.folder / "orders.db")) as copy,
-    ):
-        source.backup(copy)
-        if emptied:
-            tables = copy.execute("SELECT name FROM sqlite_master WHERE type = 'table' AND name GLOB 'reliamq_*'")
-            copy.executescript("".join(f"DELETE FROM {table};" for (table,) in tables))
-
-
-def test_a_full_copy_repeats_unsent_messages_and_remembers_the_broker(production, staging) -> None:
-    copy_with_an_unsent_order(production, staging, emptied=False)
-
-    staging.work_until("unsent", logged="former broker")
-    assert "forgotten" in staging.command("forget-broker", "--yes")
-
-    assert "former broker" not in staging.command("status")
-    assert "ERROR" not in production.work_until("unsent")
-
-
-def test_a_copy_with_emptied_tables_repeats_nothing(production, staging) -> None:
-    copy_with_an_unsent_order(production, staging, emptied=True)
-
-    assert "ERROR" not in staging.process("trial")
-    assert staging.handled() == ["trial"]
-
-
-def test_the_documented_dump_copies_only_the_rows_of_the_application(production, staging, postgresql_server) -> None:
+def test_the_documented_copy_keeps_only_the_rows_of_the_application(production, staging, postgresql_server) -> None:
     with postgresql_server.fresh_database() as source, postgresql_server.fresh_database() as copy:
         production.configure(database=source)
-        staging.configure(database=copy)
+        staging.configure(database=copy, environment="staging")
+        mark(production)
         production.process("first")
         production.place("unsent")
         with psycopg.connect(source) as connection:
@@ -259,6 +257,12 @@ def test_the_documented_dump_copies_only_the_rows_of_the_application(production,
         for program, url in (("pg_dump", source), ("psql", copy)):
             ((*options, _),) = commands(PAGE, program)
             subprocess.run([postgresql_18() / program, *options, url], cwd=staging.folder, check=True)
+
+        assert REFUSAL in staging.run("relay").stderr
+        with psycopg.connect(copy) as connection:  # an hour later, the command need not watch for writes
+            for table, column in WRITE_TIMES.items():
+                connection.execute(f"UPDATE reliamq_{table} SET {column} = {column} - 3600")
+        assert "is reset" in staging.run(f"environment reset-copy --confirm {address_of(make_url(copy))}").stdout
 
         assert "ERROR" not in staging.process("trial")
         assert staging.handled() == ["trial"]

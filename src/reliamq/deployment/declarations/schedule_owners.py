@@ -133,7 +133,7 @@ class ScheduleOwners(Extension):
                     await self._load(databases)
 
                 service = await _identify(databases, may_write=False)
-                async with open_session(backend) as session:
+                async with open_session(backend, databases.settings.environment or "") as session:
                     for schedule in schedules:
                         await self._choose_topic(session, schedule, replace(service, function=schedule.function))
 

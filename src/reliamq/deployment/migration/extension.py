@@ -43,7 +43,7 @@ class MigrationExtension(Extension):
 
     def __init__(self, app: AppContext) -> None:
         self._app = app
-        self.sessions = Sessions(self._identify)
+        self.sessions = Sessions(self._identify, lambda: app.get_settings().environment or "")
         self._service: Service | None = None
         self._supervisors: list[Supervisor] = []
 

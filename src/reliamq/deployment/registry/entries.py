@@ -80,6 +80,7 @@ class Registration(_Stored):
         schedules: The topic and the function of each schedule that they run.
         key_samples: The topic, the message type and the `KeySample` of each type that has a key.
         key_mismatches: The topics on which they have recently received a message with another key than they declare.
+        environment: Their setting `environment`, or empty. It is None for version 0.3, which ignores marks.
     """
 
     _PREFIX = "presence/"
@@ -94,6 +95,7 @@ class Registration(_Stored):
     schedules: tuple[tuple[str, str], ...] = ()
     key_samples: tuple[tuple[str, str, tuple[Any, ...]], ...] = ()
     key_mismatches: tuple[str, ...] = ()
+    environment: str | None = None
 
     @property
     def key(self) -> str:

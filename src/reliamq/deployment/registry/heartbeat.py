@@ -130,6 +130,7 @@ class Heartbeat:
             schedules=tuple((group[0], usage.schedules[group]) for group in groups if group in usage.schedules),
             key_samples=tuple((*names, sample) for names, sample in sorted(usage.key_samples.items())),
             key_mismatches=tuple(sorted(topic for topic, until in usage.key_mismatches.items() if now < until)),
+            environment=self._watcher.environment,
         )
 
     def _report(self, error: Exception) -> float | None:

@@ -60,16 +60,19 @@ class Session:
     Args:
         backend: The broker.
         identify: Returns the service. Without it, the process has no registration.
+        environment: See `Watcher`.
 
     Attributes:
         watchers: The watcher of `broker`, and during a migration then that of `previous_broker`.
         usage: What the registration says.
     """
 
-    def __init__(self, backend: Backend, identify: Identify | None) -> None:
+    def __init__(self, backend: Backend, identify: Identify | None, environment: str | None = None) -> None:
         members = members_of(backend)
         roles = [Role.ONLY] if len(members) == 1 else [Role.TARGET, Role.SOURCE]
-        self.watchers: Sequence[Watcher] = [Watcher(member, role) for member, role in zip(members, roles, strict=True)]
+        self.watchers: Sequence[Watcher] = [
+            Watcher(member, role, environment) for member, role in zip(members, roles, strict=True)
+        ]
         self.usage = Usage()
         self._identify = identify
         self._context = copy_context()  # the first publish may come from a handler or a request
@@ -148,9 +151,9 @@ def _retry_identity(error: Exception) -> float:
 
 
 @asynccontextmanager
-async def open_session(backend: Backend) -> AsyncIterator[Session]:
-    """Open a session without a registration, for a command."""
-    session = Session(backend, None)
+async def open_session(backend: Backend, environment: str | None = None) -> AsyncIterator[Session]:
+    """Open a session without a registration, for a command. See `Watcher` for `environment`."""
+    session = Session(backend, None, environment)
     try:
         session.start()
         yield session
@@ -163,17 +166,19 @@ class Sessions:
 
     Args:
         identify: Returns the application's service.
+        get_environment: Returns its setting `environment`, or an empty string.
     """
 
-    def __init__(self, identify: Identify) -> None:
+    def __init__(self, identify: Identify, get_environment: Callable[[], str]) -> None:
         self._identify = identify
+        self._get_environment = get_environment
         self._open: dict[tuple[asyncio.AbstractEventLoop, str], tuple[Session, int]] = {}  # with the number of users
 
     @asynccontextmanager
     async def use(self, backend: Backend) -> AsyncIterator[Session]:
         """Yield the session for a broker. It connects when `Session.start` is called."""
         key = (asyncio.get_running_loop(), backend.url)
-        session, users = self._open.get(key) or (Session(backend, self._identify), 0)
+        session, users = self._open.get(key) or (Session(backend, self._identify, self._get_environment()), 0)
         self._open[key] = (session, users + 1)
         try:
             yield session

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import Generic, TypeVar
 
 from reliamq.deployment.registry.entries import Leader, Registration, Route, ScheduleOwner
+from reliamq.deployment.registry.marks import mark_in
 from reliamq.spi import KeepsMetadata, MetadataEntry
 
 __all__ = ["HEARTBEAT_SECONDS", "LIVE_SECONDS", "Observed", "Snapshot", "parse", "read_snapshot"]
@@ -58,6 +59,7 @@ class Snapshot:
         leaders: The leaders, by service.
         schedule_owners: The owners of schedules, by topic.
         entries: All entries in their stored form, by name.
+        environment: The name with which the broker is marked, if any.
     """
 
     read_at: float
@@ -66,6 +68,7 @@ class Snapshot:
     leaders: Mapping[str, Observed[Leader]] = field(default_factory=dict)
     schedule_owners: Mapping[str, Observed[ScheduleOwner]] = field(default_factory=dict)
     entries: Mapping[str, MetadataEntry] = field(default_factory=dict)
+    environment: str | None = None
 
     def age_of(self, entry: Observed[T]) -> float:
         """Return how many seconds old an entry was when it was read."""
@@ -97,6 +100,7 @@ def parse(entries: Mapping[str, MetadataEntry], read_at: float, previous: Snapsh
         _parse_kind(Leader, entries, earlier.leaders, earlier.read_at),
         _parse_kind(ScheduleOwner, entries, earlier.schedule_owners, earlier.read_at),
         entries=dict(entries),
+        environment=mark_in(entries),
     )
 
 

@@ -11,10 +11,13 @@ from dataclasses import dataclass
 from typing import Any, TypeVar, cast
 
 from reliamq.deployment.registry.entries import Leader, Registration, Role, Route, ScheduleOwner
+from reliamq.deployment.registry.marks import mark_in
 from reliamq.deployment.registry.snapshot import Snapshot, parse
 from reliamq.runtime.backoff import RetryDelay
+from reliamq.runtime.environment import WrongEnvironment, require_environment
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.outage_log import OutageLog
+from reliamq.settings import masked
 from reliamq.spi import Backend, BrokerUnavailable, ConfigurationError, KeepsMetadata, KnowsIdentity, Metadata
 
 __all__ = ["LONG_LEASE_SECONDS", "POLL_SECONDS", "SHORT_LEASE_SECONDS", "Watcher"]
@@ -56,6 +59,8 @@ class Watcher:
     Args:
         backend: The broker, which must implement `KeepsMetadata`.
         role: The setting that names it.
+        environment: The setting `environment`, or empty. Reads fail if the broker has another mark, which ends the
+            heartbeats and the leases. With None, the mark is ignored.
 
     Attributes:
         snapshot: The latest snapshot, or None before the first read has succeeded.
@@ -63,7 +68,8 @@ class Watcher:
         identity: The broker's identity as `read_identity` last returned it, or an empty string.
     """
 
-    def __init__(self, backend: Backend, role: Role) -> None:
+    def __init__(self, backend: Backend, role: Role, environment: str | None = None) -> None:
+        self.environment = environment
         self.backend = backend
         self.role = role
         self.snapshot: Snapshot | None = None
@@ -118,6 +124,9 @@ class Watcher:
             if self.snapshot is None or self.snapshot is known or self.snapshot.read_at <= requested_at:
                 started = time.monotonic()
                 entries = await metadata.read()
+                if self.environment is not None:
+                    require_environment(self.environment, mark_in(entries), f"broker {masked(self.backend.url)}")
+
                 if self.snapshot is None or started > self.snapshot.read_at + LONG_LEASE_SECONDS:
                     self._readable_since = started
 
@@ -130,7 +139,9 @@ class Watcher:
             return await self._request(read)
         except Exception as error:
             self.error = error
-            if isinstance(error, ConfigurationError):
+            if isinstance(error, WrongEnvironment):
+                self._fail_open_until = -math.inf
+            elif isinstance(error, ConfigurationError):
                 self._fail_open(error)
             raise
 
@@ -274,7 +285,7 @@ class Watcher:
 
     def _fail_open(self, error: Exception) -> None:
         """Let an application that is not migrating publish to a broker of which only the metadata is unavailable."""
-        if self.role is not Role.ONLY:
+        if self.role is not Role.ONLY or isinstance(error, WrongEnvironment):
             return
 
         self._fail_open_until = time.monotonic() + 4 * LONG_LEASE_SECONDS

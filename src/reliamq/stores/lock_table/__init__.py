@@ -11,6 +11,10 @@ Released versions read each kind of row from this table, so the meaning of a col
 | | `reliamq-checkpoint/DIGEST` | a confirmed checkpoint | | 0 |
 | | `reliamq-checkpoint/outbox-id` | a random number | | 0 |
 | | `reliamq-checkpoint/last-loss` | when a loss was noticed | | the least age of the surviving state |
+| `environment` | `reliamq-environment` | 0 | the name of the environment | when it was marked |
+| | `reliamq-environment/location` | 0 | digests of the server and the address | the same |
+
+The exception is `reliamq.database.environment_mark`, through which producers in a lower layer read the environment.
 
 All of them go through `access`. Every module except `checkpoint_state` loads SQLAlchemy.
 """

@@ -16,9 +16,10 @@ from reliamq.consuming.pause_state import Paused
 from reliamq.database import now_seconds, permanent_errors
 from reliamq.database.urls import shown
 from reliamq.outbox.autocommit import reader_of
-from reliamq.settings import TableSettings
+from reliamq.settings import Settings, TableSettings
 from reliamq.spi import ConfigurationError
 from reliamq.stores.lock_table.access import LockTable
+from reliamq.stores.lock_table.environment import DatabaseMark
 
 __all__ = ["SqlPauses"]
 
@@ -66,6 +67,11 @@ class SqlPauses(LockTable):
             name.removeprefix(PREFIX): Paused(datetime.fromtimestamp(until, UTC), owner or "")
             for name, owner, until in rows
         }
+
+    async def check_environment(self, settings: Settings) -> None:
+        """Raise WrongEnvironment if the database belongs to another environment."""
+        async with self._translating_errors(READ_TIMEOUT_SECONDS):
+            await DatabaseMark(self._engine, settings).check()
 
     async def add(self, group: str, by: str) -> bool:
         """Pause a group. If it is already paused, leave its row unchanged and return False."""
