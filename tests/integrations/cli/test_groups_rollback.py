@@ -128,7 +128,7 @@ async def test_the_old_name_can_become_a_second_group(release) -> None:
 @pytest.mark.full
 async def test_a_publisher_with_the_old_name_is_reported_and_keeps_publishing(release, tmp_path) -> None:
     await rename(release)
-    publisher = Service(tmp_path, "web", groups=["old"])
+    publisher = Service(tmp_path, "web", groups=["old"], services={"shop": {"database": release("new").database}})
     await publisher.send(["4"])
 
     (finding,) = (await publisher.app.status()).findings
@@ -136,6 +136,7 @@ async def test_a_publisher_with_the_old_name_is_reported_and_keeps_publishing(re
     new = release("new")
     await new.work()
     assert handled(new) == ["3", "4"]
+    await reliamq(publisher, "reconcile --strict")
 
 
 @pytest.mark.full

@@ -42,6 +42,7 @@ from reliamq.history.tracking.dropped_ids import find_dropped
 from reliamq.history.tracking.groups import ELSEWHERE, Group, find_groups
 from reliamq.history.tracking.observation import Observation, Observer
 from reliamq.history.tracking.reader import EventRow, ServiceReader, summarize_events
+from reliamq.history.tracking.retired import without_retired
 from reliamq.history.tracking.reused_ids import DIVERGED, REVIEWED, SETTLE_SECONDS, find_diverged, is_reviewed
 from reliamq.history.tracking.spool import Spool
 from reliamq.spi import GroupListing, Message
@@ -217,7 +218,9 @@ class Tracker:
         """Return the groups that receive a tenant's messages on a topic, ordered by name."""
         if (tenant, topic) not in self._groups:
             listing = await self.listing(topic)
-            self._groups[tenant, topic] = find_groups(self._context, topic, await self.readers(tenant), listing.names)
+            readers = await self.readers(tenant)
+            groups = find_groups(self._context, topic, readers, listing.names)
+            self._groups[tenant, topic] = await without_retired(self._context, topic, groups, readers)
         return self._groups[tenant, topic]
 
     async def deploys(self, tenant: str | None) -> Deploys:
