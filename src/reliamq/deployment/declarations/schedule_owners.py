@@ -237,7 +237,7 @@ def _first_owner(schedule: DeclaredSchedule, own: ScheduleOwner, snapshots: Sequ
 
     workers = [each for each in _workers_of(schedule, snapshots) if each.value.database_id]
     others = [each for each in workers if _is_other_service(own, each.value)]
-    if len(others) < len(workers):  # this service has run it too, and gives way only to a running one
+    if len(others) < len(workers):  # this service has run it too, so only a running one precedes it
         others = [each for each in others if snapshots[0].age_of(each) < LIVE_SECONDS]
 
     latest = max(others, key=lambda each: each.written_at, default=None)

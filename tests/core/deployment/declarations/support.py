@@ -95,4 +95,4 @@ class Cleaner:
         """Wait for further runs, and check that each time has had exactly one."""
         count += len(self.runs)
         await eventually(lambda: len(self.runs) >= count, describe=lambda: f"runs: {self.runs}")
-        assert self.runs == list(range(self.runs[0], self.runs[-1] + 1, 2))
+        assert self.runs == list(range(self.runs[0], self.runs[-1] + 1, 2)), f"lost or doubled runs: {self.runs}"

@@ -8,7 +8,7 @@ from typing import Any
 import anyio
 import pytest
 
-from reliamq import Batch, Reliamq
+from reliamq import Batch, ConfigurationError, Reliamq
 from reliamq.deployment.registry.watcher import Watcher
 from tests.core.deployment.declarations.support import Order, Refund, Version, events
 from tests.support.memory_log import Fault
@@ -150,3 +150,20 @@ async def test_a_type_waits_for_the_worker_that_upcasts_it(new_app: NewApp) -> N
         await eventually(new.is_drained)
 
     assert len(handled) == 20
+
+
+@pytest.mark.full
+async def test_a_worker_without_permission_for_the_metadata_still_skips(
+    new_app: NewApp, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def deny(_: object) -> None:
+        raise ConfigurationError("permission denied")
+
+    monkeypatch.setattr("reliamq.logkit.metadata.LogMetadata.read", deny)
+    only = Version(new_app(), Order, [])
+
+    async with only.working():
+        await only.publish(events(Refund))
+        await eventually(only.is_drained)
+
+        assert await only.findings("declarations of other processes: the check is incomplete")
