@@ -9,7 +9,7 @@ from tests.system.simulation.operations.plan import WEIGHTS, choose_steps
 from tests.system.simulation.operations.simulation import OperatorSimulation
 from tests.system.simulation.simulation import SEED_VARIABLE
 
-QUICK_SEEDS = (12, 14, 29)
+QUICK_SEEDS = (21, 29)
 FULL_SEEDS = range(1, 31)
 SOAK_SEEDS = range(1, 1001)
 

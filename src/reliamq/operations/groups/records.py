@@ -22,6 +22,7 @@ from reliamq.spi import IdempotencyStore, LeaseGrant, ProcessedId, StoreUnavaila
 from reliamq.stores.group_table.store import GroupTable
 from reliamq.stores.history_tables import history_tables
 from reliamq.stores.leases import open_lease_store
+from reliamq.stores.lock_table.checkpoints import DatabaseCheckpoints
 
 __all__ = ["GroupRecords", "LeaseCopier", "open_lease_copier", "open_records"]
 
@@ -41,6 +42,20 @@ class GroupRecords:
         """Connect to every database, so that a rename does not begin unless it can reach all."""
         for engine in self._engines:
             await _columns_of(engine, placed(processed, self._tables))
+
+    async def checkpoints(self) -> Sequence[DatabaseCheckpoints]:
+        """Return the checkpoints of each database that has the table and the permission for them."""
+        readable = []
+        for engine in self._engines:
+            checkpoints = DatabaseCheckpoints(engine, self._tables)
+            try:
+                await checkpoints.read_loss()
+            except Exception as error:
+                if not checkpoints.is_permanent(error):
+                    raise
+            else:
+                readable.append(checkpoints)
+        return readable
 
     async def has_processed(self, topic: str, group: str) -> bool:
         """Return whether a group has any inbox row or lease."""

@@ -26,6 +26,7 @@ from reliamq.operations.groups import pauses
 from reliamq.operations.groups.handover import Handover, RenameContext, Unfinished, create_handover
 from reliamq.operations.groups.inventory import Inventory, delete_group, read_dead_letters
 from reliamq.operations.groups.records import open_lease_copier, open_records
+from reliamq.operations.groups.recovery import describe_unfinished_recovery
 from reliamq.operations.groups.transfer import Stalled
 from reliamq.parts.paging import pages_of, remove_from
 from reliamq.spi import BrokerUnavailable, ConfigurationError, Confirmation, NotSupported
@@ -102,6 +103,8 @@ class Rename:
             await handover.check()
             if handover.progress.step < Step.SKIPPED:
                 self.risks += self._describe_risks(handover)
+                if risk := await describe_unfinished_recovery(context, handover):
+                    self.risks.append(risk)
 
     def _was_renamed(self, handover: Handover, is_paused: bool) -> bool:
         """Return whether the old name is already that of an earlier rename, so that its group is not the real one."""

@@ -7,13 +7,16 @@ import re
 from tests.system.simulation.operations.terminal import accepts_risk
 
 COMMAND = re.compile(r"`reliamq ([^`\n]+)`|'reliamq ([^'\n]+)'|[Rr]un: reliamq ([^;(\n]+)")
+CONDITIONAL_REMOVAL = re.compile(r"'reliamq groups remove[^'\n]*'")
+"""Without backticks, a removal is one of several options, and discards messages."""
 GROUP_TO_DEPLOY = re.compile(r"Deploy '([\w-]+)' again")
 BROKER_SETTING = re.compile(r"\b(broker|previous_broker) ?= ?[\"']([^\"']+)[\"']")
 
 
 def commands_in(text: str) -> list[str]:
     """Return the command lines, without `reliamq`, that accept neither a loss nor a repeat."""
-    lines = ["".join(groups).strip(" .") for groups in COMMAND.findall(text)]
+    found = COMMAND.findall(CONDITIONAL_REMOVAL.sub("", text))
+    lines = ["".join(groups).strip(" .") for groups in found]
     return [line for line in dict.fromkeys(lines) if not accepts_risk(line)]
 
 

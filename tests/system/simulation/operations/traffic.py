@@ -16,12 +16,12 @@ from tests.system.simulation.processes import Process
 
 INSERT_ORDER = text("INSERT INTO orders (kind) VALUES (:kind)")
 MEAN_GAP_SECONDS = 2.0
-MIXED_VERSIONS_GAP_SECONDS = 0.6
+MIXED_VERSIONS_GAP_SECONDS = 0.4
 STEP_SECONDS = 0.2
 
 
 class Traffic:
-    """Sends requests at random times: more while two releases run side by side, and fewer as an action drags on."""
+    """Sends requests at random times: more while only some workers handle refunds, and fewer as an action drags on."""
 
     def __init__(self, system: System, seed: int) -> None:
         self._is_flowing = True
@@ -32,7 +32,8 @@ class Traffic:
     async def run(self) -> None:
         while True:
             await anyio.sleep(self._random.uniform(0, 2 * STEP_SECONDS))
-            is_mixed = len({replica.release for replica in self._system.billing.replicas}) > 1
+            is_mixed = len({replica.release.handles_refunds for replica in self._system.billing.replicas}) > 1
+            is_mixed &= self._are_refunds_handled()
             gap = (
                 MIXED_VERSIONS_GAP_SECONDS
                 if is_mixed

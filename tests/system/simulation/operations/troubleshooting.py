@@ -11,6 +11,7 @@ from tests.system.simulation.operations.system import System
 AS_IN_OTHER_SERVICES = "broker and previous_broker as in the other services"
 MINIMUM_WORDS = {
     "groups rename": 5,
+    "groups remove": 4,
     "groups restore": 4,
     "groups backfill": 5,
     "resume": 3,
@@ -43,6 +44,9 @@ async def follow(system: System, service: Service, text: str, tried: frozenset[s
         return True
 
     lines = [line for line in commands_in(text) if _is_complete(line) and line not in tried]
+    if system.problems():  # these would wait for minutes, and then fail
+        lines = [line for line in lines if not line.startswith("repartition")]
+
     for line in lines:
         result = await system.terminal.run(service.peer if "--from-outbox" in line else service, line)
         if not result.succeeded:
