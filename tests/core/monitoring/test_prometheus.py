@@ -111,7 +111,8 @@ def test_prometheus_scrapes_the_counters_loads_the_alerts_and_fills_every_panel(
         wait_until(lambda: prometheus.values(DONE) == [20] and all(map(prometheus.values, queries())))
         wait_until(lambda: prometheus.firing() == {"ReliamqDeadLetters"})
         (group,) = prometheus.get("rules")["groups"]
-        assert [rule["health"] for rule in group["rules"]] == ["ok"] * 11
+        assert [rule["health"] for rule in group["rules"]] == ["ok"] * ALERTS.read_text().count("- alert:")
+        wait_until(lambda: run.metric("reliamq_findings") == 0)
 
         wait_until(lambda: run.metric("reliamq_deliveries_total", reliamq_outcome="dead") == 1)
         assert run.metric("reliamq_deliveries_total", reliamq_outcome="retried", reliamq_message_type="Job") == 1
