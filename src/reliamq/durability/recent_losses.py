@@ -52,6 +52,10 @@ class RecentLosses:
         finally:
             explanations.remove(is_shared)
 
+    def restore_points(self) -> dict[str | None, float]:
+        """See `LossReporters.restore_points`. This does no I/O, and covers only what this process has noticed."""
+        return self._reporters.restore_points()
+
     async def latest(self, tenant: str | None) -> RecordedLoss | None:
         """Return the latest loss of the main database or a tenant's, or None. Raises LossUndecided."""
         if not self.monitors:

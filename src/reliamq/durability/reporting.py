@@ -27,10 +27,12 @@ class DatabaseLossReporter:
 
     Attributes:
         explanations: Each returns whether a process with another database has written a group's checkpoint.
+        survived_until: The newest `DatabaseLoss.survived_until` of all detectors of the latest loss, or 0.
     """
 
     def __init__(self, tenant: str | None = None) -> None:
         self.explanations: list[Callable[[GroupKey], Awaitable[bool]]] = []
+        self.survived_until = 0.0
         self._tenant = tenant
         self._noticed_at = -inf
         self._logged_at = -inf
@@ -45,8 +47,10 @@ class DatabaseLossReporter:
         """Log a loss, unless the lost write is older than the previous report."""
         now = time.monotonic()
         if now - loss.age_seconds <= self._noticed_at:
+            self.survived_until = max(self.survived_until, loss.survived_until or 0.0)
             return
 
+        self.survived_until = loss.survived_until or 0.0
         self._noticed_at = now
         if self._pending is not None:
             return
@@ -78,6 +82,10 @@ class LossReporters:
     def of(self, tenant: str | None) -> DatabaseLossReporter:
         """Return the reporter of a tenant's database, or for None that of the main database."""
         return self._by_tenant.setdefault(tenant, DatabaseLossReporter(tenant))
+
+    def restore_points(self) -> dict[str | None, float]:
+        """Return the time to which each database has gone back in its latest loss, by tenant."""
+        return {tenant: its.survived_until for tenant, its in self._by_tenant.items() if its.survived_until}
 
     def flush(self) -> None:
         """Log the delayed reports now."""

@@ -60,6 +60,7 @@ class GroupRecorder:
         self._discovered: Sequence[DeclaredGroup] = ()
         self._recorded_scope: object = None
         self._recorded_at = -inf
+        self._backdated: dict[str | None, float] = {}
         self._errors: Mapping[str | None, Exception] = {}
 
     async def record_at_startup(self, databases: Databases) -> None:
@@ -86,6 +87,19 @@ class GroupRecorder:
             self._recorded_at = time.monotonic()
 
         run.errors.update(self._errors)
+        if self._worker is not None:
+            await self._backdate_handlers(self._worker, run.databases, tenants or ())
+
+    async def _backdate_handlers(
+        self, worker: WorkerContext, databases: Databases, tenants: Collection[str | None]
+    ) -> None:
+        """After a restore, a handler that looks new may have had effects at any time since the backup."""
+        for tenant, since in worker.losses.restore_points().items():
+            if tenant in tenants and tenant not in self._errors and self._backdated.get(tenant) != since:
+                table = GroupTable(await databases.engine(tenant), databases.settings.tables)
+                # A changed handler may have had leases on another server, whose effects have survived
+                await table.backdate(worker.groups, since, includes_changed=databases.settings.leases is None)
+                self._backdated[tenant] = since
 
     async def discover(self, topics: Collection[str], run: JobRun) -> None:
         """List the groups of these topics, so that `record` includes those of other services."""

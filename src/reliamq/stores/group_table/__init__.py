@@ -11,7 +11,7 @@ columns mean:
   repeatable. In a `WHOLE_GROUP` row, how long drops and replays are.
 - `history_seconds`: the application's `history.keep`.
 - `first_seen_at`: when the first process with this group or handler had declared it on the broker. It never
-  changes. The group gets every message that is sent later. It may also have existed before, for example under an
+  grows. The group gets every message that is sent later. It may also have existed before, for example under an
   older version of reliamq, so the row says nothing about older messages.
 - `last_seen_at`: when the row was last refreshed; see `REFRESH_SECONDS`. All current rows of a group have the same
   value. So a type whose value is less than that of the `WHOLE_GROUP` row has lost its handler, and the group may
@@ -20,6 +20,9 @@ columns mean:
 - `changed_at`: None, or the time from which the row holds without interruption. Before it, the handler was removed
   for a while, had other evidence, or retained it for a shorter time. For a message that was sent before this time,
   the absence of evidence proves nothing.
+
+After a restore, a worker moves `first_seen_at` and `changed_at` of transactional handlers back to the time of the
+backup, because the rows of later deploys are lost together with their effects.
 
 Raising a retention period does not extend the records that exist. A `FORMER_WINDOW` row therefore says that the
 group's records from before its `last_seen_at` may last only for its `evidence_seconds`. To an older version of

@@ -72,6 +72,31 @@ class GroupTable(HistoryTable):
         if (await self.read()).of(topic, old).rows:
             await self._write(partial(self._copy, topic, old, new, has_all_records))
 
+    async def backdate(self, groups: Collection[GroupKey], since: float, *, includes_changed: bool) -> None:
+        """Make newer transactional handlers account for all messages from a time on, if their group is older.
+
+        A newer group may have had another name. Without the table or a permission, this does nothing.
+
+        Args:
+            groups: The groups.
+            since: The time, by the database's clock.
+            includes_changed: Whether to include the handlers that existed before, and were changed or added again.
+        """
+        table = self._tables.group
+        columns = [table.c.first_seen_at, table.c.changed_at] if includes_changed else [table.c.first_seen_at]
+
+        async def write(connection: AsyncConnection) -> None:
+            for topic, group in sorted(groups):
+                whole = recorded.of(topic, group).whole
+                if whole is not None and whole.first_seen_at <= since:
+                    handlers = update(table).filter_by(topic=topic, group_name=group, evidence=Evidence.INBOX.value)
+                    for column in columns:
+                        await connection.execute(handlers.where(column > since).values({column: since}))
+
+        with unless_unusable():
+            recorded = await self.read()
+            await self._write(write)
+
     async def retire(self, groups: Collection[GroupKey]) -> None:
         """Record that these groups were deleted on purpose. Without the table or a permission, do nothing."""
         with unless_unusable():
