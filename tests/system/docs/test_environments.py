@@ -175,11 +175,11 @@ CHANGES = (
     "run --relay",
     "relay",
     "declare",
-    "publish orders orders.jsonl",
+    "publish orders --file orders.jsonl",
     "pause billing",
     "resume billing",
     "adopt orders",
-    "repartition orders 2",
+    "repartition orders --partitions 2",
     "forget-broker --yes",
     "reconcile --repair --yes",
     "groups remove old --yes",
@@ -189,7 +189,7 @@ CHANGES = (
     "outbox replay --since all --yes",
     "outbox requeue --all",
     "outbox purge --all --yes",
-    "outbox migrate",
+    "outbox create-indexes",
     "dead-letters replay --all",
     "dead-letters drop --all --yes",
 )
@@ -237,7 +237,8 @@ def test_the_release_without_marks_runs_beside_them(production) -> None:
             wait_until(lambda: production.handled() == ["first"])
             assert production.run("environment unmark --yes").returncode == 0
             mark(production)
-            production.process("second")
+            production.place("second")
+            wait_until(lambda: production.handled() == ["first", "second"])
         finally:
             old.terminate()
 
