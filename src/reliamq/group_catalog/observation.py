@@ -7,12 +7,13 @@ import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from reliamq.brokers.first_contact import require_checked
 from reliamq.brokers.groups import Unavailable, list_groups
 from reliamq.brokers.single import SingleBroker
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.log_throttle import LogThrottle
 from reliamq.settings import masked
-from reliamq.spi import Backend, ConfigurationError, GroupListing, KnowsIdentity, ReliamqError
+from reliamq.spi import Backend, BrokerUnavailable, ConfigurationError, GroupListing, KnowsIdentity, ReliamqError
 
 __all__ = ["BY_URL", "Observation", "identify", "is_same_broker", "observe"]
 
@@ -61,6 +62,7 @@ async def identify(backend: Backend) -> str:
     if isinstance(backend, KnowsIdentity):
         try:
             async with asyncio.timeout(IDENTITY_TIMEOUT_SECONDS):
+                await require_checked(backend)
                 return await backend.read_identity()
         except ConfigurationError as error:
             _warn_of_unknown_identity(backend, error)
@@ -93,6 +95,11 @@ async def observe(backend: Backend, topics: Sequence[str]) -> Observation | None
     listings = await list_groups(SingleBroker(backend), topics)
     if any(isinstance(listing, Unavailable) for listing in listings.values()):
         return None  # the publishers and the consumers report the outage
+
+    try:
+        await require_checked(backend)
+    except BrokerUnavailable:
+        return None  # as above
 
     try:
         # The identity comes last, because groups that a wipe has removed would otherwise look deleted on purpose

@@ -4,7 +4,11 @@ import anyio
 import pytest
 from redis import Redis
 
+from reliamq import BrokerUnavailable, ConfigurationError
+from reliamq.app import Internals
 from reliamq.operations.environments.marking import mark_servers, unmark_servers
+from tests.backends.rabbitmq.test_network import alarm
+from tests.support.brokers import on_rabbitmq
 from tests.support.environments import Shop, contents, refused
 from tests.support.local_app import Order
 from tests.support.waiting import eventually
@@ -67,3 +71,22 @@ async def test_staging_changes_nothing_on_a_marked_lease_server(redis, tmp_path)
         assert {key: client.dump(key) for key in client.scan_iter()} == before
 
     await production.process(1)
+
+
+@pytest.mark.full("core")
+@pytest.mark.xdist_group("rabbitmq")
+async def test_only_production_may_change_the_broker_while_an_alarm_hides_the_mark(rabbitmq, tmp_path) -> None:
+    broker = on_rabbitmq(rabbitmq)
+    shared = {"broker": broker.url_with(), "durability": broker.durability, "start_deadline": 0}
+    production = Shop(tmp_path, "production", **shared)
+    await mark_servers(production.app)
+    await production.open()
+
+    async def is_mark_hidden() -> bool:
+        with pytest.raises((BrokerUnavailable, ConfigurationError)) as raised:  # the alarm takes a moment to begin
+            await Shop(tmp_path, "staging", **shared).open()
+        return "cannot read the mark" in str(raised.value)
+
+    async with alarm(rabbitmq, "memory"):
+        await eventually(is_mark_hidden)
+        await Internals(production.app).environment.check_change()

@@ -10,6 +10,7 @@ from contextlib import nullcontext
 import anyio
 
 from reliamq.brokers.composite import members_of
+from reliamq.brokers.first_contact import run_check
 from reliamq.deployment.environment.servers import READ_SECONDS, all_brokers, broker_mark, database_mark, lease_mark
 from reliamq.deployment.registry.marks import ServerMark
 from reliamq.extensions import AppContext
@@ -70,17 +71,17 @@ class EnvironmentGuard:
         """Check a single broker, or those brokers of a migration that respond."""
         if len(members := members_of(backend)) > 1:
             await gather_all(_unless_down(self.check_broker(member)) for member in members)
-            return
-        if not isinstance(backend, KeepsMetadata):
-            return
+        elif isinstance(backend, KeepsMetadata):
+            await run_check(backend, self._check_single_broker)
 
+    async def _check_single_broker(self, backend: Backend) -> None:
         # Opening the storage tells an outage of the broker from one of its metadata
         async with backend.storage() if backend.capabilities.networked else nullcontext():
             try:
                 async with asyncio.timeout(READ_SECONDS):
                     await self._check_mark(broker_mark(backend))
             except (BrokerUnavailable, TimeoutError) as error:
-                # Workers must start during a RabbitMQ alarm, to end it. They check again when they read the routes
+                # Deleting a group must work during a RabbitMQ alarm. Processes check again when they read the routes
                 detail = f"cannot read the mark of its environment: {summarize_error(error)}"
                 if self._environment is not None and not await self._has_used(backend):
                     raise MarkUnavailable(backend.url, detail) from error

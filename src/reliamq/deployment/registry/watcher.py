@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any, TypeVar, cast
 
+from reliamq.brokers.first_contact import require_checked
 from reliamq.deployment.registry.entries import Leader, Registration, Role, Route, ScheduleOwner
 from reliamq.deployment.registry.marks import mark_in
 from reliamq.deployment.registry.snapshot import Snapshot, parse
@@ -171,6 +172,7 @@ class Watcher:
     async def read_identity(self) -> str:
         """Return the broker's identity, which changes if the broker is wiped."""
         try:
+            await require_checked(self.backend)
             self.identity = await cast("KnowsIdentity", self.backend).read_identity()
         except Exception as error:
             self._note_failure(IDENTIFYING, error)

@@ -11,6 +11,7 @@ from functools import partial
 from math import inf
 from typing import TYPE_CHECKING
 
+from reliamq.brokers.first_contact import require_checked
 from reliamq.durability.checkpoints.losses import describe_gap, find_database_loss, subject_of
 from reliamq.durability.reporting import DatabaseLossReporter, DetectorFailures
 from reliamq.parts.data_loss import DatabaseLoss, report_data_loss
@@ -124,6 +125,7 @@ class CheckpointMonitor:
         backoff = RetryDelay(first=0.5, ceiling=5.0)
         while True:
             try:
+                await require_checked(self._backend)
                 async with self._backend.checkpoints() as self._broker:
                     previous = 0.0  # one slow check may be a startup or a failover
                     while True:

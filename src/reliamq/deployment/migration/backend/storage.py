@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 
+from reliamq.brokers.first_contact import require_checked
 from reliamq.brokers.routes import Broker
 from reliamq.brokers.verification import label_findings
 from reliamq.parts.rules import Audit
@@ -36,6 +37,7 @@ class MigratingStorage:
 
     async def _on_both(self, operation: Operation, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
         async def run(broker: Broker) -> Sequence[Finding]:
+            await require_checked(broker.backend)
             async with broker.backend.storage() as storage:
                 return await operation(storage, self.adapt(broker, topics))
 
