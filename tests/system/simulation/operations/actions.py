@@ -77,7 +77,7 @@ class Actions:
         return (await self._run(service, f"pause {service.release.group}")).succeeded
 
     async def resume(self, service: Service) -> bool:
-        """Resume the groups, whoever has paused them, and follow the advice of a refusal."""
+        """Resume the groups, even if a command has paused them, and follow the advice of a refusal."""
         results = [await self._run(service, f"resume {group}") for group in service.release.groups]
         refusals = [result.output for result in results if not result.succeeded]
         await follow(self._system, service, "\n".join(refusals))
