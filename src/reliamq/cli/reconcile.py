@@ -34,10 +34,6 @@ EXIT_MISSING = 1
 EXIT_UNVERIFIED = 3
 IDS_PER_WRITE = 1000
 STATES = ("handled", "skipped", "dead", "dropped", "pending", "missing", "unknown", "diverged", "reviewed")
-NOTHING_CHECKED = (
-    "nothing was checked, because the outbox has no sent rows; if this application has published, check the setting "
-    "'database', and that every relay has outbox.keep"
-)
 LIST_CHANGED = (
     "nothing was marked, because no list of diverged messages has this checksum: the list has changed, is already "
     "reviewed, or cannot be read; `{}` prints the current lists"
@@ -45,15 +41,9 @@ LIST_CHANGED = (
 
 
 def reconcile(
-    context: typer.Context,
     target: Target,
     since: Annotated[
-        str,
-        typer.Option(
-            metavar="TIME",
-            help=f"Messages sent at or after this time: {SINCE_FORMATS}. With --strict or --repair, it is all unless "
-            "you give it.",
-        ),
+        str, typer.Option(metavar="TIME", help=f"Messages sent at or after this time: {SINCE_FORMATS}.")
     ] = "1d",
     until: Annotated[str | None, typer.Option(metavar="TIME", help="Only messages sent before this time.")] = None,
     tenant: Annotated[str | None, typer.Option(help="Only this tenant. Default: all tenants.")] = None,
@@ -64,7 +54,7 @@ def reconcile(
         bool,
         typer.Option(
             "--strict",
-            help="Exit with code 3 if a message is unknown or diverged, a group was not checked, or no row is kept.",
+            help="Exit with code 3 if a message is unknown or diverged, or a group was not checked.",
         ),
     ] = False,
     mark_reviewed: Annotated[
@@ -78,13 +68,9 @@ def reconcile(
 
     This needs the setting outbox.keep, and does not cover topic.publish. Exit code 1: messages are missing, and were
     not repaired. Exit code 2: a broker or a database could not be read. Exit code 3: a repair has left unknown
-    messages that may be lost, or --strict has failed.
+    messages after a loss, or --strict has failed.
     """
     from reliamq.history.reconciliation.reconciler import open_reconciler
-
-    source = context.get_parameter_source("since")
-    if (strict or repair) and source is not None and source.name == "DEFAULT":
-        since = "all"  # the oldest rows are often kept just because their messages are missing
 
     start = parse_since(since)
     end = None if until is None else parse_time("--until", until)
@@ -114,7 +100,7 @@ def reconcile(
                     confirm(f"Republish {reconciler.missing} missing messages?", yes, interactive_only=True)
                 await reconciler.repair()
 
-            is_unfinished = repair and reconciler.explain_repair()
+            is_unfinished = repair and await reconciler.explain_repair()
             result = reconciler.result()
             for note in result.notes:
                 if note not in checked.notes:
@@ -125,9 +111,7 @@ def reconcile(
             elif repair:
                 typer.echo(f"{result.repaired} republished")
 
-            if strict and result.is_complete and not reconciler.has_kept_rows:
-                print_notice(NOTHING_CHECKED)
-            is_verified = reconciler.has_kept_rows and not result.unknown and not result.unchecked
+            is_verified = not result.unknown and not result.unchecked
             return _exit_code(result, is_unverified=is_unfinished or (strict and not is_verified))
 
     if mark_reviewed is not None:

@@ -48,11 +48,12 @@ async def test_every_lost_message_is_repaired(rabbitmq, tmp_path, history, lost,
     assert set((await shop.effects()).values()) == {1}
 
 
-@pytest.mark.parametrize(("history", "code"), [("1h", 0), (0, 3)])
-async def test_without_a_loss_the_retry_is_not_sent_early(rabbitmq, tmp_path, history, code):
+@pytest.mark.parametrize(("history", "strict_code"), [("1h", 0), (0, 3)])
+async def test_without_a_loss_the_retry_is_not_sent_early(rabbitmq, tmp_path, history, strict_code):
     shop = await shop_with_a_retry(rabbitmq, tmp_path, 3, history)
 
-    assert await repair(shop) == (code, "0 republished")
+    assert await repair(shop) == (0, "0 republished")
+    assert (await run_reconcile(shop.app(), "--strict")).exit_code == strict_code
 
 
 async def test_a_recorded_retry_that_the_broker_has_lost_is_not_taken_for_pending(rabbitmq, tmp_path):

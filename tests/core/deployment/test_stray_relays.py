@@ -266,3 +266,23 @@ class TestCorrectOperations:
         await in_memory(tmp_path, MemoryBroker()).relay([1])
         async with relaying(in_memory(tmp_path, MemoryBroker())) as new:
             assert not is_waiting(new)
+
+    async def test_a_relay_starts_after_a_wipe_beside_a_running_one(self, tmp_path):
+        server = MemoryBroker()
+        async with relaying(in_memory(tmp_path, server)) as old:
+            await anyio.sleep(1)
+            vars(server).update(vars(MemoryBroker()))
+
+            async with relaying(in_memory(tmp_path, server)) as new, running(new.app.run_worker):
+                for _ in range(20):
+                    assert not is_waiting(old)
+                    await anyio.sleep(1)
+                assert not is_waiting(new)
+
+                await new.add([1])
+                await eventually(lambda: new.handled == [1])
+
+    async def test_a_rolling_deploy_right_after_a_wipe(self, tmp_path):
+        new = in_memory(tmp_path, MemoryBroker())
+        async with outliving(in_memory(tmp_path, MemoryBroker()), new):
+            assert not is_waiting(new)

@@ -44,7 +44,7 @@ def test_missing_ids_are_listed_as_text_until_they_are_repaired(shop: Service, t
     repaired = reconcile("--repair")
     after = reconcile("--repair")
 
-    assert (found.code, repaired.code, after.code) == (1, 3, 3)  # the group `mail` has lost them too
+    assert (found.code, repaired.code, after.code) == (1, 3, 0)  # no process has recorded that `mail` lost them too
     assert "the repair is incomplete" in repaired.err
     assert found.out.splitlines()[:4] == [
         "topic 'orders', group 'billing': 3 sent = 1 pending + 2 missing",

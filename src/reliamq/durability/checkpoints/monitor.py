@@ -81,6 +81,7 @@ class CheckpointMonitor:
         self._clock_offset = time.time() - time.monotonic()
         self._activity = {group: component.active_at for group, component in components.items()}
         self._reported: dict[GroupKey, int] = {}
+        self._must_record_broker_loss = False
         self._has_reserved = False
         self._has_read_broker = False
         self._lacks_database = False
@@ -256,6 +257,9 @@ class CheckpointMonitor:
         if database is not None:
             try:
                 await database.confirm(groups, value)
+                if self._must_record_broker_loss:
+                    await database.record_broker_loss()
+                    self._must_record_broker_loss = False
             except Exception as error:  # an older value detects less, but raises no false alarm
                 self._database_failed(database, error)
             else:
@@ -327,6 +331,7 @@ class CheckpointMonitor:
             return
 
         self._reported[group] = expected
+        self._must_record_broker_loss = True
         since = stored / 1000 - self._lead if stored else None
         report_data_loss(logger, subject_of(group), describe_gap(stored, expected), since=since)
 

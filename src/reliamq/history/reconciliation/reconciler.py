@@ -18,6 +18,7 @@ from typing import NamedTuple
 from reliamq.brokers.groups import UncheckedGroup
 from reliamq.history.context import HistoryContext
 from reliamq.history.reconciliation.diverged import DivergedMessages
+from reliamq.history.reconciliation.losses import last_loss_in
 from reliamq.history.reconciliation.unlisted import UnlistedMessages
 from reliamq.history.recording.events import operator_event_retention
 from reliamq.history.resending.commands import ReplayCommand
@@ -25,9 +26,8 @@ from reliamq.history.resending.repeats import describe_repeats
 from reliamq.history.resending.resender import OutboxResender
 from reliamq.history.results import GroupState, GroupTotals, Reconciliation
 from reliamq.history.tracking.decision import MARGIN_SECONDS, RECORDED_RETRY, UNLISTED_RETRIES, Verdict
-from reliamq.history.tracking.groups import EXTERNAL, NO_EVENT, NO_RECORD, UPCAST
+from reliamq.history.tracking.groups import NO_EVENT
 from reliamq.history.tracking.reader import DATABASE_ERRORS, ServiceReader
-from reliamq.history.tracking.reused_ids import DIVERGED
 from reliamq.history.tracking.sent_rows import SentRow, by_kind, read_outbox_state, read_sent_rows, sendings_of
 from reliamq.history.tracking.spool import ReferenceList, Spool
 from reliamq.history.tracking.tracker import NO_GROUP, Tracker, open_tracker
@@ -50,8 +50,7 @@ NOT_KEPT = (
     "sent rows are not kept, so there is nothing to reconcile; set outbox.keep, such as '1d', to keep the rows that "
     "are sent from then on"
 )
-NEVER_DECIDED = {verdict.detail for verdict in (EXTERNAL, NO_RECORD, UPCAST, *DIVERGED)}
-"""The reasons for unknown messages that are no sign of a loss."""
+LOST_RETRIES = "more retries are recorded than the broker has; use --repair after a loss"
 
 
 class _Key(NamedTuple):
@@ -96,7 +95,6 @@ class Reconciler:
             could not be read, it is the start of the range, or 0 if even that is unknown. A tenant without such a
             message has no entry. A single outbox has the key None.
         on_progress: Is called often, with a description of the progress.
-        has_kept_rows: Whether any checked outbox has a sent row, in the range or outside it.
     """
 
     def __init__(
@@ -104,7 +102,6 @@ class Reconciler:
     ) -> None:
         self.open_since: dict[str | None, float] = {}
         self.on_progress: Callable[[str], None] = lambda _: None
-        self.has_kept_rows = False
         self._context = context
         self._tracker = tracker
         self._spool = spool
@@ -162,7 +159,6 @@ class Reconciler:
         self._kept_since = max(self._kept_since, now - self._context.settings.outbox.keep.total_seconds())
         self._since = min(self._since, start)
         self._until = max(self._until, end, start)
-        self.has_kept_rows |= oldest is not None
         if oldest is not None and oldest < start:
             self._oldest_omitted = min(self._oldest_omitted, oldest)
 
@@ -206,8 +202,6 @@ class Reconciler:
                     self._counts[key].replay.include_unknown(counted, verdicts, expectation, outbox.offset)
                     if not all(row.history_seconds for row in group.handler_rows(kind.type)):
                         self._counts[key].records_retries = False
-                    if RECORDED_RETRY in verdicts:
-                        self._unchecked[UncheckedGroup(topic, group.name, RECORDED_RETRY.detail)] = None
 
             self._unchecked |= dict.fromkeys(await self._tracker.unchecked(tenant, topic))
 
@@ -278,12 +272,8 @@ class Reconciler:
         copy runs early, so it takes a sign of a loss: a missing message, more candidates than the broker has retries,
         or a group that would have recorded the retry.
         """
-        recorded = Counter[tuple[str, str]]()
-        possible = Counter[tuple[str, str]]()
-        for key, counts in self._counts.items():  # tenants share their groups
-            recorded[key.topic, key.group] += len(counts.unlisted.recorded_retries)
-            possible[key.topic, key.group] += len(counts.unlisted.possible_retries)
-
+        recorded = self._sum_by_group(lambda unlisted: unlisted.recorded_retries)
+        possible = self._sum_by_group(lambda unlisted: unlisted.possible_retries)
         has_loss = is_loss_known or self.missing > 0 or bool(self._exceeding_backlog(recorded + possible))
         with_lost_retries = self._exceeding_backlog(recorded)
         certain = self.missing
@@ -299,6 +289,16 @@ class Reconciler:
                 f"{presumed} messages count as missing although some may wait for a retry, which the broker cannot "
                 "list; such a message runs early, and takes effect once"
             )
+
+    def _sum_by_group(self, select: Callable[[UnlistedMessages], ReferenceList]) -> Counter[tuple[str, str]]:
+        sums = Counter[tuple[str, str]]()
+        for key, counts in self._counts.items():  # tenants share their groups
+            sums[key.topic, key.group] += len(select(counts.unlisted))
+        return sums
+
+    def _with_lost_retries(self) -> Sequence[UncheckedGroup]:
+        groups = self._exceeding_backlog(self._sum_by_group(lambda unlisted: unlisted.recorded_retries))
+        return [UncheckedGroup(topic, group, LOST_RETRIES) for topic, group in sorted(groups)]
 
     def _exceeding_backlog(self, counts: Counter[tuple[str, str]]) -> set[tuple[str, str]]:
         bounds = {group: self._tracker.observer.max_unlisted(*group) for group in counts}
@@ -352,19 +352,35 @@ class Reconciler:
         if resender.recording_error is not None:
             self._note(f"{subject}: the repair was not recorded: {summarize_error(resender.recording_error)}")
 
-    def explain_repair(self) -> bool:
-        """Add a note about what a repair has not sent, and return whether that may be part of a loss."""
+    async def explain_repair(self) -> bool:
+        """Return whether a repair has left messages that a loss may have affected, and add a note if so."""
         result = self.result()
         unsent = result.missing - result.repaired
         undecided = result.unknown - result.diverged
         if not unsent and not undecided:
             return False
+        if not result.missing and not await self._has_unknown_before_loss():
+            return False  # a healthy system has unknown messages too
 
         self._note(
             f"the repair is incomplete: {unsent} missing messages were not republished, and neither were {undecided} "
             "unknown ones, which may be lost"
         )
-        return result.missing > 0 or any(set(totals.unknown_reasons) - NEVER_DECIDED for totals in result.groups)
+        return True
+
+    async def _has_unknown_before_loss(self) -> bool:
+        oldest: dict[str | None, float] = {}
+        for key, counts in self._counts.items():
+            if counts.replay.first_sent_at < oldest.get(key.tenant, math.inf):
+                oldest[key.tenant] = counts.replay.first_sent_at
+
+        for tenant, sent_at in oldest.items():
+            sources = [reader.source for reader in await self._tracker.readers(tenant) if reader.problem is None]
+            if tenant is not None and self._context.settings.database is not None:
+                sources.append(await self._tracker.sources.main())  # it has the checkpoints of the brokers
+            if sent_at < await last_loss_in(sources):
+                return True
+        return False
 
     async def mark_reviewed(self, checksum: str) -> int:
         """Mark a group's diverged messages as reviewed. Return their number, or 0 if no list has this checksum."""
@@ -390,7 +406,7 @@ class Reconciler:
             [self._totals(key) for key in keys],
             notes,
             is_complete=not (self._has_failed or self._tracker.problems),
-            unchecked=tuple(self._unchecked),
+            unchecked=(*self._unchecked, *self._with_lost_retries()),
         )
 
     def missing_ids(self, totals: GroupTotals) -> Iterator[str]:
@@ -483,5 +499,5 @@ async def reconcile(
         if repair:
             reconciler.presume_losses()
             await reconciler.repair()
-            reconciler.explain_repair()
+            await reconciler.explain_repair()
         return reconciler.result()

@@ -31,9 +31,9 @@ REASONS: Mapping[str, str] = {
 UNKNOWN_REASON = "it has recorded a reason that this version of reliamq does not know"
 RANDOM_IDS = "it may have sent messages with random ids, as reliamq 0.2 and earlier do, and would send them anew"
 UNRECORDED_RISKS = (
-    "if the database of {} was restored, its handlers run again, and the risks that they recorded after the backup "
-    "are lost: a follow-up can repeat if its key is new, and can take another's id if their ids depend on their order; "
-    "when the handlers have caught up, 'reliamq reconcile --since all' in their application lists the diverged ones"
+    "if the database of {} was restored, its handlers run again, and may send other follow-ups than before: one can "
+    "repeat if its key is new, and can take another's id if their ids depend on their order; when the handlers have "
+    "caught up, 'reliamq reconcile --since all' in their application lists the diverged ones"
 )
 
 

@@ -11,6 +11,7 @@ Released versions read each kind of row from this table, so the meaning of a col
 | | `reliamq-checkpoint/DIGEST` | a confirmed checkpoint | | 0 |
 | | `reliamq-checkpoint/outbox-id` | a random number | | 0 |
 | | `reliamq-checkpoint/last-loss` | when a loss was noticed | | the least age of the surviving state |
+| | `reliamq-checkpoint/last-broker-loss` | when a broker's loss was noticed | | 0 |
 | `environment` | `reliamq-environment` | 0 | the name of the environment | when it was marked |
 | | `reliamq-environment/location` | 0 | digests of the server and the address | the same |
 

@@ -8,9 +8,10 @@ import secrets
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import lru_cache, partial
 from hashlib import sha256
+from math import inf
 from typing import TypeVar
 
-from sqlalchemy import case, select, update
+from sqlalchemy import case, func, select, update
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from reliamq.database import now_seconds, permanent_errors
@@ -30,6 +31,7 @@ PREFIX = "reliamq-checkpoint/"
 OUTBOX_ID = f"{PREFIX}outbox-id"
 LAST_LOSS = f"{PREFIX}last-loss"
 """Its `token` is when a loss was noticed. Its `until` is how many seconds older the surviving state is, at least."""
+LAST_BROKER_LOSS = f"{PREFIX}last-broker-loss"
 CLOCK_MARGIN_SECONDS = 2.0
 """For the clocks of workers, which date the messages."""
 TIMEOUT_SECONDS = 10.0
@@ -101,6 +103,18 @@ class DatabaseCheckpoints(LockTable):
         """Record that a loss of the database was noticed now."""
         await self._write(partial(self._record_loss, loss))
 
+    async def record_broker_loss(self) -> None:
+        """Record that a loss of a broker was noticed now."""
+        await self._write(partial(self._record_now, LAST_BROKER_LOSS, 0.0))
+
+    async def last_noticed_at(self) -> float:
+        """Return the Unix time at which a loss of the database or a broker was last noticed, or -inf."""
+        query = select(func.max(self._table.c.token)).where(self._table.c.name.in_([LAST_LOSS, LAST_BROKER_LOSS]))
+        with permanent_errors(self._engine.url):
+            async with asyncio.timeout(TIMEOUT_SECONDS), self._reading.connect() as connection:
+                token: int | None = await connection.scalar(query)
+        return -inf if token is None else token / 1000
+
     async def read_loss(self) -> RecordedLoss | None:
         """Return the latest recorded loss, if there is one."""
         query = select(self._table, now_seconds().label("now")).where(self._table.c.name == LAST_LOSS)
@@ -156,10 +170,13 @@ class DatabaseCheckpoints(LockTable):
             await self._insert(connection, *rows)
 
     async def _record_loss(self, loss: DatabaseLoss, connection: AsyncConnection) -> None:
+        await self._record_now(LAST_LOSS, max(0.0, loss.age_seconds - CLOCK_MARGIN_SECONDS), connection)
+
+    async def _record_now(self, name: str, until: float, connection: AsyncConnection) -> None:
         now = float((await connection.execute(select(now_seconds()))).scalar_one())
-        values = {"token": int(now * 1000), "until": max(0.0, loss.age_seconds - CLOCK_MARGIN_SECONDS)}
-        if not (await connection.execute(update(self._table).filter_by(name=LAST_LOSS).values(values))).rowcount:
-            await self._insert(connection, {"name": LAST_LOSS, **values})
+        values = {"token": int(now * 1000), "until": until}
+        if not (await connection.execute(update(self._table).filter_by(name=name).values(values))).rowcount:
+            await self._insert(connection, {"name": name, **values})
 
     async def _read(self, connection: AsyncConnection, groups: Sequence[GroupKey], *, locks: bool) -> DatabaseState:
         table = self._table
