@@ -55,6 +55,15 @@ class DeploymentStore:
         copies = await self._read_copies()
         return copies[0].revision.state if copies else DeploymentState()
 
+    async def read_groups(self) -> RecordedGroups:
+        """Return the recorded groups of the first usable database, or none if the table is unusable."""
+
+        async def read(tenant: str | None) -> RecordedGroups:
+            engine = await self._databases.engine(tenant)
+            return RecordedGroups() if missing_file(engine) else await GroupTable(engine, self._tables).read()
+
+        return next(iter(await self._read_each(read)), RecordedGroups())
+
     async def update(self, change: Callable[[DeploymentState], object]) -> DeploymentState:
         """Apply a change atomically, and return the result. `change` may be called repeatedly, on fresh objects."""
         copies = await self._read_copies()
@@ -86,15 +95,18 @@ class DeploymentStore:
 
     async def _read_copies(self) -> list[_Copy]:
         """Return the usable copies, with the current one first."""
+        return sorted(await self._read_each(self._read_copy), key=lambda copy: -copy.revision.number)
+
+    async def _read_each(self, read: Callable[[str | None], Awaitable[T]]) -> Sequence[T]:
         tenants = sorted(await self._databases.tenant_names(), key=str)[:COPIES]
         await self._databases.start_refreshing()  # otherwise each engine would list the tenants again
 
-        results = await self._gather([self._read_copy(tenant) for tenant in tenants])
-        copies = [result for result in results if isinstance(result, _Copy)]
+        results = await self._gather([read(tenant) for tenant in tenants])
+        copies = [result for result in results if not isinstance(result, BaseException)]
         errors = [result for result in results if isinstance(result, BaseException) and not is_unusable(result)]
         if errors and not copies:
             raise errors[0]
-        return sorted(copies, key=lambda copy: -copy.revision.number)
+        return copies
 
     async def _gather(self, operations: Sequence[Awaitable[T]]) -> Sequence[T | BaseException]:
         seconds = TENANT_TIMEOUT_SECONDS if self._databases.has_tenants else None  # one tenant must not delay the rest

@@ -10,6 +10,7 @@ from reliamq.deployment.state.checks.former_brokers import describe_former_broke
 from reliamq.deployment.state.checks.former_names import find_former_names
 from reliamq.deployment.state.checks.moved_topics import find_moved_topics
 from reliamq.deployment.state.checks.partitions import PartitionCheck
+from reliamq.deployment.state.checks.removed_handlers import find_removed_handlers
 from reliamq.deployment.state.checks.retired_groups import find_retired_groups
 from reliamq.deployment.state.checks.sharing import find_shared_groups
 from reliamq.deployment.state.checks.starts import describe_ignored_start, find_ignored_starts
@@ -60,6 +61,7 @@ async def run_checks(
     checks: dict[str, Check] = {}
     if databases.has_outbox:
         checks = {"earlier deployments": read_state, "former brokers": check_brokers, "former names": check_names}
+        checks["removed handlers"] = lambda: find_removed_handlers(layout, databases)
     if databases.settings.database is not None:
         checks["shared groups"] = lambda: find_shared_groups(layout, databases)
     checks["moved topics"] = lambda: find_moved_topics(layout)
