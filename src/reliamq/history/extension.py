@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, nullcontext
 from datetime import datetime, timedelta
@@ -22,6 +23,7 @@ from reliamq.settings import Settings, TableSettings
 from reliamq.settings.durations import as_setting
 from reliamq.spi import ConfigurationError, DeadLetterRecord, Finding, Severity
 from reliamq.stores import Databases
+from reliamq.topics.groups import GroupKey
 
 if TYPE_CHECKING:
     from sqlalchemy import Table
@@ -212,6 +214,22 @@ class HistoryExtension(Extension):
         return [status_gauges(settings.tables)]
 
     # --- recording -------------------------------------------------------------------------------------------------
+
+    async def record_restored(self, key: GroupKey, since: float) -> None:
+        """Make reconciliation expect a removed group to handle all messages since a Unix time. Raises any error."""
+        from reliamq.stores.group_table.recording import DeclaredGroup
+        from reliamq.stores.group_table.store import GroupTable
+
+        async with self._app.create_databases() as databases:
+            if not databases.has_outbox:
+                return
+
+            declared_at = time.monotonic() - (time.time() - since)
+            group = DeclaredGroup(key, self._describe_groups(databases)[key], declared_at, is_running=True)
+            tables = databases.settings.tables
+            for error in (await databases.for_each(lambda engine: GroupTable(engine, tables).restore(group))).values():
+                if error is not None:
+                    raise error
 
     @asynccontextmanager
     async def recording_removals(self) -> AsyncIterator[BeforeRemoval]:

@@ -225,3 +225,30 @@ async def test_a_group_that_version_0_3_has_renamed_back_does_not_wait(release, 
     await old.work()
     assert handled(old) == ["3"]
     assert "it was renamed" in await refusal_of(release("new"), "new")
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("has_started", [True, False])
+async def test_what_the_broker_lacks_for_a_restored_group_is_missing_until_a_repair(
+    tmp_path, monkeypatch, has_started
+) -> None:
+    monkeypatch.setattr("reliamq.history.tracking.groups.MARGIN_SECONDS", 0.0)
+    old = Service(tmp_path, groups=[GroupSpec("audit", "latest")]).handle("audit").handle("billing")
+    await old.send(["1"])
+    await old.work()
+
+    after = Service(tmp_path).handle("billing")
+    await reliamq(after, "groups remove audit --yes")
+    await after.send(["2"])
+    await after.work()
+    after.lose("2")
+
+    if has_started:
+        await old.start()
+    await reliamq(old, "groups restore audit --yes")
+    await old.work()
+    assert await old.counts("audit") == {"handled": 1, "missing": 1}
+
+    await reliamq(old, "reconcile --repair")
+    await old.work()
+    assert await old.counts("audit") == {"handled": 2}

@@ -37,11 +37,13 @@ class Position:
     Attributes:
         topic: The name of the topic.
         since: The time of the first message that it needs.
+        stopped_at: The Unix time before which it had finished its messages, or None if it is a new group.
         has_gap: Whether the broker may lack some messages since then.
     """
 
     topic: str
     since: datetime
+    stopped_at: float | None
     has_gap: bool
 
 
@@ -84,7 +86,7 @@ class Restoration:
         now = datetime.now(UTC)
         if successor := retirement.successor:
             if inventory.runs(topic, successor):  # the name now stands for another group
-                return Position(topic, now, has_gap=False)
+                return Position(topic, now, None, has_gap=False)
             raise ConfigurationError(
                 f"group '{self._group}' was renamed, not removed; to rename it back, run "
                 f"`reliamq groups rename MODULE:APP {successor} {self._group}`"
@@ -93,7 +95,7 @@ class Restoration:
         since = datetime.fromtimestamp(retirement.since - self._overlap(topic, now.timestamp() - retirement.since), UTC)
         has_log = all(member.capabilities.keeps_finished for member in members_of(backend))
         is_retained = now.timestamp() - retirement.since < inventory.spec_of(topic).retention.total_seconds()
-        return Position(topic, since, has_gap=retirement.has_moved or not (has_log and is_retained))
+        return Position(topic, since, retirement.since, has_gap=retirement.has_moved or not (has_log and is_retained))
 
     def _overlap(self, topic: str, absent_seconds: float) -> float:
         """Return how much earlier the group can start, because its inbox still recognizes the handled messages."""
@@ -114,6 +116,10 @@ class Restoration:
             for member in members:
                 await self._declare(member, position.topic)
                 await self._skip_finished(member, position)
+
+            if position.stopped_at is not None:
+                history = Internals(self._inventory.app).history
+                await history.record_restored((position.topic, self._group), position.stopped_at)
 
             await pauses.release(self._inventory.app.settings, self._group)
             await change_retirements(members, position.topic, lambda retirements: retirements.pop(self._group, None))

@@ -22,7 +22,8 @@ columns mean:
   the absence of evidence proves nothing.
 
 After a restore, a worker moves `first_seen_at` and `changed_at` of transactional handlers back to the time of the
-backup, because the rows of later deploys are lost together with their effects.
+backup, because the rows of later deploys are lost together with their effects. Restoring a removed group moves
+its `first_seen_at` back to where it had stopped.
 
 Raising a retention period does not extend the records that exist. A `FORMER_WINDOW` row therefore says that the
 group's records from before its `last_seen_at` may last only for its `evidence_seconds`. To an older version of

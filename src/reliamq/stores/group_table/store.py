@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Collection, Sequence
 from functools import partial
 
@@ -95,6 +96,20 @@ class GroupTable(HistoryTable):
 
         with unless_unusable():
             recorded = await self.read()
+            await self._write(write)
+
+    async def restore(self, group: DeclaredGroup) -> None:
+        """Make a removed group account for all messages since its `declared_at`, unless the table is unusable."""
+        table = self._tables.group
+        topic, name = group.key
+        rows = update(table).filter_by(topic=topic, group_name=name).where(table.c.message_type != RETIREMENT)
+
+        async def write(connection: AsyncConnection) -> None:
+            await write_outdated(connection, table, [group])
+            since = now_seconds() - (time.monotonic() - group.declared_at)
+            await connection.execute(rows.where(table.c.first_seen_at > since).values(first_seen_at=since))
+
+        with unless_unusable():
             await self._write(write)
 
     async def retire(self, groups: Collection[GroupKey]) -> None:
