@@ -31,7 +31,7 @@ from reliamq.operations.groups.pending import CatchUp, Pending, scan_pending
 from reliamq.operations.groups.records import GroupRecords, LeaseCopier
 from reliamq.operations.groups.settled import find_recorded
 from reliamq.operations.groups.transfer import Skipper, drain
-from reliamq.parts.identity import identity_of
+from reliamq.parts.identity import identity_of, qualified_id
 from reliamq.parts.replays import with_replay_header, without_replay_header
 from reliamq.runtime.ordered_sender import ordering_key, send_in_order
 from reliamq.spi import (
@@ -437,8 +437,42 @@ class QueueHandover(Handover):
             if not is_held:
                 raise Unfinished(f"another command is changing topic '{self.topic}'; run this one again in a minute")
 
-            await self.skip_settled()
-            return await self._forward(is_needed)
+            with closing(Spool()) as spool:
+                forwarded = IdSet(spool)
+                await self._keep_only_forwarded(forwarded)
+                return await self._forward(lambda delivery: _copy_id(delivery.message) not in forwarded)
+
+    async def _keep_only_forwarded(self, forwarded: IdSet) -> None:
+        """Empty the new group, except for what an interrupted run has forwarded, which is added to `forwarded`.
+
+        Those messages go to the end of the queue, because holding them would hide the newer ones behind them.
+        """
+        context = self._context
+        status = await context.inventory.read_status(self.backend, self.topic, context.new)
+        if status is None or not status.unfinished:
+            return
+
+        async def requeue(deliveries: Sequence[Delivery]) -> Collection[int]:
+            messages = dict(enumerate(delivery.message for delivery in deliveries))
+            own = {index: message for index, message in messages.items() if message.only_group == context.new}
+            moving = [index for index, message in own.items() if can_move and _copy_id(message) not in forwarded]
+
+            publish = partial(publisher.publish, deadline=DEFAULT_DEADLINE)
+            await send_in_order(publish, [own[index] for index in moving], key=ordering_key)
+            for message in own.values():
+                forwarded.add(_copy_id(message))
+            return {*moving, *(messages.keys() - own.keys())}
+
+        can_move = not self.backend.capabilities.deduplicates
+        settings = context.inventory.app.settings.publisher
+        async with open_publisher(self.backend, settings, lambda backend: backend.publisher()) as publisher:
+            skipper = Skipper(requeue, lambda message: delay_left(message, time.time()) is not None)
+            await skipper.run(self.backend, self.topic, context.new, lambda: skipper.idle_seconds > QUIET_SECONDS)
+
+
+def _copy_id(message: Message) -> str:
+    """Return what a message shares only with its forwarded copy."""
+    return f"{qualified_id(message)} {message.time.timestamp()}"
 
 
 def create_handover(context: RenameContext, topic: str) -> Handover:
