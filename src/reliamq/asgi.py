@@ -24,7 +24,7 @@ class Monitor:
         metrics: Whether to serve the `metrics` endpoint.
         web: Whether this process serves requests, so that `readyz` passes while the database of its outbox answers,
             and shows the problems of the worker, the relay and the broker as warnings. By default, that is so if `app`
-            is attached to a web framework. It has no effect without an outbox.
+            is attached to a web framework, or is Django's. It has no effect without an outbox.
 
     Raises:
         ConfigurationError: `metrics` is true, and the `prometheus` extra is not installed.
@@ -61,5 +61,5 @@ class Monitor:
         await send({"type": "http.response.body", "body": b"" if scope["method"] == "HEAD" else page.body})
 
     def _is_web_process(self) -> bool:
-        serves_requests = Internals(self._app).is_attached if self._web is None else self._web
+        serves_requests = Internals(self._app).serves_requests if self._web is None else self._web
         return serves_requests and databases_of(self._app).has_outbox

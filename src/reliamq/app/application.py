@@ -125,6 +125,7 @@ class Reliamq(Lifecycle):
         self._loss_reporters = LossReporters()
         self._web_lifespans: list[Any] = []
         self._is_attached = False
+        self._serves_requests = False
         self._running_workers = 0
 
     def __repr__(self) -> str:

@@ -80,6 +80,11 @@ class Internals:
         return self._app._is_attached
 
     @property
+    def serves_requests(self) -> bool:
+        """Whether the application belongs to a web framework, even to one without a lifespan."""
+        return self._app._serves_requests or self.is_attached
+
+    @property
     def has_lifespan(self) -> bool:
         return self._app._lifespan is not nullcontext
 

@@ -56,6 +56,7 @@ class DjangoReliamq(Reliamq):
         self.modules = configuration.modules
         self._reuses_connections = configuration.reuse_connections
         super().__init__(configuration.settings, transactions=self._open_guard)
+        self._serves_requests = True
         self._handler_factory.wrappers.append(_adapt_handler)
 
     @property

@@ -1,0 +1,21 @@
+"""A Django process that serves the probes is a web process."""
+
+import pytest
+
+from tests.integrations.django_project.project import Project
+
+PROBE = """
+import asyncio, httpx
+from reliamq.asgi import Monitor
+from reliamq.django import app
+
+client = httpx.AsyncClient(transport=httpx.ASGITransport(Monitor(app, metrics=False)), base_url="http://shop")
+print("status", asyncio.run(client.get("/readyz")).status_code)
+"""
+
+
+@pytest.mark.full
+def test_it_is_ready_without_a_worker_or_a_relay(project: Project) -> None:
+    project.manage("migrate")
+
+    assert "status 200" in project.manage("shell", "-c", PROBE)
