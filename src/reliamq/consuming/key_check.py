@@ -10,6 +10,7 @@ from typing import Any
 from reliamq.spi import Message
 from reliamq.topics import Topic
 from reliamq.topics.external import encode_key
+from reliamq.topics.key_inputs import has_reproducible_key
 from reliamq.topics.tenant import TENANT_HEADER
 
 __all__ = ["KeyCheck"]
@@ -23,13 +24,13 @@ class KeyCheck:
     """Replaces each decoder for a single message, so that the other messages cost nothing.
 
     Args:
-        topic: The topic. Nothing is checked if it has no key function, or is external.
+        topic: The topic. Nothing is checked if its keys are not reproducible, or is external.
         decoders: The pipeline's decoders by message type, which are changed in place.
         on_mismatch: Called with a message that has another key.
     """
 
     def __init__(self, topic: Topic[Any], decoders: dict[str, Decode], on_mismatch: Callable[[Message], None]) -> None:
-        self._key = topic.key if topic.foreign is None else None
+        self._key = topic.key if topic.foreign is None and has_reproducible_key(topic) else None
         self._decoders = decoders
         self._on_mismatch = on_mismatch
         self._unchecked = {} if self._key is None else dict(decoders)
@@ -51,6 +52,9 @@ class KeyCheck:
         return model
 
     def _has_other_key(self, message: Message, model: object) -> bool:
+        if message.key is None:  # its publisher declares no key
+            return False
+
         try:
             key, again = (encode_key(self._key and self._key(model)) for _ in range(2))
         except Exception as error:  # the function may need what only a publisher has

@@ -9,7 +9,8 @@ from weakref import WeakKeyDictionary
 from reliamq.deployment.registry.entries import Registration
 from reliamq.spi import Finding, Severity
 from reliamq.topics import Topic
-from reliamq.topics.key_samples import NO_KEY, KeySample, field_names, sample_key
+from reliamq.topics.key_inputs import has_reproducible_key
+from reliamq.topics.key_samples import KeySample, field_names, sample_key
 
 __all__ = ["describe_different_keys", "find_different_keys", "samples_of"]
 
@@ -19,7 +20,8 @@ _samples = WeakKeyDictionary[Topic[Any], Mapping[str, KeySample]]()
 def samples_of(topic: Topic[Any]) -> Mapping[str, KeySample]:
     """Return the key sample of each message type that has one."""
     if topic not in _samples:
-        samples = {name: sample_key(topic.key, each.model) for name, each in topic.reader.by_type.items()}
+        types = topic.reader.by_type if has_reproducible_key(topic) else {}
+        samples = {name: sample_key(topic.key, each.model) for name, each in types.items()}
         _samples[topic] = {name: sample for name, sample in samples.items() if sample is not None}
     return _samples[topic]
 
@@ -38,7 +40,7 @@ def _compare(topic: Topic[Any], other: Registration) -> Iterator[str]:
     for name, message_type, stored in other.key_samples:
         own = samples_of(topic).get(message_type) if name == topic.name else None
         theirs = KeySample(*stored)
-        if own is None or own == NO_KEY or not own.contradicts(theirs):  # a consumer need not declare the key
+        if own is None or not own.contradicts(theirs):  # a consumer need not declare the key
             continue
 
         # A field that this model lacks may only have been renamed

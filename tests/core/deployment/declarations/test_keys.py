@@ -6,6 +6,7 @@ import json
 import operator
 import uuid
 from collections.abc import Callable
+from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any
 
@@ -24,6 +25,7 @@ pytestmark = pytest.mark.anyio
 NewApp = Callable[..., Reliamq]
 by_account = operator.attrgetter("account")
 by_number = operator.attrgetter("number")
+region = ContextVar("region", default="")
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,3 +129,38 @@ def test_a_key_without_a_sample_is_listed_as_not_compared() -> None:
     assert changes.uncompared_keys(by_tag, by_tag) == ["orders"]
     assert changes.uncompared_keys(released, document(by_number)) == ["orders"]
     assert not breaking_changes(released, document(by_number))
+
+
+class Parcel(BaseModel):
+    depot: str
+
+    @property
+    def route(self) -> str:
+        return f"to {region.get()}"
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("key", [lambda _: f"in {region.get()}", operator.attrgetter("route")])
+async def test_a_key_that_depends_on_more_than_the_body_is_not_reported(new_app: NewApp, key: Any) -> None:
+    publisher, consumer = (Version(new_app(), Parcel, [], models=[Parcel], key=key) for _ in range(2))
+
+    async with consumer.working():
+        token = region.set("north")
+        async with publisher.app:
+            await publisher.publish([Parcel(depot="harbour")])
+            region.reset(token)
+            await anyio.sleep(15)
+
+            assert not await consumer.findings("the key")
+
+
+@pytest.mark.full
+async def test_a_publisher_without_a_key_is_not_reported(new_app: NewApp) -> None:
+    publisher = Version(new_app(), Order, [], key=None)
+    consumer = Version(new_app(), Order, [])
+
+    async with publisher.app, consumer.working():
+        await publisher.publish(events(Order, 1))
+        await anyio.sleep(15)
+
+        assert not await consumer.findings("the key")
