@@ -200,8 +200,8 @@ class Consumer:
         health = self._observer.health
         if self._suspension.is_paused:
             health.problem = "its database is unreachable"
-        elif self._pipeline.peers.is_announcing():
-            health.problem = "the other workers are still learning which types it handles"
+        elif problem := self._pipeline.peers.why_not_ready():
+            health.problem = problem
         elif self._standby.is_paused:
             health.problem = None
         else:

@@ -13,9 +13,9 @@ class Peers:
     async def announce(self) -> None:
         """Tell the other workers which types this one handles. This takes at most a few seconds, and does not raise."""
 
-    def is_announcing(self) -> bool:
-        """Return whether another worker may still skip a type that this one handles."""
-        return False
+    def why_not_ready(self) -> str | None:
+        """Return why other workers may take messages that are meant for this one's handlers, or None."""
+        return None
 
     async def handle(self, published_type: str, current_type: str) -> bool:
         """Return whether another worker handles a message for which this one has no handler.

@@ -38,7 +38,11 @@ RETRY_SECONDS = 2.0
 KEY_REPORT_SECONDS = 3600.0
 MAX_ANNOUNCING_SECONDS = 60.0
 """A worker that cannot write its registration becomes ready after this long. The heartbeat reports the error."""
+DEPLOY_SECONDS = 600.0
+"""Two functions may share a schedule for this long, because a deploy may be renaming one."""
 
+ANNOUNCING = "the other workers are still learning which types it handles"
+SHARED_SCHEDULE = "another worker takes runs of this schedule for {}; give each schedule its own name= in app.every"
 UNREADABLE = "cannot read from the broker whether another worker of the group handles this type"
 LEFT_TO_OTHERS = "topic '%s', group '%s': only workers of another version handle %s, so they get these messages"
 NO_LONGER_HANDLED = (
@@ -85,6 +89,7 @@ class RegisteredPeers(Peers):
         self._missing_types = frozenset[str]()  # other workers handle them
         self._awaited_types = set[str]()  # those of them that this worker has received
         self._checked_at: dict[str, float] = {}  # by type
+        self._rivals_since: dict[str, float] = {}  # the other functions of the group's schedule
         self._announced_at = time.monotonic() + MAX_ANNOUNCING_SECONDS
 
     async def announce(self) -> None:
@@ -93,9 +98,12 @@ class RegisteredPeers(Peers):
             with anyio.move_on_after(REQUEST_SECONDS):
                 await self._session.register()
 
-    def is_announcing(self) -> bool:
+    def why_not_ready(self) -> str | None:
         self._update()
-        return time.monotonic() < self._announced_at and self._has_narrower_peer()
+        now = time.monotonic()
+        if rivals := [function for function, since in self._rivals_since.items() if now > since + DEPLOY_SECONDS]:
+            return SHARED_SCHEDULE.format(min(rivals))
+        return ANNOUNCING if now < self._announced_at and self._has_narrower_peer() else None
 
     def _has_narrower_peer(self) -> bool:
         return any(self._types - types for versions in self._versions for types in versions)
@@ -162,6 +170,15 @@ class RegisteredPeers(Peers):
         if abandoned := self._awaited_types - self._missing_types:
             logger.warning(NO_LONGER_HANDLED, *self._group, sorted(abandoned))
             self._awaited_types -= abandoned
+
+        if (own := self._session.usage.schedules.get(self._group)) is not None:
+            self._rivals_since = {
+                function: self._rivals_since.get(function, time.monotonic())
+                for watcher in watchers
+                for registration in watcher.possibly_live()
+                for topic, function in registration.schedules
+                if topic == self._group[0] and function != own
+            }
 
 
 def find_mixed_groups(groups: Iterable[GroupKey], registrations: Collection[Registration]) -> Iterator[Finding]:

@@ -182,3 +182,23 @@ def test_commands_use_the_topic_of_their_own_service(tmp_path: Path) -> None:
 
     assert SECOND[0] in reliamq(tmp_path, "groups", "list", "--app", "services:billing").stdout
     assert SECOND[0] not in reliamq(tmp_path, "groups", "list", "--app", "services:shop").stdout
+
+
+@pytest.mark.full
+async def test_workers_are_not_ready_while_two_functions_keep_sharing_a_schedule(
+    service: NewApp, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("reliamq.deployment.declarations.handled_types.DEPLOY_SECONDS", 30.0)
+    shop = Cleaner(service("shop"))
+    billing = Cleaner(service("shop"), module="billing")
+
+    async with shop.working():
+        async with billing.working():
+            await anyio.sleep(15)
+            assert billing.app.health().ready
+
+            await anyio.sleep(30)
+            assert all("name=" in str(each.app.health().not_ready) for each in (shop, billing))
+
+        await anyio.sleep(45)
+        assert shop.app.health().ready
