@@ -134,7 +134,7 @@ async def test_the_sent_rows_are_held_until_the_review(tmp_path):
     await shop.age(2 * DAY)
     assert await expire(shop, "handled") == {FIRST}
 
-    await run_reconcile(shop.app, *review_options(await run_reconcile(shop.app, "--strict")))
+    await run_reconcile(shop.app, *review_options(await run_reconcile(shop.app, "--since", "all")))
     assert await expire(shop, FIRST) == set()
 
 
