@@ -10,7 +10,7 @@ from typing import Any
 from reliamq.spi import Message
 from reliamq.topics import Topic
 from reliamq.topics.external import encode_key
-from reliamq.topics.key_inputs import has_reproducible_key
+from reliamq.topics.key_samples import field_values, is_stable
 from reliamq.topics.tenant import TENANT_HEADER
 
 __all__ = ["KeyCheck"]
@@ -24,13 +24,13 @@ class KeyCheck:
     """Replaces each decoder for a single message, so that the other messages cost nothing.
 
     Args:
-        topic: The topic. Nothing is checked if its keys are not reproducible, or is external.
+        topic: The topic. Nothing is checked if it has no key function, or is external.
         decoders: The pipeline's decoders by message type, which are changed in place.
         on_mismatch: Called with a message that has another key.
     """
 
     def __init__(self, topic: Topic[Any], decoders: dict[str, Decode], on_mismatch: Callable[[Message], None]) -> None:
-        self._key = topic.key if topic.foreign is None and has_reproducible_key(topic) else None
+        self._key = topic.key if topic.foreign is None else None
         self._decoders = decoders
         self._on_mismatch = on_mismatch
         self._unchecked = {} if self._key is None else dict(decoders)
@@ -52,14 +52,18 @@ class KeyCheck:
         return model
 
     def _has_other_key(self, message: Message, model: object) -> bool:
+        """Return whether the keys are two different fields. Any other difference may come from a process's context."""
+
+        def compute_key() -> bytes | None:
+            return encode_key(self._key and self._key(model))
+
         if message.key is None:  # its publisher declares no key
             return False
 
         try:
-            key, again = (encode_key(self._key and self._key(model)) for _ in range(2))
+            received = message.key.removeprefix(f"{message.headers.get(TENANT_HEADER)}/".encode())
+            own = compute_key()
+            return own != received and {own, received} <= field_values(model) and is_stable(compute_key)
         except Exception as error:  # the function may need what only a publisher has
             logger.debug("cannot compute the key of message %s: %r", message.id, error)
             return False
-
-        with_tenant = None if key is None else f"{message.headers.get(TENANT_HEADER)}/".encode() + key
-        return key == again and message.key not in (key, with_tenant)  # a random key orders nothing

@@ -21,10 +21,12 @@ from pydantic import BaseModel
 
 from reliamq.topics.external import encode_key
 
-__all__ = ["NO_KEY", "KeySample", "field_names", "sample_key"]
+__all__ = ["NO_KEY", "KeySample", "field_names", "field_values", "is_stable", "sample_key"]
 
 logger = logging.getLogger("reliamq")
 
+REPEATS = 32
+"""A random key may have only two values."""
 MAX_DEPTH = 3
 SCALARS: Mapping[object, Callable[[int], object]] = {
     str: lambda number: f"{crc32(str(number).encode())}-Sample",
@@ -92,7 +94,7 @@ def sample_key(key: Callable[[Any], object] | None, model: type[Any]) -> KeySamp
         fields = _fields_of(model)
         values = {attribute: _generate(hint, (name,), 0) for attribute, name, hint in fields}
         result = key_of(values)
-        if result != key_of(values):
+        if not is_stable(lambda: key_of(values)):
             return None
 
         used = [
@@ -109,6 +111,18 @@ def sample_key(key: Callable[[Any], object] | None, model: type[Any]) -> KeySamp
 def field_names(model: type[Any]) -> set[str]:
     """Return the names that the samples of a model can have in `KeySample.fields`."""
     return {name for _, name, _ in _fields_of(model)}
+
+
+def field_values(message: object) -> set[bytes | None]:
+    """Return the keys that the top-level fields of a message would make. Raises an error for a Protobuf message."""
+    values = [getattr(message, attribute) for attribute, _, _ in _fields_of(type(message))]
+    return {encode_key(each) for each in values if type(each) in (str, bytes, int, UUID)}
+
+
+def is_stable(compute_key: Callable[[], bytes | None]) -> bool:
+    """Return whether repeated calls give the same key."""
+    first = compute_key()
+    return all(compute_key() == first for _ in range(REPEATS))
 
 
 def _checksum(value: bytes) -> str:

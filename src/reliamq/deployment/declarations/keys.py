@@ -9,7 +9,6 @@ from weakref import WeakKeyDictionary
 from reliamq.deployment.registry.entries import Registration
 from reliamq.spi import Finding, Severity
 from reliamq.topics import Topic
-from reliamq.topics.key_inputs import has_reproducible_key
 from reliamq.topics.key_samples import KeySample, field_names, sample_key
 
 __all__ = ["describe_different_keys", "find_different_keys", "samples_of"]
@@ -20,8 +19,7 @@ _samples = WeakKeyDictionary[Topic[Any], Mapping[str, KeySample]]()
 def samples_of(topic: Topic[Any]) -> Mapping[str, KeySample]:
     """Return the key sample of each message type that has one."""
     if topic not in _samples:
-        types = topic.reader.by_type if has_reproducible_key(topic) else {}
-        samples = {name: sample_key(topic.key, each.model) for name, each in types.items()}
+        samples = {name: sample_key(topic.key, each.model) for name, each in topic.reader.by_type.items()}
         _samples[topic] = {name: sample for name, sample in samples.items() if sample is not None}
     return _samples[topic]
 
@@ -40,8 +38,11 @@ def _compare(topic: Topic[Any], other: Registration) -> Iterator[str]:
     for name, message_type, stored in other.key_samples:
         own = samples_of(topic).get(message_type) if name == topic.name else None
         theirs = KeySample(*stored)
-        if own is None or not own.contradicts(theirs):  # a consumer need not declare the key
+        if own is None or not own.fields or not own.contradicts(theirs):  # a consumer need not declare the key
             continue
+
+        if not theirs.fields or dict(theirs.fields).keys() == dict(own.fields).keys():
+            continue  # the rest of a key may come from a context variable, or the time
 
         # A field that this model lacks may only have been renamed
         if dict(theirs.fields).keys() <= field_names(topic.reader.by_type[message_type].model):

@@ -140,7 +140,15 @@ class Parcel(BaseModel):
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("key", [lambda _: f"in {region.get()}", operator.attrgetter("route")])
+@pytest.mark.parametrize(
+    "key",
+    [
+        lambda _: f"in {region.get()}",
+        lambda parcel: f"{region.get()}{parcel.depot}",
+        lambda parcel: region.get() or parcel.depot,
+        operator.attrgetter("route"),
+    ],
+)
 async def test_a_key_that_depends_on_more_than_the_body_is_not_reported(new_app: NewApp, key: Any) -> None:
     publisher, consumer = (Version(new_app(), Parcel, [], models=[Parcel], key=key) for _ in range(2))
 
