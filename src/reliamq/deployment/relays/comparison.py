@@ -77,14 +77,15 @@ class Comparison:
         if self.is_production:
             fix += '. If it is that already, follow "Other processes on the database" in the manual'
 
+        broker = f"another server at {conflict.url}" if conflict.has_same_url else conflict.url
         return Finding(
             Severity.RISKS,
             "the outbox",
-            "this process's broker",
-            "another server at the same URL" if conflict.has_same_url else "unrelated",
-            conflict.url,
-            "The database's production relays use another broker. Their consumers would never receive the messages "
-            "that this process sends, so it leaves the outbox alone.",
+            "its database",
+            "another environment's",
+            "this process's own",
+            f"Its production relays send to {broker}. Their consumers would never receive the messages that this "
+            "process sends, so it leaves the outbox alone.",
             fix,
         )
 
