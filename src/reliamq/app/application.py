@@ -363,9 +363,6 @@ class Reliamq(Lifecycle):
         if self._startup is not None and not await self._startup.wait_until_connected(stop):
             return
 
-        if not await self._features.environment.admit(stop, is_open=self.is_open):
-            return
-
         registry = self._environment.registry_for_worker(selection)
         registry.handlers = with_contexts(registry.handlers, self._session_factories)
         databases = databases_of(self)
@@ -383,7 +380,7 @@ class Reliamq(Lifecycle):
         )
         self._running_workers += 1
         try:
-            await worker.run(self._health)
+            await worker.run(self._health, is_open=self.is_open)
         finally:
             self._running_workers -= 1
 

@@ -115,10 +115,11 @@ class Worker:
         self._crash_isolation = CrashIsolation()
         self._hung_threads = HungThreads()
         self._database_monitor = DatabaseMonitor()
+        self._admit = features.environment.admit
         self._peers: dict[GroupKey, Peers] = {}
         self._pause_states = {group: PauseState() for _, group in registry.handlers}
 
-    async def run(self, health: HealthMonitor) -> None:
+    async def run(self, health: HealthMonitor, *, is_open: bool) -> None:
         """Open everything that the handlers need, run the consumers, and close the databases."""
         handlers = self._registry.handlers
         feeds = [feed for key in handlers for feed in self._feeds_of(key)]
@@ -127,6 +128,9 @@ class Worker:
 
         async with AsyncExitStack() as stack:
             health.register(components)
+            if not await self._admit(self._stop, is_open=is_open):
+                return
+
             providers = await stack.enter_async_context(self._registry.open_providers())  # this may block for a while
             await stack.enter_async_context(health.running(components, self._stop))
 

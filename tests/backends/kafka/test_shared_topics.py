@@ -134,7 +134,7 @@ def test_an_adopted_topic_is_trimmed_up_to_the_slowest_group_including_external_
 ) -> None:
     topic = anyio.run(create_external_topic, settings)
     app, handled = application(kafka, topic)
-    monkeypatch.setattr("reliamq.cli.adopt.load_shared_app", lambda target: app)
+    monkeypatch.setattr("reliamq.cli.adopt.load_app_to_change", lambda target: app)
     command = Typer()
     command.command()(adopt)
 
@@ -150,7 +150,7 @@ def test_an_external_topic_cannot_be_adopted(kafka: KafkaCluster, monkeypatch: p
     """C13"""
     app, _ = application(kafka, "own")
     app.topic("theirs", *app.topics["own"].models, external=CloudEvents())
-    monkeypatch.setattr("reliamq.cli.adopt.load_shared_app", lambda target: app)
+    monkeypatch.setattr("reliamq.cli.adopt.load_app_to_change", lambda target: app)
     command = Typer()
     command.command()(adopt)
 
