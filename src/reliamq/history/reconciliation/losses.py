@@ -1,4 +1,4 @@
-"""Reads when a worker or a relay last noticed a loss, which tells harmless unknown messages from suspect ones."""
+"""Reads when a worker or a relay last noticed a loss, which tells harmless unknown messages from possibly lost ones."""
 
 from __future__ import annotations
 
