@@ -90,7 +90,12 @@ class EnvironmentGuard:
     async def check_change(self) -> None:
         """Check all servers before an operator changes a broker. Other servers may be down during that change."""
         await self._check_brokers()
-        await self.check_database_if_up()
+        try:
+            await self.check_database_if_up()
+        except ConfigurationError as error:
+            if self._environment is not None or isinstance(error, WrongEnvironment):
+                raise
+            logger.debug("cannot read the database's mark: %s", error)  # a change that needs the database fails later
         await _unless_down(self.check_leases())
 
         async with self._app.create_databases() as databases:
