@@ -53,5 +53,10 @@ class Finding:
     passing: bool = field(default=False)
     name: str = field(default="", compare=False)
 
+    @property
+    def summary(self) -> str:
+        """One sentence that names the subject and its problem, without `why` and `fix`."""
+        return f"{self.subject}: {self.setting} is {self.found}, but should be {self.required}."
+
     def __str__(self) -> str:
         return f"{self.subject}: {self.setting} is {self.found}, required {self.required}. {self.why} {self.fix}"
