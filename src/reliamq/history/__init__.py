@@ -23,6 +23,7 @@ Importing this package does not load SQLAlchemy. Only the names in `__all__` are
 
 from reliamq.brokers.groups import UncheckedGroup as UncheckedGroup
 from reliamq.history.results import (
+    AffectedGroup as AffectedGroup,
     FailedAttempt as FailedAttempt,
     GroupOutcome as GroupOutcome,
     GroupState as GroupState,
@@ -35,6 +36,7 @@ from reliamq.history.results import (
 )
 
 __all__ = [
+    "AffectedGroup",
     "FailedAttempt",
     "GroupOutcome",
     "GroupState",

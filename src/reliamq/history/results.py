@@ -10,6 +10,7 @@ from enum import StrEnum
 from reliamq.brokers.groups import UncheckedGroup
 
 __all__ = [
+    "AffectedGroup",
     "FailedAttempt",
     "GroupOutcome",
     "GroupState",
@@ -245,6 +246,28 @@ class Reconciliation:
 
 
 @dataclass(frozen=True, slots=True)
+class AffectedGroup:
+    """A consumer group in which continuous reconciliation has found missing or unknown messages of one topic.
+
+    Attributes:
+        topic: The name of the topic.
+        group: The name of the group. It is empty if no group of the topic is known.
+        service: The name in the setting `services` of the service that runs the group. None for this application, and
+            for a group that no readable service has recorded.
+        missing: The number of missing messages.
+        unknown: The number of messages whose state is unknown.
+        diverged: How many of the unknown messages are diverged; see `GroupTotals`.
+    """
+
+    topic: str
+    group: str
+    service: str | None = None
+    missing: int = 0
+    unknown: int = 0
+    diverged: int = 0
+
+
+@dataclass(frozen=True, slots=True)
 class ReconciliationStatus:
     """The latest result of continuous reconciliation.
 
@@ -259,6 +282,8 @@ class ReconciliationStatus:
         topics: The topics that the result covers: those with kept rows in the outbox, except external ones.
         unchecked: Their groups that could not be checked, up to 30 for each outbox.
         diverged: How many of the unknown messages are diverged; see `GroupTotals`.
+        affected: The groups with missing or unknown messages, summed over all tenants, worst first. Their counts may
+            add up to less than the totals, such as during the check after a restore. The rest may be in any group.
     """
 
     checked_at: datetime
@@ -269,3 +294,4 @@ class ReconciliationStatus:
     topics: Sequence[str] = ()
     unchecked: Sequence[UncheckedGroup] = ()
     diverged: int = 0
+    affected: Sequence[AffectedGroup] = ()

@@ -22,7 +22,7 @@ from reliamq.stores import Databases
 if TYPE_CHECKING:  # it needs httpx, which is optional
     from reliamq.history.storage.remote.client import ServiceClient
 
-__all__ = ["RemoteSource", "Source", "Sources", "open_sources", "prepared_source", "require_file"]
+__all__ = ["RemoteSource", "Source", "Sources", "lacks_file", "open_sources", "prepared_source", "require_file"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,14 +137,19 @@ class Sources:
 
 def require_file(url: URL) -> None:
     """Raise ConfigurationError if a URL names a SQLite file that does not exist, because connecting would create it."""
+    if lacks_file(url):
+        raise ConfigurationError(f"{shown(url)}: there is no such file; start the service once, or correct the path")
+
+
+def lacks_file(url: URL) -> bool:
+    """Return whether a URL names a SQLite file that does not exist."""
     if url.get_backend_name() != "sqlite":
-        return
+        return False
 
     path = url.database or ""
     if path.startswith("file:") and "uri" in url.query:
         path = unquote(urlsplit(path).path)
-    if not os.path.isfile(path):
-        raise ConfigurationError(f"{shown(url)}: there is no such file; start the service once, or correct the path")
+    return not os.path.isfile(path)
 
 
 def _failing_engine(service: str, error: ConfigurationError) -> AsyncEngine:

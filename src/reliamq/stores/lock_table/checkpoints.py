@@ -9,9 +9,9 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import lru_cache, partial
 from hashlib import sha256
 from math import inf
-from typing import TypeVar
+from typing import Literal, TypeVar
 
-from sqlalchemy import case, func, select, update
+from sqlalchemy import case, select, update
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from reliamq.database import now_seconds, permanent_errors
@@ -109,11 +109,15 @@ class DatabaseCheckpoints(LockTable):
 
     async def last_noticed_at(self) -> float:
         """Return the Unix time at which a loss of the database or a broker was last noticed, or -inf."""
-        query = select(func.max(self._table.c.token)).where(self._table.c.name.in_([LAST_LOSS, LAST_BROKER_LOSS]))
+        return max((await self.noticed_losses()).values(), default=-inf)
+
+    async def noticed_losses(self) -> Mapping[Literal["database", "broker"], float]:
+        """Return the Unix time at which a loss was last noticed, for each kind of server that has had one."""
+        query = select(self._table).where(self._table.c.name.in_([LAST_LOSS, LAST_BROKER_LOSS]))
         with permanent_errors(self._engine.url):
             async with asyncio.timeout(TIMEOUT_SECONDS), self._reading.connect() as connection:
-                token: int | None = await connection.scalar(query)
-        return -inf if token is None else token / 1000
+                rows = (await connection.execute(query)).all()
+        return {"database" if row.name == LAST_LOSS else "broker": row.token / 1000 for row in rows}
 
     async def read_loss(self) -> RecordedLoss | None:
         """Return the latest recorded loss, if there is one."""
