@@ -113,6 +113,7 @@ class MigrationExtension(Extension):
     @asynccontextmanager
     async def _taking_part(self, worker: WorkerContext | None) -> AsyncIterator[None]:
         groups = () if worker is None else worker.groups
+        role = "relay" if worker is None else "worker"
         async with AsyncExitStack() as stack:
             sessions: dict[Session, Backend] = {}
             for backend in filter(has_metadata, brokers_of(self._app.get_backend()).backends()):
@@ -123,6 +124,8 @@ class MigrationExtension(Extension):
                 own_groups = [key for key in groups if brokers.backend_for(key[0]) is backend]
                 session.usage.groups.update(own_groups)
                 stack.callback(session.usage.groups.subtract, own_groups)
+                session.usage.roles[role] += 1
+                stack.callback(session.usage.roles.subtract, [role])
 
                 session.start()
                 stack.enter_context(session.shared_with_jobs(backend))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from dataclasses import asdict, dataclass, fields
+from dataclasses import asdict, dataclass, field, fields, replace
 from enum import StrEnum
 from hashlib import blake2b
 from typing import Any, ClassVar, Self
@@ -81,6 +81,7 @@ class Registration(_Stored):
         key_samples: The topic, the message type and the `KeySample` of each type that has a key.
         key_mismatches: The topics on which they have recently received a message with another key than they declare.
         environment: Their setting `environment`, or empty. It is None for version 0.3, which ignores marks.
+        processes: The lines of their `Roster`. It is no part of the configuration, so the key and `==` ignore it.
     """
 
     _PREFIX = "presence/"
@@ -96,11 +97,12 @@ class Registration(_Stored):
     key_samples: tuple[tuple[str, str, tuple[Any, ...]], ...] = ()
     key_mismatches: tuple[str, ...] = ()
     environment: str | None = None
+    processes: tuple[tuple[Any, ...], ...] = field(default=(), compare=False)
 
     @property
     def key(self) -> str:
         """The key of the entry. Processes with the same configuration share it."""
-        return blake2b(self.encode(0), digest_size=12).hexdigest()
+        return blake2b(replace(self, processes=()).encode(0), digest_size=12).hexdigest()
 
     @property
     def owner(self) -> Service:

@@ -7,8 +7,10 @@ import logging
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterator
+from dataclasses import replace
 
 from reliamq.deployment.registry.entries import Leader, Registration, Service
+from reliamq.deployment.registry.roster import Roster, current_process
 from reliamq.deployment.registry.snapshot import HEARTBEAT_SECONDS, Snapshot
 from reliamq.deployment.registry.watcher import Watcher
 from reliamq.runtime.errors import summarize_error
@@ -35,6 +37,7 @@ class Usage:
 
     Attributes:
         topics: The topics that it declares or has published, except external ones.
+        roles: How many times it runs a `worker` and a `relay`.
         groups: How many of its workers run each (topic, group).
         handled_types: The message types of each of those groups.
         schedules: The function of each schedule, by topic and group.
@@ -44,6 +47,7 @@ class Usage:
 
     def __init__(self) -> None:
         self.topics: set[str] = set()
+        self.roles = Counter[str]()
         self.groups = Counter[tuple[str, str]]()
         self.handled_types: dict[tuple[str, str], frozenset[str]] = {}
         self.schedules: dict[tuple[str, str], str] = {}
@@ -53,6 +57,8 @@ class Usage:
 
 class Heartbeat:
     """Writes a registration whenever no other process with the same configuration has done so recently.
+
+    It writes early to add or renew its line in the `Roster`, which postpones the next write of the others.
 
     Args:
         watcher: The broker.
@@ -102,7 +108,11 @@ class Heartbeat:
 
         registration = await self._describe()
         stored = snapshot.registrations.get(registration.key)
-        is_due = stored is None or snapshot.age_of(stored) >= HEARTBEAT_SECONDS
+        process = current_process(+self._usage.roles)
+        roster = Roster() if stored is None else Roster.of(stored.value, time.monotonic() - stored.written_at)
+        registration = replace(registration, processes=roster.renewed_by(process))
+
+        is_due = stored is None or snapshot.age_of(stored) >= HEARTBEAT_SECONDS or roster.is_due(process)
         revision = 0 if stored is None else stored.revision
         if is_due and await watcher.write(Registration.name_for(registration.key), registration, revision):
             for name in _obsolete(snapshot, registration, watcher.possibly_live()):
