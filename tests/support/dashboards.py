@@ -17,6 +17,7 @@ from reliamq.ui import Page
 
 TOKEN = "r" * 16
 READERS = UiSettings(reader_token=TOKEN, read_only=True)
+PEERS = UiSettings(peer_token=TOKEN)
 
 
 @asynccontextmanager
@@ -37,11 +38,13 @@ async def serving(site: Any) -> AsyncIterator[str]:
 
 
 @asynccontextmanager
-async def service_settings(app: Reliamq, access: str = "url") -> AsyncIterator[dict[str, str]]:
+async def service_settings(
+    app: Reliamq, access: str = "url", logins: UiSettings = PEERS
+) -> AsyncIterator[dict[str, str]]:
     """Yield the entry of `services` that reads an application by its `database`, or by the `url` of its dashboard."""
     if access == "database":
         yield {"database": str(app.settings.database)}
         return
 
-    async with aclosing(Page(app, READERS)) as page, serving(Starlette(routes=[Mount("/ops", page)])) as url:
+    async with aclosing(Page(app, logins)) as page, serving(Starlette(routes=[Mount("/ops", page)])) as url:
         yield {"url": f"{url}/ops/", "token": TOKEN}

@@ -68,6 +68,7 @@ MAX_BYTES = 1 << 40
 
 MIN_LEASE = timedelta(milliseconds=100)
 MIN_RELAY_LEASE = timedelta(milliseconds=500)  # a relay does not send rows if claiming them took half the lease
+USER_SECRETS = ("password", "reader_password", "token", "reader_token")
 MIN_SECRET_LENGTH = 12
 TENANT_PLACEHOLDER = "{tenant}"
 
@@ -200,6 +201,7 @@ class UiSettings(Section):
         reader_password: The password of readers.
         token: The bearer token of API clients with the operator role.
         reader_token: The bearer token of API clients with the reader role.
+        peer_token: The bearer token of the services that list this one. It opens no page, action or message body.
         user_header: The header in which a reverse proxy passes the authenticated user.
         proxies: The networks from which `user_header` is trusted.
         operators: The users in `user_header` who are operators, or `*` for all. Other users are readers.
@@ -210,6 +212,7 @@ class UiSettings(Section):
     reader_password: SecretStr = SecretStr("")
     token: SecretStr = SecretStr("")
     reader_token: SecretStr = SecretStr("")
+    peer_token: SecretStr = SecretStr("")
     user_header: str = Field(default="", pattern=r"^[A-Za-z0-9_-]*$")
     proxies: TextList = ("127.0.0.1", "::1")
     operators: TextList = ()
@@ -218,15 +221,23 @@ class UiSettings(Section):
     @property
     def has_login(self) -> bool:
         """True if any authentication method is configured."""
-        return any((self.password, self.reader_password, self.token, self.reader_token, self.user_header))
+        return bool(self.user_header or self.peer_token) or any(getattr(self, name) for name in USER_SECRETS)
 
-    @field_validator("password", "reader_password", "token", "reader_token")
+    @field_validator(*USER_SECRETS, "peer_token")
     @classmethod
     def _check_secret_length(cls, value: SecretStr) -> SecretStr:
         secret = value.get_secret_value().strip()  # a secret that is mounted as a file ends with a line break
         if value and len(secret) < MIN_SECRET_LENGTH:
             raise ValueError(f"must have at least {MIN_SECRET_LENGTH} characters, because logins are not rate-limited")
         return SecretStr(secret)
+
+    @field_validator("peer_token")
+    @classmethod
+    def _check_peer_token(cls, value: SecretStr, info: ValidationInfo) -> SecretStr:
+        for name in USER_SECRETS:
+            if value and value == info.data.get(name):
+                raise ValueError(f"must differ from ui.{name}, which opens message bodies; change or remove that one")
+        return check_dashboard_token(value)
 
     @field_validator("proxies")
     @classmethod
@@ -271,7 +282,7 @@ with warnings.catch_warnings():
 
         Attributes:
             url: The URL of the service's dashboard, with the path under which it is mounted.
-            token: The service's `ui.reader_token`. Only a process that reads the service needs it.
+            token: The service's `ui.peer_token`. Only a process that reads the service needs it.
             database: The SQLAlchemy URL of the service's database, instead of `url`.
             prefix: With `database`, the service's `tables.prefix`.
             schema: With `database`, the service's `tables.schema`, or the schema of its tenants.
@@ -288,7 +299,7 @@ with warnings.catch_warnings():
             if bool(self.url) == bool(self.database):
                 raise ValueError("needs either 'url' and 'token', or 'database', and not both")
             if self.token and not self.url:
-                raise ValueError("needs 'url' and 'token' together; the token is that service's ui.reader_token")
+                raise ValueError("needs 'url' and 'token' together; the token is that service's ui.peer_token")
             if self.url and (self.schema or self.prefix != DEFAULT_PREFIX):
                 raise ValueError("cannot have 'prefix' or 'schema' with 'url', because the dashboard knows its tables")
             return self

@@ -35,11 +35,13 @@ class User:
         name: Empty for an anonymous user.
         may_change: Whether the user is an operator, who may also replay, drop and pause.
         has_session: Whether the user has logged in with the form, and so can log out.
+        is_peer: Whether this is another service with the peer token, which may only use the routes for services.
     """
 
     name: str
     may_change: bool = False
     has_session: bool = False
+    is_peer: bool = False
 
 
 class Access:
@@ -62,6 +64,9 @@ class Access:
 
     def authenticate(self, request: Request) -> User:
         """Return the user who sent a request. Raise HTTPException if that user has no read access."""
+        if self._has_peer_token(request):
+            raise HTTPException(403, "The peer token is valid only for POST evidence. Use a reader's login instead.")
+
         user = (
             self._user_from_proxy(request) or self._user_from_credentials(request) or self._user_from_session(request)
         )
@@ -72,6 +77,13 @@ class Access:
         return replace(
             user, name=user.name[:MAX_NAME_LENGTH], may_change=user.may_change and not self.settings.read_only
         )
+
+    def authenticate_service(self, request: Request) -> User:
+        """Like `authenticate`, but also accept the peer token, and no anonymous user."""
+        user = User("peer", is_peer=True) if self._has_peer_token(request) else self.authenticate(request)
+        if not user.name:
+            raise self.login_required()
+        return user
 
     def authorize_change(self, request: Request, user: User) -> None:
         """Raise HTTPException unless this request may make changes."""
@@ -89,7 +101,9 @@ class Access:
             return HTTPException(403, f"This requires a login, but none is configured; {NO_LOGIN}.")
 
         if not self.has_password:
-            return HTTPException(401, "This requires a login.", {"www-authenticate": "Bearer"})
+            has_users = self.settings.token or self.settings.reader_token or self.settings.user_header
+            advice = "" if has_users else f" Only other services have one; {NO_LOGIN}."
+            return HTTPException(401, f"This requires a login.{advice}", {"www-authenticate": "Bearer"})
 
         challenge = {"www-authenticate": 'Basic realm="reliamq", charset="UTF-8"'}
         return HTTPException(401, "Log in with your name and the dashboard's password.", challenge)
@@ -110,6 +124,10 @@ class Access:
         """Make `response` remove the browser's session cookies."""
         self._operator_cookie.delete(request, response)
         self._reader_cookie.delete(request, response)
+
+    def _has_peer_token(self, request: Request) -> bool:
+        scheme, _, token = request.headers.get("authorization", "").partition(" ")
+        return scheme.lower() == "bearer" and _matches(token, self.settings.peer_token)
 
     def _user_from_session(self, request: Request) -> User | None:
         if name := self._operator_cookie.read(request):

@@ -117,11 +117,9 @@ class Page:
         return self._protect(route.path, partial(self._dispatch, route), route.method)
 
     async def _answer_service(self, route: Route, request: Request) -> Response:
-        """Respond with JSON to a reader or an operator. The body of any other request is not read."""
+        """Respond with JSON to a peer, a reader or an operator. The body of any other request is not read."""
         try:
-            user = self._access.authenticate(request)
-            if not user.name:
-                raise self._access.login_required()
+            user = self._access.authenticate_service(request)
             refuse_cross_site(request)
 
             params = await parse_params(request, route.params)

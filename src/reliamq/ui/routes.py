@@ -22,6 +22,7 @@ from reliamq.ui.jobs import Count, Job, JobRunner, Order, count_matches
 from reliamq.ui.message import MessageParams, Whereabouts, locate_message
 from reliamq.ui.overview import Overview, OverviewPoller
 from reliamq.ui.params import Params
+from reliamq.ui.redaction import answer_for
 from reliamq.ui.retries import GroupRetryParams, OutboxRetryParams, RetryList, list_group_retries, list_outbox_retries
 from reliamq.ui.sagas import (
     InstanceParams,
@@ -147,7 +148,7 @@ class Endpoints:
         configured, 409 during `pg_restore`, 413 for a request of over 1 MB or for over 4,000 events, and 503 if the
         database fails or does not answer within 15 s.
         """
-        return await self._evidence.answer(params)
+        return answer_for(user, await self._evidence.answer(params))
 
     async def order(self, order: Order, user: User) -> Count | Job:
         """Count the messages to replay, requeue or drop. With `until`, start the job instead."""
@@ -199,7 +200,7 @@ class Route:
         endpoint: The method of `Endpoints` that handles the request.
         params: The model of the request's parameters.
         result: The type of the response.
-        is_for_services: Whether the route only reads, needs a login even on localhost, and has no HTML page.
+        is_for_services: Whether the route only reads, has no HTML page, and needs the peer token or another login.
     """
 
     method: Literal["GET", "POST"]

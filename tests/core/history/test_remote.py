@@ -59,7 +59,7 @@ async def test_the_dashboard_gives_the_same_results_as_the_database(tmp_path: Pa
     direct.lose("lost")
     await billing.work()
 
-    async with service_settings(billing.app) as settings:
+    async with service_settings(billing.app, logins=READERS) as settings:
         shop = shop_with(tmp_path, settings)
         assert await shop.counts() == await direct.counts() == {"handled": 1, "missing": 1, "dead": 1, "skipped": 1}
         for query in ("ada", "zoë"):
@@ -239,7 +239,7 @@ async def test_an_unreachable_or_silent_service_makes_messages_unknown(
     [
         ({}, "either 'url' and 'token', or 'database'"),
         ({"url": "http://billing", "token": TOKEN, "database": "sqlite:///b.db"}, "not both"),
-        ({"database": "sqlite:///b.db", "token": TOKEN}, "ui.reader_token"),
+        ({"database": "sqlite:///b.db", "token": TOKEN}, "ui.peer_token"),
         ({"url": "billing:8400", "token": TOKEN}, "not the URL of a dashboard"),
         ({"url": "http://billing:port", "token": TOKEN}, "not the URL of a dashboard"),
         ({"url": f"http://ada:{TOKEN}@billing", "token": TOKEN}, "must not have credentials"),

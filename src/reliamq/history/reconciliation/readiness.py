@@ -10,7 +10,7 @@ from datetime import timedelta
 from sqlalchemy import select
 
 from reliamq.history.context import HistoryContext
-from reliamq.history.storage.sources import require_file
+from reliamq.history.storage.sources import RemoteSource, require_file
 from reliamq.history.tracking.groups import PROOFS
 from reliamq.history.tracking.reader import DATABASE_ERRORS, ServiceReader
 from reliamq.history.tracking.tracker import Tracker, open_tracker
@@ -68,14 +68,17 @@ async def warn_at_startup(context: HistoryContext) -> None:
 
 async def audit_recovery(context: HistoryContext) -> Sequence[Finding]:
     """Return the findings for an application that has a database. None of them fails an audit."""
-    if not context.settings.outbox.keep:
-        return [NOT_KEPT]
+    findings = [] if context.settings.outbox.keep else [NOT_KEPT]
+    if findings and not any(service.token for service in context.settings.services.values()):
+        return findings
 
     try:
         async with open_tracker(context) as tracker:
-            return [finding async for finding in _audit_databases(context, tracker)]
+            return findings + [finding async for finding in _audit_databases(context, tracker)]
     except DATABASE_ERRORS as error:
-        return [_unseen(summarize_error(error))] if context.settings.services else []  # the database has its own audit
+        if findings or not context.settings.services:
+            return findings  # the database has its own audit
+        return [_unseen(summarize_error(error))]
 
 
 async def _audit_databases(context: HistoryContext, tracker: Tracker) -> AsyncIterator[Finding]:
@@ -83,6 +86,12 @@ async def _audit_databases(context: HistoryContext, tracker: Tracker) -> AsyncIt
         source = await tracker.sources.own(tenant)
         require_file(source.engine.url)
         own, *services = await tracker.readers(tenant)
+
+        for service in services:
+            if isinstance(service.source, RemoteSource) and service.source.client.has_user_token:
+                yield _user_token(service.source.service)
+        if not context.settings.outbox.keep:
+            return
 
         for service in services:
             for finding in _audit_service(context, service):
@@ -123,6 +132,19 @@ def _audit_service(context: HistoryContext, service: ServiceReader) -> Iterator[
             f"Set worker.processed_window = {advised} in that service, or reduce outbox.keep.",
             "I5",
         )
+
+
+def _user_token(service: str) -> Finding:
+    return Finding(
+        Severity.NOTE,
+        f"service '{service}'",
+        "token",
+        "a reader's or an operator's token",
+        "its peer token",
+        "The token lets this application read that service's message bodies, and an operator's also permits changes.",
+        "In that service, move the token to ui.peer_token, which needs a version after 0.3. "
+        f"If other clients use it too, create a new one for ui.peer_token and services.{service}.token.",
+    )
 
 
 def _unseen(reason: str) -> Finding:

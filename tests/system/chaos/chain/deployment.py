@@ -20,7 +20,7 @@ from tests.system.chaos.monitor import Monitor
 from tests.system.chaos.timeline import Timeline
 
 PACKAGE = "tests.system.chaos.chain"
-READER_TOKEN = "token-of-the-chain"  # noqa: S105
+PEER_TOKEN = "token-of-the-chain"  # noqa: S105
 
 SETTINGS = """
     profile = "production"
@@ -29,12 +29,12 @@ SETTINGS = """
 LINKS = {
     "shop": f"""
         services.billing.url = "http://dashboard:8400"
-        services.billing.token = "{READER_TOKEN}"
+        services.billing.token = "{PEER_TOKEN}"
     """,
     "billing": f"""
         services.shop.database = "postgresql://postgres@shop-db/postgres"
         services.bank.database = "postgresql://postgres@bank-db/postgres"
-        ui.reader_token = "{READER_TOKEN}"
+        ui.peer_token = "{PEER_TOKEN}"
     """,
     "bank": """
         services.billing.database = "postgresql://postgres@billing-db/postgres"

@@ -52,16 +52,18 @@ class ServiceClient:
 
     Attributes:
         has_tenants: Whether the service has told `connect` that it has tenants.
+        has_user_token: Whether `connect` has succeeded with the token of a reader or an operator.
     """
 
     def __init__(self, name: str, settings: ServiceSettings) -> None:
         self.has_tenants = False
+        self.has_user_token = False
         self._setting = f"services.{name}"
         self._url = f"{settings.url.rstrip('/')}/evidence"
         self._token = settings.token
         self._failure: str | None = None
         if not settings.token:
-            self._failure = f"services.{name}.token is not set here; set it to that service's ui.reader_token"
+            self._failure = f"services.{name}.token is not set here; set it to that service's ui.peer_token"
 
         # Unlike a client, a transport follows no redirect and uses no proxy, so only this host gets the token
         uses_tls = self._url.startswith("https:")
@@ -76,7 +78,9 @@ class ServiceClient:
     async def connect(self) -> None:
         """Find out whether the service has tenants. If that fails, every later query raises the error."""
         try:
-            self.has_tenants = self.require((await self.ask(None, PlainQuery("has_tenants"))).has_tenants)
+            answer = await self.ask(None, PlainQuery("has_tenants"))
+            self.has_tenants = self.require(answer.has_tenants)
+            self.has_user_token = not answer.is_peer_token
         except ReliamqError as error:
             self._failure = str(error)
 
@@ -144,7 +148,7 @@ class ServiceClient:
     def _error_for(self, status: int, body: bytes) -> ReliamqError:
         setting = self._setting
         if status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
-            fix = f"set ui.reader_token in that service, and {setting}.token to the same value"
+            fix = f"set ui.peer_token (in 0.3: ui.reader_token) in that service, and {setting}.token to the same value"
             return ServiceError(f"the token was refused (HTTP {status}); {fix}")
         if status in (HTTPStatus.NOT_FOUND, HTTPStatus.METHOD_NOT_ALLOWED):
             fix = f"upgrade reliamq in that service, or correct the path in {setting}.url"

@@ -156,6 +156,7 @@ class EvidenceAnswer:
         missing_tables: The tables that the query needed, and that do not exist.
         processed: The expiry time by message id, or None if the table does not exist.
         notices: None if they cannot be read.
+        is_peer_token: Whether the caller has used `ui.peer_token`. None from a version without that setting.
     """
 
     kind: str
@@ -168,3 +169,4 @@ class EvidenceAnswer:
     events: Sequence[StoredEvent] | None = None
     notices: Sequence[Notice] | None = None
     search: SearchResult | None = None
+    is_peer_token: bool | None = None
