@@ -26,6 +26,7 @@ __all__ = [
     "Reveal",
     "Target",
     "TenantName",
+    "UiPort",
     "Yes",
     "command_group",
 ]
@@ -72,6 +73,13 @@ MetricsPort = Annotated[
 ]
 HealthPort = Annotated[
     str | None, typer.Option(metavar="[HOST:]PORT", help="Serve /livez and /readyz. May share the port of --metrics.")
+]
+UiPort = Annotated[
+    str | None,
+    typer.Option(
+        metavar="[HOST:]PORT",
+        help="Serve the dashboard, in one additional process. HOST defaults to 127.0.0.1; others require a login.",
+    ),
 ]
 HealthFile = Annotated[
     str | None, typer.Option(metavar="FILE", help="Write the health to this file, for 'reliamq health'.")

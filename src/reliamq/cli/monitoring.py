@@ -24,7 +24,7 @@ from reliamq.spi import ConfigurationError
 from reliamq.telemetry.health import HEARTBEAT_SECONDS, Health
 from reliamq.telemetry.pages import Pages, answer, health_pages, metrics_pages
 
-__all__ = ["monitor_in_thread", "start_monitoring"]
+__all__ = ["monitor_in_thread", "parse_address", "start_monitoring"]
 
 logger = logging.getLogger("reliamq.cli")
 Address = tuple[str, int]
@@ -47,11 +47,11 @@ def start_monitoring(health: Callable[[], Health], metrics: str | None, probes: 
     endpoints: dict[Address, Pages] = {}
     if metrics is not None:
         try:
-            endpoints[_parse_address("--metrics", metrics)] = metrics_pages()
+            endpoints[parse_address("--metrics", metrics)] = metrics_pages()
         except ConfigurationError as error:
             fail(f"--metrics: {error}")
     if probes is not None:
-        address = _parse_address("--health", probes)
+        address = parse_address("--health", probes)
         endpoints[address] = {**endpoints.get(address, {}), **health_pages(health)}
 
     for address, pages in endpoints.items():
@@ -80,7 +80,7 @@ def monitor_in_thread(app: Reliamq) -> Iterator[None]:
         thread.join(CLOSE_SECONDS)
 
 
-def _parse_address(option: str, text: str) -> Address:
+def parse_address(option: str, text: str) -> Address:
     """Parse `PORT` or `HOST:PORT`. Exit with code 2 if the text is neither."""
     host, _, port = text.strip().rpartition(":")
     if not (port.isascii() and port.isdigit() and len(port) <= 5 and int(port) < 1 << 16):

@@ -12,11 +12,12 @@ import anyio
 
 from reliamq.app import Internals, Reliamq
 from reliamq.cli.application import load_shared_app, log_to_stderr
-from reliamq.cli.arguments import HealthFile, HealthPort, LogFormatOption, LogLevelOption, MetricsPort, Target
+from reliamq.cli.arguments import HealthFile, HealthPort, LogFormatOption, LogLevelOption, MetricsPort, Target, UiPort
 from reliamq.cli.errors import describe_transient_error
 from reliamq.cli.monitoring import start_monitoring
 from reliamq.cli.runner import report_periodically, run_async, serve
 from reliamq.cli.terminal import fail
+from reliamq.cli.worker_pool import supervise, worker_command
 from reliamq.runtime.tasks import background_tasks
 from reliamq.settings import masked
 from reliamq.spi import OutboxClaims, OutboxRow, Rejection
@@ -35,16 +36,24 @@ def relay(
     metrics: MetricsPort = None,
     health: HealthPort = None,
     health_file: HealthFile = None,
+    ui: UiPort = None,
 ) -> None:
     """Relay messages from the outbox to the broker, until SIGTERM or Ctrl-C. Several relays can run concurrently.
 
     If the broker or the database is unreachable, the relay retries with exponential backoff.
+
+    With --ui, the relay and the dashboard run in separate processes, which are supervised as by 'reliamq run'.
     """
     app = load_shared_app(target, is_server=True)
     Internals(app).set_relay_only()
     log_to_stderr(target, log_level, log_format)
     if app.settings.brokers and not app.topics:
         fail(f"there are several brokers, but {target} declares no topics to route the rows by; include its topics")
+
+    if ui is not None:
+        command = worker_command(target, log_level, log_format, collect_metrics=metrics is not None)
+        supervise(app, command, workers=0, relay=True, ui=ui, metrics=metrics, health=health, health_file=health_file)
+
     is_monitored = start_monitoring(partial(relay_health, app), metrics, health, health_file)
 
     async def serve_and_monitor() -> None:

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from reliamq.cli.arguments import HealthFile, HealthPort, LogFormatOption, LogLevelOption, MetricsPort, Target
+from reliamq.cli.arguments import HealthFile, HealthPort, LogFormatOption, LogLevelOption, MetricsPort, Target, UiPort
 
 if TYPE_CHECKING:
     from reliamq.app import Reliamq
@@ -37,6 +37,7 @@ def run(
     metrics: MetricsPort = None,
     health: HealthPort = None,
     health_file: HealthFile = None,
+    ui: UiPort = None,
 ) -> None:
     """Run the application's handlers in worker processes. A process that dies is restarted.
 
@@ -45,15 +46,16 @@ def run(
     With --relay, one relay runs for any number of workers, and sends the rows of all topics, regardless of --group and
     --topic. It is restarted and stopped like a worker, and the health probes and the metrics include it.
 
+    With --ui, one dashboard runs for any number of workers, also while they wait for a server. It is restarted like a
+    worker, but does not affect the health probes.
+
     Exit code 2: the application or its configuration is invalid at the first start.
 
     The first SIGTERM or Ctrl-C lets running handlers finish, the second cancels them, and the third kills the workers.
     """
     # Imported here, so that --help stays fast
     from reliamq.cli.application import load_shared_app, log_to_stderr
-    from reliamq.cli.monitoring import monitor_in_thread, start_monitoring
-    from reliamq.cli.reports import ReportCollector
-    from reliamq.cli.worker_pool import WorkerPool, worker_command
+    from reliamq.cli.worker_pool import supervise, worker_command
 
     # Report a broken application once, instead of once per worker
     app = load_shared_app(target, is_server=not any(name.startswith("schedule.") for name in topics or ()))
@@ -62,19 +64,12 @@ def run(
     if relay:
         _check_relay(app)
 
-    base_command = worker_command(target, log_level, log_format, collect_metrics=metrics is not None)
-    relay_command = [*base_command, "--relay"] if relay else None
     command = [
-        *base_command,
+        *worker_command(target, log_level, log_format, collect_metrics=metrics is not None),
         *(f"--group={name}" for name in groups or ()),
         *(f"--topic={name}" for name in topics or ()),
     ]
-
-    collector = ReportCollector(app.health)
-    if not start_monitoring(collector.health, metrics, health, health_file):
-        raise typer.Exit(WorkerPool(command, workers, relay_command=relay_command).run())
-    with monitor_in_thread(app):
-        raise typer.Exit(WorkerPool(command, workers, collector, relay_command=relay_command).run())
+    supervise(app, command, workers, relay=relay, ui=ui, metrics=metrics, health=health, health_file=health_file)
 
 
 def _check_selection(app: Reliamq, groups: list[str], topics: list[str]) -> None:
@@ -100,4 +95,4 @@ def _check_relay(app: Reliamq) -> None:
             "set RELIAMQ_DATABASE or 'database' in reliamq.toml, or remove --relay"
         )
     if not app.handlers:
-        fail("the application has no handlers to run; to run only the relay, use 'reliamq relay'")
+        fail("the application has no handlers to run; to run only the relay, use 'reliamq relay', which also has --ui")

@@ -1,6 +1,7 @@
 """The processes of `reliamq run`, and what happens when one of them exits.
 
-The relay of `reliamq run --relay` has its own process, so that a handler that blocks or crashes cannot stop it.
+The relay of `reliamq run --relay` has its own process, so that a handler that blocks or crashes cannot stop it. So
+has the dashboard of `--ui`: its jobs open and close the application, and its scans take time and memory.
 
 Workers share no memory or connections with the supervisor. If it serves health or metrics, each worker reports to it
 through a pipe.
@@ -10,24 +11,33 @@ from __future__ import annotations
 
 import logging
 import os
+import socket
 import subprocess
 import sys
+import time
 from contextlib import nullcontext
+from typing import NoReturn
 
+import typer
+
+from reliamq.app import Reliamq
 from reliamq.cli.arguments import LogFormat, LogLevel
+from reliamq.cli.monitoring import monitor_in_thread, parse_address, start_monitoring
 from reliamq.cli.reports import ReportCollector
 from reliamq.cli.runner import EXIT_TEMPFAIL
 from reliamq.cli.supervisor import Slot, Supervisor, describe_exit, worker_program
 from reliamq.cli.terminal import EXIT_ERROR
+from reliamq.cli.ui_port import DASHBOARD_STOP_SECONDS, check_dashboard, listen
 from reliamq.runtime.backoff import STABLE_SECONDS
 from reliamq.spi import WORKER_NUMBER
 from reliamq.telemetry import names
 from reliamq.telemetry.registry import metrics_registry
 
-__all__ = ["WorkerPool", "worker_command"]
+__all__ = ["WorkerPool", "supervise", "worker_command"]
 
 logger = logging.getLogger("reliamq.run")
 
+DASHBOARD = "dashboard"
 UNREACHABLE = "could not reach the broker, the database or the schema registry"
 
 
@@ -45,6 +55,32 @@ def worker_command(
     return command
 
 
+def supervise(
+    app: Reliamq,
+    command: list[str],
+    workers: int,
+    *,
+    relay: bool,
+    ui: str | None,
+    metrics: str | None,
+    health: str | None,
+    health_file: str | None,
+) -> NoReturn:
+    """Open all ports, run a `WorkerPool`, and exit with its code. The options are those of `reliamq run`."""
+    collector = ReportCollector(app.health)
+    is_monitored = start_monitoring(collector.health, metrics, health, health_file)
+
+    listener = None
+    if ui is not None:
+        host, port = parse_address("--ui", ui)
+        check_dashboard(app.settings.ui, host)
+        listener = listen(host, [port], "address for --ui")
+
+    with listener or nullcontext(), monitor_in_thread(app) if is_monitored else nullcontext():
+        pool = WorkerPool(command, workers, collector if is_monitored else None, relay=relay, listener=listener)
+        raise typer.Exit(pool.run())
+
+
 class WorkerPool(Supervisor):
     """Keeps worker processes running until a signal or an invalid configuration stops them.
 
@@ -52,7 +88,8 @@ class WorkerPool(Supervisor):
         command: Starts one worker.
         workers: The number of workers.
         collector: Receives the workers' reports. Without it, they send none.
-        relay_command: Starts the relay, which is supervised like a worker. Without it, no relay runs.
+        relay: Whether to run a relay, which is supervised like a worker.
+        listener: The socket on which to serve the dashboard. Its failures never affect the other processes.
     """
 
     def __init__(
@@ -61,27 +98,48 @@ class WorkerPool(Supervisor):
         workers: int,
         collector: ReportCollector | None = None,
         *,
-        relay_command: list[str] | None = None,
+        relay: bool = False,
+        listener: socket.socket | None = None,
     ) -> None:
         self._names = {Slot(command): f"worker {number + 1}" for number in range(workers)}
-        if relay_command is not None:
-            self._names[Slot(relay_command)] = "relay"
+        if relay:
+            self._names[Slot([*command, "--relay"])] = "relay"
+        if listener is not None:
+            self._names[Slot(command)] = DASHBOARD
 
         super().__init__(list(self._names))
+        self._listener = listener
         self._collector = collector
         self._has_run_stably = False
         metrics_registry.increment(names.RESTARTS, number=0)
 
     def _start(self, slot: Slot) -> None:
         environment = {**os.environ, WORKER_NUMBER: str(self._slots.index(slot))}
-        with nullcontext() if self._collector is None else self._collector.pipe_for(self._names[slot]) as pipe:
-            pid = slot.spawn(environment, {} if pipe is None else {"reports": pipe})
+        if self._listener is not None and self._names[slot] == DASHBOARD:
+            pid = slot.spawn(environment, {"listener": self._listener.fileno()})
+        else:
+            with nullcontext() if self._collector is None else self._collector.pipe_for(self._names[slot]) as pipe:
+                pid = slot.spawn(environment, {} if pipe is None else {"reports": pipe})
         logger.info("%s %d started", self._role(slot), pid)
+
+    def _wait(self) -> None:
+        if self._listener is not None and self._stop_level:
+            self._listener.close()  # so that a proxy fails over, instead of waiting for the last handler
+
+            dashboard = self._slots[-1]
+            if dashboard.stopping_since and time.monotonic() - dashboard.stopping_since > DASHBOARD_STOP_SECONDS:
+                dashboard.kill()
+        super()._wait()
 
     def _report_failed_start(self, slot: Slot, error: OSError, delay: float) -> None:
         logger.error("a %s cannot be started: %s; retrying in %.1f s", self._role(slot), error, delay)
 
     def _on_exit(self, slot: Slot, process: subprocess.Popen[bytes]) -> None:
+        if self._names[slot] == DASHBOARD:
+            if not self._stop_level:
+                self._restart_later(slot, process)
+            return
+
         if self._collector is not None:
             self._collector.mark_exited(self._names[slot])
 
@@ -94,9 +152,12 @@ class WorkerPool(Supervisor):
             self._abort()
         elif not self._stop_level:
             metrics_registry.increment(names.RESTARTS)
-            cause = UNREACHABLE if code == EXIT_TEMPFAIL else describe_exit(code)
-            delay = slot.back_off(slot.uptime)
-            logger.error("%s %d %s; restarting in %.1f s", self._role(slot), process.pid, cause, delay)
+            self._restart_later(slot, process)
+
+    def _restart_later(self, slot: Slot, process: subprocess.Popen[bytes]) -> None:
+        cause = UNREACHABLE if process.returncode == EXIT_TEMPFAIL else describe_exit(process.returncode)
+        delay = slot.back_off(slot.uptime)
+        logger.error("%s %d %s; restarting in %.1f s", self._role(slot), process.pid, cause, delay)
 
     def _role(self, slot: Slot) -> str:
-        return "relay" if self._names[slot] == "relay" else "worker"
+        return self._names[slot].partition(" ")[0]

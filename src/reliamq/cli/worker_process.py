@@ -1,4 +1,4 @@
-"""The worker or relay process that `reliamq run` starts: `python -m reliamq.cli.worker_process MODULE:APP`."""
+"""A worker, relay or dashboard process of `reliamq run`: `python -m reliamq.cli.worker_process MODULE:APP`."""
 
 from __future__ import annotations
 
@@ -25,6 +25,7 @@ from reliamq.cli.orphan_guard import OrphanGuard
 from reliamq.cli.reports import reporting_to
 from reliamq.cli.runner import EXIT_TEMPFAIL, Work, run_async, serve
 from reliamq.cli.terminal import EXIT_ERROR
+from reliamq.cli.ui_port import DASHBOARD_STOP_SECONDS, check_dashboard, inherited_socket
 from reliamq.runtime.backoff import STABLE_SECONDS
 from reliamq.runtime.tasks import background_tasks
 from reliamq.telemetry.health import HEARTBEAT_SECONDS, LIVENESS_TIMEOUT
@@ -45,6 +46,7 @@ def main(
     group: list[str] | None = None,
     topic: list[str] | None = None,
     relay: bool = False,
+    listener: int | None = None,
 ) -> None:
     """Run the handlers until a signal stops them. Exit code 75: a server that the application needs is unavailable.
 
@@ -58,8 +60,10 @@ def main(
         group: Run only the handlers of these consumer groups.
         topic: Run only the handlers of these topics.
         relay: Run the relay instead of the handlers.
+        listener: The file descriptor of a socket, on which to serve the dashboard instead of running the handlers.
     """
-    OrphanGuard(supervisor or os.getppid()).start()
+    dashboard_socket = None if listener is None else inherited_socket(listener)
+    OrphanGuard(supervisor or os.getppid(), kill_after=None if listener is None else DASHBOARD_STOP_SECONDS).start()
 
     if sys.platform == "linux":
         _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -71,6 +75,14 @@ def main(
 
     app = load_shared_app(target, is_server=True)
     log_to_stderr(target, log_level, log_format)
+    if dashboard_socket is not None:
+        from reliamq.cli.ui_server import serve_dashboard  # it needs the extra
+
+        check_dashboard(app.settings.ui, dashboard_socket.getsockname()[0])  # the settings may have changed
+        code = serve_dashboard(app, dashboard_socket)
+        exit_despite_threads(code)
+        raise typer.Exit(code)
+
     metrics_registry.enabled |= counts
 
     service: Work = partial(app.run_worker, groups=group or (), topics=topic or ())

@@ -1,15 +1,17 @@
-"""`manage.py reliamq dev`, as a real process."""
+"""`manage.py reliamq dev` and the option `--ui`, as real processes."""
 
 from __future__ import annotations
 
 import re
 
+import httpx
 import pytest
 
 from tests.integrations.cli import RELIAMQ
 from tests.integrations.django_project.project import Project
 from tests.integrations.django_project.test_startup import ADD
 from tests.support.dev_command import READY, WAITING, replace_in, running_dev
+from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 from tests.support.waiting import wait_until
 
 
@@ -36,6 +38,19 @@ def test_manage_py_reloads_and_survives_a_syntax_error(project: Project) -> None
         assert dev.stop() == 0
 
     assert project.rows("SELECT charged FROM shop_account") == [(505,)]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("name", "line"), [("run", "consuming from"), ("relay", "relaying from")])
+def test_manage_py_serves_the_dashboard_beside_a_worker_or_a_relay(project: Project, name: str, line: str) -> None:
+    project.manage("migrate")
+
+    command = [project.python, project.folder / "manage.py", "reliamq", name, "--ui", "0"]
+    with running_dev(command, project.folder, project.environment) as service:
+        service.wait_for(line)
+        service.wait_for("log in with your name and this password")
+        assert httpx.get(service.url, timeout=PROGRAM_TIMEOUT_SECONDS, trust_env=False).is_success
+        assert service.stop() == 0
 
 
 @pytest.mark.soak

@@ -11,11 +11,11 @@ import typer
 
 from reliamq.cli.arguments import LogLevelOption, Target
 from reliamq.cli.terminal import fail
+from reliamq.cli.ui_port import DASHBOARD_MODULES
 
 __all__ = ["dev"]
 
 PROGRAM = ("-m", "reliamq.cli.dev.process")
-DASHBOARD_MODULES = ("jinja2", "starlette", "uvicorn")
 
 
 def dev(

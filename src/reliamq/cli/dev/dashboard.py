@@ -8,11 +8,9 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 
 import uvicorn
-from pydantic import SecretStr
 
 from reliamq.app import Reliamq
-from reliamq.cli.ui_server import server_config
-from reliamq.ui import Page
+from reliamq.cli.ui_server import create_page, needs_password, server_config
 
 __all__ = ["Dashboard"]
 
@@ -33,13 +31,9 @@ class Dashboard:
     """
 
     def __init__(self, app: Reliamq, listener: socket.socket, password: str) -> None:
-        settings = app.settings.ui
-        open_on_loopback = not settings.has_login
-        self.uses_password = not settings.has_login and not settings.read_only
-        if self.uses_password:
-            settings = settings.model_copy(update={"password": SecretStr(password)})
+        self.uses_password = needs_password(app.settings.ui)
+        self._page = create_page(app, app.settings.ui, password)
 
-        self._page = Page(app, settings, open_on_loopback=open_on_loopback)
         # No lifespan, so that polling starts at the first request, and not before the tables are created
         config = server_config(self._page, shutdown_seconds=SHUTDOWN_TIMEOUT_SECONDS, lifespan="off")
         self._server = _Server(config)

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import errno
 import socket
 from contextlib import suppress
 
-from reliamq.cli.terminal import fail, print_notice
+from reliamq.cli import ui_port
 
 __all__ = ["answer_unavailable", "listen"]
 
@@ -27,20 +26,7 @@ UNAVAILABLE = (
 
 def listen(port: int | None) -> socket.socket:
     """Listen on loopback, and print the address. Without a port, use a free one. Exit with code 2 on failure."""
-    candidates = [*DEFAULT_PORTS, 0] if port is None else [port]
-    while True:
-        candidate = candidates.pop(0)
-        try:
-            listener = socket.create_server((HOST, candidate))
-            break
-        except OSError as error:
-            if error.errno != errno.EADDRINUSE or not candidates:
-                reason = "the port is in use" if error.errno == errno.EADDRINUSE else error.strerror
-                fail(f"the dashboard cannot listen on {HOST}:{candidate}: {reason}; choose another --port")
-
-    listener.setblocking(False)
-    print_notice(f"the dashboard is at http://{HOST}:{listener.getsockname()[1]}/")
-    return listener
+    return ui_port.listen(HOST, [*DEFAULT_PORTS, 0] if port is None else [port], "--port")
 
 
 def answer_unavailable(listener: socket.socket) -> None:

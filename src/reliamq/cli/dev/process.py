@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
-import socket
 from contextlib import AbstractAsyncContextManager, nullcontext
 from functools import partial
 from importlib.util import find_spec
@@ -27,6 +25,7 @@ from reliamq.cli.errors import describe_transient_error
 from reliamq.cli.orphan_guard import OrphanGuard
 from reliamq.cli.runner import run_async, serve
 from reliamq.cli.terminal import EXIT_ERROR, fail, print_notice
+from reliamq.cli.ui_port import inherited_socket
 from reliamq.cli.worker_process import NonBlockingExecutor, exit_despite_threads
 from reliamq.runtime.errors import summarize_error
 from reliamq.settings import masked
@@ -55,8 +54,8 @@ def main(
         listener: The file descriptor of the dashboard's socket, if there is one.
         log_level: As for `reliamq dev`.
     """
-    reloader = _inherited_socket(channel)
-    dashboard_socket = None if listener is None else _inherited_socket(listener)
+    reloader = inherited_socket(channel)
+    dashboard_socket = None if listener is None else inherited_socket(listener)
     password = receive_password(reloader)
     orphan_guard = OrphanGuard(supervisor, kill_after=STOP_MARGIN_SECONDS)
     orphan_guard.start()
@@ -91,11 +90,6 @@ def main(
     code = _run(app, serving, is_checked)
     exit_despite_threads(code)
     raise typer.Exit(code)
-
-
-def _inherited_socket(descriptor: int) -> socket.socket:
-    os.set_inheritable(descriptor, False)
-    return socket.socket(fileno=descriptor)
 
 
 def _adds_information(record: logging.LogRecord) -> bool:
