@@ -21,6 +21,7 @@ from aiokafka.errors import (
     TopicAuthorizationFailedError,
 )
 
+from reliamq.runtime.client_cache import in_maintenance_job
 from reliamq.spi import GroupStatus, TopicSpec
 from reliamq_kafka.catalog.dead_letters import Identity, identity_of_row
 from reliamq_kafka.catalog.deletions import DeletionReader, Deletions
@@ -235,6 +236,7 @@ class _DeadLetterCount:
         self._position = 0
         self._counts = _Counts()
         self._rows: dict[bytes, Identity] = {}  # by row key
+        self._must_connect = in_maintenance_job()
 
     async def count(self) -> _Counts | None:
         """Return the number of dead letters of each group, or None if this user may not read them."""
@@ -246,6 +248,11 @@ class _DeadLetterCount:
         return self._counts
 
     async def _catch_up(self, log: Log) -> None:
+        if self._must_connect:  # a monitor opens its connection for fetches at startup, not for the first dead letter
+            self._must_connect = False
+            with suppress(*FORBIDDEN):  # an empty topic can be counted without read access
+                await _peek(self._admin, log, log.end, 1)
+
         if self._position > log.end:  # the topic was deleted and created again
             self._position = 0
             self._rows = {}

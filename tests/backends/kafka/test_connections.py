@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import uuid
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import anyio
@@ -24,11 +24,13 @@ from reliamq_kafka.wire.consumers import open_consumer
 from reliamq_kafka.wire.offsets import StableOffsetsRequest
 from reliamq_kafka.wire.private.client import client_of
 from reliamq_kafka.wire.shared_admin import shared_admin
+from tests.integrations.ui.conftest import Shop
 from tests.support.broker_app import Broker, Order, make_app, running_worker
 from tests.support.servers.kafka import KafkaCluster
 from tests.support.servers.proxy import Proxy
 from tests.support.timeouts import TIMEOUT_SECONDS
 from tests.support.waiting import eventually
+from tests.system.migration.brokers import run_broker
 
 pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("kafka"), pytest.mark.usefixtures("kafka_connections_closed")]
 
@@ -119,6 +121,38 @@ async def test_a_slow_read_of_a_maintenance_job_does_not_hold_up_others(
 
         stalled.cancel()
         await asyncio.wait({stalled})
+
+
+@pytest.fixture
+def unused_kafka() -> Iterator[str]:
+    with run_broker("kafka") as node:
+        yield node.url
+
+
+@pytest.mark.full("kafka")
+async def test_a_monitor_needs_no_new_connection_for_the_first_dead_letter(
+    unused_kafka: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    connect = AIOKafkaConnection.connect
+    opened = []
+
+    def record(connection):
+        opened.append(connection)
+        return connect(connection)
+
+    monkeypatch.setenv("RELIAMQ_DURABILITY", "development")
+    shop = Shop(tmp_path, broker=unused_kafka)
+    await shop.app.declare()
+
+    with ClientCache().activated():
+        async with KafkaBackend(unused_kafka).status() as monitor:
+            await monitor.read(shop.app.specs())
+            await shop.add_dead_letters([shop.dead_letter(1)])
+
+            monkeypatch.setattr(AIOKafkaConnection, "connect", record)
+            (group,) = await monitor.read(shop.app.specs())
+
+    assert (group.dead_letters, opened) == (1, [])
 
 
 async def test_a_lookup_overtakes_most_of_many_reads_of_record_batches(settings: KafkaSettings, topic: str) -> None:
