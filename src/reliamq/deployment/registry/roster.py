@@ -22,10 +22,10 @@ __all__ = ["Process", "Roster", "current_process"]
 
 logger = logging.getLogger("reliamq.deployment")
 
-MAX_NAMES = 12
-RENEWAL_SECONDS = 70.0
+MAX_NAMES = 10
+RENEWAL_SECONDS = 90.0
 """A process whose line is this old writes the next heartbeat early."""
-EXPIRY_SECONDS = 110.0
+EXPIRY_SECONDS = 120.0
 
 
 @dataclass(frozen=True, slots=True)
