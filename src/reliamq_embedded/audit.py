@@ -34,13 +34,21 @@ LOCAL_DISK = "a local disk"
 READ_TOPIC = "SELECT retention, max_message_bytes FROM topic WHERE name = ?"
 READ_GROUP_NAMES = "SELECT g.name FROM group_ g JOIN topic t ON t.id = g.topic_id WHERE t.name = ?"
 
-TOPIC_EXISTS = Rule("topic", "declared", "Publishing to it is rejected as unroutable.", DECLARE_FIX, Severity.RISKS)
+TOPIC_EXISTS = Rule(
+    "topic",
+    "declared",
+    "Publishing to it is rejected as unroutable.",
+    DECLARE_FIX,
+    Severity.RISKS,
+    problem="it has not been declared",
+)
 FILE_EXISTS = Rule(
     "file",
     "present",
     "If the file existed before, its messages are lost.",
     "Correct the URL or restore the file. In a new project, start the application once to create it.",
     required="an existing file",
+    problem="the file does not exist",
 )
 FILE_RULES = (
     FILE_EXISTS,
@@ -58,6 +66,7 @@ FILE_SYSTEM_RULES = (
         "It is stored in memory, so a reboot loses every message.",
         MOVE_FIX,
         required=LOCAL_DISK,
+        problem="it is on {found} instead of a local disk",
     ),
     Rule(
         "file system",
@@ -65,6 +74,7 @@ FILE_SYSTEM_RULES = (
         "SQLite's locks and the shared memory of its WAL do not work on a network file system.",
         MOVE_FIX,
         required=LOCAL_DISK,
+        problem="it is on {found} instead of a local disk",
     ),
     Rule(
         "file system",
@@ -73,6 +83,7 @@ FILE_SYSTEM_RULES = (
         "Mount a volume, and put the file there.",
         Severity.RISKS,
         required="a volume",
+        problem="it is on an overlay file system instead of a volume",
     ),
 )
 NOT_WORLD_WRITABLE = Rule(
@@ -82,6 +93,7 @@ NOT_WORLD_WRITABLE = Rule(
     "chmod o-w {name}",
     Severity.RISKS,
     required="not writable by others",
+    problem="every user has write permission ({found})",
 )
 
 
@@ -133,7 +145,8 @@ def _topic_rules(spec: TopicSpec) -> Iterator[Rule]:
         "max_message_bytes", lambda found: found <= limit, higher, REDECLARE_FIX, Severity.NOTE, required=str(limit)
     )
     for group in spec.groups:
-        yield Rule(f"group {group.name}", "declared", undeclared, DECLARE_FIX)
+        problem = f"group {group.name} has not been declared"
+        yield Rule(f"group {group.name}", "declared", undeclared, DECLARE_FIX, problem=problem)
 
 
 def check_missing_file(audit: Audit, location: Location, topics: Sequence[TopicSpec]) -> None:
@@ -163,7 +176,14 @@ def check_file_system(audit: Audit, path: str, mounts: Path = Path("/proc/mounts
     try:
         kind = _file_system_type(path, mounts.read_text(encoding="utf-8", errors="surrogateescape"))
     except OSError as error:
-        audit.unseen(path, "file system", "unknown", f"Make sure that it is a local disk ({mounts}: {error.strerror}).")
+        problem = "its file system could not be identified"
+        audit.unseen(
+            path,
+            "file system",
+            "unknown",
+            f"Make sure that it is a local disk ({mounts}: {error.strerror}).",
+            problem=problem,
+        )
     else:
         audit.check(FILE_SYSTEM_RULES, {path: {"file system": kind}})
 

@@ -26,16 +26,30 @@ ASK_OWNER_FIX = "Ask the stream's owner to change it."
 KEEP_UP_FIX = "Keep the workers running, and watch 'reliamq status'."
 
 RULES = (
-    Rule("existence", "declared", "Messages are rejected.", "Start the application once.", Severity.RISKS),
+    Rule(
+        "existence",
+        "declared",
+        "Messages are rejected.",
+        "Start the application once.",
+        Severity.RISKS,
+        problem="it does not exist",
+    ),
     Rule(
         "replicas",
         3,
         "A disk failure loses the messages.",
         "nats stream edit --replicas 3",
         needed_for=Durability.REPLICATED,
+        problem="the number of replicas is {found}, but should be {required}",
     ),
     Rule(
-        "replicas behind", "0", "One more fault stops the stream.", "Start every server.", Severity.RISKS, passing=True
+        "replicas behind",
+        "0",
+        "One more fault stops the stream.",
+        "Start every server.",
+        Severity.RISKS,
+        passing=True,
+        problem="the number of offline replicas is {found}",
     ),
     Rule("storage", "file", "A restart empties the stream.", RECREATE_FIX),
     Rule("persist_mode", "default", CONFIRMS_EARLY, RECREATE_FIX),
@@ -45,8 +59,16 @@ RULES = (
         "none",
         "They also drop unacknowledged messages.",
         "nats stream edit, and remove {found}.",
+        problem="it has limits that drop messages ({found})",
     ),
-    Rule("sync_always", lambda value: value != ONLY_COPY_UNFLUSHED, f"{UNFLUSHED}.", SYNC_FIX, required="true"),
+    Rule(
+        "sync_always",
+        lambda value: value != ONLY_COPY_UNFLUSHED,
+        f"{UNFLUSHED}.",
+        SYNC_FIX,
+        required="true",
+        problem="sync_always is false, but should be true for a stream with one replica",
+    ),
     Rule(
         "sync_always",
         "true",
@@ -57,7 +79,14 @@ RULES = (
 )
 
 EXTERNAL_RULES = (
-    Rule("existence", "present", "Nothing can be read or published.", "Ask its owner to create it.", Severity.RISKS),
+    Rule(
+        "existence",
+        "present",
+        "Nothing can be read or published.",
+        "Ask its owner to create it.",
+        Severity.RISKS,
+        problem="it does not exist",
+    ),
     Rule(
         "storage",
         "file",

@@ -28,6 +28,7 @@ def _hosted_rule(setting: str, provider: str) -> Rule:
         "Nothing needs to change.",
         Severity.UNSEEN,
         required=f"on, or off at {provider}",
+        problem=f"{setting} is off at {provider}",
     )
 
 
@@ -42,7 +43,13 @@ RULES = (
         TURN_ON.format("full_page_writes"),
         Severity.RISKS,
     ),
-    Rule("unlogged tables", "none", "A crash empties them.", "ALTER TABLE … SET LOGGED for {found}"),
+    Rule(
+        "unlogged tables",
+        "none",
+        "A crash empties them.",
+        "ALTER TABLE … SET LOGGED for {found}",
+        problem="it has unlogged tables ({found})",
+    ),
     Rule(
         "autovacuum",
         "on",
@@ -58,6 +65,7 @@ RULES = (
         f"Start a standby whose application_name is in {STANDBY_NAMES}.",
         Severity.RISKS,
         Durability.REPLICATED,
+        problem="no synchronous standby is connected",
     ),
 )
 

@@ -307,7 +307,10 @@ def _mismatch_finding(spec: TopicSpec, error: AMQPError) -> Finding:
     why = f"A queue or exchange exists with other arguments ({error}), so it may lose or reorder messages."
     queues = partition_queue(spec.name, "GROUP", 0)
     fix = f"Drain that queue (such as {queues}), delete it, and declare the topic again."
-    return Finding(Severity.LOSES, f"topic {spec.name}", "queues", "different", "quorum queues", why, fix, "S1")
+    problem = "its queues or exchanges differ from those that reliamq declares"
+    return Finding(
+        Severity.LOSES, f"topic {spec.name}", "queues", "different", "quorum queues", why, fix, "S1", problem=problem
+    )
 
 
 @asynccontextmanager

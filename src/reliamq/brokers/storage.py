@@ -38,7 +38,10 @@ class RoutingStorage:
                 return label_findings(str(broker), await storage.audit(self.routes.specs_of(broker, topics)))
         except (BrokerUnavailable, NotPermitted) as error:
             audit = Audit(Durability.REPLICATED)
-            audit.unseen(str(broker), "durability", f"unknown ({error})", "Audit it again when it is available.")
+            problem = f"it could not be audited ({error})"
+            audit.unseen(
+                str(broker), "durability", f"unknown ({error})", "Audit it again when it is available.", problem=problem
+            )
             return audit.findings
 
 

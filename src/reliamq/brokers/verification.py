@@ -111,8 +111,7 @@ def _log_summary(findings: Sequence[Finding]) -> None:
         if finding.severity is Severity.ACCEPTED:
             continue
         if finding.severity is not Severity.NOTE or "MODULE:APP" in finding.fix:  # a reliamq command fixes it
-            example = f"{finding.subject}: {finding.setting} is {finding.found}, required {finding.required}"
-            logger.warning("%s. Start with %s. %s", summary, example, hint)
+            logger.warning("%s. Start with %s %s", summary, finding.summary, hint)
             return
 
     logger.info("%s. %s", summary, hint)

@@ -70,7 +70,19 @@ async def audit_lifecycle(settings: Settings, topics: Sequence[Topic[Any]]) -> S
         why = "A message is lost if its body is deleted before every group has handled it."
         fix = f"Check manually that nothing deletes objects that are less than {days} days old."
         subject = f"object store {store.url}"
-        return [Finding(Severity.UNSEEN, subject, SETTING, f"not readable ({reason})", _required(days), why, fix)]
+        problem = f"its lifecycle rules could not be checked ({reason})"
+        return [
+            Finding(
+                Severity.UNSEEN,
+                subject,
+                SETTING,
+                f"not readable ({reason})",
+                _required(days),
+                why,
+                fix,
+                problem=problem,
+            )
+        ]
 
     findings = [_audit_topic(topic, rules, bucket, prefix, horizon) for topic in topics]
     return [finding for finding in findings if finding is not None]
@@ -88,7 +100,8 @@ def _audit_topic(
     if first is None:
         why = "reliamq deletes no objects, so the bucket grows without limit."
         fix = f"Add a lifecycle rule that expires the prefix '{prefix}' after {days} days or more."
-        return Finding(Severity.NOTE, subject, SETTING, "without expiry", _required(days), why, fix)
+        problem = "its objects never expire"
+        return Finding(Severity.NOTE, subject, SETTING, "without expiry", _required(days), why, fix, problem=problem)
     if first.days >= days:
         return None
 
@@ -101,7 +114,8 @@ def _audit_topic(
 
     found = f"removal after {first.days:g} days" if first.days else "removal on a fixed date"
     fix = f"Change the lifecycle rule '{first.name}' to {days} days or more."
-    return Finding(severity, subject, SETTING, found, _required(days), why, fix)
+    problem = f"a lifecycle rule sets {found}, but objects are needed for {days} days"
+    return Finding(severity, subject, SETTING, found, _required(days), why, fix, problem=problem)
 
 
 def _days(duration: timedelta) -> int:

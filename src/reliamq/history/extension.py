@@ -46,6 +46,7 @@ NO_OUTBOX = Finding(
     "This application keeps no record of its messages, so it cannot repair a loss on the broker.",
     'To make losses repairable, publish with outbox.add, and set profile = "production" in each publisher.',
     "O7",
+    problem="there is no database for an outbox",
 )
 
 

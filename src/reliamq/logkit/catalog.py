@@ -17,7 +17,15 @@ from reliamq.runtime.text import describe_duration
 from reliamq.spi import ConfigurationError, Durability, Finding, GroupSpec, Severity, TopicSpec
 
 MISSING = ("existence", "missing", "declared", "It receives no messages.", "Start the application once.")
-PAYLOAD_RULE = Rule("largest payload", 2**19, "Many retries can stop a group.", "Raise the limit.", Severity.RISKS)
+UNDECLARED = "it has not been declared"
+PAYLOAD_RULE = Rule(
+    "largest payload",
+    2**19,
+    "Many retries can stop a group.",
+    "Raise the limit.",
+    Severity.RISKS,
+    problem="the payload limit is {found} bytes, but should be {required}",
+)
 LARGEST_APPLIES = ("The largest value that was ever declared applies.", "Use the same value in every application.")
 
 
@@ -235,9 +243,11 @@ class LogStorage:
                     audit.unseen(subject, name, "not reported", str(error))
 
         if declaration is None:
-            return [*audit.findings, Finding(Severity.RISKS, f"topic {spec.name}", *MISSING)]
+            return [*audit.findings, Finding(Severity.RISKS, f"topic {spec.name}", *MISSING, problem=UNDECLARED)]
 
         for group in spec.groups:
             if encode_name(group.name) not in declaration.groups:
-                audit.findings.append(Finding(Severity.RISKS, f"group {group.name} of topic {spec.name}", *MISSING))
+                audit.findings.append(
+                    Finding(Severity.RISKS, f"group {group.name} of topic {spec.name}", *MISSING, problem=UNDECLARED)
+                )
         return [*audit.findings, *self._differences(spec, declaration)]

@@ -30,4 +30,5 @@ def partition_findings(topic: str, found: int, requested: int | None, *, reports
     else:
         return
 
-    yield Finding(Severity.NOTE, f"topic {topic}", "shares", str(found), str(requested), why, fix)
+    problem = f"the number of partitions is {found}, but should be {requested}"
+    yield Finding(Severity.NOTE, f"topic {topic}", "shares", str(found), str(requested), why, fix, problem=problem)

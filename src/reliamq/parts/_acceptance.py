@@ -71,7 +71,10 @@ def find_unused_names(findings: Sequence[Finding], accepted: Iterable[str]) -> l
     for name in sorted(set(accepted) - used):
         similar = get_close_matches(name.lower(), candidates, n=1, cutoff=0.8)
         fix = f"Remove it, or replace it with {candidates[similar[0]]}" if similar else "Remove it."
-        notes.append(Finding(Severity.NOTE, f"accepted finding {name}", "name", "unused", "in use", why, fix))
+        problem = "it has no effect"
+        notes.append(
+            Finding(Severity.NOTE, f"accepted finding {name}", "name", "unused", "in use", why, fix, problem=problem)
+        )
     return notes
 
 
@@ -86,7 +89,17 @@ def log_finding(logger: logging.Logger, level: int, finding: Finding, accepted: 
 def statement(subject: str, parameter: str, claim: str, consequence: str) -> Finding:
     """Return the finding for a parameter of a URL by which the operator states what reliamq cannot verify."""
     why = f"reliamq cannot verify that. {consequence}"
-    return Finding(Severity.ACCEPTED, subject, parameter, "stated", claim, why, f"If in doubt, remove {parameter}.")
+    problem = f"{parameter} states that there is {claim}"
+    return Finding(
+        Severity.ACCEPTED,
+        subject,
+        parameter,
+        "stated",
+        claim,
+        why,
+        f"If in doubt, remove {parameter}.",
+        problem=problem,
+    )
 
 
 def proxy_statement(subject: str) -> Finding:

@@ -8,7 +8,7 @@ settings that could not be read.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from typing import Any
 
@@ -42,6 +42,8 @@ class Rule:
             function.
         passing: Whether a violation is usually transient, for example until a server has caught up. At startup, an
             application waits for the value to become safe.
+        problem: The wording of a violation, such as `it has unlogged tables ({found})`. `{found}` and `{required}` are
+            filled in. If empty, the finding says "SETTING is FOUND, but should be REQUIRED".
     """
 
     setting: str
@@ -52,6 +54,7 @@ class Rule:
     needed_for: Durability = Durability.FSYNCED
     required: str = ""
     passing: bool = False
+    problem: str = field(default="", kw_only=True)
 
     def is_kept(self, found: object) -> bool:
         """Return whether a value that was found on the broker is safe."""
@@ -114,7 +117,9 @@ class Audit:
                 self._add(rule, text, names, kind=kind, of=of, alone=len(things) == 1)
 
         if unreadable and untold:
-            self.unseen(of or f"{kind}s", "settings", f"not reported: {', '.join(unreadable)}", untold)
+            settings = ", ".join(unreadable)
+            problem = f"the audit could not read {settings}"
+            self.unseen(of or f"{kind}s", "settings", f"not reported: {settings}", untold, problem=problem)
 
     def _add(self, rule: Rule, found: str, names: Sequence[str], *, kind: str, of: str, alone: bool) -> None:
         resources = f"{kind}{'s' if len(names) > 1 else ''} {names_of(names)}".strip()
@@ -122,23 +127,40 @@ class Audit:
         if len(names) > 1 and "{name}" in rule.fix:
             fix += " Do the same for the others."
 
-        shown = found if alone or not of else f"{found} ({resources})"
-        self.say(rule, of or resources, shown, fix)
+        finding = self._describe(rule, of or resources, found, fix)
+        if of and not alone:
+            problem = finding.problem and f"{finding.problem} ({resources})"
+            finding = replace(finding, found=f"{found} ({resources})", problem=problem)
+        self.findings.append(finding)
 
     def say(self, rule: Rule, subject: str, found: str, fix: str = "") -> None:
         """Add a finding that the value `found` of `subject` violates a rule. A non-empty `fix` overrides the rule's."""
+        self.findings.append(self._describe(rule, subject, found, fix))
+
+    def _describe(self, rule: Rule, subject: str, found: str, fix: str) -> Finding:
         severity = rule.severity
         if self.durability < rule.needed_for:
             severity = MILDER.get(severity, severity)
         fix = fix or rule.fix.format_map(self.words)
-        self.findings.append(
-            Finding(severity, subject, rule.setting, found, rule.wanted, rule.why, fix, passing=rule.passing)
+        problem = rule.problem.replace("{required}", rule.wanted).replace("{found}", found)
+        return Finding(
+            severity, subject, rule.setting, found, rule.wanted, rule.why, fix, passing=rule.passing, problem=problem
         )
 
-    def unseen(self, subject: str, setting: str, found: str, fix: str) -> None:
-        """Add a finding for a setting that cannot be read. `found` is a text such as `not reported`."""
+    def unseen(self, subject: str, setting: str, found: str, fix: str, *, problem: str = "") -> None:
+        """Add a finding for a setting that cannot be read.
+
+        Args:
+            subject: The audited resource.
+            setting: The name of the setting.
+            found: The cause, such as `not reported`.
+            fix: How to make the setting readable, or to check it manually.
+            problem: The wording of the finding. If empty, it says that the setting could not be checked, and why.
+        """
+        cause = "" if found == "not reported" else f" ({found})"
+        problem = problem or f"{setting} could not be checked{cause}"
         why = "A setting that cannot be read is not known to be safe."
-        self.findings.append(Finding(Severity.UNSEEN, subject, setting, found, "readable", why, fix))
+        self.findings.append(Finding(Severity.UNSEEN, subject, setting, found, "readable", why, fix, problem=problem))
 
 
 def names_of(names: Sequence[str]) -> str:

@@ -40,6 +40,8 @@ class Finding:
             startup, an application waits for such findings to clear.
         name: The entry of the setting `accepted_findings` that accepts the finding, or empty if none can. The
             application assigns it, and a backend leaves it empty.
+        problem: What is wrong with the subject, such as `no worker is running`, without a full stop. If it is empty,
+            `summary` says "SETTING is FOUND, but should be REQUIRED". Its wording may change in any release.
     """
 
     severity: Severity
@@ -52,11 +54,13 @@ class Finding:
     promise: str = field(default="S2")
     passing: bool = field(default=False)
     name: str = field(default="", compare=False)
+    problem: str = field(default="", compare=False, kw_only=True)
 
     @property
     def summary(self) -> str:
         """One sentence that names the subject and its problem, without `why` and `fix`."""
-        return f"{self.subject}: {self.setting} is {self.found}, but should be {self.required}."
+        problem = self.problem or f"{self.setting} is {self.found}, but should be {self.required}"
+        return f"{self.subject}: {problem}."
 
     def __str__(self) -> str:
-        return f"{self.subject}: {self.setting} is {self.found}, required {self.required}. {self.why} {self.fix}"
+        return f"{self.summary} {self.why} {self.fix}"

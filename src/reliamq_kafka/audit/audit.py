@@ -97,13 +97,15 @@ class _Auditor:
                 raise
 
             found = "could not be read"
+            problem = f"its {setting} could not be read"
             fix = f"Investigate the error: {error}."
             if isinstance(error, NOT_PERMITTED):
                 kind, _, name = subject.partition(" ")
                 resource = "--cluster" if kind == "broker" else f"--{kind} '{name}'"
                 found = "not permitted to be read"
+                problem = f"this user has no permission to read its {setting}"
                 fix = f"Grant the ACL: {grant_command(self._settings, operation, resource)}"
-            self._cluster.unseen(subject, setting, found, fix)
+            self._cluster.unseen(subject, setting, found, fix, problem=problem)
             return None
 
     async def _partitions(self, topic: str, timeout: float = 0.0) -> Sequence[Partition] | None:

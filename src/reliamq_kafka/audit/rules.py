@@ -99,7 +99,12 @@ def topic_rules(min_insync_replicas: int, policy: str | None = DELETE_POLICY) ->
 
 REPLICATION = (
     Rule(
-        "replicas", 2, "The only copy of a confirmed message is lost with its broker.", REASSIGN, required="at least 3"
+        "replicas",
+        2,
+        "The only copy of a confirmed message is lost with its broker.",
+        REASSIGN,
+        required="at least 3",
+        problem="it has only one replica, but should have {required}",
     ),
     Rule(
         "replicas",
@@ -107,6 +112,7 @@ REPLICATION = (
         "With one broker down, a single replica is left: publishing stops, or depends on one disk.",
         REASSIGN,
         Severity.RISKS,
+        problem="it has {found} replicas, but should have {required}",
     ),
     Rule(
         "racks of replicas",
@@ -114,6 +120,7 @@ REPLICATION = (
         "Kafka acknowledges writes before they reach the disk, so a power cut in that rack loses confirmed messages.",
         REASSIGN + ADD_RACKS,
         required=ONE_RACK_PER_REPLICA,
+        problem="all replicas are in one rack",
     ),
     Rule(
         "racks of replicas",
@@ -122,6 +129,7 @@ REPLICATION = (
         REASSIGN + ADD_RACKS,
         Severity.RISKS,
         required=ONE_RACK_PER_REPLICA,
+        problem="the replicas are in only two racks",
     ),
     Rule(
         "leader",
@@ -129,6 +137,7 @@ REPLICATION = (
         "The partition is offline for producers and consumers until an in-sync replica is back.",
         "Start its brokers; never elect an out-of-sync replica, because it does not have all messages.",
         passing=True,
+        problem="there is no leader",
     ),
     Rule(
         "replicas in sync",
@@ -137,6 +146,7 @@ REPLICATION = (
         CATCH_UP,
         required="all",
         passing=True,
+        problem="the in-sync replicas are {found}",
     ),
     Rule(
         "replicas in sync",
@@ -145,6 +155,7 @@ REPLICATION = (
         CATCH_UP,
         Severity.RISKS,
         passing=True,
+        problem="the number of in-sync replicas is {found}",
     ),
 )
 MISSING_TOPIC = Rule(
@@ -154,6 +165,7 @@ MISSING_TOPIC = Rule(
     "Start the application once, or call 'await app.declare()'. If the topic was deleted, its messages are lost.",
     Severity.RISKS,
     needed_for=ALWAYS,
+    problem="it does not exist",
 )
 NOT_TRIMMED = Rule(
     "owner",
@@ -161,6 +173,7 @@ NOT_TRIMMED = Rule(
     "reliamq trims only topics that it created, because external systems may need the messages, so the disk fills up.",
     "If every system that needs them has a consumer group: reliamq adopt MODULE:APP {topic}",
     Severity.NOTE,
+    problem="it was not created by reliamq",
 )
 
 # --- groups -----------------------------------------------------------------------------------------------------------
@@ -175,6 +188,7 @@ UNDECLARED = Rule(
     "Without a committed offset the group's position is unknown, and publishing does not wait for the group.",
     "Start the application once, or call 'await app.declare()'.",
     needed_for=ALWAYS,
+    problem="its committed offset is {found}",
 )
 OFFSETS_MISSING = Rule(
     "position",
@@ -185,6 +199,7 @@ OFFSETS_MISSING = Rule(
     f"--topic {GROUPS_TOPIC} --property parse.key=true --property 'key.separator=|' --property null.marker=gone",
     Severity.RISKS,
     needed_for=ALWAYS,
+    problem="its committed offset is {found}",
 )
 DELETED_UNREAD = Rule(
     "position",
@@ -192,6 +207,7 @@ DELETED_UNREAD = Rule(
     "Messages were deleted before the group read them, by Kafka's retention or by hand; the group never gets them.",
     f"Run '{REPAIR_COMMAND}' in each application that publishes; {SET_ON_TOPIC}retention.ms=-1. {RESET}",
     needed_for=ALWAYS,
+    problem="its committed offset is {found}",
 )
 BEYOND_LOG_END = Rule(
     "position",
@@ -200,6 +216,7 @@ BEYOND_LOG_END = Rule(
     "new ones would be skipped.",
     RESET,
     needed_for=ALWAYS,
+    problem="its committed offset is {found}",
 )
 TRUNCATED = Rule(
     "position",
@@ -208,6 +225,7 @@ TRUNCATED = Rule(
     "Start the group's workers: they resume where the log was truncated, and log the command that repairs the loss.",
     Severity.RISKS,
     needed_for=ALWAYS,
+    problem="its committed offset is {found}",
 )
 
 # --- the cluster ------------------------------------------------------------------------------------------------------
@@ -218,6 +236,7 @@ CLUSTER = (
         REPLICAS,
         "With fewer brokers, the only copy of a message can be lost, or one broker failure stops publishing.",
         "Add brokers, or require only 'development' if messages may be lost.",
+        problem="the number of brokers is {found}, but should be {required}",
     ),
     Rule(
         "broker.rack",
@@ -226,6 +245,7 @@ CLUSTER = (
         "Set broker.rack (the broker's zone, rack or host)" + RESTART,
         Severity.RISKS,
         required="set on each broker",
+        problem="broker.rack is not set",
     ),
 )
 CONTROLLERS = tuple(
@@ -236,6 +256,7 @@ CONTROLLERS = tuple(
         "Run three controllers on three machines.",
         severity,
         required=f"at least {REPLICAS}",
+        problem="the number of voters in controller.quorum.voters is {found}, but should be {required}",
     )
     for min_voters, severity in ((2, Severity.LOSES), (REPLICAS, Severity.RISKS))
 )
@@ -269,6 +290,7 @@ CLIENT = Rule(
     "Write kafkas:// in the URL.",
     Severity.NOTE,
     required="on where there is a password",
+    problem="it authenticates without TLS",
 )
 
 

@@ -64,7 +64,10 @@ def compare_partitions(settings: KafkaSettings, spec: TopicSpec, count: int) -> 
     else:
         why = "A topic cannot lose partitions; no messages are lost."
         fix = f"Declare the topic with partitions={count}."
-    yield Finding(Severity.NOTE, f"topic {spec.name}", "partitions", str(count), str(wanted), why, fix, "S1")
+    problem = f"the number of partitions is {count}, but should be {wanted}"
+    yield Finding(
+        Severity.NOTE, f"topic {spec.name}", "partitions", str(count), str(wanted), why, fix, "S1", problem=problem
+    )
 
 
 def _replication_values(partition: Partition, racks: Mapping[int, str | None], min_in_sync: int) -> dict[str, object]:

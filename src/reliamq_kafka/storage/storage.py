@@ -389,7 +389,7 @@ def _refused_by_policy(
 
 
 def _not_created(topic: str, found: str, required: str, why: str, fix: str) -> Finding:
-    return Finding(Severity.LOSES, f"topic {topic}", "topic", found, required, why, fix, "S1")
+    return Finding(Severity.LOSES, f"topic {topic}", "topic", found, required, why, fix, "S1", problem=f"it is {found}")
 
 
 @asynccontextmanager

@@ -106,7 +106,10 @@ class _AuditRun:
 
         findings: dict[str, Finding] = {}
         for (detail, fix), subjects in by_cause.items():
-            audit.unseen(f"cluster {self._settings.url}", ", ".join(subjects), f"not seen ({detail})", fix)
+            problem = f"the audit could not read its {', '.join(subjects)} ({detail})"
+            audit.unseen(
+                f"cluster {self._settings.url}", ", ".join(subjects), f"not seen ({detail})", fix, problem=problem
+            )
             findings |= dict.fromkeys(subjects, audit.findings[-1])
         return findings
 
@@ -179,7 +182,8 @@ class _AuditRun:
             if snapshot is not None:
                 found = f"the topic does not exist at {self._settings.management[0]}"
                 fix = "Set 'management_url' to the management API of the cluster that reliamq connects to."
-                audit.unseen(f"topic {spec.name}", "management API", found, fix)
+                problem = f"the management API at {self._settings.management[0]} does not know it"
+                audit.unseen(f"topic {spec.name}", "management API", found, fix, problem=problem)
             await self._probe_topic(checker, audit, spec)
         return audit.findings
 
@@ -223,7 +227,8 @@ class _AuditRun:
         """Run a lookup. If it is refused, return None, and report that unless the management API lists the subject."""
         result = await unless_refused(lookup)
         if result is None and not is_listed:
-            audit.unseen(subject, "declaration", "not visible to this user", REFUSED_LOOKUP_FIX)
+            problem = "this user has no permission to check it"
+            audit.unseen(subject, "declaration", "not visible to this user", REFUSED_LOOKUP_FIX, problem=problem)
         return result
 
     async def _exists(self, exchange: str) -> bool:

@@ -42,21 +42,58 @@ MESSAGES_SHARED = (
 )
 EXTERNAL_QUEUES = "A confirmed message is only as safe as the queues that external systems have bound."
 
-EXISTS = risk("declaration", "declared", "Nothing can be published or consumed.", "Start the system that declares it.")
-SHARED = risk("owner", "reliamq", MESSAGES_SHARED, "Make sure that it has no other consumers.", severity=NOTE)
-PUBLISHED = risk("queues", "reliamq's", EXTERNAL_QUEUES, "Ask their owners for quorum queues without limits.")
+EXISTS = risk(
+    "declaration",
+    "declared",
+    "Nothing can be published or consumed.",
+    "Start the system that declares it.",
+    problem="it does not exist",
+)
+SHARED = risk(
+    "owner",
+    "reliamq",
+    MESSAGES_SHARED,
+    "Make sure that it has no other consumers.",
+    severity=NOTE,
+    problem="it belongs to an external system",
+)
+PUBLISHED = risk(
+    "queues",
+    "reliamq's",
+    EXTERNAL_QUEUES,
+    "Ask their owners for quorum queues without limits.",
+    problem="its queues belong to external systems",
+)
 EXCHANGE = (
     risk("durable", "true", UNBOUND, ASK_OWNER),
     risk("auto_delete", "false", "reliamq's bindings keep it from being deleted.", ASK_OWNER, severity=NOTE),
     risk("alternate-exchange", "none", DIVERTED, "Limit routes= to keys that the owner's queues are also bound with."),
-    risk("routes", "used", "An exchange of this type sends every message to the group.", "Remove routes=."),
     risk(
-        "former routes", "none", "Their messages still arrive.", "Delete these bindings of GROUP@TOPIC.", severity=NOTE
+        "routes",
+        "used",
+        "An exchange of this type sends every message to the group.",
+        "Remove routes=.",
+        problem="routes= is {found}",
+    ),
+    risk(
+        "former routes",
+        "none",
+        "Their messages still arrive.",
+        "Delete these bindings of GROUP@TOPIC.",
+        severity=NOTE,
+        problem="former routes are still bound ({found})",
     ),
 )
 QUEUE = (
     *(replace(rule, fix=USE_OWN_QUEUE, severity=RISKS) for rule in rules.QUEUE),
-    risk("members", 3, "Messages have too few replicas.", ASK_OWNER, needed_for=Durability.REPLICATED),
+    risk(
+        "members",
+        3,
+        "Messages have too few replicas.",
+        ASK_OWNER,
+        needed_for=Durability.REPLICATED,
+        problem="the number of members is {found}, but should be {required}",
+    ),
     risk("single-active-consumer", "true", COMPETING, USE_OWN_QUEUE),
     risk("max-priority", "none", "A message with a higher priority overtakes earlier ones of its key.", USE_OWN_QUEUE),
 )
@@ -126,7 +163,8 @@ def _check_exchange(
         audit.say(PUBLISHED, subject, "external")
     elif snapshot is None or spec.name not in snapshot.exchanges:
         direct = "" if external.routes else " If it is a direct exchange, nothing arrives until you set routes=."
-        audit.unseen(subject, "type, durability and bindings", "not seen", ALLOW_ACCESS + direct)
+        problem = "its type, durability and bindings could not be checked"
+        audit.unseen(subject, "type, durability and bindings", "not seen", ALLOW_ACCESS + direct, problem=problem)
     else:
         exchange = snapshot.exchanges[spec.name]
         observed = {spec.name: {**values.exchange_values(exchange, ""), **_route_values(spec, external, snapshot)}}
@@ -150,7 +188,10 @@ def _check_queue(
     if spec.groups:
         audit.say(SHARED, f"queue {name}", "an external system")
     if snapshot is None or name not in snapshot.queues:
-        audit.unseen(f"queue {name}", "type, limits and single active consumer", "not seen", ALLOW_ACCESS)
+        problem = "its type, limits and single-active-consumer setting could not be checked"
+        audit.unseen(
+            f"queue {name}", "type, limits and single active consumer", "not seen", ALLOW_ACCESS, problem=problem
+        )
         return
 
     limits = [rule for rule in rules.limits(checker.settings) if rule.setting in LIMITS]

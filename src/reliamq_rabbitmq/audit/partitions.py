@@ -24,4 +24,5 @@ def partition_findings(settings: RabbitmqSettings, spec: TopicSpec, group: str, 
         fix = "Set 'partitions' to the existing number."
 
     subject = f"group {group} of topic {spec.name}"
-    return [Finding(Severity.NOTE, subject, "lanes", str(found), str(requested), why, fix, "S1")]
+    problem = f"the number of partitions is {found}, but should be {requested}"
+    return [Finding(Severity.NOTE, subject, "lanes", str(found), str(requested), why, fix, "S1", problem=problem)]

@@ -62,26 +62,71 @@ RETRIES_UNROUTABLE = "Delayed retries cannot return to these queues."
 UNROUTABLE_HIDDEN = "Messages that match no queue of the group go there, and are confirmed instead of rejected."
 
 TOPIC = (
-    always("declaration", "declared", UNROUTABLE, DECLARE, RISKS),
-    always("facts", "declared", NO_SIZE_LIMIT, DECLARE),
-    always("groups", ("bound", "none bound"), NO_GROUP_BOUND, DECLARE, required="bound"),
-    always("groups", "bound", UNROUTABLE, DECLARE, RISKS),
-    always("other bindings", "none", EXTRA_BINDINGS, UNBIND, NOTE),
+    always("declaration", "declared", UNROUTABLE, DECLARE, RISKS, problem="the declaration is missing"),
+    always("facts", "declared", NO_SIZE_LIMIT, DECLARE, problem="its queue '/facts' is missing"),
+    always(
+        "groups",
+        ("bound", "none bound"),
+        NO_GROUP_BOUND,
+        DECLARE,
+        required="bound",
+        problem="no consumer group is bound to it",
+    ),
+    always("groups", "bound", UNROUTABLE, DECLARE, RISKS, problem="no consumer group is bound to it"),
+    always("other bindings", "none", EXTRA_BINDINGS, UNBIND, NOTE, problem="there are unexpected bindings ({found})"),
 )
 GROUP = (
-    always("declaration", "declared", GROUP_SKIPPED, DECLARE),
-    always("binding", ("bound", UNUSED_GROUP), GROUP_SKIPPED, DECLARE, required="bound"),
-    always("binding", "bound", GROUP_SKIPPED, DECLARE, RISKS),
-    always("binding for other routing keys", "bound", NO_FALLBACK_ROUTE, DECLARE, RISKS),
-    always("members exchange", "declared", NO_MEMBERS_EXCHANGE, DECLARE, RISKS),
-    always("missing queues", "none", QUEUES_MISSING, DECLARE),
-    always("missing bindings", "none", GROUP_SKIPPED, DECLARE),
-    always("other bindings", "none", DUPLICATE_ROUTES, UNBIND, RISKS),
-    always("queues without late retries", "none", RETRIES_UNROUTABLE, DECLARE, RISKS),
+    always("declaration", "declared", GROUP_SKIPPED, DECLARE, problem="the declaration is missing"),
+    always(
+        "binding",
+        ("bound", UNUSED_GROUP),
+        GROUP_SKIPPED,
+        DECLARE,
+        required="bound",
+        problem="the bindings to the topic are incomplete ({found})",
+    ),
+    always(
+        "binding",
+        "bound",
+        GROUP_SKIPPED,
+        DECLARE,
+        RISKS,
+        problem="the binding or the queues are missing, and this application does not use the group",
+    ),
+    always(
+        "binding for other routing keys",
+        "bound",
+        NO_FALLBACK_ROUTE,
+        DECLARE,
+        RISKS,
+        problem="the binding for other routing keys is missing",
+    ),
+    always(
+        "members exchange", "declared", NO_MEMBERS_EXCHANGE, DECLARE, RISKS, problem="the members exchange is missing"
+    ),
+    always("missing queues", "none", QUEUES_MISSING, DECLARE, problem="queues are missing ({found})"),
+    always("missing bindings", "none", GROUP_SKIPPED, DECLARE, problem="bindings are missing ({found})"),
+    always(
+        "other bindings", "none", DUPLICATE_ROUTES, UNBIND, RISKS, problem="there are unexpected bindings ({found})"
+    ),
+    always(
+        "queues without late retries",
+        "none",
+        RETRIES_UNROUTABLE,
+        DECLARE,
+        RISKS,
+        problem="queues lack the binding for delayed retries ({found})",
+    ),
 )
 ALTERNATE = always("alternate-exchange", "none", UNROUTABLE_HIDDEN, REPLACE_EXCHANGE, RISKS)
 EXCHANGE = (
-    always("type", AS_DECLARED, "Messages are routed to the wrong queues, or to none.", REPLACE_EXCHANGE),
+    always(
+        "type",
+        AS_DECLARED,
+        "Messages are routed to the wrong queues, or to none.",
+        REPLACE_EXCHANGE,
+        problem="the type is {found}, which is not what reliamq declares",
+    ),
     always("durable", "true", "A restart deletes it and its bindings, so messages are not routed.", REPLACE_EXCHANGE),
     always("auto_delete", "false", "It is deleted when its last binding is removed.", REPLACE_EXCHANGE),
     always("internal", "false", "Publishing to it is rejected.", REPLACE_EXCHANGE),
@@ -110,18 +155,56 @@ QUEUE = (
     always("exclusive", "false", "It is deleted with its messages when its connection closes.", REPLACE_EMPTY),
 )
 MEMBERS = (
-    replicated("members", 2, ONE_COPY, "{grow}", required="at least 3"),
-    replicated("members", 3, TWO_COPIES, "{grow}", RISKS),
-    replicated("members online", _lacks(NO_MAJORITY), NO_QUORUM, START_NODES, required="all", passing=True),
-    replicated("members online", "all", QUORUM_AT_RISK, START_NODES, RISKS, passing=True),
+    replicated(
+        "members",
+        2,
+        ONE_COPY,
+        "{grow}",
+        required="at least 3",
+        problem="there is only one member, but there should be {required}",
+    ),
+    replicated(
+        "members", 3, TWO_COPIES, "{grow}", RISKS, problem="there are {found} members, but there should be {required}"
+    ),
+    replicated(
+        "members online",
+        _lacks(NO_MAJORITY),
+        NO_QUORUM,
+        START_NODES,
+        required="all",
+        passing=True,
+        problem="the number of online members is {found}",
+    ),
+    replicated(
+        "members online",
+        "all",
+        QUORUM_AT_RISK,
+        START_NODES,
+        RISKS,
+        passing=True,
+        problem="the number of online members is {found}",
+    ),
 )
 PROBED = (
-    always("declaration", _lacks("missing"), QUEUES_MISSING, DECLARE, required="declared"),
-    always("declaration", AS_DECLARED, WRONG_ARGUMENTS, REPLACE),
+    always(
+        "declaration",
+        _lacks("missing"),
+        QUEUES_MISSING,
+        DECLARE,
+        required="declared",
+        problem="the declaration is missing",
+    ),
+    always("declaration", AS_DECLARED, WRONG_ARGUMENTS, REPLACE, problem="the declaration is not reliamq's ({found})"),
 )
 """The rules for a queue that can only be inspected over AMQP."""
 DELAY_QUEUE = (
-    always("arguments", AS_DECLARED, f"{WRONG_DELAY} Or: {AT_MOST_ONCE}", REPLACE),
+    always(
+        "arguments",
+        AS_DECLARED,
+        f"{WRONG_DELAY} Or: {AT_MOST_ONCE}",
+        REPLACE,
+        problem="the arguments are not reliamq's ({found})",
+    ),
     always("message-ttl", "none", WRONG_DELAY, REPLACE, RISKS),
     always("overflow", "reject-publish", AT_MOST_ONCE, REPLACE),
 )
@@ -150,7 +233,12 @@ def limits(settings: RabbitmqSettings) -> Sequence[Rule]:
         always("message-ttl", "none", MESSAGES_EXPIRE, REPLACE),
         always("expires", "none", QUEUE_EXPIRES, REPLACE),
         always("delivery-limit", _is_unlimited, DELIVERY_LIMITED, REPLACE, required=unlimited),
-        *(always(length, _lacks(DROPPING), DROPS_WHEN_FULL, REPLACE, required="none") for length in LENGTHS),
+        *(
+            always(
+                length, _lacks(DROPPING), DROPS_WHEN_FULL, REPLACE, required="none", problem=f"{length} is {{found}}"
+            )
+            for length in LENGTHS
+        ),
         *(always(length, "none", REJECTS_WHEN_FULL, REPLACE, RISKS) for length in LENGTHS),
         always("overflow", "reject-publish", MAY_DROP, REPLACE, RISKS),
         always("delayed-retry-type", "disabled", REQUEUE_DELAYED, REPLACE),
@@ -194,19 +282,34 @@ def _unaffected(first: str, fixed: str) -> Callable[[str], bool]:
 
 
 CLUSTER = (
-    replicated(NODES, 3, TOO_FEW_NODES, ADD_NODES),
-    replicated("nodes that do not run", "none", QUORUM_AT_RISK, "Start them.", RISKS),
-    always(STREAM_QUEUE, "true", AT_MOST_ONCE, "rabbitmqctl enable_feature_flag stream_queue"),
+    replicated(NODES, 3, TOO_FEW_NODES, ADD_NODES, problem="the number of nodes is {found}, but should be {required}"),
+    replicated(
+        "nodes that do not run", "none", QUORUM_AT_RISK, "Start them.", RISKS, problem="some nodes are down ({found})"
+    ),
+    always(
+        STREAM_QUEUE,
+        "true",
+        AT_MOST_ONCE,
+        "rabbitmqctl enable_feature_flag stream_queue",
+        problem="the feature flag stream_queue is disabled",
+    ),
 )
 NODE = (
-    always("partitions", "none", SPLIT_BRAIN, "Restart the nodes of one side, one by one.", passing=True),
+    always(
+        "partitions",
+        "none",
+        SPLIT_BRAIN,
+        "Restart the nodes of one side, one by one.",
+        passing=True,
+        problem="a network partition has cut off {found}",
+    ),
     always("version", _unaffected("0", "3.10"), UNTESTED, UPGRADE, RISKS, required="at least 3.10"),
     always("version", _unaffected("4.0", "4.0.7"), LOGS_DIVERGE, UPGRADE, RISKS, required="at least 4.0.7"),
     always("version", _unaffected("4.3", "4.3.3"), EARLY_CONFIRM, UPGRADE, RISKS, required="at least 4.3.3"),
     always("disk_free_limit", 1_000_000_000, FULL_DISK, LIMIT_DISK, RISKS),
-    always("alarms", "none", BLOCKED, INSPECT_ALARMS, RISKS),
+    always("alarms", "none", BLOCKED, INSPECT_ALARMS, RISKS, problem="a resource alarm is in effect ({found})"),
 )
 CLIENT = (
     replicated("replicas", 3, "One node failure can lose the queues that it declares.", "Set 'replicas' to 3.", RISKS),
-    always("tls", "on", PLAINTEXT, "Use rabbitmqs://.", NOTE),
+    always("tls", "on", PLAINTEXT, "Use rabbitmqs://.", NOTE, problem="it authenticates without TLS"),
 )

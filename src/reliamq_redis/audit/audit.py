@@ -147,7 +147,14 @@ async def _inspect_replicas(
             reachable[address] = result
         elif isinstance(result, CLIENT_ERRORS):
             fix = "Make it reachable for this client and user at the address it announces (replica-announce-ip)."
-            audit.unseen(f"replica {format_address(address)}", "settings", f"unreachable ({error_text(result)})", fix)
+            problem = f"it is unreachable ({error_text(result)})"
+            audit.unseen(
+                f"replica {format_address(address)}",
+                "settings",
+                f"unreachable ({error_text(result)})",
+                fix,
+                problem=problem,
+            )
         else:
             raise result
     return reachable

@@ -22,17 +22,24 @@ async def audit_external(inspector: Inspector, spec: TopicSpec) -> Sequence[Find
     """Return the findings about an external stream. Raises one of `CLIENT_ERRORS` if a request fails."""
     ttl = await inspector.query_key(spec.name, "PTTL", spec.name)
     if ttl == KEY_MISSING:
-        return [_finding(spec, Severity.NOTE, "key", "missing", "present", NEVER_WRITTEN, CHECK_NAME)]
+        problem = "it does not exist"
+        return [_finding(spec, Severity.NOTE, "key", "missing", "present", NEVER_WRITTEN, CHECK_NAME, problem=problem)]
 
     stream = await read_stream(inspector, spec.name)
     if stream is None:
         fix = "Grant this user +pttl +xinfo|stream +xinfo|groups on the stream's key."
-        return [_finding(spec, Severity.UNSEEN, "MAXLEN", "not reported", "none", TRIM_WHY, fix)]
+        problem = "it could not be checked for trimming"
+        return [_finding(spec, Severity.UNSEEN, "MAXLEN", "not reported", "none", TRIM_WHY, fix, problem=problem)]
 
     findings = [_check_trimming(spec, stream), *_check_losses(spec, stream)]
     if (ttl or 0) > 0:
         why = "The whole stream is deleted when the key expires, including unacknowledged entries."
-        findings.append(_finding(spec, Severity.RISKS, "EXPIRE", "set", "none", why, "Ask its owner to PERSIST it."))
+        problem = "it is set to expire"
+        findings.append(
+            _finding(
+                spec, Severity.RISKS, "EXPIRE", "set", "none", why, "Ask its owner to PERSIST it.", problem=problem
+            )
+        )
     return findings
 
 
@@ -43,13 +50,21 @@ def _check_trimming(spec: TopicSpec, stream: StreamInfo) -> Finding:
     setting = "MAXLEN, XTRIM or XDEL"
 
     if stream.last_generated == (0, 0):  # reliamq created it at startup, possibly under a wrong name
-        return _finding(spec, Severity.RISKS, "entries", "none so far", "some", NEVER_WRITTEN, CHECK_NAME)
+        problem = "it has always been empty"
+        return _finding(
+            spec, Severity.RISKS, "entries", "none so far", "some", NEVER_WRITTEN, CHECK_NAME, problem=problem
+        )
     if added is None:
-        return _finding(spec, Severity.UNSEEN, setting, "not reported before Redis 7", "none", TRIM_WHY, TRIM_FIX)
+        problem = "trimming cannot be detected before Redis 7"
+        return _finding(
+            spec, Severity.UNSEEN, setting, "not reported before Redis 7", "none", TRIM_WHY, TRIM_FIX, problem=problem
+        )
     if added > length:
         found = f"in use ({length} of {added} entries are left)"
-        return _finding(spec, Severity.RISKS, setting, found, "none", TRIM_WHY, TRIM_FIX)
-    return _finding(spec, Severity.NOTE, setting, "not in use so far", "none", TRIM_WHY, TRIM_FIX)
+        problem = f"its owner removes entries ({length} of {added} are left)"
+        return _finding(spec, Severity.RISKS, setting, found, "none", TRIM_WHY, TRIM_FIX, problem=problem)
+    problem = "its owner can remove entries with MAXLEN, XTRIM or XDEL, but has not done so yet"
+    return _finding(spec, Severity.NOTE, setting, "not in use so far", "none", TRIM_WHY, TRIM_FIX, problem=problem)
 
 
 def _check_losses(spec: TopicSpec, stream: StreamInfo) -> Iterator[Finding]:
@@ -57,8 +72,11 @@ def _check_losses(spec: TopicSpec, stream: StreamInfo) -> Iterator[Finding]:
         name = PartitionKeys(spec.name, 0, group.name, is_external=True).consumer_group
         if name in stream.groups and unread_entries(stream, name) == rules.REMOVED:
             setting = f"what group {group.name} had not read"
-            yield _finding(spec, Severity.RISKS, setting, "removed", "kept", TRIM_WHY, TRIM_FIX)
+            problem = f"entries were removed before group {group.name} read them"
+            yield _finding(spec, Severity.RISKS, setting, "removed", "kept", TRIM_WHY, TRIM_FIX, problem=problem)
 
 
-def _finding(spec: TopicSpec, severity: Severity, setting: str, found: str, needed: str, why: str, fix: str) -> Finding:
-    return Finding(severity, f"stream {spec.name}", setting, found, needed, why, fix, "C13")
+def _finding(
+    spec: TopicSpec, severity: Severity, setting: str, found: str, needed: str, why: str, fix: str, *, problem: str
+) -> Finding:
+    return Finding(severity, f"stream {spec.name}", setting, found, needed, why, fix, "C13", problem=problem)

@@ -79,6 +79,7 @@ ROLE = AlwaysRule(
     "primary",
     "A replica rejects writes, and may lack messages that its primary confirmed.",
     "Point the URL at the primary, or at the Sentinels that monitor it.",
+    problem="it is a {found} instead of a primary",
 )
 SERVER = (
     Rule(
@@ -100,6 +101,7 @@ SERVER = (
         "A power failure can lose the last second of acknowledgements, and those messages are redelivered.",
         _config_set("appendfsync always"),
         NOTE,
+        problem="appendfsync is everysec, but should be always",
     ),
     Rule(
         "no-appendfsync-on-rewrite",
@@ -148,6 +150,7 @@ WAIT = AlwaysRule(
     "supported",
     "Without WAIT, replication cannot be confirmed, so no message can be published.",
     "Ask the server's operator to enable WAIT, or require only 'fsynced' if one machine's disk is enough.",
+    problem="the command WAIT is not supported",
 )
 
 
@@ -162,6 +165,7 @@ def replication_rules(settings: RedisSettings) -> tuple[Rule, ...]:
         "Add replicas (REPLICAOF), or enable the AOF on them so that they can acknowledge (appendonly yes).",
         needed_for=Durability.REPLICATED,
         required=f"at least {required} ('replicas')",
+        problem="the number of online replicas is {found}, but should be {required}",
     )
     return (
         too_few,
@@ -176,6 +180,7 @@ def replication_rules(settings: RedisSettings) -> tuple[Rule, ...]:
             "sent rows and run this after each failover: {repair}; deduplication prevents repeated effects.",
             RISKS if fails_over else NOTE,
             required="waiting for all of them",
+            problem="{found}, but should wait for all",
         ),
         Rule(
             "min-replicas-to-write",
@@ -208,6 +213,7 @@ def sentinel_rules(primary: str) -> tuple[Rule, ...]:
             "The Sentinels disagree on the primary. If clients write to two primaries, one of them loses its writes.",
             "Audit again in a few seconds. If it persists, check the Sentinel logs, or repeat SENTINEL MONITOR on it.",
             RISKS,
+            problem="the primary is reported as {found} instead of {required}",
         ),
         AlwaysRule(
             "quorum",
@@ -215,6 +221,7 @@ def sentinel_rules(primary: str) -> tuple[Rule, ...]:
             "If the primary fails, no replica is promoted, so publishing and consuming stop.",
             "Start the Sentinels that are down, or run SENTINEL RESET if they were removed permanently.",
             RISKS,
+            problem="a failover cannot reach its quorum ({found})",
         ),
     )
 
@@ -234,6 +241,7 @@ CLUSTER = (
         "The keys in the remaining hash slots are unreachable, or were lost with their node.",
         CLUSTER_FIX,
         passing=True,
+        problem="not all 16384 hash slots are served ({found})",
     ),
     AlwaysRule(
         "slots on their way",
@@ -242,6 +250,7 @@ CLUSTER = (
         "Wait for the migration to finish. If it was interrupted: redis-cli --cluster fix {name}",
         RISKS,
         passing=True,
+        problem="hash slots are migrating ({found})",
     ),
 )
 
@@ -256,6 +265,7 @@ def type_rule(required: str) -> Rule:
         required,
         "Another application uses this key, so the server rejects reliamq's writes to it.",
         "Inspect the key, and delete it: {keys} DEL {name}; then: {declare}",
+        problem="a key has the type {found} instead of {required}",
     )
 
 
@@ -264,12 +274,14 @@ EXPIRES = AlwaysRule(
     "no",
     "The server deletes the key when it expires, including messages that have not been handled.",
     "{keys} PERSIST {name}",
+    problem="a key is set to expire",
 )
 DAMAGED_TOPIC = AlwaysRule(
     "topic",
     "declared",
     "Its messages cannot be handled, and publishing to it fails.",
     "Restore the original fields of the hash {name}.",
+    problem="its stored configuration is {found}",
 )
 TOPIC = AlwaysRule(
     "topic",
@@ -277,6 +289,7 @@ TOPIC = AlwaysRule(
     "Publishing to it is rejected as unroutable.",
     "{declare} If the topic existed before, its messages are lost: {repair}.",
     Severity.RISKS,
+    problem="it has not been declared",
 )
 UNUSED_STREAMS = AlwaysRule(
     "partitions",
@@ -284,12 +297,14 @@ UNUSED_STREAMS = AlwaysRule(
     "No worker reads the other streams. Adding partitions was interrupted, or a restore has undone it.",
     "",
     RISKS,
+    problem="the number of partitions is only {found}",
 )
 STREAM = AlwaysRule(
     "streams",
     "present",
     "Publishing to the missing partitions is rejected, and their messages are lost.",
     "{declare} If the streams existed before: {repair}.",
+    problem="streams are missing",
 )
 GROUPS = AlwaysRule(
     "groups",
@@ -297,12 +312,14 @@ GROUPS = AlwaysRule(
     "No consumer group would receive a message, so publishing is rejected as unroutable.",
     "Declare a consumer group.",
     RISKS,
+    problem="it has no consumer group",
 )
 WANTED_GROUP = AlwaysRule(
     "group",
     "present",
     "Messages are confirmed without this group, and it never receives those that are trimmed before it is declared.",
     "{declare}",
+    problem="it is missing",
 )
 DECLARED_GROUP = replace(
     WANTED_GROUP,
@@ -316,15 +333,23 @@ UNDECLARED = AlwaysRule(
     "If the group disappears from a stream, that goes unnoticed, and its unhandled entries are trimmed.",
     "{declare}",
     RISKS,
+    problem="it is not registered with the topic",
 )
 UNREAD = {
-    REMOVED: AlwaysRule("unread entries", "kept until handled", "This group never receives them.", ""),
+    REMOVED: AlwaysRule(
+        "unread entries",
+        "kept until handled",
+        "This group never receives them.",
+        "",
+        problem="unread entries were {found}",
+    ),
     POSSIBLY_REMOVED: AlwaysRule(
         "unread entries",
         "kept until handled",
         "If the group existed at the time, it never receives them. It has read nothing yet, so this is unknown.",
         "",
         RISKS,
+        problem="unread entries were {found}",
     ),
 }
 """The violated rule for each result of `reliamq_redis.audit.topic.unread_entries`."""
@@ -333,4 +358,5 @@ UNFINISHED = AlwaysRule(
     "kept until handled",
     "They are in the group's pending entries list, but their content is lost.",
     "",
+    problem="pending entries were {found}",
 )

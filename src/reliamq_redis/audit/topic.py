@@ -53,7 +53,8 @@ async def audit_topic(audit: Audit, inspector: Inspector, settings: RedisSetting
         await inspector.query_key(keys.groups, "SMEMBERS", keys.groups) if states[keys.groups] != "wrong type" else ()
     )
     if reply is None or names is None:
-        audit.unseen(subject, "topic", "not reported", PERMISSION_FIX.format_map(audit.words))
+        problem = "its stored configuration could not be read"
+        audit.unseen(subject, "topic", "not reported", PERMISSION_FIX.format_map(audit.words), problem=problem)
         return
 
     try:
@@ -227,13 +228,15 @@ async def _audit_entries(
 
     if unknown := [name for name, verdict in verdicts.items() if verdict is None]:
         fix = "Redis has no read counter for this group. Let the group catch up, and audit again."
-        audit.unseen(subject, "unread entries", f"not reported ({names_of(unknown)})", fix)
+        problem = f"its unread entries in {names_of(unknown)} could not be checked"
+        audit.unseen(subject, "unread entries", f"not reported ({names_of(unknown)})", fix, problem=problem)
 
     for stream in streams:
         removed = await _removed_pending(inspector, stream, group)
         if removed is None:
             fix = PERMISSION_FIX.format_map(audit.words)
-            audit.unseen(subject, "unfinished entries", f"not reported ({stream.name})", fix)
+            problem = f"its pending entries in {stream.name} could not be checked"
+            audit.unseen(subject, "unfinished entries", f"not reported ({stream.name})", fix, problem=problem)
         elif removed:
             commands = _format_commands(audit, [["XACK", stream.name, group, *removed]])
             found = f"removed externally ({names_of(removed)} in {stream.name})"

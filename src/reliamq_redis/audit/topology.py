@@ -38,7 +38,10 @@ async def audit_sentinels(audit: Audit, settings: RedisSettings, primary: Addres
                 replicas |= {(replica["ip"].decode(), int(replica["port"])) for replica in described}
             except CLIENT_ERRORS as error:
                 fix = "Start it, or check that this client can reach it and authenticate."
-                audit.unseen(f"sentinel {format_address(address)}", "answer", f"none ({error_text(error)})", fix)
+                problem = f"it did not respond ({error_text(error)})"
+                audit.unseen(
+                    f"sentinel {format_address(address)}", "answer", f"none ({error_text(error)})", fix, problem=problem
+                )
     finally:
         await servers.close()
 

@@ -247,8 +247,11 @@ def compare_partitions(settings: RedisSettings, spec: TopicSpec, count: int) -> 
         why = "A topic cannot lose partitions; no messages are lost."
         fix = f"Declare the topic with partitions={count}."
 
+    problem = f"the number of partitions is {count}, but should be {wanted}"
     # "lanes" is the released name of `partitions`, which is part of the audit's JSON output
-    yield Finding(Severity.NOTE, f"topic {spec.name}", "lanes", str(count), str(wanted), why, fix, "S1")
+    yield Finding(
+        Severity.NOTE, f"topic {spec.name}", "lanes", str(count), str(wanted), why, fix, "S1", problem=problem
+    )
 
 
 def _format(value: object) -> str:

@@ -124,7 +124,7 @@ async def test_an_external_topic_with_a_single_replica_prevents_startup(
     async with KafkaOwner(kafka, topic, 1).admin() as admin:
         await admin.create_topics([NewTopic(topic, 1, 1)])
 
-    with pytest.raises(DurabilityError, match=f"topic {topic}: replicas is 1"):
+    with pytest.raises(DurabilityError, match=f"topic {topic}: it has only one replica"):
         async with app:
             pass
 
@@ -331,7 +331,7 @@ async def test_a_starting_worker_logs_the_unread_records_that_were_deleted(
         async with app, running_worker(app):
             await eventually(lambda: numbers(seen) == [3, 4])
 
-    assert f"group g@{topic}: position is 3 messages before the start of the log" in caplog.text
+    assert f"group g@{topic}: its committed offset is 3 messages before the start of the log" in caplog.text
     assert f"group g@{topic}, partition 0: the records from 0 to 2 were removed" in caplog.text
 
 

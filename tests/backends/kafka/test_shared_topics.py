@@ -125,7 +125,7 @@ async def test_workers_do_not_trim_or_reconfigure_a_topic_that_reliamq_did_not_c
     assert sorted(handled) == list(range(COUNT))
     assert await state_of(settings, topic) == before
     assert f"reliamq adopt MODULE:APP {topic}" in " ".join(str(finding) for finding in await app.audit())
-    assert f"topic {topic}: owner is another program" in caplog.text  # startup logs a summary
+    assert f"topic {topic}: it was not created by reliamq" in caplog.text  # startup logs a summary
 
 
 @pytest.mark.full

@@ -201,7 +201,7 @@ async def test_an_application_starts_only_after_unsafe_settings_are_fixed(pair: 
     pair.set("maxmemory-policy", "allkeys-lru")
     with pytest.raises(DurabilityError) as denied:
         await start(pair, orders)
-    assert "appendonly is no, required yes" in str(denied.value)
+    assert "appendonly is no, but should be yes" in str(denied.value)
     assert "maxmemory-policy is allkeys-lru" in str(denied.value)
 
     pair.reset()
@@ -224,7 +224,7 @@ async def test_startup_waits_for_the_replica_of_a_restarted_primary(
         await eventually(lambda: "waiting for the broker" in caplog.text)
         pair.replica.process.start()
 
-    assert "replicas online is 0" in caplog.text
+    assert "online replicas is 0" in caplog.text
 
 
 # --- Servers --------------------------------------------------------------------------------------------------------

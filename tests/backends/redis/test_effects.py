@@ -378,7 +378,9 @@ async def test_opening_a_store_fails_on_a_server_that_could_lose_completions(
     with breakable.client(breakable.primary) as primary:
         primary.config_set(setting, unsafe)
         try:
-            with pytest.raises(DurabilityError, match=f"leases on server .*: {setting} is {unsafe}, required {safe}"):
+            with pytest.raises(
+                DurabilityError, match=f"leases on server .*: {setting} is {unsafe}, but should be {safe}"
+            ):
                 async with open_store(breakable.url):
                     pytest.fail("the store was opened")
             async with open_leases(breakable.url, durability=Durability.DEVELOPMENT).lock():

@@ -116,9 +116,9 @@ async def test_maxlen_expiry_and_removed_unread_entries_are_reported(
     reported = [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
     assert [invoice.number for _, invoice in seen] == [0, 4, 5]
     for expected in (
-        "MAXLEN, XTRIM or XDEL is in use (2 of 6",
-        "EXPIRE is set",
-        "what group g had not read is removed",
+        "its owner removes entries (2 of 6",
+        "it is set to expire",
+        "entries were removed before group g read them",
     ):
         assert any(line.startswith(f"stream {stream}: {expected}") for line in reported)
     assert any("the stream's owner removed entries before the group read them" in line for line in reported)

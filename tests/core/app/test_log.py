@@ -116,7 +116,8 @@ async def test_startup_summarizes_the_audit_in_one_line(tmp_path: Path, caplog: 
     (entry,) = [record.getMessage() for record in caplog.records]
     assert entry == (
         "the audit of the broker found 8 settings that put messages at risk, 1 check that could not be made and "
-        "5 notes. Start with queue 0: copies is 1, required 3. Run `reliamq audit MODULE:APP` for details and fixes"
+        "5 notes. Start with queue 0: copies is 1, but should be 3. "
+        "Run `reliamq audit MODULE:APP` for details and fixes"
     )
 
 

@@ -58,7 +58,7 @@ async def test_a_missing_file_is_reported_and_not_created(tmp_path: Path) -> Non
     (finding,) = await audited(f"sqlite:///{tmp_path}/app.db")
 
     assert (finding.severity, finding.setting) == (Severity.LOSES, "file")
-    assert f"file is missing ({tmp_path}/app.db), required an existing file." in str(finding)
+    assert f"file is missing ({tmp_path}/app.db)." in str(finding)
     assert list(tmp_path.iterdir()) == []
 
 

@@ -33,7 +33,7 @@ def test_the_command_reports_a_group_without_a_worker_and_says_what_it_did_not_c
     as_text = reliamq(tmp_path, "audit", "orders:app")
     as_json = reliamq(tmp_path, "audit", "orders:app", "--json")
 
-    assert "group 'accounting' of topic 'orders': number of workers is 0" in as_text.stdout
+    assert "group 'accounting' of topic 'orders': no worker is running" in as_text.stdout
     assert "not checked: backups" in as_text.stdout
     assert [item["severity"] for item in json.loads(as_json.stdout) if "workers" in item["setting"]] == ["note"]
 

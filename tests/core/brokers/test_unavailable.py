@@ -206,8 +206,8 @@ def test_commands_work_on_the_other_brokers_and_name_the_unavailable_one(tmp_pat
     assert ([group["unfinished"] for group in status["groups"]], list(status["away"])) == ([1], ["legacy"])
     for line, code, expected in [
         ("status shop:app --max-age 1h", 1, "broker legacy: its groups are omitted"),
-        ("audit shop:app", 0, "broker 'legacy': durability is unknown"),
-        ("audit", 0, "broker 'legacy': durability is unknown"),
+        ("audit shop:app", 0, "broker 'legacy': it could not be audited"),
+        ("audit", 0, "broker 'legacy': it could not be audited"),
         ("dead-letters list --app shop:app", 0, "skipping the dead letters on broker 'legacy'"),
         ("dead-letters list --app shop:app --topic remote", 2, "broker 'legacy'"),
         ("relay shop:without_topics", 2, "declares no topics"),

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from reliamq.parts.rules import Audit, Rule
@@ -62,3 +64,30 @@ def test_the_partitions_of_a_topic_are_listed_after_the_value() -> None:
     (finding,) = audit.findings
     assert (finding.subject, finding.found) == ("topic t", "1 (partitions 0, 1, 2, 3 and 5 more)")
     assert finding.fix == "Add replicas to 0. Do the same for the others."
+
+
+def test_a_summary_is_a_sentence_without_the_reason_and_the_fix() -> None:
+    unsafe, unreadable = audited(CLEAN, FEW, a={"unclean": True}).findings
+
+    assert unsafe.summary == "broker a: unclean is true, but should be false."
+    assert unreadable.summary == "brokers: the audit could not read replicas."
+    assert str(unsafe) == f"{unsafe.summary} {unsafe.why} {unsafe.fix}"
+
+
+def test_the_wording_of_a_rule_changes_only_the_summary() -> None:
+    audit = Audit(Durability.REPLICATED)
+    for rule in (FEW, replace(FEW, problem="it has {found} replicas, but should have {required}")):
+        audit.check([rule], {"0": {"replicas": 2}, "1": {"replicas": 3}}, kind="partition", of="topic t")
+
+    default, worded = audit.findings
+    assert worded.summary == "topic t: it has 2 replicas, but should have at least 3 (partition 0)."
+    assert worded == default
+
+
+@pytest.mark.parametrize(("found", "cause"), [("not reported", ""), ("access denied", " (access denied)")])
+def test_an_unreadable_setting_is_described_with_its_cause(found: str, cause: str) -> None:
+    audit = Audit(Durability.REPLICATED)
+    audit.unseen("server a", "fsync", found, "Ask the administrator.")
+
+    (finding,) = audit.findings
+    assert finding.summary == f"server a: fsync could not be checked{cause}."

@@ -34,14 +34,14 @@ def test_a_finding_is_a_short_paragraph_with_its_command_on_a_line_of_its_own(ru
     assert done.returncode == 1, done.stderr
     assert done.stdout.splitlines() == [
         "loses-messages:",
-        "topic orders: min.insync.replicas is 1, required 2. One broker alone confirms a",
-        "message. When its disk is lost, so is the message.",
+        "topic orders: min.insync.replicas is 1, but should be 2. One broker alone",
+        "confirms a message. When its disk is lost, so is the message.",
         COMMAND,
         "then start its workers again.",
         "name: loses:topic-orders:min.insync.replicas",
         "",
         "note:",
-        r"cluster: racks is [red]\x1b[2J, required three. A rack may fail.",
+        r"cluster: racks is [red]\x1b[2J, but should be three. A rack may fail.",
         "Name them.",
         "name: note:cluster:racks",
     ]

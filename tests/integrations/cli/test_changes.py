@@ -41,7 +41,7 @@ def test_forgetting_a_lost_broker_lets_its_topics_be_published_again(run):
     assert run("publish", "orders:app", "orders", "--file", "-", input=ORDER, env=MIGRATING).returncode == 0
     only_new = {"RELIAMQ_BROKER": "embedded:///new.db"}
 
-    assert "topic orders: its broker is embedded:///" in run("status", "orders:app", env=only_new).stdout
+    assert "topic orders: it has moved to embedded:///" in run("status", "orders:app", env=only_new).stdout
 
     preview = run("forget-broker", "orders:app", "--dry-run", env=only_new)
     assert "topic 'orders' is published on embedded:///" in preview.stdout

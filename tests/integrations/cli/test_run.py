@@ -344,7 +344,7 @@ def test_insufficient_durability_at_the_first_start_stops_all_workers_with_exit_
     (folder / "reliamq.toml").write_text('broker = "embedded:///broker.db"\ndurability = "replicated"\n')
     with running_worker(folder, workers=2) as process:
         assert process.wait(TIMEOUT_SECONDS) == 2
-    assert "required replicated" in log_of(folder)
+    assert "but should be replicated" in log_of(folder)
     assert "restarting" not in log_of(folder)
 
 

@@ -48,4 +48,4 @@ def test_the_deployment_checks_show_what_is_accepted(postgresql_url: str, tmp_pa
 
     accepted = [line for line in output.splitlines() if "(reliamq.I001) Accepted" in line]
     assert any("fsync is off" in line for line in accepted)
-    assert any("proxy_keeps_sessions is stated" in line for line in accepted)
+    assert any("proxy_keeps_sessions states that" in line for line in accepted)

@@ -127,4 +127,14 @@ async def _read_registrations(backend: Backend) -> Sequence[Registration]:
 def _describe_failure(error: Exception) -> Finding:
     why = f"It failed: {summarize_error(error)}."
     fix = "Check again when the broker's metadata can be read."
-    return Finding(Severity.UNSEEN, "declarations of other processes", "the check", "incomplete", "complete", why, fix)
+    problem = "the check is incomplete"
+    return Finding(
+        Severity.UNSEEN,
+        "declarations of other processes",
+        "the check",
+        "incomplete",
+        "complete",
+        why,
+        fix,
+        problem=problem,
+    )

@@ -197,4 +197,5 @@ def find_mixed_groups(groups: Iterable[GroupKey], registrations: Collection[Regi
                 "are no longer handled once the last one has stopped.",
                 "Finish the deploy. If the workers belong to different services, give each its own group.",
                 promise="C14",
+                problem="its workers handle different message types",
             )

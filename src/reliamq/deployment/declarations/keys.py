@@ -60,4 +60,5 @@ def describe_different_keys(topic: str, evidence: str) -> Finding:
         "Give the topic the same key= everywhere. To change it, stop the publishers, and deploy the new key when the "
         "outboxes are empty and no group has lag.",
         promise="C3",
+        problem="the key is different between processes",
     )

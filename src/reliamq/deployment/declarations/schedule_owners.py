@@ -290,4 +290,5 @@ def find_shared_schedules(schedule: DeclaredSchedule, registrations: Collection[
             f"Each run goes to only one of these: {', '.join(sorted(owners))}.",
             "Unless a deploy is renaming the function or the service, give each schedule its own name=.",
             promise="O10",
+            problem=f"{len(owners)} functions share its name",
         )

@@ -110,13 +110,16 @@ def _describe(label: str, mark: str | BaseException | None, environment: str) ->
     if isinstance(mark, BaseException):
         why = f"Its mark cannot be read: {summarize_error(mark)}."
         fix = "Check again when the server is available."
-        return Finding(Severity.UNSEEN, label, "environment", "unknown", repr(environment), why, fix)
+        problem = "its environment could not be checked"
+        return Finding(Severity.UNSEEN, label, "environment", "unknown", repr(environment), why, fix, problem=problem)
 
     if mark is None:
         why = "It is new, or has lost its mark, so it accepts the processes of any environment."
         fix = "When all its processes have the setting 'environment', run `reliamq environment mark MODULE:APP`"
-        return Finding(Severity.RISKS, label, "environment", "not marked", repr(environment), why, fix)
+        problem = f"it is not marked as part of the environment {environment!r}"
+        return Finding(Severity.RISKS, label, "environment", "not marked", repr(environment), why, fix, problem=problem)
 
     why = "It belongs to another environment, so it refuses processes with these settings."
     fix = "Use the URL of a server of your own environment."
-    return Finding(Severity.RISKS, label, "environment", repr(mark), repr(environment), why, fix)
+    problem = f"its environment is {mark!r}, but should be {environment!r}"
+    return Finding(Severity.RISKS, label, "environment", repr(mark), repr(environment), why, fix, problem=problem)

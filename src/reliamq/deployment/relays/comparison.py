@@ -87,6 +87,7 @@ class Comparison:
             f"Its production relays send to {broker}. Their consumers would never receive the messages that this "
             "process sends, so it leaves the outbox alone.",
             fix,
+            problem="its database belongs to another environment",
         )
 
     async def _identify(self, member: Backend) -> None:

@@ -37,4 +37,5 @@ def _development(backend: Backend, required: Durability | None) -> Finding:
 def _finding(backend: Backend, severity: Severity, required: Durability, why: str, fix: str) -> Finding:
     found = backend.capabilities.durability.name.lower()
     subject = f"broker {masked(backend.url)}"
-    return Finding(severity, subject, "durability", found, required.name.lower(), why, fix, "P1")
+    problem = f"its durability is only '{found}'" if severity is Severity.NOTE else ""
+    return Finding(severity, subject, "durability", found, required.name.lower(), why, fix, "P1", problem=problem)

@@ -56,6 +56,7 @@ SQLITE: Rules = {
             ("wal", "delete", "truncate", "persist"),
             "Without an on-disk journal, a crash during a transaction corrupts the file.",
             "PRAGMA journal_mode = WAL.",
+            problem="journal_mode is {found}, but should be wal",
         )
     ],
 }
@@ -73,7 +74,8 @@ def _hosted(setting: str, found: str, why: str) -> Rule:
     """
     fix = "No change is needed; ask the provider if you need confirmation."
     required = f"on, or {found}"
-    return _rule(setting, lambda value: value != found, why, fix, Severity.UNSEEN, required=required)
+    problem = f"{setting} is {found}"
+    return _rule(setting, lambda value: value != found, why, fix, Severity.UNSEEN, required=required, problem=problem)
 
 
 def _with_provider(setting: str) -> str:
@@ -136,6 +138,7 @@ POSTGRESQL: Rules = {
             ("on", "remote_write", "remote_apply", "local"),
             "COMMIT returns before the transaction is on disk; a crash loses it, with its messages.",
             SYNCHRONOUS_COMMIT,
+            problem="synchronous_commit is {found}, but should be on",
         )
     ],
     ROLES_WITH_ASYNCHRONOUS_COMMIT: [
@@ -145,6 +148,7 @@ POSTGRESQL: Rules = {
             "For these roles, COMMIT returns before the transaction is on disk; a crash loses it, with its messages.",
             "ALTER ROLE … RESET synchronous_commit (and … IN DATABASE …), where the role adds or handles messages.",
             Severity.RISKS,
+            problem="synchronous_commit is off for other roles ({found})",
         )
     ],
     SYNCHRONOUS_STANDBYS: [
@@ -154,6 +158,7 @@ POSTGRESQL: Rules = {
             "synchronous_commit = local does not wait for the configured standbys: a failover loses transactions.",
             SYNCHRONOUS_COMMIT,
             Severity.RISKS,
+            problem="commits do not wait for the synchronous standbys",
         )
     ],
     UNLOGGED_TABLES: [
@@ -162,6 +167,7 @@ POSTGRESQL: Rules = {
             NONE,
             "PostgreSQL empties an unlogged table after a crash: messages in the outbox and processed ids are lost.",
             "ALTER TABLE … SET LOGGED.",
+            problem="it has unlogged tables ({found})",
         )
     ],
     _with_provider("full_page_writes"): [
@@ -180,6 +186,7 @@ POSTGRESQL: Rules = {
             "false",
             "The server is a standby: it is read-only, so no transaction can add or handle a message.",
             "Point the database URL at the primary.",
+            problem="it is in recovery",
         )
     ],
 }
@@ -236,6 +243,7 @@ MYSQL: Rules = {
             ("no binary log", "1"),
             "After a crash, the server rolls back committed transactions that are missing from its binary log.",
             "SET GLOBAL sync_binlog = 1" + PERSIST,
+            problem="sync_binlog is {found}, but should be 1",
         )
     ],
     DOUBLEWRITE: [
@@ -249,6 +257,7 @@ MYSQL: Rules = {
             ("1", "ON", "DETECT_AND_RECOVER", "fast"),  # fast: MariaDB 11, as safe as ON
             "A page that is partially written during a crash cannot be repaired.",
             "Set innodb_doublewrite = ON, unless the file system writes pages atomically.",
+            problem="innodb_doublewrite is {found}, but should be ON",
         ),
     ],
     GALERA_NODES: [
@@ -259,6 +268,7 @@ MYSQL: Rules = {
             "may not be published in commit order.",
             "Direct all writers to one node, and switch to another only on failover.",
             Severity.RISKS,
+            problem="it is a Galera cluster of {found}",
         )
     ],
     SEMI_SYNCHRONOUS: [
@@ -270,6 +280,7 @@ MYSQL: Rules = {
             "Set rpl_semi_sync_source_timeout (MariaDB: rpl_semi_sync_master_timeout) to 4294967295, and keep "
             "rpl_semi_sync_source_wait_no_replica (rpl_semi_sync_master_wait_no_slave) on.",
             Severity.RISKS,
+            problem="semi-synchronous replication can fall back to asynchronous",
         )
     ],
     "SELECT @@read_only": [
@@ -294,6 +305,7 @@ MYSQL: Rules = {
             NONE,
             "Writes to these tables survive a rollback of the transaction, and can be lost in a crash.",
             "ALTER TABLE … ENGINE = InnoDB.",
+            problem="it has tables without transactions ({found})",
         )
     ],
     CASE_INSENSITIVE_TABLES: [
@@ -302,6 +314,7 @@ MYSQL: Rules = {
             NONE,
             "Ids that differ only in case compare as equal, so a new message is dropped as a duplicate.",
             "ALTER TABLE … CONVERT TO CHARACTER SET utf8mb4 COLLATE utf8mb4_bin.",
+            problem="it has tables without a binary collation ({found})",
         )
     ],
 }
@@ -344,6 +357,7 @@ NO_FILE = _rule(
     "an existing file",
     "If the database existed before, the messages in its outbox are lost.",
     "Correct the URL or restore the file. In a new project, start the application once to create it.",
+    problem="the file is {found}",
 )
 
 
@@ -355,8 +369,10 @@ async def _check(
         try:
             found = await connection.scalar(_bind_tables(tables, query))
         except SQLAlchemyError as error:
+            cause = str(error).splitlines()[0]
             fix = "Grant the user permission to read it, or check it manually."
-            audit.unseen(subject, setting, f"not readable ({str(error).splitlines()[0]})", fix)
+            problem = f"{setting} could not be checked ({cause})"
+            audit.unseen(subject, setting, f"not readable ({cause})", fix, problem=problem)
             await connection.rollback()  # PostgreSQL rejects further statements in a failed transaction
             continue
         audit.check(rules, {subject: {setting: str(found)}}, of=subject)

@@ -28,13 +28,16 @@ async def audit_proxy(engine: AsyncEngine, url: str) -> Sequence[Finding]:
         if not await _shares_sessions(engine):
             return [stated]
     except (SQLAlchemyError, OSError) as error:
+        cause = summarize_error(error)
+        problem = f"{stated.setting} is set, but could not be tested ({cause})"
         return [
-            replace(stated, severity=Severity.UNSEEN, found=f"stated, but a test failed ({summarize_error(error)})")
+            replace(stated, severity=Severity.UNSEEN, found=f"stated, but a test failed ({cause})", problem=problem)
         ]
 
     why = "The proxy moves connections between sessions, so settings and locks reach other clients."
     fix = f"Remove {stated.setting}, or use the direct endpoint."
-    return [replace(stated, severity=Severity.LOSES, found="stated wrongly", why=why, fix=fix)]
+    problem = f"{stated.setting} is set, but the proxy does not keep sessions"
+    return [replace(stated, severity=Severity.LOSES, found="stated wrongly", why=why, fix=fix, problem=problem)]
 
 
 async def _shares_sessions(engine: AsyncEngine) -> bool:

@@ -44,6 +44,7 @@ ONLY_CONSUMES = Finding(
     "This application has handled messages, but its outbox has kept none. Only their publisher can repair a loss.",
     'In each publisher, use outbox.add, set profile = "production", and list this application in the setting services.',
     "O7",
+    problem="it is unknown whether the publishers keep their sent messages",
 )
 
 
@@ -157,4 +158,5 @@ def _unseen(reason: str) -> Finding:
         "A loss cannot be repaired while the records of a listed service cannot be read.",
         "Audit again when the services have started.",
         "I5",
+        problem=f"the listed services could not be checked ({reason})",
     )

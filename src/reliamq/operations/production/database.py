@@ -30,6 +30,7 @@ HOSTED_REPLICATION = replace(
     why="A hosting provider or a cluster may replicate commits in a way that reliamq cannot verify.",
     fix="Check that a failover keeps all commits. On Amazon RDS, that needs Multi-AZ.",
     severity=Severity.UNSEEN,
+    problem="synchronous replication could not be checked",
 )
 UNENCRYPTED = Rule(
     "tls",
@@ -38,6 +39,7 @@ UNENCRYPTED = Rule(
     "Add sslmode=verify-full (PostgreSQL) or ssl=true (MySQL) to the URL.",
     Severity.NOTE,
     required="on",
+    problem="the connection does not use TLS",
 )
 AUTOVACUUM = Rule(
     "list of large tables with the default autovacuum",
@@ -46,6 +48,7 @@ AUTOVACUUM = Rule(
     "For each table: ALTER TABLE … SET (autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 10000)",
     Severity.NOTE,
     required="empty",
+    problem="it has large tables with the default autovacuum settings ({found})",
 )
 
 POSTGRESQL_REPLICATION = """
@@ -116,6 +119,7 @@ def server_rules(pool_size: int) -> Mapping[str, Rules]:
         "The server has no room for the two pools of one more process, as a deploy or a backlog needs.",
         "Raise max_connections, lower database_pool_size, or use a connection pooler.",
         Severity.NOTE,
+        problem="the number of free connections is {found}, but should be {required}",
     )
     postgresql = {
         POSTGRESQL_REPLICATION: [HOSTED_REPLICATION, REPLICATION],

@@ -25,6 +25,7 @@ MISSING_TABLES = Rule(
     "Without its tables, the application cannot start, or cannot find and repair a loss.",
     "Run your migrations, or: reliamq declare",
     Severity.RISKS,
+    problem="tables are missing ({found})",
 )
 NO_WORKER = Rule(
     "number of workers",
@@ -32,6 +33,7 @@ NO_WORKER = Rule(
     "The group's messages wait on the broker, and its schedules and timeouts do not run.",
     "Start 'reliamq run', and check its options --group and --topic.",
     Severity.NOTE,
+    problem="no worker is running",
 )
 NO_RELAY = Rule(
     "age of the oldest unsent message",
@@ -39,6 +41,7 @@ NO_RELAY = Rule(
     "No relay is running, or the relays cannot publish or keep up.",
     "Start 'reliamq relay' on two machines, or read the logs of the running relays.",
     Severity.NOTE,
+    problem="a message has been unsent for more than a minute",
 )
 UNVERIFIED_GROUP = Rule(
     "record of handled messages",
@@ -46,6 +49,7 @@ UNVERIFIED_GROUP = Rule(
     "This application can neither find nor repair a message that the group has lost.",
     "If this application publishes to the topic, list each consuming service in the setting services, and start it.",
     Severity.UNSEEN,
+    problem="the record of handled messages is {found}",
 )
 
 
@@ -68,7 +72,10 @@ async def _check_workers(audit: Audit, app: Reliamq) -> None:
     for broker, error in status.errors.items():
         _report_unreadable(audit, f"workers on broker '{broker}'", error)
     if status.groups is None:
-        audit.unseen("broker", NO_WORKER.setting, "not reported", "Check that every group has a worker.")
+        problem = "it does not report the number of workers"
+        audit.unseen(
+            "broker", NO_WORKER.setting, "not reported", "Check that every group has a worker.", problem=problem
+        )
 
     for group in status.groups or ():
         if not group.members:
@@ -113,4 +120,6 @@ async def _check_services(audit: Audit, app: Reliamq) -> None:
 
 
 def _report_unreadable(audit: Audit, subject: str, error: Exception) -> None:
-    audit.unseen(subject, "state", f"unknown ({summarize_error(error)})", "Remove the cause, and audit again.")
+    cause = summarize_error(error)
+    problem = f"the check failed ({cause})"
+    audit.unseen(subject, "state", f"unknown ({cause})", "Remove the cause, and audit again.", problem=problem)

@@ -32,6 +32,7 @@ UNENCRYPTED = Rule(
     "Anyone on the network between this machine and the broker can read and change messages.",
     "Use the broker's URL scheme for TLS.",
     Severity.NOTE,
+    problem="the connection does not use TLS",
 )
 SECRETS_IN_FILE = Rule(
     "list of secrets",
@@ -39,6 +40,7 @@ SECRETS_IN_FILE = Rule(
     "A settings file is usually committed, so every reader of the repository has its secrets.",
     "Move them to environment variables, or use password_file.",
     Severity.NOTE,
+    problem="it contains secrets ({found})",
 )
 
 

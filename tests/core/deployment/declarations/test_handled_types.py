@@ -110,7 +110,7 @@ async def test_a_removed_type_is_skipped_once_its_last_worker_has_stopped(new_ap
         await eventually(new.is_drained)
 
         assert [type(event) for event in handled] == [Order] * 20
-        assert not await new.findings("handled types")
+        assert not await new.findings("different message types")
 
 
 @pytest.mark.full

@@ -44,11 +44,11 @@ async def test_a_renamed_topic_is_reported_until_its_delayed_messages_are_handle
 
     renamed = Service(tmp_path, topic="purchases", handles=["billing"])
     (report,) = await reports_of(renamed, caplog)
-    assert report.startswith("former topic 'orders': unfinished work is 3 delayed messages")
+    assert report.startswith("former topic 'orders': it still has 3 delayed messages")
 
     await sql(old.app.settings.database, "UPDATE reliamq_outbox_later SET due_at = 0")
     async with renamed.app, running(renamed.app.run_relay):
-        await eventually(lambda: renamed.audit("is 3 pending messages,"))
+        await eventually(lambda: renamed.audit("it still has 3 pending messages."))
     (report,) = await reports_of(renamed, caplog)
     assert "reliamq groups remove MODULE:APP billing --topic orders" in report
 
@@ -66,7 +66,7 @@ async def test_a_retired_group_is_reported_with_its_backlog_and_dead_letters(tmp
     await current.publish(range(40))
 
     (report,) = await reports_of(current, caplog)
-    assert report.startswith("former group 'mail' of topic 'orders': unfinished work is 40 pending messages, 1 dead")
+    assert report.startswith("former group 'mail' of topic 'orders': it still has 40 pending messages, 1 dead")
     assert "reliamq groups remove MODULE:APP mail" in report
     assert "reliamq groups rename MODULE:APP mail NEW" in report
 
@@ -126,7 +126,7 @@ async def test_a_renamed_saga_is_refused_and_its_open_instances_are_reported(tmp
     assert renamed.handled == []
     assert "If the saga was renamed, deploy it under its former name" in str(error)
     (report,) = await reports_of(renamed, caplog)
-    assert report.startswith("former saga 'checkout': unfinished work is 3 open instances")
+    assert report.startswith("former saga 'checkout': it still has 3 open instances")
 
     # The group exists by now, so this start has no effect
     latest = {"groups": [GroupSpec("saga.purchase", start="latest")]}

@@ -57,5 +57,8 @@ class MigratingStorage:
 
 def _unseen(broker: Broker, error: BrokerUnavailable) -> Sequence[Finding]:
     audit = Audit(Durability.REPLICATED)
-    audit.unseen(str(broker), "durability", f"unknown ({error})", "Audit it again when it is available.")
+    problem = f"it could not be audited ({error})"
+    audit.unseen(
+        str(broker), "durability", f"unknown ({error})", "Audit it again when it is available.", problem=problem
+    )
     return audit.findings

@@ -109,4 +109,5 @@ def _describe(broker: FormerBroker) -> Finding:
         f"{', '.join(map(repr, broker.topics))} may remain on the former one, and other services may still use it.",
         "Set previous_broker to its URL until 'reliamq status' says that it can be removed; if it is gone for good, "
         "or this database is a copy from another environment, run 'reliamq forget-broker MODULE:APP'",
+        problem="it may still hold messages",
     )

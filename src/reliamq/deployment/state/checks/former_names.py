@@ -242,4 +242,5 @@ def _describe(
 
 def _finding(subject: str, work: Work, why: str, fix: str) -> Finding:
     counts = ", ".join(f"{count:,} {noun}{'' if count == 1 else 's'}" for noun, count in work.items())
-    return Finding(Severity.RISKS, subject, "unfinished work", counts, "none", why, fix)
+    problem = f"it still has {counts}"
+    return Finding(Severity.RISKS, subject, "unfinished work", counts, "none", why, fix, problem=problem)

@@ -29,5 +29,8 @@ async def find_moved_topics(layout: Layout) -> Sequence[Finding]:
             if (route := snapshot.route_of(spec.name)) is not None and route.phase == Phase.CLOSED:
                 subject = f"topic {spec.name}"
                 fix = f"Set {describe_settings(route, backend.url, snapshot)}"
-                findings.append(Finding(Severity.RISKS, subject, MOVED, route.successor_url, backend.url, WHY, fix))
+                problem = f"it has moved to {route.successor_url}, but this application uses {backend.url}"
+                findings.append(
+                    Finding(Severity.RISKS, subject, MOVED, route.successor_url, backend.url, WHY, fix, problem=problem)
+                )
     return findings

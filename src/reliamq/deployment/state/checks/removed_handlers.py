@@ -45,7 +45,10 @@ async def find_removed_handlers(layout: Layout, databases: Databases) -> Sequenc
 def _describe(topic: str, group: str, message_type: str) -> Finding:
     subject = f"group '{group}' of topic '{topic}'"
     why = "The group has handled this type before, and skips its messages while no running worker has the handler."
-    finding = Finding(Severity.RISKS, subject, f"the handler of {message_type}", "removed", "present", why, "", "C14")
+    problem = f"the handler of {message_type} was removed"
+    finding = Finding(
+        Severity.RISKS, subject, f"the handler of {message_type}", "removed", "present", why, "", "C14", problem=problem
+    )
 
     (named,) = apply_acceptance([finding], ())
     fix = (

@@ -38,7 +38,12 @@ async def find_retired_groups(layout: Layout, paused: Mapping[str, Paused]) -> S
                 paused_by = paused[group].by if group in paused else None
                 if found := suspensions.find_suspension(entries, (topic, group), layout.handled, paused_by):
                     why = f"It does not consume: {found.reason}."
-                    findings.append(Finding(Severity.RISKS, subject, "its state", SUSPENDED, "active", why, found.fix))
+                    problem = "it is suspended"
+                    findings.append(
+                        Finding(
+                            Severity.RISKS, subject, "its state", SUSPENDED, "active", why, found.fix, problem=problem
+                        )
+                    )
             elif retirement := retirements_in(entries, topic).get(group):
                 findings.append(_describe_declaration(subject, retirement.successor))
     return findings
@@ -47,7 +52,8 @@ async def find_retired_groups(layout: Layout, paused: Mapping[str, Paused]) -> S
 def _describe_declaration(subject: str, successor: str) -> Finding:
     why = "The application creates the group again whenever it starts, and it collects messages that no worker handles."
     fix = f"Replace it with '{successor}' in the topic's groups=" if successor else "Remove it from the topic's groups="
-    return Finding(Severity.RISKS, subject, "its name", "retired", "in use", why, fix)
+    problem = "it was renamed or removed, but the application still declares it"
+    return Finding(Severity.RISKS, subject, "its name", "retired", "in use", why, fix, problem=problem)
 
 
 async def check_resume(app: AppContext, group: str, paused: Paused | None) -> None:

@@ -96,6 +96,7 @@ def _describe(layout: Layout, group: GroupKey, others: Sequence[Registration]) -
         "the messages.",
         "Give each environment its own broker, and each service its own group names; then recover the messages that "
         "the other workers took, with 'reliamq reconcile --repair --since all' in each publisher",
+        problem=f"its workers use {count} different databases",
     )
 
     handlers = [handler for handler in layout.app.get_handlers() if (handler.topic.name, handler.group) == group]

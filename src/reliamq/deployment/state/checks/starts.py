@@ -97,4 +97,5 @@ def describe_ignored_start(group: GroupKey) -> Finding:
         "the group in groups= creates it too.",
         f"To skip those messages, stop the group's workers, run 'reliamq groups remove MODULE:APP {name} --topic "
         f"{topic}', and declare the same start in every service; to handle them, remove start=",
+        problem="it starts at the earliest message instead of the latest",
     )

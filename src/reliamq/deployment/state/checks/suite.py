@@ -82,5 +82,8 @@ async def _run_in_order(checks: Mapping[str, Check]) -> Sequence[Finding]:
         except Exception as error:  # the rest of the status does not depend on these checks
             why = f"It failed: {summarize_error(error)}."
             fix = "Check again when the server is available."
-            findings.append(Finding(Severity.UNSEEN, name, "the check", "incomplete", "complete", why, fix))
+            problem = "the check is incomplete"
+            findings.append(
+                Finding(Severity.UNSEEN, name, "the check", "incomplete", "complete", why, fix, problem=problem)
+            )
     return findings
