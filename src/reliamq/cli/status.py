@@ -5,20 +5,21 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import asdict
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from typing import Annotated
+from typing import Annotated, NoReturn, TypeVar
 
 import typer
 from pydantic import TypeAdapter
 
-from reliamq.app import Paused, Reliamq, Status, status_reader
+from reliamq.app import Paused, Status, status_reader
 from reliamq.brokers.groups import describe_unchecked
 from reliamq.cli.application import load_shared_app
 from reliamq.cli.arguments import Json, Target
 from reliamq.cli.runner import run_async
+from reliamq.cli.tables import format_age, format_table
 from reliamq.cli.terminal import escape_controls, fail, print_notice
 from reliamq.monitoring import SagaStatus
 from reliamq.monitoring.findings import known_lag, stops_consuming
@@ -26,7 +27,7 @@ from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.polling import poll
 from reliamq.runtime.text import visible
 from reliamq.settings.durations import Duration
-from reliamq.spi import GroupStatus, OutboxStatus
+from reliamq.spi import GroupStatus, MissingExtra, OutboxStatus
 
 __all__ = ["status"]
 
@@ -37,7 +38,9 @@ NO_RELAY = (
     "'reliamq relay MODULE:APP' starts one"
 )
 COLUMNS = ("topic", "group", "lag", "oldest", "retrying", "dead", "consumers")
-NAME_COLUMNS = 2  # the first columns hold names and are left-aligned; the others hold numbers
+
+T = TypeVar("T")
+Connect = Callable[[], AbstractAsyncContextManager[Callable[[], Awaitable[T]]]]
 
 
 def status(
@@ -47,6 +50,9 @@ def status(
     max_age: Annotated[
         str | None, typer.Option(metavar="TIME", help="Exit with code 1 if a pending message is older, such as 5m.")
     ] = None,
+    all_services: Annotated[
+        bool, typer.Option("--all", help="Show every service, with problems first, like the dashboard's system page.")
+    ] = False,
 ) -> None:
     """Show the lag, the oldest message and the consumers of each group, the outbox backlog, and the open sagas.
 
@@ -55,32 +61,61 @@ def status(
     limit = None if max_age is None else _parse_max_age(max_age)
     app = load_shared_app(target)
 
-    def show(snapshot: Status) -> bool:
-        """Print the status, and return whether it violates --max-age."""
-        typer.echo(json.dumps(_as_json(snapshot)) if as_json else escape_controls("\n".join(_format_status(snapshot))))
+    if not all_services:
+        render = partial(_render, as_json=as_json)
+        _report(partial(status_reader, app), render, _age_violations, limit, watch=watch, as_json=as_json)
 
-        violations = [] if limit is None else list(_age_violations(snapshot, limit))
+    try:
+        from reliamq.cli.system_status import age_violations, format_system, system_reader
+    except MissingExtra:
+        fail("--all needs an extra; run: pip install 'reliamq[ui]'")
+    render = partial(format_system, is_json=as_json)
+    _report(partial(system_reader, app), render, age_violations, limit, watch=watch, as_json=as_json)
+
+
+def _render(snapshot: Status, *, as_json: bool) -> str:
+    return json.dumps(_as_json(snapshot)) if as_json else escape_controls("\n".join(_format_status(snapshot)))
+
+
+def _report(
+    connect: Connect[T],
+    render: Callable[[T], str],
+    find_violations: Callable[[T, float], Iterator[str]],
+    limit: float | None,
+    *,
+    watch: bool,
+    as_json: bool,
+) -> NoReturn:
+    def show(snapshot: T) -> bool:
+        """Print the status, and return whether it violates --max-age."""
+        typer.echo(render(snapshot))
+
+        violations = [] if limit is None else list(find_violations(snapshot, limit))
         for violation in violations:
             print_notice(violation)
         return bool(violations)
 
+    async def read_once() -> T:
+        async with connect() as read:
+            return await read()
+
     if watch:
-        run_async(lambda: _watch(app, show, clear_screen=sys.stdout.isatty() and not as_json))
-    raise typer.Exit(1 if show(run_async(app.status)) else 0)
+        run_async(lambda: _watch(connect, show, clear_screen=sys.stdout.isatty() and not as_json))
+    raise typer.Exit(1 if show(run_async(read_once)) else 0)
 
 
-async def _watch(app: Reliamq, show: Callable[[Status], object], *, clear_screen: bool) -> None:
+async def _watch(connect: Connect[T], show: Callable[[T], object], *, clear_screen: bool) -> None:
     """Show the status until cancelled, and reconnect after a transient error."""
     from reliamq.cli.errors import describe_transient_error
 
-    async def refresh(read: Callable[[], Awaitable[Status]]) -> None:
+    async def refresh(read: Callable[[], Awaitable[T]]) -> None:
         snapshot = await read()
         if clear_screen:
             typer.echo("\x1b[H\x1b[2J", nl=False)
         show(snapshot)
 
     async def connect_and_refresh() -> None:
-        async with status_reader(app) as read:
+        async with connect() as read:
             await poll(partial(refresh, read), WATCH_SECONDS)
 
     def report_error(error: Exception) -> None:
@@ -110,7 +145,7 @@ def _age_violations(snapshot: Status, limit: float) -> Iterator[str]:
         subject = f"topic '{group.topic}', group '{group.group}'"
         age = group.oldest_seconds or 0
         if age > limit:
-            yield f"{subject}: the oldest message has waited for {_format_age(age)}"
+            yield f"{subject}: the oldest message has waited for {format_age(age)}"
         elif "oldest_seconds" in group.estimates:
             yield f"{subject}: the broker does not report the age of some messages, so they may be too old"
 
@@ -126,7 +161,7 @@ def _age_violations(snapshot: Status, limit: float) -> Iterator[str]:
         if isinstance(outbox, Exception):
             yield f"{subject}: its database is unavailable, so its rows may be too old"
         elif outbox is not None and (age := outbox.oldest_seconds or 0) > limit:
-            yield f"{subject}: the oldest row has waited for {_format_age(age)}"
+            yield f"{subject}: the oldest row has waited for {format_age(age)}"
 
 
 # --- JSON output ---
@@ -184,7 +219,7 @@ def _outbox_as_json(outbox: OutboxStatus | Exception) -> dict[str, object]:
 
 def _format_status(snapshot: Status) -> Iterator[str]:
     if snapshot.groups:
-        yield from _format_table([COLUMNS, *map(_group_row, snapshot.groups)])
+        yield from format_table([COLUMNS, *map(_group_row, snapshot.groups)], name_columns=2)
         yield from _format_assignments(snapshot.groups)
     elif snapshot.groups is None:
         yield "groups: this backend does not report consumer lag"
@@ -232,7 +267,7 @@ def _format_saga(saga: SagaStatus) -> str:
     if saga.oldest_id is None:
         return "0 open"
 
-    age = _format_age(saga.oldest_seconds or 0)
+    age = format_age(saga.oldest_seconds or 0)
     tenant = "" if saga.oldest_tenant is None else f", tenant {saga.oldest_tenant}"
     return f"{saga.open:,} open, the oldest for {age} (id {visible(saga.oldest_id)}{tenant})"
 
@@ -265,24 +300,15 @@ def _group_row(group: GroupStatus) -> tuple[str, ...]:
         group.topic,
         group.group,
         cell("unfinished", None if known_lag(group) is None else f"{group.unfinished:,}"),
-        cell("oldest_seconds", None if group.oldest_seconds is None else _format_age(group.oldest_seconds), "-"),
+        cell("oldest_seconds", None if group.oldest_seconds is None else format_age(group.oldest_seconds), "-"),
         cell("retrying", f"{group.retrying:,}"),
         cell("dead_letters", None if group.dead_letters is None else f"{group.dead_letters:,}"),
         cell("members", len(group.members)),
     )
 
 
-def _format_table(rows: list[tuple[str, ...]]) -> Iterator[str]:
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    for row in rows:
-        cells = enumerate(zip(row, widths, strict=True))
-        yield "  ".join(
-            text.ljust(width) if index < NAME_COLUMNS else text.rjust(width) for index, (text, width) in cells
-        )
-
-
 def _format_outbox(outbox: OutboxStatus) -> str:
-    age = "" if outbox.oldest_seconds is None else f", the oldest for {_format_age(outbox.oldest_seconds)}"
+    age = "" if outbox.oldest_seconds is None else f", the oldest for {format_age(outbox.oldest_seconds)}"
     retrying = f", {outbox.retrying:,} of them rejected before" if outbox.retrying else ""
     return f"{outbox.waiting:,} pending{age}{retrying}; {outbox.parked:,} parked"
 
@@ -290,11 +316,3 @@ def _format_outbox(outbox: OutboxStatus) -> str:
 def _seems_unattended(outbox: OutboxStatus) -> bool:
     """Return whether rows are old although no relay has tried to send one. Relays do not register anywhere."""
     return not outbox.retrying and (outbox.oldest_seconds or 0) >= UNATTENDED_SECONDS
-
-
-def _format_age(seconds: float) -> str:
-    """Format a duration as in the settings, using the largest unit that fits at least twice: `90s`, but `2m`."""
-    for unit, length in (("d", 86_400), ("h", 3_600), ("m", 60)):
-        if seconds >= 2 * length:
-            return f"{seconds // length:.0f}{unit}"
-    return f"{seconds:.1f}s" if seconds < 10 else f"{seconds:.0f}s"

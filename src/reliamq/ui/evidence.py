@@ -29,6 +29,7 @@ from reliamq.stores.history_tables import Evidence
 from reliamq.telemetry import otel
 from reliamq.ui.background import with_grace_period
 from reliamq.ui.params import Params
+from reliamq.ui.situation import SituationReader
 
 __all__ = ["EvidenceAnswer", "EvidenceRequest", "EvidenceServer"]
 
@@ -46,14 +47,17 @@ class EvidenceRequest(Params):
 
 
 class EvidenceServer:
-    """Reads only the application's own database, so services that list each other cause no loop."""
+    """Reads records only from the application's own database, so services that list each other cause no loop."""
 
-    def __init__(self, app: Reliamq) -> None:
+    def __init__(self, app: Reliamq, situation: SituationReader) -> None:
+        self._situation = situation
         self._app = app
         self._slots = anyio.Semaphore(MAX_CONCURRENT_QUERIES)
 
     async def answer(self, request: EvidenceRequest) -> EvidenceAnswer:
         """Return the answer. Raise HTTPException during a restore, and if the answer would be too large."""
+        if request.query.kind == "summary":
+            return await self._situation.answer(request.query)
         if request.query.kind == "has_tenants":
             return EvidenceAnswer("has_tenants", (), has_tenants=databases_of(self._app).has_tenants)
 

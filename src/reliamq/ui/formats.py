@@ -2,17 +2,45 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
 
 from markupsafe import Markup
 
-__all__ = ["TIME_UNITS", "exact_time", "format_duration", "format_latency", "format_number", "format_rate", "time_ago"]
+__all__ = [
+    "TIME_UNITS",
+    "abbreviate",
+    "exact_time",
+    "format_count",
+    "format_duration",
+    "format_latency",
+    "format_number",
+    "format_rate",
+    "sum_if_known",
+    "time_ago",
+]
 
 TIME_UNITS = ((86_400, "d"), (3600, "h"), (60, "min"))
+MAX_NAMES = 3
 
 
 def format_number(number: int | None) -> str:
     return "?" if number is None else f"{number:,}"
+
+
+def format_count(number: int, noun: str) -> str:
+    return f"{number:,} {noun}{'' if number == 1 else 's'}"
+
+
+def abbreviate(names: Iterable[str]) -> str:
+    """List the first distinct names, and count the others."""
+    distinct = list(dict.fromkeys(names))
+    rest = f" and {len(distinct) - MAX_NAMES:,} more" if len(distinct) > MAX_NAMES else ""
+    return ", ".join(distinct[:MAX_NAMES]) + rest
+
+
+def sum_if_known(numbers: Sequence[int | None]) -> int | None:
+    return None if None in numbers else sum(filter(None, numbers))
 
 
 def format_rate(per_second: float | None) -> str:

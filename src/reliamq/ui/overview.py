@@ -6,7 +6,7 @@ import asyncio
 from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from itertools import chain
@@ -19,6 +19,7 @@ from reliamq.brokers import brokers_of
 from reliamq.brokers.groups import UncheckedGroup, find_other_groups
 from reliamq.deployment.migration.extension import MigrationExtension
 from reliamq.deployment.registry.service import service_name
+from reliamq.history.reconciliation.losses import NoticedLoss, read_losses
 from reliamq.history.results import ReconciliationStatus
 from reliamq.monitoring import (
     MigrationStatus,
@@ -36,6 +37,9 @@ from reliamq.spi import Finding, GroupStatus, OutboxStatus, Severity
 from reliamq.telemetry import otel
 from reliamq.ui.activity import Totals
 from reliamq.ui.background import BackgroundTasks, describe_cause, with_grace_period
+from reliamq.ui.formats import sum_if_known
+from reliamq.ui.system.registry import Registry, read_registry
+from reliamq.ui.system.results import DataLoss, ServiceProblem
 
 __all__ = ["GroupRow", "GroupSample", "Overview", "OverviewPoller"]
 
@@ -55,7 +59,10 @@ PAUSES = "The list of paused groups"
 RECONCILIATION = "The reconciliation status"
 OTHER_GROUPS = "The list of other services' groups"
 DEPLOYMENT = "The state of the deployment"
-OTHER_SOURCES = (OUTBOX, PAUSES, RECONCILIATION, OTHER_GROUPS, DEPLOYMENT)
+LOSSES = "The record of data losses"
+REGISTRY = "The list of processes"
+OTHER_SOURCES = (OUTBOX, PAUSES, RECONCILIATION, OTHER_GROUPS, DEPLOYMENT, LOSSES, REGISTRY)
+SLOW_SOURCES = (OTHER_GROUPS, DEPLOYMENT, REGISTRY)
 
 Connect = Callable[[], AbstractAsyncContextManager[Callable[[], Awaitable[Any]]]]
 """Connects to a source, and provides a function that reads its current state."""
@@ -96,8 +103,8 @@ class Sample:
 
     @classmethod
     def of(cls, rows: Sequence[GroupRow], outbox: OutboxStatus | None) -> Sample:
-        lag = _sum_if_known([row.lag for row in rows])
-        dead_letters = _sum_if_known([row.status.dead_letters if row.status else None for row in rows])
+        lag = sum_if_known([row.lag for row in rows])
+        dead_letters = sum_if_known([row.status.dead_letters if row.status else None for row in rows])
         return cls(datetime.now(UTC), lag, dead_letters, outbox.waiting if outbox else None)
 
 
@@ -137,6 +144,9 @@ class Overview:
         migration: The progress of the move from `previous_broker`. Null without that setting.
         service: The name of the service.
         throughput: The last 15 minutes, from the rows in the database.
+        problems: What needs an operator in this service, worst first.
+        losses: This service's recent data losses, and the unrepaired ones of all services.
+        troubled_services: The names of the other services that need an operator.
     """
 
     groups: list[GroupRow]
@@ -154,6 +164,9 @@ class Overview:
     migration: MigrationStatus | None
     service: str
     throughput: Totals | None = None
+    problems: list[ServiceProblem] = field(default_factory=list)
+    losses: list[DataLoss] = field(default_factory=list)
+    troubled_services: list[str] = field(default_factory=list)
 
 
 class OverviewPoller:
@@ -162,13 +175,16 @@ class OverviewPoller:
     def __init__(self, app: Reliamq, background: BackgroundTasks) -> None:
         self._app = app
         self._background = background
-        self._specs = app.specs()
+        self.specs = app.specs()
+        self.has_outbox = databases_of(app).has_outbox
         self._sources = self._build_sources()
         self._results: dict[str, Any] = {}
         self._findings: Sequence[Finding] | Exception | None = None
         self._history = deque[Sample](maxlen=MAX_SAMPLES)
         self._group_history = defaultdict[tuple[str, str], deque[GroupSample]](partial(deque, maxlen=MAX_SAMPLES))
         self._ready = asyncio.Event()
+        self._has_all_results = asyncio.Event()
+        self._has_audited = asyncio.Event()
 
         self._polling = background.start(self._poll_sources())
         background.start(poll(self._take_sample, SAMPLE_SECONDS))
@@ -178,17 +194,19 @@ class OverviewPoller:
         """Return the connect function and the delay factor of each source, by its label."""
         app = self._app
         sources: dict[str, tuple[Connect, float]] = {}
-        for name, (backend, specs) in brokers_of(app.backend).split(self._specs).items():
+        for name, (backend, specs) in brokers_of(app.backend).split(self.specs).items():
             label = "The broker" if name is None else f"Broker '{name}'"
             sources[label] = (partial(open_group_reader, backend, specs), 0)
 
-        list_others = partial(find_other_groups, brokers_of(app.backend), self._specs)
+        list_others = partial(find_other_groups, brokers_of(app.backend), self.specs)
         sources[OTHER_GROUPS] = (lambda: nullcontext(list_others), 0)
 
         databases = databases_of(app)
         if databases.has_outbox:
             connect = partial(_open_gracefully, lambda: open_outbox_reader(databases_of(app)))
             sources[OUTBOX] = (connect, outbox_delay_factor(databases))
+            connect = partial(_open_gracefully, lambda: nullcontext(partial(_read_losses, app)))
+            sources[LOSSES] = (connect, outbox_delay_factor(databases))
 
         # The process that reconciles may be the only one with reconcile.every
         if databases.has_outbox and (app.settings.outbox.keep or app.settings.reconcile.every):
@@ -196,6 +214,7 @@ class OverviewPoller:
             sources[RECONCILIATION] = (connect, outbox_delay_factor(databases))
 
         sources[PAUSES] = (partial(_open_gracefully, lambda: nullcontext(app.paused)), 0)
+        sources[REGISTRY] = (partial(_open_gracefully, lambda: nullcontext(partial(read_registry, app))), 0)
 
         connect = partial(_open_gracefully, lambda: nullcontext(partial(_read_deployment, app)))
         sources[DEPLOYMENT] = (connect, DEPLOYMENT_DELAY_FACTOR)
@@ -215,6 +234,7 @@ class OverviewPoller:
             self._results[label] = result
             missing.discard(label)
             if not missing:
+                self._has_all_results.set()
                 self._ready.set()
 
         with otel.quiet():
@@ -238,10 +258,12 @@ class OverviewPoller:
         async with asyncio.timeout(AUDIT_SECONDS):
             findings = await with_grace_period(audit_all(self._app))
         self._findings = sorted(findings, key=lambda finding: list(Severity).index(finding.severity))
+        self._has_audited.set()
 
     def _on_audit_error(self, error: Exception) -> float:
         """Show the error on the page, and retry early."""
         self._findings = error
+        self._has_audited.set()
         return SAMPLE_SECONDS
 
     async def overview(self) -> Overview:
@@ -276,6 +298,21 @@ class OverviewPoller:
             service=service_name(self._app.settings),
         )
 
+    async def wait_for_results(self, seconds: float) -> None:
+        """Wait until the audit and every source have a result or an error, or for this long."""
+        with anyio.move_on_after(seconds):
+            await self._has_all_results.wait()
+            await self._has_audited.wait()
+
+    def registry(self) -> Registry:
+        result = self._results.get(REGISTRY)
+        return result if isinstance(result, Registry) else Registry()
+
+    def losses(self) -> Sequence[NoticedLoss]:
+        """Return the recorded losses. If they cannot be read, the overview's `troubles` say so."""
+        result = self._results.get(LOSSES)
+        return result if isinstance(result, Sequence) else ()
+
     def group_history(self, topic: str, group: str) -> list[GroupSample]:
         """Return the samples of one group, oldest first."""
         return list(self._group_history[topic, group])
@@ -298,7 +335,7 @@ class OverviewPoller:
         own_groups = {handler.group for handler in self._app.handlers}
 
         rows = []
-        for spec in self._specs:
+        for spec in self.specs:
             for group in spec.groups:
                 pause = pauses.get(group.name) if isinstance(pauses, Mapping) else None
                 status = statuses.get((spec.name, group.name))
@@ -338,7 +375,7 @@ class OverviewPoller:
             for label, result in results.items()
             if isinstance(result, Exception)
         ]
-        awaited = [label for label in self._sources if label not in results and label not in (OTHER_GROUPS, DEPLOYMENT)]
+        awaited = [label for label in self._sources if label not in results and label not in SLOW_SOURCES]
         pending = [f"{label} has not responded yet." for label in awaited]
         return failed + pending
 
@@ -352,12 +389,13 @@ async def _read_deployment(app: Reliamq) -> Status:
         return await read_findings([extension.status for extension in extensions], app.specs(), databases)
 
 
+async def _read_losses(app: Reliamq) -> Sequence[NoticedLoss]:
+    async with databases_of(app) as databases:
+        return await read_losses(databases)
+
+
 @asynccontextmanager
 async def _open_gracefully(connect: Connect) -> AsyncIterator[Callable[[], Awaitable[Any]]]:
     """Connect to a database source, whose running query gets a grace period on cancellation."""
     async with connect() as read:
         yield lambda: with_grace_period(read())
-
-
-def _sum_if_known(numbers: Sequence[int | None]) -> int | None:
-    return None if None in numbers else sum(filter(None, numbers))

@@ -12,7 +12,16 @@ from markupsafe import Markup, escape
 from reliamq.runtime.text import visible
 from reliamq.ui.bodies import hex_dump, json_tree
 from reliamq.ui.charts import build_chart
-from reliamq.ui.formats import exact_time, format_duration, format_latency, format_number, format_rate, time_ago
+from reliamq.ui.formats import (
+    abbreviate,
+    exact_time,
+    format_duration,
+    format_latency,
+    format_number,
+    format_rate,
+    time_ago,
+)
+from reliamq.ui.system.diagram import build_diagram
 from reliamq.ui.text import key_text
 from reliamq.ui.timeline import TONES, timeline_of
 
@@ -44,10 +53,11 @@ def _environment() -> Environment:
         lstrip_blocks=True,
         auto_reload=False,
     )
-    environment.globals |= {"link": _link, "build_chart": build_chart, "tones": TONES}
+    environment.globals |= {"link": _link, "build_chart": build_chart, "build_diagram": build_diagram, "tones": TONES}
     environment.filters |= {
         "lines": _multiline,
         "number": format_number,
+        "abbreviate": abbreviate,
         "rate": format_rate,
         "duration": format_duration,
         "latency": format_latency,

@@ -36,6 +36,9 @@ from reliamq.ui.sagas import (
 from reliamq.ui.scans import ScanCache
 from reliamq.ui.schedules import ScheduleList, ScheduleParams, list_schedules
 from reliamq.ui.search import History, SearchParams, search_history
+from reliamq.ui.situation import SituationReader, SystemParams
+from reliamq.ui.system.assembly import focus_on
+from reliamq.ui.system.results import SystemView
 from reliamq.ui.topics import GroupDetail, GroupParams, TopicDetail, TopicList, TopicParams, TopicViews
 
 __all__ = ["ROUTES", "Endpoints", "JobList", "Route", "Switched"]
@@ -73,7 +76,8 @@ class Endpoints:
         self._activity = ActivityCache(app, background)
         self._topics = TopicViews(app, self._poller, self._activity)
         self._scans = ScanCache(app, background)
-        self._evidence = EvidenceServer(app)
+        self._situation = SituationReader(app.settings, self._poller, background)
+        self._evidence = EvidenceServer(app, self._situation)
         self._jobs = JobRunner(app, background, self._invalidate)
 
     def _invalidate(self) -> None:
@@ -83,7 +87,12 @@ class Endpoints:
     async def overview(self, params: Params, user: User) -> Overview:
         """Show the throughput, the lag of each group, the outbox backlog, the reconciliation status and the audit."""
         throughput = await self._activity.totals()
-        return replace(await self._poller.overview(), throughput=throughput)
+        return replace(await self._situation.overview(), throughput=throughput)
+
+    async def system(self, params: SystemParams, user: User) -> SystemView:
+        """Show the problems, the processes, the topics and the groups of all services."""
+        view = await self._situation.system()
+        return focus_on(view, params.service) if params.service else view
 
     async def topics(self, params: Params, user: User) -> TopicList:
         """List the topics."""
@@ -214,6 +223,7 @@ class Route:
 # All paths are on one level, so that relative links work under any mount path, and behind a proxy that rewrites it
 ROUTES = (
     Route("GET", "/", Endpoints.overview, Params, Overview),
+    Route("GET", "/system", Endpoints.system, SystemParams, SystemView),
     Route("GET", "/topics", Endpoints.topics, Params, TopicList),
     Route("GET", "/topic", Endpoints.topic, TopicParams, TopicDetail),
     Route("GET", "/group", Endpoints.group, GroupParams, GroupDetail),

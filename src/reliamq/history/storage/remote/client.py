@@ -24,7 +24,7 @@ try:
 except ModuleNotFoundError as error:
     raise MissingExtra("services.NAME.url", "httpx", "pip install 'reliamq[ui]'") from error
 
-__all__ = ["BatchTooLarge", "ServiceClient"]
+__all__ = ["BatchTooLarge", "ServiceClient", "UnknownQuery"]
 
 T = TypeVar("T")
 
@@ -43,6 +43,10 @@ class ServiceError(ReliamqError):
 
 class BatchTooLarge(ServiceError):
     """A request or its response has exceeded a limit."""
+
+
+class UnknownQuery(ServiceError):
+    """A dashboard does not understand a query, usually because its version is older."""
 
 
 class ServiceClient:
@@ -164,6 +168,8 @@ class ServiceClient:
             return ServiceError(f"HTTP {status}; start its dashboard, or check {setting}.url")
         if status == HTTPStatus.CONFLICT:
             return RestoreInProgress(explanation)
+        if status == HTTPStatus.BAD_REQUEST:
+            return UnknownQuery(f"{explanation} (HTTP {status}); upgrade reliamq in that service")
         return ServiceError(f"{explanation} (HTTP {status}); check that service")
 
     def _quote(self, text: str) -> str:

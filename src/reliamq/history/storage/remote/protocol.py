@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 from pydantic import AwareDatetime, Field
 
@@ -18,6 +18,7 @@ from reliamq.stores.history_tables import UnixTime
 from reliamq.stores.progress_table.notices import Notice
 
 __all__ = [
+    "MAX_HOPS",
     "MAX_IDS",
     "MAX_REQUEST_BYTES",
     "MAX_ROWS",
@@ -31,9 +32,11 @@ __all__ = [
     "Query",
     "SearchQuery",
     "SearchResult",
+    "SummaryQuery",
 ]
 
 MAX_REQUEST_BYTES = 1_000_000
+MAX_HOPS = 20
 MAX_IDS = 2000
 MAX_ROWS = 4000
 """The most events or messages in a response."""
@@ -111,7 +114,19 @@ class SearchQuery:
     only_tenant: Name | None
 
 
-Query = PlainQuery | ProcessedQuery | AnyProcessedQuery | EventsQuery | NoticesQuery | SearchQuery
+@dataclass(frozen=True, slots=True)
+class SummaryQuery:
+    """Asks for the figures that the system page shows of a service.
+
+    Attributes:
+        path: Empty for this service. Otherwise each service passes the query on to the next name in its `services`.
+    """
+
+    kind: Literal["summary"]
+    path: Annotated[list[Name], Field(max_length=MAX_HOPS, fail_fast=True)]
+
+
+Query = PlainQuery | ProcessedQuery | AnyProcessedQuery | EventsQuery | NoticesQuery | SearchQuery | SummaryQuery
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,6 +171,8 @@ class EvidenceAnswer:
         missing_tables: The tables that the query needed, and that do not exist.
         processed: The expiry time by message id, or None if the table does not exist.
         notices: None if they cannot be read.
+        summary: A `reliamq.ui.system.summary.ServiceSummary`, which only the original caller validates.
+        summary_error: Why there is no summary.
         is_peer_token: Whether the caller has used `ui.peer_token`. None from a version without that setting.
     """
 
@@ -169,4 +186,6 @@ class EvidenceAnswer:
     events: Sequence[StoredEvent] | None = None
     notices: Sequence[Notice] | None = None
     search: SearchResult | None = None
+    summary: Mapping[str, Any] | None = None
+    summary_error: str | None = None
     is_peer_token: bool | None = None

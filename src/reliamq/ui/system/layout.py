@@ -1,0 +1,97 @@
+"""Arranges a directed graph in columns, so that most edges point right and none passes behind a node.
+
+This is a layered (Sugiyama) layout. An edge gets a waypoint in each column that it crosses, and edges from the same
+node share their waypoints.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from itertools import pairwise
+from statistics import fmean
+
+__all__ = ["Layout", "Slot", "arrange"]
+
+GAP = 14
+SWEEPS = 4
+
+Edge = tuple[str, str]
+Slot = tuple[str, int]
+"""A node and a column. In another column than the node's own, it is a waypoint."""
+
+
+@dataclass(frozen=True, slots=True)
+class Layout:
+    """The column of each node, the top of each slot, and the slots along each edge, including both ends."""
+
+    columns: Mapping[str, int]
+    tops: Mapping[Slot, float]
+    routes: Mapping[Edge, list[Slot]]
+    height: float
+
+
+def arrange(heights: Mapping[str, int], weights: Mapping[Edge, int], max_columns: int) -> Layout:
+    """Lay out nodes with these heights. In a cycle, the edges with the least weight tend to point left."""
+    columns = _assign_columns(sorted(heights), weights, max_columns)
+    routes = {edge: _route(edge, columns) for edge in sorted(weights)}
+    sizes = {slot: 0 for route in routes.values() for slot in route}
+    sizes |= {(node, column): heights[node] for node, column in columns.items()}
+
+    neighbors = defaultdict[Slot, list[Slot]](list)
+    for route in routes.values():
+        for first, second in pairwise(route):
+            neighbors[first].append(second)
+            neighbors[second].append(first)
+
+    stacks = [sorted(slot for slot in sizes if slot[1] == column) for column in range(max(columns.values()) + 1)]
+    height = max(sum(sizes[slot] + GAP for slot in stack) for stack in stacks)
+    middles: dict[Slot, float] = {}
+    for stack in stacks:
+        middles |= _spread(stack, sizes, height)
+
+    for stack in [*stacks, *reversed(stacks)] * SWEEPS:  # moving each slot toward its neighbors removes most crossings
+        stack.sort(key=lambda slot: fmean(middles[other] for other in neighbors[slot] or [slot]))
+        middles |= _spread(stack, sizes, height)
+
+    return Layout(columns, {slot: middle - sizes[slot] / 2 for slot, middle in middles.items()}, routes, height)
+
+
+def _assign_columns(nodes: Collection[str], weights: Mapping[Edge, int], max_columns: int) -> dict[str, int]:
+    depths: dict[str, int] = {}
+    while len(depths) < len(nodes):
+        node = _most_upstream([node for node in nodes if node not in depths], weights)
+        depths[node] = max((depth + 1 for other, depth in depths.items() if (other, node) in weights), default=0)
+
+    count = max(depths.values()) + 1
+    return {node: depth * min(count, max_columns) // count for node, depth in depths.items()}
+
+
+def _most_upstream(nodes: Collection[str], weights: Mapping[Edge, int]) -> str:
+    remaining = set(nodes)
+    received = Counter[str]()
+    sent = Counter[str]()
+    for (source, target), weight in weights.items():
+        if source in remaining and target in remaining:
+            sent[source] += weight
+            received[target] += weight
+    return min(nodes, key=lambda node: (received[node] > 0, not sent[node], received[node] - sent[node]))
+
+
+def _route(edge: Edge, columns: Mapping[str, int]) -> list[Slot]:
+    source, target = edge
+    step = 1 if columns[target] >= columns[source] else -1
+    waypoints = [(source, column) for column in range(columns[source] + step, columns[target], step)]
+    return [(source, columns[source]), *waypoints, (target, columns[target])]
+
+
+def _spread(stack: Collection[Slot], sizes: Mapping[Slot, int], height: float) -> dict[Slot, float]:
+    """Return the middle of each slot in a column."""
+    gap = (height - sum(sizes[slot] for slot in stack)) / len(stack)
+    middles = {}
+    top = gap / 2
+    for slot in stack:
+        middles[slot] = top + sizes[slot] / 2
+        top += sizes[slot] + gap
+    return middles

@@ -1,0 +1,69 @@
+"""Says what a publisher's continuous reconciliation has found for some consumer groups."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+
+from reliamq.ui.system.inventory import KnownService
+from reliamq.ui.system.results import Level, Verdict
+from reliamq.ui.system.summary import GroupCounts, GroupKey, VerificationSummary
+
+__all__ = ["NOT_CHECKED", "STATES", "Publisher"]
+
+STATES: Mapping[str, Level] = {"missing": "critical", "diverged": "warning", "unknown": "warning"}
+NOT_CHECKED = Verdict("unknown", "not checked")
+
+
+class Publisher:
+    """A service as the sender of messages.
+
+    Attributes:
+        status: The result of its continuous reconciliation, if that can be read.
+        topics: The topics that it has sent. Without a result, also those that it may have sent.
+    """
+
+    def __init__(self, service: KnownService) -> None:
+        self.service = service
+        self.status = None if service.summary is None else service.summary.verification
+        self.topics = service.sent_topics if self.status else service.sent_topics | service.presumed_topics
+        self._affected = {counts.key: counts for counts in self.status.affected} if self.status else {}
+        self._unchecked = set(self.status.unchecked if self.status else ())
+        self._is_conclusive = self.status is not None and _is_conclusive(self.status)
+
+    def verdict(self) -> Verdict:
+        """Return the state of everything that it has sent."""
+        if self.status is None:
+            return NOT_CHECKED
+        if found := self._worst_count([self.status], {}):
+            return found
+        if self.status.is_stale:
+            return Verdict("warning", "out of date")
+        if self._unchecked or not self.status.is_complete:
+            return Verdict("unknown", "partly checked")
+        return Verdict("ok", "verified" if self.status.topics else "nothing sent")
+
+    def verdict_for(self, groups: Collection[GroupKey]) -> Verdict:
+        """Return the state of what it has sent to these groups."""
+        affected = [self._affected[key] for key in groups if key in self._affected]
+        only = {"topic": affected[0].topic, "group": affected[0].group} if len(affected) == 1 else {}
+        if found := self._worst_count(affected, only):
+            return found
+
+        is_left_out = any(key in self._unchecked or (key[0], "") in self._affected for key in groups)
+        return Verdict("ok", "none missing") if self._is_conclusive and not is_left_out else NOT_CHECKED
+
+    def _worst_count(
+        self, entries: Sequence[GroupCounts | VerificationSummary], params: Mapping[str, str]
+    ) -> Verdict | None:
+        for state, level in STATES.items():
+            if count := sum(getattr(entry, state) for entry in entries):
+                return Verdict(level, f"{count:,} {state}", self.service.link("reconciliation", state=state, **params))
+        return None
+
+
+def _is_conclusive(status: VerificationSummary) -> bool:
+    """Return whether a group that the result does not name has no missing or unknown message."""
+    is_attributed = all(
+        getattr(status, state) <= sum(getattr(counts, state) for counts in status.affected) for state in STATES
+    )
+    return is_attributed and status.is_complete and not status.is_stale
