@@ -34,10 +34,6 @@ EXIT_MISSING = 1
 EXIT_UNVERIFIED = 3
 IDS_PER_WRITE = 1000
 STATES = ("handled", "skipped", "dead", "dropped", "pending", "missing", "unknown", "diverged", "reviewed")
-LIST_CHANGED = (
-    "nothing was marked, because no list of diverged messages has this checksum: the list has changed, is already "
-    "reviewed, or cannot be read; `{}` prints the current lists"
-)
 
 
 def reconcile(
@@ -70,6 +66,7 @@ def reconcile(
     not repaired. Exit code 2: a broker or a database could not be read. Exit code 3: a repair has left unknown
     messages after a loss, or --strict has failed.
     """
+    from reliamq.history.reconciliation.diverged import LIST_CHANGED
     from reliamq.history.reconciliation.reconciler import open_reconciler
 
     start = parse_since(since)
@@ -84,11 +81,9 @@ def reconcile(
     async def run() -> int:
         async with open_reconciler(Internals(app).history.snapshot()) as reconciler:
             reconciler.on_progress = progress_printer()
-            await reconciler.check(start, end, tenant)
-            reconciler.explain_range()
+            await reconciler.examine(start, end, tenant)
             if repair:
-                reconciler.presume_losses()
-            await reconciler.note_repeats()
+                await reconciler.prepare_repair()
             checked = reconciler.result()
             if not as_json:
                 _print_text(reconciler, checked, target)
@@ -116,7 +111,8 @@ def reconcile(
 
     if mark_reviewed is not None:
         if not (marked := run_async(partial(review, mark_reviewed))):
-            fail(LIST_CHANGED.format(with_target(target, "reliamq reconcile --since all")))
+            command = with_target(target, "reliamq reconcile --since all")
+            fail(f"{LIST_CHANGED}; `{command}` prints the current lists")
         print_notice(f"{marked} marked as reviewed")
 
     if code := run_async(run):

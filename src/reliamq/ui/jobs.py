@@ -1,4 +1,4 @@
-"""Replays, requeues and drops failed messages in background jobs, which continue after the browser disconnects.
+"""Runs background jobs, which continue after the browser disconnects, and replays, requeues and drops in them.
 
 A job has no state that a crash could lose: a message leaves the dead-letter queue or the parked rows only once it has
 been processed (C5).
@@ -10,10 +10,11 @@ import asyncio
 import heapq
 import logging
 import uuid
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterator
 from contextlib import aclosing
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
+from functools import partial
 from typing import Literal, Self
 
 from pydantic import AwareDatetime, Field, model_validator
@@ -24,15 +25,24 @@ from reliamq.spi import ReliamqError
 from reliamq.ui.background import BackgroundTasks, describe_cause
 from reliamq.ui.failed_messages import FailedMessage, failed_messages_in
 from reliamq.ui.filters import Failure, Filter, contains_text, non_sensitive_topics
+from reliamq.ui.rendering import Problem
 from reliamq.ui.scans import Scan
 from reliamq.ui.text import as_json
 
-__all__ = ["Count", "Job", "JobRunner", "Order", "count_matches"]
+__all__ = ["Count", "Job", "JobRunner", "Order", "UnknownJob", "count_matches"]
 
 logger = logging.getLogger("reliamq.ui")
 Action = Literal["replay", "requeue", "drop"]
 State = Literal["waiting", "finding", "running", "cancelling", "done", "cancelled", "failed"]
+Work = Callable[[], Awaitable[None]]
 
+NO_SUCH_JOB = "There is no such job in this process. Another process may be running it, or a restart has ended it."
+SUBJECTS = {
+    "dead-letters": "dead letters",
+    "parked": "parked rows",
+    "missing": "missing messages",
+    "diverged": "diverged messages",
+}
 MAX_FINISHED_JOBS = 50
 MAX_ACTIVE_JOBS = 10
 MAX_EXAMPLES = 5
@@ -92,7 +102,7 @@ def count_matches(scan: Scan, order: Order) -> Count:
 
 @dataclass(slots=True)
 class Job:
-    """A replay, requeue or drop that runs in the background.
+    """A replay, requeue, drop, repair or review that runs in the background.
 
     Attributes:
         by: The user who started the job.
@@ -101,7 +111,7 @@ class Job:
         trouble: The error, if the job has failed.
     """
 
-    action: Action
+    action: Literal[Action, "repair", "review"]
     place: str
     by: str
     id: str = field(default_factory=lambda: uuid.uuid4().hex[:12])
@@ -110,6 +120,18 @@ class Job:
     done: int = 0
     total: int = 0
     trouble: str = ""
+
+    @property
+    def title(self) -> str:
+        return f"{self.action.capitalize()} {SUBJECTS[self.place]}"
+
+    @property
+    def is_active(self) -> bool:
+        return self.state not in ("done", "cancelled", "failed")
+
+
+class UnknownJob(Problem):
+    """An error whose page keeps trying, because the next request may reach the process that has the job."""
 
 
 class JobRunner:
@@ -122,29 +144,44 @@ class JobRunner:
         self._lock = asyncio.Lock()
         self._jobs: dict[str, Job] = {}
         self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._active_by_key: dict[object, Job] = {}
 
     def __iter__(self) -> Iterator[Job]:
         return reversed(self._jobs.values())
 
-    def get(self, job_id: str) -> Job:
-        if job_id not in self._jobs:
-            raise HTTPException(404, "There is no such job in this process. Jobs are forgotten at a restart.")
-        return self._jobs[job_id]
+    def get(self, job_id: str) -> Job | UnknownJob:
+        return self._jobs.get(job_id) or UnknownJob(404, NO_SUCH_JOB)
 
     def start(self, order: Order, by: str) -> Job:
+        """Start a replay, a requeue or a drop."""
+        job = Job(order.action, order.place, by)
+        selection = order.model_dump(exclude_defaults=True, exclude={"action"})
+        return self.submit(job, selection, partial(self._run_order, job, order), key=job.id)
+
+    def submit(self, job: Job, selection: object, work: Work, *, key: object, follow_up: Work | None = None) -> Job:
+        """Start a job, and return it.
+
+        Args:
+            job: The new job.
+            selection: Describes its messages in the log.
+            work: Makes the changes, while no other job does.
+            key: If an active job has this key, as after a double click, that job is returned instead.
+            follow_up: Runs after `work`. It must change nothing, because the next job does not wait for it.
+        """
+        if key in self._active_by_key:
+            return self._active_by_key[key]
         if len(self._tasks) >= MAX_ACTIVE_JOBS:
             raise HTTPException(
                 429, f"{MAX_ACTIVE_JOBS} jobs are active, so nothing was done; wait for them, or cancel some."
             )
 
-        job = Job(order.action, order.place, by)
-        selection = as_json(order.model_dump(exclude_defaults=True, exclude={"action"}))
-        logger.warning("%s has started job %s: %s %s", as_json(by), job.id, job.action, selection)
+        logger.warning("%s has started job %s: %s %s", as_json(job.by), job.id, job.action, as_json(selection))
 
-        task = self._background.start(self._run(job, order))
-        task.add_done_callback(lambda _: self._finish(job))
+        task = self._background.start(self._run(job, work, follow_up))
+        task.add_done_callback(lambda _: self._finish(job, key))
         self._jobs[job.id] = job
         self._tasks[job.id] = task
+        self._active_by_key[key] = job
 
         finished = [job_id for job_id in self._jobs if job_id not in self._tasks]
         for job_id in finished[:-MAX_FINISHED_JOBS]:
@@ -153,32 +190,41 @@ class JobRunner:
 
     def cancel(self, job_id: str, by: str) -> Job:
         """Request the cancellation of a job. Its changes are not undone, and unprocessed messages stay in place."""
-        job = self.get(job_id)
+        job = self._jobs.get(job_id)
+        if job is None:
+            raise HTTPException(404, f"{NO_SUCH_JOB} Nothing was cancelled; send the request again.")
+
         if job.state in ("waiting", "finding", "running"):
             logger.warning("%s has cancelled job %s", as_json(by), job_id)
             job.state = "cancelling"
             self._tasks[job_id].cancel()
         return job
 
-    async def _run(self, job: Job, order: Order) -> None:
+    async def _run(self, job: Job, work: Work, follow_up: Work | None) -> None:
         try:
             async with self._lock:
-                refs = await self._run_batch(job, order, None)
-                while refs:
-                    refs = await self._run_batch(job, order, refs)
+                await work()
+            if follow_up is not None:
+                await follow_up()
             job.state = "done"
         except Exception as error:  # reported on the job's page and in the log
             job.state = "failed"
             job.trouble = describe_cause(error)
 
-    def _finish(self, job: Job) -> None:
+    def _finish(self, job: Job, key: object) -> None:
         del self._tasks[job.id]
+        del self._active_by_key[key]
         if job.state not in ("done", "failed"):
             job.state = "cancelled"
 
         reason = f": {as_json(job.trouble)}" if job.trouble else ""
         logger.warning("job %s of %s is %s after %d messages%s", job.id, as_json(job.by), job.state, job.done, reason)
         self._on_finished()
+
+    async def _run_order(self, job: Job, order: Order) -> None:
+        refs = await self._run_batch(job, order, None)
+        while refs:
+            refs = await self._run_batch(job, order, refs)
 
     async def _run_batch(self, job: Job, order: Order, allowed_refs: Collection[str] | None) -> Collection[str]:
         """Scan for the oldest messages of an order that fit into memory, and apply the action to them.

@@ -177,7 +177,8 @@ class Page:
 
     def _ask_for_login(self, path: str, request: Request) -> Response:
         if request.method == "POST":
-            return self._render_login(Login(error="You are not logged in, so nothing was done."))
+            form = Login(referring_page(request), error="You are not logged in, so nothing was done.")
+            return self._render_login(form)
         return RedirectResponse(login_url(path, request), 303, HEADERS)
 
     async def _show_login(self, request: Request) -> Response:

@@ -18,10 +18,25 @@ from reliamq.ui.delayed import DelayedList, DelayedParams, list_delayed
 from reliamq.ui.evidence import EvidenceAnswer, EvidenceRequest, EvidenceServer
 from reliamq.ui.failures import FailureGroups, FailureList, PagedFilter, group_failures, list_failures
 from reliamq.ui.filters import Filter
-from reliamq.ui.jobs import Count, Job, JobRunner, Order, count_matches
+from reliamq.ui.jobs import Count, Job, JobRunner, Order, UnknownJob, count_matches
 from reliamq.ui.message import MessageParams, Whereabouts, locate_message
 from reliamq.ui.overview import Overview, OverviewPoller
 from reliamq.ui.params import Params
+from reliamq.ui.reconciliation import (
+    CheckCache,
+    CheckParams,
+    ReconciliationReport,
+    RepairJob,
+    RepairOrder,
+    RepairPreview,
+    ReportParams,
+    ReviewJob,
+    ReviewOrder,
+    build_report,
+    preview_repair,
+    start_repair,
+    start_review,
+)
 from reliamq.ui.redaction import answer_for
 from reliamq.ui.retries import GroupRetryParams, OutboxRetryParams, RetryList, list_group_retries, list_outbox_retries
 from reliamq.ui.sagas import (
@@ -39,6 +54,7 @@ from reliamq.ui.search import History, SearchParams, search_history
 from reliamq.ui.situation import SituationReader, SystemParams
 from reliamq.ui.system.assembly import focus_on
 from reliamq.ui.system.results import SystemView
+from reliamq.ui.tenants import select_tenants
 from reliamq.ui.topics import GroupDetail, GroupParams, TopicDetail, TopicList, TopicParams, TopicViews
 
 __all__ = ["ROUTES", "Endpoints", "JobList", "Route", "Switched"]
@@ -78,10 +94,12 @@ class Endpoints:
         self._scans = ScanCache(app, background)
         self._situation = SituationReader(app.settings, self._poller, background)
         self._evidence = EvidenceServer(app, self._situation)
+        self._checks = CheckCache(app, background)
         self._jobs = JobRunner(app, background, self._invalidate)
 
     def _invalidate(self) -> None:
         self._scans.clear()
+        self._checks.invalidate()
         self._poller.refresh()
 
     async def overview(self, params: Params, user: User) -> Overview:
@@ -171,13 +189,39 @@ class Endpoints:
         self._scans.clear()  # a selected message may have failed after the cached scan
         return count_matches(await self._scans.get_complete(order), order)
 
+    async def reconciliation(self, params: ReportParams, user: User) -> ReconciliationReport:
+        """List the missing, diverged and unknown messages among those that the outbox has sent and kept."""
+        if params.tenant:
+            await select_tenants(self._app, params.tenant)
+
+        overview = await self._poller.overview()
+        check, result = await self._checks.get(params, user, overview)
+        return build_report(check, result, overview.reconciliation, params)
+
+    async def repair_preview(self, params: CheckParams, user: User) -> RepairPreview:
+        """Show what a repair would send, and its warnings."""
+        check, result = await self._checks.get(params, user, await self._poller.overview())
+        return preview_repair(check, result)
+
+    async def repair(self, order: RepairOrder, user: User) -> Job:
+        """Start a job that sends the missing messages of a preview, and verifies that they are handled."""
+        return start_repair(self._app, self._jobs, order, user.name, on_sent=self._checks.invalidate)
+
+    async def review(self, order: ReviewOrder, user: User) -> Job:
+        """Start a job that marks a list of diverged messages as reviewed."""
+        return start_review(self._app, self._jobs, order, user.name)
+
     async def jobs(self, params: Params, user: User) -> JobList:
         """List the jobs."""
-        return JobList(list(self._jobs))
+        return JobList([await self._up_to_date(job) for job in list(self._jobs)])
 
-    async def job(self, params: WhichJob, user: User) -> Job:
-        """Show the progress of a job."""
-        return self._jobs.get(params.id)
+    async def job(self, params: WhichJob, user: User) -> Job | UnknownJob:
+        """Show the progress of a job. A repair has the further fields of `RepairJob`."""
+        job = self._jobs.get(params.id)
+        return await self._up_to_date(job) if isinstance(job, Job) else job
+
+    async def _up_to_date(self, job: Job) -> Job:
+        return job.compared_with(await self._poller.overview()) if isinstance(job, RepairJob) else job
 
     async def cancel(self, params: WhichJob, user: User) -> Job:
         """Cancel a job. Its changes so far are not undone."""
@@ -239,6 +283,10 @@ ROUTES = (
     Route("GET", "/search", Endpoints.search, SearchParams, History),
     Route("GET", "/message", Endpoints.message, MessageParams, Whereabouts),
     Route("POST", "/evidence", Endpoints.evidence, EvidenceRequest, EvidenceAnswer, is_for_services=True),
+    Route("GET", "/reconciliation", Endpoints.reconciliation, ReportParams, ReconciliationReport),
+    Route("GET", "/repair", Endpoints.repair_preview, CheckParams, RepairPreview),
+    Route("POST", "/repair", Endpoints.repair, RepairOrder, RepairJob),
+    Route("POST", "/review", Endpoints.review, ReviewOrder, ReviewJob),
     Route("GET", "/jobs", Endpoints.jobs, Params, JobList),
     Route("POST", "/jobs", Endpoints.order, Order, Count | Job),
     Route("GET", "/job", Endpoints.job, WhichJob, Job),

@@ -26,6 +26,8 @@ from tests.support.docs import reliamq
 pytestmark = pytest.mark.anyio
 DROP = {"action": "drop", "scope": "all", "until": "2100-01-01T00:00:00Z"}
 CHANGES = {"/jobs": DROP, "/cancel": {"id": "1"}, "/pause": {"group": "billing"}, "/resume": {"group": "billing"}}
+REPAIR = {"approval": f"{'0' * 16}-1.", "until": DROP["until"], "is_prepared": True}
+CHANGES |= {"/repair": REPAIR, "/review": {"checksum": "0"}}
 ADA = {"auth": ("ada", PASSWORD)}
 PROXY = UiSettings(user_header="X-User", operators=["ada"], proxies=["10.0.0.0/8"])
 REFUSED = {

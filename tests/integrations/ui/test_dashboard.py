@@ -349,6 +349,8 @@ async def test_every_response_matches_the_valid_openapi_document(shop: Shop, das
     parameters |= {"topic": {"topic": "orders"}, "group": {"topic": "orders", **group}, "search": {"q": "order-1"}}
     parameters |= {"saga": {"saga": "checkout"}, "saga_instance": {"saga": "checkout", "id": "1"}}
     parameters["retries"] = parameters["group"]
+    parameters["repair"] = {"approval": f"{'0' * 16}-1.", "until": "2100-01-01T00:00:00Z", "is_prepared": True}
+    parameters["review"] = {"checksum": "0"}
     parameters["order"] = {"action": "drop", "scope": "all"}
 
     for route in ROUTES:

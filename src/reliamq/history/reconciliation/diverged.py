@@ -18,7 +18,12 @@ from reliamq.history.tracking.spool import IdSet, ReferenceList, Spool
 from reliamq.stores.history_tables import Event
 from reliamq.topics.tenant import id_of_tenant
 
-__all__ = ["DivergedMessages"]
+__all__ = ["LIST_CHANGED", "DivergedMessages"]
+
+LIST_CHANGED = (
+    "nothing was marked, because no list of diverged messages has this checksum: the list has changed, is already "
+    "reviewed, or cannot be read"
+)
 
 
 class DivergedMessages:

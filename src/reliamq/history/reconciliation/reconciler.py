@@ -28,6 +28,7 @@ from reliamq.history.results import GroupState, GroupTotals, Reconciliation
 from reliamq.history.tracking.decision import MARGIN_SECONDS, RECORDED_RETRY, UNLISTED_RETRIES, Verdict
 from reliamq.history.tracking.groups import NO_EVENT
 from reliamq.history.tracking.reader import DATABASE_ERRORS, ServiceReader
+from reliamq.history.tracking.reused_ids import DIVERGED
 from reliamq.history.tracking.sent_rows import SentRow, by_kind, read_outbox_state, read_sent_rows, sendings_of
 from reliamq.history.tracking.spool import ReferenceList, Spool
 from reliamq.history.tracking.tracker import NO_GROUP, Tracker, open_tracker
@@ -65,6 +66,7 @@ class _Counts:
 
     service: str | None
     missing: ReferenceList
+    first_unknown: ReferenceList
     replay: ReplayCommand
     unlisted: UnlistedMessages
     diverged: DivergedMessages
@@ -72,6 +74,15 @@ class _Counts:
     unknown_reasons: dict[str, None] = field(default_factory=dict)
     repaired: int = 0
     records_retries: bool = True
+
+    def list_unknown(self, rows: Sequence[SentRow], verdicts: Sequence[Verdict]) -> None:
+        """Remember the first rows that are unknown, and not diverged."""
+        references = (
+            row.reference
+            for row, verdict in zip(rows, verdicts, strict=True)
+            if verdict.state is GroupState.UNKNOWN and verdict not in DIVERGED
+        )
+        self.first_unknown.extend(islice(references, MAX_LISTED_IDS - len(self.first_unknown)))
 
     def count_as_missing(self, references: ReferenceList, verdict: Verdict) -> None:
         """Change the state of all messages that have a verdict."""
@@ -85,6 +96,8 @@ class _Counts:
 
 class Reconciler:
     """One reconciliation: call `check` for each range, optionally `repair`, and then `result`.
+
+    For an operator, who must see the warnings first, the steps are `examine`, `prepare_repair` and `repair`.
 
     Create it with `open_reconciler`. A relay commits a sent row a moment after its `sent_at`. So a caller that checks
     consecutive ranges must end each one some seconds in the past.
@@ -111,6 +124,7 @@ class Reconciler:
         self._topics_with_rows: set[str] = set()
         self._unchecked: dict[UncheckedGroup, None] = {}
         self._notes: dict[str, None] = {}
+        self._repeat_warnings: dict[str, None] = {}
         self._has_failed = False
         self._checked_rows = 0
         self._since = math.inf
@@ -119,6 +133,12 @@ class Reconciler:
         self._oldest_omitted = math.inf
 
     # --- checking --------------------------------------------------------------------------------------------------
+
+    async def examine(self, since: Moment, until: Moment | None = None, tenant: str | None = None) -> None:
+        """Like `check`, but also add the notes about the range, and about the risks of a repair."""
+        await self.check(since, until, tenant)
+        self.explain_range()
+        await self.note_repeats()
 
     async def check(self, since: Moment, until: Moment | None = None, tenant: str | None = None) -> None:
         """Check the messages that were sent at or after `since`, and before `until` or now.
@@ -220,7 +240,9 @@ class Reconciler:
             replay = ReplayCommand(tenant, topic, "" if self._context.is_external(topic) else group)
             unlisted = UnlistedMessages(self._spool)
             diverged = DivergedMessages(self._spool, *key)
-            self._counts[key] = _Counts(service, ReferenceList(self._spool), replay, unlisted, diverged)
+            missing = ReferenceList(self._spool)
+            first_unknown = ReferenceList(self._spool)
+            self._counts[key] = _Counts(service, missing, first_unknown, replay, unlisted, diverged)
         return key
 
     def _count(self, key: _Key, rows: Sequence[SentRow], verdicts: Sequence[Verdict]) -> None:
@@ -230,6 +252,8 @@ class Reconciler:
 
         reasons = [verdict.detail for verdict in verdicts if verdict.state is GroupState.UNKNOWN]
         counts.unknown_reasons.update(dict.fromkeys(reasons))
+        if reasons:
+            counts.list_unknown(rows, verdicts)
 
         still_open = [(row, verdict) for row, verdict in zip(rows, verdicts, strict=True) if verdict.is_open]
         if still_open:
@@ -264,6 +288,17 @@ class Reconciler:
     def missing(self) -> int:
         """The number of missing messages whose ids the checks have found in all groups."""
         return sum(counts.states[GroupState.MISSING] for counts in self._counts.values())
+
+    @property
+    def repaired(self) -> int:
+        """The number of messages that `repair` has republished so far."""
+        return sum(counts.repaired for counts in self._counts.values())
+
+    async def prepare_repair(self) -> Sequence[str]:
+        """Decide what `repair` sends, and return the notes that warn of a repeated effect. Call it once."""
+        self.presume_losses()
+        await self.note_repeats()
+        return list(self._repeat_warnings)
 
     def presume_losses(self, *, is_loss_known: bool = False) -> None:
         """Count as missing what may also be a retry that the broker cannot list. Call it once, before a repair.
@@ -314,6 +349,7 @@ class Reconciler:
                 groups = {group.name: group for group in await self._tracker.groups(key.tenant, key.topic)}
                 for warning in await describe_repeats(groups[key.group], self.open_since[key.tenant] - outbox.offset):
                     self._note(warning)
+                    self._repeat_warnings[warning] = None
 
         return list(self._notes)[known:]
 
@@ -338,6 +374,7 @@ class Reconciler:
         subject = f"topic '{key.topic}', group '{key.group}'"
 
         def show_progress() -> None:
+            counts.repaired = resender.sent
             self.on_progress(f"{subject}: sent {resender.sent} of {counts.states[GroupState.MISSING]}")
 
         try:
@@ -411,11 +448,26 @@ class Reconciler:
 
     def missing_ids(self, totals: GroupTotals) -> Iterator[str]:
         """Yield the ids of all messages that a group in the result misses, as the outbox has them, in its order."""
-        return self._counts[_Key(totals.tenant, totals.topic, totals.group)].missing.ids()
+        return self._counts_of(totals).missing.ids()
 
     def diverged_ids(self, totals: GroupTotals) -> Iterator[str]:
         """Like `missing_ids`, for the diverged messages."""
-        return self._counts[_Key(totals.tenant, totals.topic, totals.group)].diverged.references.ids()
+        return self._counts_of(totals).diverged.references.ids()
+
+    def unknown_ids(self, totals: GroupTotals) -> Iterator[str]:
+        """Like `missing_ids`, for the first `MAX_LISTED_IDS` messages that the checks found unknown, not diverged."""
+        return self._counts_of(totals).first_unknown.ids()
+
+    def repairable(self, totals: GroupTotals) -> int:
+        """Return how many of a group's missing messages have known ids, so that `repair` sends them."""
+        return len(self._counts_of(totals).missing)
+
+    def review_checksum(self, totals: GroupTotals) -> str:
+        """Return the argument of `mark_reviewed` for a group's diverged messages."""
+        return self._counts_of(totals).diverged.checksum()
+
+    def _counts_of(self, totals: GroupTotals) -> _Counts:
+        return self._counts[_Key(totals.tenant, totals.topic, totals.group)]
 
     def _totals(self, key: _Key) -> GroupTotals:
         counts = self._counts[key]

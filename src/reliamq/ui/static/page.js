@@ -2,6 +2,8 @@
 "use strict";
 
 const FOCUSABLE = "a, button, input, summary";
+const MAX_MISSES = 10;
+let misses = 0;
 
 function schedule() {
   const seconds = document.getElementById("live")?.dataset.every;
@@ -10,20 +12,26 @@ function schedule() {
 
 async function refresh() {
   if (!document.hidden && document.getSelection().isCollapsed) { // replacing the content would clear a text selection
-    const fresh = await fetchLive();
+    const live = document.getElementById("live");
+    const fresh = await fetchLive(live);
     document.getElementById("stale").hidden = Boolean(fresh);
-    if (fresh && !pressed) replace(document.getElementById("live"), fresh);
+    if (fresh && fresh !== live && !pressed) replace(live, fresh);
   }
   schedule();
 }
 
-async function fetchLive() {
+async function fetchLive(live) {
   try {
-    const url = new URL(location.href);
+    const url = new URL(live.dataset.url ?? "", location.href);
     url.username = ""; // fetch rejects a URL with credentials
     url.password = "";
     const response = await fetch(url, {headers: {accept: "text/html"}, signal: AbortSignal.timeout(20000)});
     if (response.redirected) location.reload(); // the session has ended, so show the login form
+
+    // Behind a load balancer, only some requests reach the process that has a job
+    misses = response.status === 404 ? misses + 1 : 0;
+    if (misses > 0 && misses < MAX_MISSES) return live;
+
     return new DOMParser().parseFromString(await response.text(), "text/html").getElementById("live");
   } catch {
     return null; // the caller marks the page as stale
