@@ -168,6 +168,13 @@ class Overview:
     losses: list[DataLoss] = field(default_factory=list)
     troubled_services: list[str] = field(default_factory=list)
 
+    @property
+    def all_findings(self) -> list[Finding]:
+        """The findings of the deployment and the audit, worst first. The deployment's are newer, and take priority."""
+        names = {(finding.subject, finding.setting) for finding in self.deployment}
+        audited = [finding for finding in self.findings or () if (finding.subject, finding.setting) not in names]
+        return sorted([*self.deployment, *audited], key=lambda finding: list(Severity).index(finding.severity))
+
 
 class OverviewPoller:
     """Keeps the latest result of each source. An error replaces it, because a stale value hides a growing backlog."""

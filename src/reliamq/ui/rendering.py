@@ -15,6 +15,7 @@ from reliamq.ui.charts import build_chart
 from reliamq.ui.formats import (
     abbreviate,
     exact_time,
+    format_count,
     format_duration,
     format_latency,
     format_number,
@@ -57,6 +58,7 @@ def _environment() -> Environment:
     environment.filters |= {
         "lines": _multiline,
         "number": format_number,
+        "counted": format_count,
         "abbreviate": abbreviate,
         "rate": format_rate,
         "duration": format_duration,

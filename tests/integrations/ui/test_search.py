@@ -115,7 +115,8 @@ def test_a_timeline_has_the_publishers_steps_and_then_those_of_the_groups_by_tim
 @pytest.mark.parametrize(
     ("age_hours", "missing", "fields", "verdict"),
     [
-        (0, 0, {}, "nothing is missing"),
+        (0, 0, {}, "none of them is missing"),
+        (0, 0, {"unknown": 2, "diverged": 2}, "needs review"),
         (0, 0, {"unknown": 2}, "partly unknown"),
         (0, 0, {"is_complete": False}, "partly checked"),
         (0, 0, {"topics": []}, "nothing to check"),
