@@ -7,9 +7,11 @@ in the database, so that the relays of one outbox share it, and other services o
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncIterator, Collection, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
+from math import inf
 
 import anyio
 from sqlalchemy.ext.asyncio import AsyncEngine
@@ -58,6 +60,9 @@ class RelayCheckpoints:
         self._monitors: list[CheckpointMonitor] = []
         self._active_outboxes: dict[str | None, None] = {}  # the longest waiting first
         self._failures = DetectorFailures()
+        self._unvisited: list[str | None] = []
+        self._listed_at = -inf
+        self._visit_failures = DetectorFailures(tolerated=2)  # a new tenant may not have its tables yet
 
     def record(self, messages: Sequence[Message]) -> None:
         """Note that the relay has sent a batch, all of which comes from one outbox."""
@@ -88,7 +93,7 @@ class RelayCheckpoints:
                 )
 
             outboxes = OutboxCheckpoints(partial(checkpoints_in, databases), main, self._reporters)
-            advancing = poll(partial(self._advance, outboxes), BUSY_INTERVAL_SECONDS)
+            advancing = poll(partial(self._run_round, outboxes), BUSY_INTERVAL_SECONDS)
             async with background_tasks(advancing, name="reliamq outbox checkpoints"):
                 yield
 
@@ -120,6 +125,28 @@ class RelayCheckpoints:
             except Exception as error:
                 self._failures.add(_action(None), error)
                 await asyncio.sleep(IDLE_WRITE_SECONDS if database.is_permanent(error) else delay.longer())
+
+    async def _run_round(self, outboxes: OutboxCheckpoints) -> None:
+        await self._advance(outboxes)
+        if self._databases.has_tenants:
+            await self._visit_next_tenant(outboxes)
+
+    async def _visit_next_tenant(self, outboxes: OutboxCheckpoints) -> None:
+        """Advance all tenants in turn, because a database can lose effects although its outbox sends nothing."""
+        action = "list the tenants"
+        try:
+            if not self._unvisited and time.monotonic() >= self._listed_at + IDLE_WRITE_SECONDS:
+                self._listed_at = time.monotonic()
+                self._unvisited = list(await self._databases.tenant_names())
+                self._visit_failures.discard(action)
+
+            if self._unvisited:
+                tenant = self._unvisited.pop()
+                action = _action(tenant)
+                await outboxes.advance(tenant)
+                self._visit_failures.discard(action)
+        except Exception as error:  # the next turn tries again
+            self._visit_failures.add(action, error)
 
     async def _advance(self, outboxes: OutboxCheckpoints) -> None:
         if any(monitor.is_working for monitor in self._monitors):

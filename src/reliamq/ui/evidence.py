@@ -11,6 +11,7 @@ from starlette.exceptions import HTTPException
 from reliamq.app import Internals, Reliamq, databases_of
 from reliamq.database.restores import RestoreInProgress
 from reliamq.history.lookup.dashboard import answer_search
+from reliamq.history.reconciliation.losses import read_last_loss
 from reliamq.history.storage.remote.protocol import (
     MAX_REQUEST_BYTES,
     MAX_ROWS,
@@ -74,8 +75,10 @@ class EvidenceServer:
         async with databases_of(self._app) as databases:
             source = Source(None, tenant, await databases.engine(tenant), databases.settings.tables)
             store = SqlStore(source)
-            result = await self._read(source, store, query)
-        return EvidenceAnswer(query.kind, sorted(store.missing_tables), **{query.kind: result})
+            fields: dict[str, Any] = {query.kind: await self._read(source, store, query)}
+            if isinstance(query, PlainQuery) and query.with_losses:
+                fields["last_loss_at"] = await read_last_loss(databases, tenant)
+        return EvidenceAnswer(query.kind, sorted(store.missing_tables), **fields)
 
     async def _read(self, source: Source, store: SqlStore, query: Query) -> Any:
         match query:

@@ -27,11 +27,10 @@ async def test_an_incomplete_round_that_changes_nothing_keeps_the_rows(request, 
             await connection.run_sync(history_tables(DEFAULT_TABLES).metadata.create_all)
 
         rows = ReconciliationRows(engine, DEFAULT_TABLES)
-        await rows.write("{}", STATUS, TOPICS, renews_status=True)
-        checked_at, _ = await rows.read_status()
-        await rows.write("{}", STATUS, TOPICS, renews_status=False)
+        await rows.write("{}", "{}", STATUS, TOPICS, checked_at=2.0)
+        await rows.write("{}", "{}", STATUS, TOPICS, checked_at=None)
 
-        assert await rows.read_status() == (checked_at, STATUS)
+        assert await rows.read_status() == (2.0, STATUS)
         assert await rows.read_observations() == TOPICS
 
     query = "SELECT state FROM reliamq_history_progress WHERE name = 'reconciliation/topic/orders'"

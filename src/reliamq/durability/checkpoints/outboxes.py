@@ -1,7 +1,8 @@
 """Checkpoints for the outboxes that have none on a broker: those of tenants, and of relays without the permission.
 
 A relay reserves a checkpoint in an outbox's database after it has sent from it, and remembers the value. For a tenant,
-it also keeps a copy in the main database, which outlives the process. A broker would need a queue for each tenant.
+it also does so periodically, and keeps a copy in the main database, which outlives the process. A broker would need a
+queue for each tenant.
 """
 
 from __future__ import annotations

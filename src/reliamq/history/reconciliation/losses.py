@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
@@ -12,15 +12,16 @@ from typing import Literal
 
 from sqlalchemy.ext.asyncio import AsyncEngine
 
-from reliamq.history.storage.sources import RemoteSource, Source, lacks_file
+from reliamq.history.storage.sources import lacks_file
 from reliamq.history.tracking.reader import DATABASE_ERRORS
+from reliamq.history.tracking.tracker import Tracker
 from reliamq.runtime.errors import summarize_error
 from reliamq.settings import TableSettings
 from reliamq.stores import Databases
 from reliamq.stores.history_access import unless_unusable
 from reliamq.stores.lock_table.checkpoints import DatabaseCheckpoints
 
-__all__ = ["NoticedLoss", "last_loss_in", "read_losses"]
+__all__ = ["NoticedLoss", "last_loss_in", "read_last_loss", "read_losses"]
 
 logger = logging.getLogger("reliamq.history")
 
@@ -58,6 +59,16 @@ async def read_losses(databases: Databases) -> Sequence[NoticedLoss]:
     return sorted(losses, key=lambda loss: loss.noticed_at, reverse=True)
 
 
+async def read_last_loss(databases: Databases, tenant: str | None) -> float | None:
+    """Return the Unix time of the latest loss that concerns one inbox of the application, or None."""
+    engines = [await databases.engine(tenant)]
+    if tenant is not None and databases.settings.database is not None:  # it has the losses of brokers
+        engines.append(await databases.main_engine("a checkpoint"))
+
+    times = [at for engine in engines for at in (await _read_times(databases.settings.tables, engine)).values()]
+    return max(times, default=None)
+
+
 async def _read_times(tables: TableSettings, engine: AsyncEngine) -> Mapping[Literal["database", "broker"], float]:
     if not lacks_file(engine.url):
         with unless_unusable():
@@ -65,21 +76,19 @@ async def _read_times(tables: TableSettings, engine: AsyncEngine) -> Mapping[Lit
     return {}
 
 
-async def last_loss_in(sources: Iterable[Source | RemoteSource]) -> float:
-    """Return the Unix time of the latest recorded loss: -inf if there is none, and inf if a database is down.
+async def last_loss_in(tracker: Tracker, tenant: str | None) -> float:
+    """Return the Unix time of the latest loss that a readable service has noticed: -inf if none, inf after an error.
 
-    A dashboard does not offer these records, and the user for another service's database may not be allowed to read
-    them. Neither counts as a loss.
+    A dashboard of version 0.3 does not offer these records, and the user for another service's database may not be
+    allowed to read them. Neither counts as a loss.
     """
-    latest = -inf
-    for source in sources:
-        if not isinstance(source, Source):
-            continue
+    try:
+        readers = [reader for reader in await tracker.loss_readers(tenant) if reader.problem is None]
+        times = [await reader.last_loss_at() for reader in readers]
+    except DATABASE_ERRORS as error:
+        logger.warning("cannot read whether a loss was noticed: %s", summarize_error(error))
+        return inf
 
-        try:
-            with unless_unusable():
-                latest = max(latest, await DatabaseCheckpoints(source.engine, source.tables).last_noticed_at())
-        except DATABASE_ERRORS as error:
-            logger.warning("cannot read whether a loss was noticed: %s", summarize_error(error))
-            return inf
-    return latest
+    if any(reader.problem is not None for reader in readers):
+        return inf
+    return max(filter(None, times), default=-inf)

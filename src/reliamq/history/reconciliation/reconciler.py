@@ -412,10 +412,7 @@ class Reconciler:
                 oldest[key.tenant] = counts.replay.first_sent_at
 
         for tenant, sent_at in oldest.items():
-            sources = [reader.source for reader in await self._tracker.readers(tenant) if reader.problem is None]
-            if tenant is not None and self._context.settings.database is not None:
-                sources.append(await self._tracker.sources.main())  # it has the checkpoints of the brokers
-            if sent_at < await last_loss_in(sources):
+            if sent_at < await last_loss_in(self._tracker, tenant):
                 return True
         return False
 
@@ -501,6 +498,11 @@ class Reconciler:
     def unlisted(self) -> int:
         """How many of the unknown messages may just be in a backlog that the broker cannot list, which is normal."""
         return sum(counts.unlisted.count - self._lost_without_ids(key) for key, counts in self._counts.items())
+
+    def unlisted_in(self, totals: GroupTotals) -> int:
+        """Like `unlisted`, for one group in the result."""
+        key = _Key(totals.tenant, totals.topic, totals.group)
+        return self._counts[key].unlisted.count - self._lost_without_ids(key)
 
     def _lost_without_ids(self, key: _Key) -> int:
         return self._counts[key].unlisted.lost(self._tracker.observer.max_unlisted(key.topic, key.group))

@@ -9,7 +9,8 @@ from functools import partial
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.brokers.groups import UncheckedGroup
-from reliamq.history.results import ReconciliationStatus
+from reliamq.history.reconciliation.continuous.affected import sum_of
+from reliamq.history.results import AffectedGroup, ReconciliationStatus
 from reliamq.monitoring import DatabaseGauges, Gauge
 from reliamq.settings import TableSettings
 from reliamq.stores import Databases
@@ -57,6 +58,7 @@ async def _read_one(tables: TableSettings, engine: AsyncEngine) -> Reconciliatio
         is_complete=status.is_complete,
         topics=tuple(status.topics),
         unchecked=tuple(UncheckedGroup(**entry) for entry in status.unchecked),
+        affected=tuple(AffectedGroup(**entry) for entry in status.affected),
     )
 
 
@@ -71,6 +73,7 @@ def _combine(statuses: Collection[ReconciliationStatus], *, is_complete: bool) -
         is_complete=is_complete and all(status.is_complete for status in statuses),
         topics=tuple(sorted({topic for status in statuses for topic in status.topics})),
         unchecked=tuple(dict.fromkeys(entry for status in statuses for entry in status.unchecked)),
+        affected=sum_of(group for status in statuses for group in status.affected),
     )
 
 

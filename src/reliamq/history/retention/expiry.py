@@ -16,6 +16,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.history.context import HistoryContext
 from reliamq.history.retention.holds import Hold, HoldFinder, Need
+from reliamq.history.storage.store import RESTART_SECONDS
 from reliamq.history.tracking.observation import BACKGROUND_SCAN_SECONDS
 from reliamq.history.tracking.sent_rows import SentRow, read_sent_rows
 from reliamq.history.tracking.spool import Spool
@@ -62,6 +63,7 @@ class _Expiry:
         self._context = context
         self._keep = context.settings.outbox.keep
         self._doubtful_since: dict[str, float] = {}  # by subject, on the monotonic clock
+        self._unavailable_since: dict[str, float] = {}  # by service, on the monotonic clock
         self._throttle = LogThrottle(WARNING_INTERVAL_SECONDS)
         self.interval = min(
             max(self._keep.total_seconds() / PASSES_PER_KEEP, MIN_INTERVAL_SECONDS), MAX_INTERVAL_SECONDS
@@ -82,8 +84,9 @@ class _Expiry:
                     except Exception as error:  # one tenant's failure must not affect the others
                         run.record_error(error, tenant)
 
+        restarts = self._find_restarts(tracker, started_at)
         for hold, count in totals.reasons.items():
-            if count and hold.need is not Need.AFTER_RESTORE:
+            if count and hold.need is not Need.AFTER_RESTORE and not hold.reason.endswith(restarts):
                 text = f"{hold.subject}: {count} sent rows are held beyond outbox.keep, and take disk space"
                 self._warn(f"{text}, because their messages {hold.reason}", key=hold)
 
@@ -92,6 +95,12 @@ class _Expiry:
 
         repeated_seconds = (time.monotonic() - started_at) * totals.held / max(totals.checked, PAGE)
         return max(self.interval, PAUSE_FACTOR * max(repeated_seconds, tracker.observer.scanned_seconds))
+
+    def _find_restarts(self, tracker: Tracker, now: float) -> tuple[str, ...]:
+        """Return the problems of the services that may just be restarting."""
+        problems = {reader.name: str(reader.problem) for reader in tracker.other_readers if reader.is_unavailable}
+        self._unavailable_since = {name: self._unavailable_since.get(name, now) for name in problems}
+        return tuple(problems[name] for name, since in self._unavailable_since.items() if now - since < RESTART_SECONDS)
 
     def _warn(self, text: str, *, key: Hold | None = None) -> None:
         if self._throttle.admit(key or text):

@@ -22,7 +22,20 @@ from reliamq.stores import Databases
 if TYPE_CHECKING:  # it needs httpx, which is optional
     from reliamq.history.storage.remote.client import ServiceClient
 
-__all__ = ["RemoteSource", "Source", "Sources", "lacks_file", "open_sources", "prepared_source", "require_file"]
+__all__ = [
+    "MissingFile",
+    "RemoteSource",
+    "Source",
+    "Sources",
+    "lacks_file",
+    "open_sources",
+    "prepared_source",
+    "require_file",
+]
+
+
+class MissingFile(ConfigurationError):
+    """The file of a SQLite database does not exist."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,9 +149,9 @@ class Sources:
 
 
 def require_file(url: URL) -> None:
-    """Raise ConfigurationError if a URL names a SQLite file that does not exist, because connecting would create it."""
+    """Raise MissingFile if a URL names a SQLite file that does not exist, because connecting would create it."""
     if lacks_file(url):
-        raise ConfigurationError(f"{shown(url)}: there is no such file; start the service once, or correct the path")
+        raise MissingFile(f"{shown(url)}: there is no such file; start the service once, or correct the path")
 
 
 def lacks_file(url: URL) -> bool:
@@ -156,7 +169,8 @@ def _failing_engine(service: str, error: ConfigurationError) -> AsyncEngine:
     """Return an engine that reports `error` instead of connecting. It holds no resources."""
 
     async def refuse() -> NoReturn:
-        raise ConfigurationError(str(error)) from error
+        kind = MissingFile if isinstance(error, MissingFile) else ConfigurationError
+        raise kind(str(error)) from error
 
     return create_async_engine(
         URL.create("sqlite+aiosqlite", database=service), async_creator=refuse, poolclass=NullPool

@@ -17,7 +17,9 @@ from reliamq.idempotency.tables import lease, placed, processed
 from reliamq.outbox.table import outbox_tables
 from reliamq.stores.group_table.rows import StoredGroup
 from reliamq.stores.group_table.store import GroupTable
+from reliamq.stores.history_access import unless_unusable
 from reliamq.stores.history_tables import Evidence, history_tables
+from reliamq.stores.lock_table.checkpoints import DatabaseCheckpoints
 from reliamq.stores.progress_table.notices import Notice, NoticeRows
 
 __all__ = ["SqlStore"]
@@ -31,6 +33,7 @@ class SqlStore:
         self._engine = source.reading
         self._groups = GroupTable(source.engine, source.tables)
         self._notices = NoticeRows(source.engine, source.tables)
+        self._checkpoints = DatabaseCheckpoints(source.engine, source.tables)
         self._sent = outbox_tables(source.tables).sent
         self._history = history_tables(source.tables)
         self._tables = {Evidence.INBOX: placed(processed, source.tables), Evidence.LEASE: placed(lease, source.tables)}
@@ -38,6 +41,11 @@ class SqlStore:
     async def now(self) -> float:
         [(now,)] = await self._read(select(now_seconds()))
         return float(now)
+
+    async def last_loss_at(self) -> float | None:
+        with unless_unusable():  # the user for another service's database may not be allowed to read the lock table
+            return max((await self._checkpoints.noticed_losses()).values(), default=None)
+        return None
 
     async def groups(self) -> Sequence[StoredGroup]:
         rows = await self._groups.export(self._sent, *self._tables.values())

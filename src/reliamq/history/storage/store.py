@@ -10,11 +10,23 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
+from reliamq.spi import ReliamqError
 from reliamq.stores.group_table.rows import StoredGroup
 from reliamq.stores.history_tables import Evidence, UnixTime
 from reliamq.stores.progress_table.notices import Notice
 
-__all__ = ["RecordStore", "StoredEvent"]
+__all__ = ["RESTART_SECONDS", "RecordStore", "ServiceError", "ServiceUnavailable", "StoredEvent"]
+
+RESTART_SECONDS = 120.0
+"""For this long, background checks take an unavailable dashboard for a restart, and do not report it."""
+
+
+class ServiceError(ReliamqError):
+    """A service has not answered a query. The message names the fix."""
+
+
+class ServiceUnavailable(ServiceError):
+    """A dashboard has failed as it does during a restart: there is no connection, no response, or a gateway error."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,6 +55,9 @@ class RecordStore(Protocol):
 
     async def now(self) -> float:
         """Return the time of the database."""
+
+    async def last_loss_at(self) -> float | None:
+        """Return when a loss of the database or a broker was last noticed. None if never, or if that is not offered."""
 
     async def groups(self) -> Sequence[StoredGroup]:
         """Return the groups and their handlers."""

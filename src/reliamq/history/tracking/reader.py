@@ -14,9 +14,9 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from reliamq.database.restores import RestoreInProgress
 from reliamq.history.results import FailedAttempt, GroupState
-from reliamq.history.storage.sources import RemoteSource, Source
+from reliamq.history.storage.sources import MissingFile, RemoteSource, Source
 from reliamq.history.storage.sql_store import SqlStore
-from reliamq.history.storage.store import RecordStore, StoredEvent
+from reliamq.history.storage.store import RecordStore, ServiceUnavailable, StoredEvent
 from reliamq.history.tracking.decision import MessageEvents, Verdict
 from reliamq.runtime.errors import summarize_error
 from reliamq.spi import ReliamqError
@@ -59,6 +59,7 @@ class ServiceReader:
         groups: The recorded groups, with local times.
         problem: Why the database cannot be read, or None.
         is_restoring: Whether the problem is an unfinished restore.
+        is_unavailable: Whether the problem is one that a restart of the service's dashboard causes.
         on_processed: Called with each result of `processed` that is not empty.
     """
 
@@ -68,13 +69,20 @@ class ServiceReader:
         self.groups = RecordedGroups()
         self.problem: str | None = None
         self.is_restoring = False
+        self.is_unavailable = False
         self.on_processed: Callable[[Inbox, Mapping[str, float]], None] | None = None
         self._store = _store_of(source)
+        self._lacks_file = False
 
     @property
     def missing_tables(self) -> set[str]:
         """The tables that turned out not to exist."""
         return self._store.missing_tables
+
+    @property
+    def is_unprepared(self) -> bool:
+        """Whether the database lacks its file or a table, as it does before the service's first start."""
+        return self._lacks_file or bool(self.missing_tables)
 
     @property
     def name(self) -> str:
@@ -84,9 +92,13 @@ class ServiceReader:
 
     async def load(self) -> None:
         """Read the clock and the groups."""
-        self.offset = await self._read(self._measure_offset, 0.0)
+        await self.read_clock()
         stored: Sequence[StoredGroup] = await self._read(self._store.groups, ())
         self.groups = RecordedGroups(stored, self.offset)
+
+    async def read_clock(self) -> None:
+        """Set `offset`."""
+        self.offset = await self._read(self._measure_offset, 0.0)
 
     async def _measure_offset(self) -> float:
         offsets = [await self._store.now() - time.monotonic() for _ in range(CLOCK_SAMPLES)]
@@ -120,6 +132,10 @@ class ServiceReader:
         records: Sequence[StoredEvent] = await self._read(lambda: self._store.events(topic, group, ids), ())
         return [EventRow._make((*astuple(record), self.offset)) for record in records]
 
+    async def last_loss_at(self) -> float | None:
+        """Return when the service last noticed a loss, by the database's clock, or None."""
+        return await self._read(self._store.last_loss_at, None)
+
     async def notices(self, prefix: str) -> Sequence[Notice]:
         """Return the newest notices with this prefix. Their times are the database's."""
         return await self._read(lambda: self._store.notices(prefix), None) or ()
@@ -135,6 +151,8 @@ class ServiceReader:
                 return await read()
         except DATABASE_ERRORS as error:
             self.is_restoring = isinstance(error, RestoreInProgress)
+            self.is_unavailable = isinstance(error, ServiceUnavailable)
+            self._lacks_file = isinstance(error, MissingFile)
             self.problem = self._describe(summarize_error(error))
             return nothing
 

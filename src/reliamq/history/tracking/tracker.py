@@ -134,11 +134,13 @@ class Tracker:
     Attributes:
         sources: The databases.
         observer: Reads the broker.
+        created_at: The local time before its first read.
     """
 
     def __init__(self, context: HistoryContext, sources: Sources, observer: Observer) -> None:
         self.sources = sources
         self.observer = observer
+        self.created_at = time.monotonic()
         self._context = context
         self._readers: dict[tuple[str | None, str | None], ServiceReader] = {}  # by service and tenant
         self._readers_by_tenant: dict[str | None, Sequence[ServiceReader]] = {}
@@ -146,13 +148,18 @@ class Tracker:
         self._listings: dict[str, GroupListing] = {}
         self._deploys: dict[str | None, Deploys] = {}  # by tenant
         self._expectations: dict[tuple[Group, Kind], Expectation] = {}
-        self._shared_leases: ServiceReader | None = None
+        self._main: ServiceReader | None = None
 
     @property
     def problems(self) -> Sequence[str]:
         """The servers that could not be read so far."""
         databases = [reader.problem for reader in self._readers.values() if reader.problem is not None]
         return [*databases, *self.observer.problems]
+
+    @property
+    def other_readers(self) -> Sequence[ServiceReader]:
+        """The databases of other services that were requested so far."""
+        return [reader for reader in self._readers.values() if reader.source.service is not None]
 
     @property
     def gaps(self) -> Sequence[str]:
@@ -205,6 +212,17 @@ class Tracker:
             sources = [*own, *await self.sources.others(tenant)]
             self._readers_by_tenant[tenant] = [await self._reader_of(source) for source in sources]
         return self._readers_by_tenant[tenant]
+
+    async def loss_readers(self, tenant: str | None) -> Sequence[ServiceReader]:
+        """Return `readers`, and for a tenant also the main database, in which the losses of brokers are recorded."""
+        readers = await self.readers(tenant)
+        if tenant is None or self._context.settings.database is None:
+            return readers
+
+        main = await self._main_reader()
+        if not main.offset:
+            await main.read_clock()
+        return [*readers, main]
 
     async def _reader_of(self, source: Source | RemoteSource) -> ServiceReader:
         key = (source.service, source.tenant)
@@ -271,9 +289,12 @@ class Tracker:
         if reader.source.service is not None or reader.source.tenant is None or settings.database is None:
             return reader
 
-        if self._shared_leases is None:  # the application's tenants share the leases in its main database
-            self._shared_leases = ServiceReader(await self.sources.main())
-        return self._shared_leases
+        return await self._main_reader()  # the application's tenants share the leases in its main database
+
+    async def _main_reader(self) -> ServiceReader:
+        if self._main is None:
+            self._main = ServiceReader(await self.sources.main())
+        return self._main
 
     # --- verdicts --------------------------------------------------------------------------------------------------
 

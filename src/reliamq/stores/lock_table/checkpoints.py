@@ -8,7 +8,6 @@ import secrets
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import lru_cache, partial
 from hashlib import sha256
-from math import inf
 from typing import Literal, TypeVar
 
 from sqlalchemy import case, select, update
@@ -106,10 +105,6 @@ class DatabaseCheckpoints(LockTable):
     async def record_broker_loss(self) -> None:
         """Record that a loss of a broker was noticed now."""
         await self._write(partial(self._record_now, LAST_BROKER_LOSS, 0.0))
-
-    async def last_noticed_at(self) -> float:
-        """Return the Unix time at which a loss of the database or a broker was last noticed, or -inf."""
-        return max((await self.noticed_losses()).values(), default=-inf)
 
     async def noticed_losses(self) -> Mapping[Literal["database", "broker"], float]:
         """Return the Unix time at which a loss was last noticed, for each kind of server that has had one."""

@@ -5,6 +5,7 @@
 | Module | `name` | `state` |
 | --- | --- | --- |
 | `reconciliation` | `reconciliation/progress` | how far continuous reconciliation has come |
+| | `reconciliation/details` | its counts by group, the losses that it has seen, and the unavailable services |
 | | `reconciliation/status` | its result; an incomplete round does not renew `checked_at` |
 | | `reconciliation/topic/TOPIC` | when it has observed each group and handler |
 | `notices` | `notice/repeats/derives-ids` | that the application derives the ids of follow-up messages |

@@ -28,10 +28,9 @@ class ProgressTable(HistoryTable):
     async def _insert(self, connection: AsyncConnection, name: str, state: str) -> None:
         await connection.execute(insert(self._tables.progress).values(name=name, state=state, checked_at=now_seconds()))
 
-    async def _put(self, connection: AsyncConnection, name: str, state: str, *, renews_time: bool = True) -> None:
+    async def _put(self, connection: AsyncConnection, name: str, state: str) -> None:
         table = self._tables.progress
-        checked_at = now_seconds() if renews_time else table.c.checked_at
-        change = update(table).filter_by(name=name).values(state=state, checked_at=checked_at)
+        change = update(table).filter_by(name=name).values(state=state, checked_at=now_seconds())
         if not (await connection.execute(change)).rowcount:
             await self._insert(connection, name, state)
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any, Generic, TypeVar
 
-from sqlalchemy import select
+from sqlalchemy import insert, select, update
 from sqlalchemy.ext.asyncio import AsyncConnection
 
 from reliamq.database import now_seconds
@@ -18,6 +18,7 @@ from reliamq.stores.progress_table.access import ProgressTable
 __all__ = ["ObservedGroup", "ObservedTopic", "ReconciliationRows", "StoredProgress", "StoredStatus"]
 
 PROGRESS_ROW = "reconciliation/progress"
+DETAILS_ROW = "reconciliation/details"
 STATUS_ROW = "reconciliation/status"
 TOPIC_PREFIX = "reconciliation/topic/"
 TOPICS_PER_STATEMENT = 100
@@ -51,6 +52,7 @@ class StoredStatus:
     topics: Sequence[str]
     unchecked: Sequence[Mapping[str, Any]]
     diverged: int = 0
+    affected: Sequence[Mapping[str, Any]] = field(default_factory=list)
 
 
 @dataclass(slots=True)
@@ -86,13 +88,19 @@ class ObservedTopic:
 class ReconciliationRows(ProgressTable):
     """The state of continuous reconciliation next to one outbox."""
 
-    async def read_progress(self, parse: Callable[[str], T | None]) -> StoredProgress[T]:
-        """Return the progress, whose format belongs to the caller. Raises RestoreInProgress."""
-        async with self._reading(self._tables.progress) as connection:
-            row = await self._get(connection, PROGRESS_ROW)
+    async def read_progress(self, parse: Callable[[str, str | None], T | None]) -> StoredProgress[T]:
+        """Return the progress with its details, whose formats belong to the caller. Raises RestoreInProgress."""
+        table = self._tables.progress
+        query = select(table).where(table.c.name.in_([PROGRESS_ROW, DETAILS_ROW]))
+        async with self._reading(table) as connection:
+            rows = {row.name: row for row in await connection.execute(query)}
             now = float(await connection.scalar(select(now_seconds())) or 0.0)
 
-        return StoredProgress(now) if row is None else StoredProgress(now, row.checked_at, parse(row.state))
+        if (row := rows.get(PROGRESS_ROW)) is None:
+            return StoredProgress(now)
+
+        details = rows[DETAILS_ROW].state if DETAILS_ROW in rows else None
+        return StoredProgress(now, row.checked_at, parse(row.state, details))
 
     async def read_status(self) -> tuple[float, StoredStatus] | None:
         """Return the time of the last complete round and the latest result, or None without one or the table."""
@@ -111,18 +119,32 @@ class ReconciliationRows(ProgressTable):
         return {}
 
     async def write(
-        self, progress: str, status: StoredStatus, topics: Mapping[str, ObservedTopic], *, renews_status: bool
+        self,
+        progress: str,
+        details: str,
+        status: StoredStatus | None,
+        topics: Mapping[str, ObservedTopic],
+        *,
+        checked_at: float | None,
     ) -> None:
-        """Store a round, unless its sent rows are being restored. `renews_status` updates the time of the status."""
+        """Store a round, unless its sent rows are being restored. None keeps the last status, or its time."""
 
         async def put_all(connection: AsyncConnection) -> None:
-            await self._put(connection, PROGRESS_ROW, progress)
-            await self._put(connection, STATUS_ROW, json.dumps(asdict(status)), renews_time=renews_status)
+            await self._put_many(connection, {PROGRESS_ROW: progress, DETAILS_ROW: details})
+            if status is not None:
+                await self._put_status(connection, json.dumps(asdict(status)), checked_at)
+
             states = [(TOPIC_PREFIX + name, _encode_topic(topic)) for name, topic in topics.items()]
             for start in range(0, len(states), TOPICS_PER_STATEMENT):
                 await self._put_many(connection, dict(states[start : start + TOPICS_PER_STATEMENT]))
 
         await self._write(put_all, outbox_tables(self._settings).sent)
+
+    async def _put_status(self, connection: AsyncConnection, state: str, checked_at: float | None) -> None:
+        table = self._tables.progress
+        values = {"state": state} if checked_at is None else {"state": state, "checked_at": checked_at}
+        if not (await connection.execute(update(table).filter_by(name=STATUS_ROW).values(values))).rowcount:
+            await connection.execute(insert(table).values({"name": STATUS_ROW, "checked_at": now_seconds(), **values}))
 
 
 def _decode_status(text: str) -> StoredStatus:
@@ -136,6 +158,7 @@ def _decode_status(text: str) -> StoredStatus:
         topics=state.get("topics", ()),
         unchecked=state.get("unchecked", ()),
         diverged=state.get("diverged", 0),
+        affected=state.get("affected", []),
     )
 
 

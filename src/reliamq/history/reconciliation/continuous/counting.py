@@ -9,9 +9,10 @@ import time
 from dataclasses import replace
 from datetime import UTC, datetime
 
+from reliamq.history.reconciliation.continuous.affected import difference_of, sum_of
 from reliamq.history.reconciliation.continuous.progress import ReconciliationProgress
 from reliamq.history.reconciliation.reconciler import Reconciler
-from reliamq.history.results import Reconciliation
+from reliamq.history.results import AffectedGroup, Reconciliation
 from reliamq.history.tracking.observation import Observer
 
 __all__ = ["count_unlisted_losses"]
@@ -39,5 +40,12 @@ async def count_unlisted_losses(
     if further <= 0:
         return None
 
-    progress.update(segments[0], replace(segments[0], missing=segments[0].missing + further))
+    counted = [AffectedGroup(totals.topic, totals.group, totals.service, totals.missing) for totals in result.groups]
+    groups = difference_of(counted, progress.affected)
+    if sum(group.missing for group in groups) > further:  # some are in the totals already, and it is unknown which
+        groups = ()
+
+    oldest = segments[0]
+    affected = sum_of([*oldest.affected, *groups])
+    progress.update(oldest, replace(oldest, missing=oldest.missing + further, affected=affected))
     return result

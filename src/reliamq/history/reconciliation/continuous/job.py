@@ -11,10 +11,12 @@ from functools import partial
 from reliamq.brokers.groups import describe_unchecked
 from reliamq.history.context import HistoryContext
 from reliamq.history.reconciliation.continuous.coverage import observe_groups
+from reliamq.history.reconciliation.continuous.restarts import Restarts
 from reliamq.history.reconciliation.continuous.rounds import Round
-from reliamq.history.reconciliation.continuous.storage import Stored, load_progress, store_progress
+from reliamq.history.reconciliation.continuous.storage import Stored, load_progress, status_of, store_progress
 from reliamq.history.reconciliation.continuous.unknown_log import UnknownLog
 from reliamq.history.reconciliation.reconciler import Reconciler
+from reliamq.history.storage.sources import Source
 from reliamq.history.tracking.observation import BACKGROUND_SCAN_SECONDS
 from reliamq.history.tracking.spool import Spool
 from reliamq.history.tracking.tracker import Tracker, open_tracker
@@ -61,14 +63,15 @@ class _Rounds:
                 create_reconciler = partial(Reconciler, self._context, tracker, spool, skips_external=True)
                 tenants = await tracker.sources.tenants()
                 self._interval = self._interval_for(len(tenants))
+                has_new_status = False
                 for tenant in tenants:
                     run.record_progress()
                     try:
-                        await self._check(tenant, tracker, create_reconciler)
+                        has_new_status |= await self._check(tenant, tracker, create_reconciler)
                     except Exception as error:  # one tenant's failure must not affect the others
                         run.record_error(_with_remedy(error), tenant)
 
-                if tracker.gaps:
+                if tracker.gaps and (has_new_status or run.errors):
                     self._outage_log.warning("reconciliation is incomplete: %s", "; ".join(tracker.gaps))
 
         pause = min(PAUSE_FACTOR * tracker.observer.scanned_seconds, MAX_PAUSE_SECONDS)
@@ -80,10 +83,11 @@ class _Rounds:
             return settings.every.total_seconds()
         return max(settings.every.total_seconds(), min(SECONDS_PER_TENANT * outboxes, MAX_PAUSE_SECONDS))
 
-    async def _check(self, tenant: str | None, tracker: Tracker, create_reconciler: Callable[[], Reconciler]) -> None:
+    async def _check(self, tenant: str | None, tracker: Tracker, create_reconciler: Callable[[], Reconciler]) -> bool:
+        """Run a round if one is due, and return whether it has stored a status."""
         source = await tracker.sources.own(tenant)
         if not self._is_due(await load_progress(source)):
-            return
+            return False
 
         async with AsyncExitStack() as stack:
             lock = SqlLock(source.engine, tables=source.tables).hold(
@@ -92,26 +96,34 @@ class _Rounds:
             try:
                 await stack.enter_async_context(lock)
             except TimeoutError:  # another process is running this round
-                return
+                return False
 
             stored = await load_progress(source)
-            if self._is_due(stored):
-                current = Round(
-                    self._context.settings,
-                    source,
-                    tracker,
-                    create_reconciler,
-                    stored.progress,
-                    stored.now,
-                    self._unknown_log,
-                )
-                await current.run(has_new_consumers=await observe_groups(self._context, tracker, source, stored.now))
-                coverage = await current.coverage()
-                is_complete = current.restores.is_settled and not tracker.problems
-                await store_progress(source, current.progress, coverage, is_complete=is_complete)
+            return self._is_due(stored) and await self._run_round(source, stored, tracker, create_reconciler)
 
-                if current.progress.unknown and coverage.unchecked:
-                    self._unchecked_log.warning("not checked: %s", "; ".join(describe_unchecked(coverage.unchecked)))
+    async def _run_round(
+        self, source: Source, stored: Stored, tracker: Tracker, create_reconciler: Callable[[], Reconciler]
+    ) -> bool:
+        settings = self._context.settings
+        current = Round(settings, source, tracker, create_reconciler, stored.progress, stored.now, self._unknown_log)
+        await current.run(has_new_consumers=await observe_groups(self._context, tracker, source, stored.now))
+        coverage = await current.coverage()
+
+        restarts = Restarts(tracker, stored, self._interval)
+        is_complete = current.is_settled and not tracker.problems
+        if restarts.should_wait and not current.restores.has_withdrawn:
+            logger.debug("reconciliation waits for a service to start: %s", "; ".join(tracker.gaps))
+            current.discard()
+            status = None
+        else:
+            status = status_of(current.progress, coverage, is_complete=is_complete)
+
+        current.progress.unavailable_since = restarts.unavailable_since
+        await store_progress(source, current.progress, coverage, status, current.checked_at if is_complete else None)
+
+        if status is not None and status.unknown and coverage.unchecked:
+            self._unchecked_log.warning("not checked: %s", "; ".join(describe_unchecked(coverage.unchecked)))
+        return status is not None
 
     def _is_due(self, stored: Stored) -> bool:
         if stored.checked_at is None:

@@ -9,19 +9,24 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
+from copy import deepcopy
 from dataclasses import asdict, astuple, dataclass, field, replace
 from itertools import pairwise
 from typing import Any, Literal
 
+from reliamq.history.reconciliation.continuous.affected import difference_of, maximum_of, sum_of
+from reliamq.history.results import AffectedGroup
+
 __all__ = ["ReconciliationProgress", "Segment", "SegmentState"]
 
-SegmentState = Literal["open", "unknown", "verified"]
+SegmentState = Literal["missing", "open", "unknown", "verified"]
 
 VERSION = 1
 CANARIES_FIELD = "witnesses"
 DIVERGED_PREFIX = "diverged/"
 """With a segment's start, names the stored entry for its `diverged`. Version 0.3 fails on a new field, but preserves
 the entries of `debts` that it does not know."""
+STORED_SEGMENT_FIELDS = 8
 MAX_SEGMENTS = 200
 """Keeps the JSON well below 64 KB, the size of a text column on MySQL."""
 
@@ -40,6 +45,7 @@ class Segment:
         repairs: How often its missing messages were republished.
         repair_after: The earliest time for the next repair.
         diverged: How many of the unknown messages are diverged.
+        affected: The counts by group, as far as they are known. They never add up to more than the totals.
     """
 
     start: float
@@ -51,6 +57,7 @@ class Segment:
     repairs: int = 0
     repair_after: float = 0.0
     diverged: int = 0
+    affected: Sequence[AffectedGroup] = ()
 
     @property
     def is_open(self) -> bool:
@@ -59,10 +66,33 @@ class Segment:
 
     @property
     def state(self) -> SegmentState:
-        """Whether it is open, has unknown messages that may stay so, or is verified."""
+        """Whether it has missing messages, is otherwise open, has unknown messages that may stay so, or is verified."""
         if self.is_open:
-            return "open"
+            return "missing" if self.missing else "open"
         return "unknown" if self.unknown else "verified"
+
+    def with_groups(self, affected: Sequence[AffectedGroup]) -> Segment:
+        """Return the segment with these groups, and with totals that are at least their sums."""
+        diverged = max(self.diverged, sum(group.diverged for group in affected))
+        missing = max(self.missing, sum(group.missing for group in affected))
+        unknown = max(self.unknown, diverged, sum(group.unknown for group in affected))
+        return replace(self, affected=affected, missing=missing, unknown=unknown, diverged=diverged)
+
+    def with_findings_of(self, old: Segment) -> Segment:
+        """Return the segment with at least the missing and diverged messages of an earlier result."""
+        kept = replace(self, missing=max(self.missing, old.missing), diverged=max(self.diverged, old.diverged))
+        return kept.with_groups(maximum_of(old._findings(), self.affected))
+
+    def withdrawn(self) -> Segment:
+        """Return the segment with all messages unknown, in any group. Missing and diverged ones stay so."""
+        if not self.size:
+            return self
+
+        unknown = max(self.unknown, self.size - self.missing)
+        return replace(self, open_since=self.start, unknown=unknown, affected=self._findings())
+
+    def _findings(self) -> Sequence[AffectedGroup]:
+        return sum_of(replace(group, unknown=group.diverged) for group in self.affected)
 
 
 @dataclass(slots=True)
@@ -76,6 +106,8 @@ class ReconciliationProgress:
         cycle_ends: For each kind of repeated check, the time at which it starts over with the oldest segment.
         debts: For each kind of repeated check, by how many rows it has exceeded its budget.
         canaries: The rows whose loss shows a restore of a database. See `RestoreDetector`.
+        noticed_losses: For each database, the recorded loss that the results account for. See `NoticedLosses`.
+        unavailable_since: See `Restarts`.
     """
 
     checked_until: float
@@ -84,6 +116,8 @@ class ReconciliationProgress:
     cycle_ends: dict[str, float] = field(default_factory=dict)
     debts: dict[str, float] = field(default_factory=dict)
     canaries: dict[str, list[Any]] = field(default_factory=dict)
+    noticed_losses: dict[str, float] = field(default_factory=dict)
+    unavailable_since: dict[str, float] = field(default_factory=dict)
 
     @classmethod
     def from_json(cls, text: str) -> ReconciliationProgress | None:
@@ -106,11 +140,12 @@ class ReconciliationProgress:
                 self.segments[index] = replace(segment, diverged=diverged, unknown=max(segment.unknown, diverged))
 
     def to_json(self) -> str:
-        """Return the state for `from_json`."""
-        segments = [astuple(segment)[:-1] for segment in self.segments]
+        """Return the state for `from_json`, without the parts that the module `details` encodes."""
+        segments = [astuple(replace(segment, affected=()))[:STORED_SEGMENT_FIELDS] for segment in self.segments]
         diverged = {f"{DIVERGED_PREFIX}{part.start}": part.diverged for part in self.segments if part.diverged}
         values = asdict(replace(self, segments=[], debts={**self.debts, **diverged}))
         values[CANARIES_FIELD] = values.pop("canaries")
+        del values["noticed_losses"], values["unavailable_since"]
         return json.dumps({"version": VERSION, **values, "segments": segments})
 
     @property
@@ -138,6 +173,15 @@ class ReconciliationProgress:
         """How many of the unknown messages are diverged."""
         return sum(segment.diverged for segment in self.segments)
 
+    @property
+    def affected(self) -> Sequence[AffectedGroup]:
+        """The counts by group in all segments, worst first."""
+        return sum_of(group for segment in self.segments for group in segment.affected)
+
+    def copy(self) -> ReconciliationProgress:
+        """Return a state that can be changed independently."""
+        return replace(deepcopy(replace(self, segments=[])), segments=list(self.segments))
+
     def append(self, segment: Segment) -> None:
         """Add the result for a range that starts at `checked_until`."""
         self.segments.append(segment)
@@ -158,7 +202,7 @@ class ReconciliationProgress:
             unknown=max(0, old.unknown - new.unknown),
             diverged=max(0, old.diverged - new.diverged),
             open_since=None if old.open_since is None else max(old.open_since, new.end),
-        )
+        ).with_groups(difference_of(old.affected, new.affected))
         self.segments[index : index + 1] = [new, rest]
         return rest
 
@@ -217,6 +261,7 @@ def _merge(first: Segment, second: Segment) -> Segment:
         missing=first.missing + second.missing,
         unknown=first.unknown + second.unknown,
         diverged=first.diverged + second.diverged,
+        affected=sum_of([*first.affected, *second.affected]),
         open_since=first.open_since if first.is_open else second.open_since,
         repairs=max(first.repairs, second.repairs),
         repair_after=max(first.repair_after, second.repair_after),

@@ -2,7 +2,8 @@
 
 A restore takes several steps, between which rounds keep running. So each step that shows withdraws the results again:
 the loss of a canary, its return, and the return of the rows that describe the handlers. The application's own database
-is watched too, because its progress may be restored before its inbox, or be overwritten by a running round.
+is watched too, because its progress may be restored before its inbox, or be overwritten by a running round. A loss
+that a worker or a relay has noticed withdraws the results as well, also if it is a broker's.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from collections.abc import Collection
 from dataclasses import replace
 
 from reliamq.durability.canaries import Canaries, DatabaseCanaries
+from reliamq.history.reconciliation.continuous.noticed import NoticedLosses
 from reliamq.history.reconciliation.continuous.progress import ReconciliationProgress, Segment
 from reliamq.history.tracking.reader import ServiceReader
 from reliamq.parts.data_loss import REPAIR_COMMAND
@@ -42,16 +44,20 @@ class RestoreDetector:
     Args:
         settings: The application's settings.
         progress: The state of the outbox, which has the canaries.
+
+    Attributes:
+        has_withdrawn: Whether this round has withdrawn the results.
     """
 
     def __init__(self, settings: Settings, progress: ReconciliationProgress) -> None:
+        self.has_withdrawn = False
         self._settings = settings
         self._progress = progress
         self._empty_seconds = max(MIN_EMPTY_SECONDS, EMPTY_ROUNDS * settings.reconcile.every.total_seconds())
         self._databases: list[DatabaseCanaries] = []
         self._is_in_doubt = False
 
-    async def start(self, readers: Collection[ServiceReader]) -> None:
+    async def start(self, readers: Collection[ServiceReader], noticed: NoticedLosses) -> None:
         """Withdraw the results if a database has changed since the last round, and take canaries from now on."""
         count = max(1, NEWEST_CANARIES // len(readers))
         self._databases = [
@@ -59,20 +65,20 @@ class RestoreDetector:
         ]
 
         await self._verify()
-        if self._is_in_doubt:
+        if await noticed.read() or self._is_in_doubt:
             self.withdraw()
 
-    async def finish(self, checked: Collection[float]) -> None:
+    async def finish(self, checked: Collection[float], noticed: NoticedLosses) -> None:
         """Withdraw the results that the canaries do not support. `checked` are the starts of this round's segments."""
         if any(segment.size and segment.start in checked for segment in self._progress.segments):
             await self._verify()
-        if self._is_in_doubt:
+        if await noticed.read() or self._is_in_doubt:
             self.withdraw()
 
         if any(table.has_candidates for table in self._tables):  # their database has become unreadable
             segments = self._progress.segments
             self._progress.segments = [
-                _reopened(segment) if segment.start in checked else segment for segment in segments
+                segment.withdrawn() if segment.start in checked else segment for segment in segments
             ]
 
     @property
@@ -85,9 +91,10 @@ class RestoreDetector:
     def withdraw(self) -> None:
         """Count all messages as unknown until they are checked again. Missing ones stay missing."""
         progress = self._progress
-        progress.segments = [replace(_reopened(segment), repairs=0, repair_after=0.0) for segment in progress.segments]
+        progress.segments = [replace(segment.withdrawn(), repairs=0, repair_after=0.0) for segment in progress.segments]
         progress.merge_up_to(MERGED_ROWS)
         progress.cursors[CURSOR] = progress.checked_until
+        self.has_withdrawn = True
         self._is_in_doubt = False
 
     def next_withdrawn(self) -> Segment | None:
@@ -160,9 +167,3 @@ class RestoreDetector:
     @property
     def _is_unreadable(self) -> bool:
         return any(database.reader.problem is not None for database in self._databases)
-
-
-def _reopened(segment: Segment) -> Segment:
-    if not segment.size:
-        return segment
-    return replace(segment, open_since=segment.start, unknown=max(segment.unknown, segment.size - segment.missing))

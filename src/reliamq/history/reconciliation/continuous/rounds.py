@@ -1,26 +1,29 @@
 """One round of continuous reconciliation for one outbox.
 
 A round checks the newly sent messages once. It repeats older checks only within budgets, which grow with the traffic
-and not with the backlog: often for segments that are open or unknown, and rarely for the others.
+and not with the backlog: often for segments that are open or unknown, and rarely for the others. A check that
+resolves messages costs no budget, so the result follows a repair as fast as the rows can be read.
 """
 
 from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 
 from sqlalchemy import func, or_, select
 
+from reliamq.history.reconciliation.continuous.affected import sum_of
 from reliamq.history.reconciliation.continuous.counting import count_unlisted_losses
 from reliamq.history.reconciliation.continuous.coverage import Coverage, find_coverage
+from reliamq.history.reconciliation.continuous.noticed import NoticedLosses
 from reliamq.history.reconciliation.continuous.progress import ReconciliationProgress, Segment, SegmentState
 from reliamq.history.reconciliation.continuous.restores import RestoreDetector
 from reliamq.history.reconciliation.continuous.unknown_log import UnknownLog
 from reliamq.history.reconciliation.reconciler import Reconciler
-from reliamq.history.results import Reconciliation
+from reliamq.history.results import AffectedGroup, Reconciliation
 from reliamq.history.storage.sources import Source
 from reliamq.history.tracking.tracker import Tracker
 from reliamq.outbox.table import outbox_tables
@@ -77,13 +80,15 @@ class Round:
         source: The outbox.
         tracker: Reads the databases and the broker.
         create_reconciler: Returns a new reconciler on that tracker.
-        progress: The state after the last round, or None.
+        progress: The state after the last round, or None. It is not changed.
         now: The time of the outbox's database.
         unknown_log: Logs unknown messages. It outlives the round.
 
     Attributes:
         progress: The state.
         restores: Withdraws the results that a restore has invalidated.
+        checked_at: The time of the result. It accounts for every loss that was noticed earlier, if it is settled.
+        is_settled: False while the results may not show the whole extent of a loss.
     """
 
     def __init__(
@@ -108,11 +113,16 @@ class Round:
         self._deadline = tracker.observer.working_time() + max(self._every, MIN_ROUND_SECONDS)
         self._prefix = "" if source.tenant is None else f"tenant '{source.tenant}': "
         self._checked: set[float] = set()  # the starts of the segments that this round has checked
-        self.progress = progress or ReconciliationProgress(checked_until=self._kept_since)
+        self._initial = progress or ReconciliationProgress(checked_until=self._kept_since)
+        self._has_new_consumers = False
+        self.progress = self._initial.copy()
+        self.checked_at = now
+        self.is_settled = False
         self.restores = RestoreDetector(settings, self.progress)
 
     async def run(self, *, has_new_consumers: bool) -> None:
         """Check as much as the budgets and the time allow. Raises the errors of the outbox's database."""
+        self._has_new_consumers = has_new_consumers
         had_missing = bool(self.progress.missing)
         await self._include_held_rows()
         self._expire()
@@ -121,23 +131,35 @@ class Round:
         if self.progress.checked_until > self._now:  # the clock has stepped back, so new rows would be left out
             self.progress.rewind(self._horizon)
 
-        await self.restores.start(await self._tracker.readers(self._source.tenant))
+        tenant = self._source.tenant
+        noticed = NoticedLosses(self.progress, await self._tracker.loss_readers(tenant), self._tracker.created_at)
+        await self.restores.start(await self._tracker.readers(tenant), noticed)
         await self._detect_late_rows()
         if self._may_repair:
             await self._repair()
 
         new_rows = await self._check_new()
         await self._check_withdrawn()
-        for budget in (RECHECK, UNKNOWN, SWEEP):
+
+        # Missing messages have their own turn, so that another group's backlog does not delay the result of a repair
+        for budget in (replace(RECHECK, name="missing", state="missing"), RECHECK, UNKNOWN, SWEEP):
             await self._check_again(budget, new_rows)
 
         reconciler = self._create_reconciler()
-        counted = await count_unlisted_losses(self.progress, reconciler, self._tracker.observer, self._source.tenant)
+        counted = await count_unlisted_losses(self.progress, reconciler, self._tracker.observer, tenant)
         if counted is not None:
             self._log(counted, is_news=not had_missing, was_repaired=False)
 
-        await self.restores.finish(self._checked)
+        await self.restores.finish(self._checked, noticed)
         self.progress.compact()
+        self.checked_at = noticed.read_at
+        self.is_settled = self.restores.is_settled and self.progress.checked_until >= noticed.latest
+
+    def discard(self) -> None:
+        """Forget the results of `run`. The next round will not see the new consumers as new, so they still count."""
+        self.progress = self._initial.copy()
+        if self._has_new_consumers:
+            self.progress.rewind(self._kept_since)
 
     async def coverage(self) -> Coverage:
         """Return what the progress covers after `run`."""
@@ -223,7 +245,8 @@ class Round:
             new = await self._check(old)
             progress.update(old, new)
             progress.cursors[budget.name] = new.end
-            balance -= new.size + OVERHEAD_ROWS
+            if not _has_improved(old, new):
+                balance -= new.size + OVERHEAD_ROWS
             if not self._has_time:
                 break
 
@@ -274,8 +297,8 @@ class Round:
         result = reconciler.result()
         open_since = reconciler.open_since.get(self._source.tenant)
         is_overdue = open_since is not None and self._now - open_since > MAX_UNLISTED_SECONDS
-        unknown = result.unknown if is_overdue else result.unknown - reconciler.unlisted
-        new = Segment(old.start, end, size, result.missing, unknown, open_since, diverged=result.diverged)
+        affected = _affected_groups(reconciler, result, counts_unlisted=is_overdue)
+        new = Segment(old.start, end, size, open_since=open_since).with_groups(affected)
         self._log(result, is_news=new.missing > old.missing, was_repaired=repair and reconciler.missing > 0)
         if new.unknown:
             self._unknown_log.report(result)
@@ -283,9 +306,7 @@ class Round:
         if open_since is None:
             return new
         if not result.is_complete and end >= old.end:  # an unreachable server hides findings, but does not resolve them
-            diverged = max(new.diverged, old.diverged)
-            unknown = max(unknown, diverged)
-            new = replace(new, missing=max(new.missing, old.missing), unknown=unknown, diverged=diverged)
+            new = new.with_findings_of(old)
         if repair and reconciler.missing:
             delay = exponential_delay(self._every, steps=old.repairs + 1, ceiling=MAX_REPAIR_DELAY_SECONDS)
             return replace(new, repairs=old.repairs + 1, repair_after=self._now + delay)
@@ -331,6 +352,24 @@ class Round:
 
         if was_repaired and sum(totals.repaired for totals in result.groups) < result.missing:
             logger.warning("%sthe repair is incomplete: %s", self._prefix, "; ".join(result.notes))
+
+
+def _affected_groups(
+    reconciler: Reconciler, result: Reconciliation, *, counts_unlisted: bool
+) -> Sequence[AffectedGroup]:
+    groups = []
+    for totals in result.groups:
+        unknown = totals.unknown if counts_unlisted else totals.unknown - reconciler.unlisted_in(totals)
+        groups.append(
+            AffectedGroup(totals.topic, totals.group, totals.service, totals.missing, unknown, totals.diverged)
+        )
+    return sum_of(groups)
+
+
+def _has_improved(old: Segment, new: Segment) -> bool:
+    if new.missing < old.missing or new.diverged < old.diverged:
+        return True
+    return new.state != old.state and not new.is_open
 
 
 def _to_milliseconds(seconds: float) -> float:

@@ -14,6 +14,7 @@ from pydantic import TypeAdapter
 
 from reliamq.database.restores import RestoreInProgress
 from reliamq.history.storage.remote.protocol import MAX_REQUEST_BYTES, EvidenceAnswer, PlainQuery, Query
+from reliamq.history.storage.store import ServiceError, ServiceUnavailable
 from reliamq.parts.tls import placeholder_ssl_context
 from reliamq.runtime.text import visible
 from reliamq.settings import ServiceSettings
@@ -34,11 +35,8 @@ KEEP_ALIVE_SECONDS = 1.0
 MAX_RESPONSE_BYTES = 16 * 1024 * 1024
 MAX_QUOTED_CHARACTERS = 400
 HEADERS = {"accept": "application/json", "accept-encoding": "identity", "content-type": "application/json"}
+GATEWAY_ERRORS = (HTTPStatus.BAD_GATEWAY, HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.GATEWAY_TIMEOUT)
 ANSWER = TypeAdapter(EvidenceAnswer)
-
-
-class ServiceError(ReliamqError):
-    """A service has not answered a query. The message names the fix."""
 
 
 class BatchTooLarge(ServiceError):
@@ -66,6 +64,7 @@ class ServiceClient:
         self._url = f"{settings.url.rstrip('/')}/evidence"
         self._token = settings.token
         self._failure: str | None = None
+        self._failure_type = ServiceError
         if not settings.token:
             self._failure = f"services.{name}.token is not set here; set it to that service's ui.peer_token"
 
@@ -87,16 +86,18 @@ class ServiceClient:
             self.has_user_token = not answer.is_peer_token
         except ReliamqError as error:
             self._failure = str(error)
+            self._failure_type = ServiceUnavailable if isinstance(error, ServiceUnavailable) else ServiceError
 
     async def ask(self, tenant: str | None, query: Query) -> EvidenceAnswer:
         """Return the answer to a query.
 
         Raises:
             RestoreInProgress: The service's database is being restored.
+            ServiceUnavailable: The dashboard may be restarting.
             ServiceError: There is no valid answer for another reason.
         """
         if self._failure is not None:
-            raise ServiceError(self._failure)
+            raise self._failure_type(self._failure)
 
         content = json.dumps({"tenant": tenant, "query": asdict(query)}).encode()
         if len(content) > MAX_REQUEST_BYTES:
@@ -137,9 +138,11 @@ class ServiceClient:
         except (httpx.HTTPError, httpx.InvalidURL, OSError, UnicodeError) as error:
             cause = self._quote(str(error)) or type(error).__name__
 
-        fix = "set SSL_CERT_FILE to its CA's certificate" if "CERTIFICATE_VERIFY" in cause else "start its dashboard"
+        is_untrusted = "CERTIFICATE_VERIFY" in cause
+        fix = "set SSL_CERT_FILE to its CA's certificate" if is_untrusted else "start its dashboard"
         self._failure = f"{cause}; {fix}, or check {self._setting}.url"
-        raise ServiceError(self._failure)
+        self._failure_type = ServiceError if is_untrusted else ServiceUnavailable
+        raise self._failure_type(self._failure)
 
     async def _read(self, response: httpx.Response) -> bytes:
         body = bytearray()
@@ -162,15 +165,16 @@ class ServiceClient:
         if status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
             return BatchTooLarge(f"the request is too large (HTTP {status}); raise the limit of the reverse proxy")
 
+        error_type = ServiceUnavailable if status in GATEWAY_ERRORS else ServiceError
         try:
             explanation = self._quote(str(json.loads(body)["error"]))
         except (ValueError, RecursionError, LookupError, TypeError):  # such as the error page of a proxy
-            return ServiceError(f"HTTP {status}; start its dashboard, or check {setting}.url")
+            return error_type(f"HTTP {status}; start its dashboard, or check {setting}.url")
         if status == HTTPStatus.CONFLICT:
             return RestoreInProgress(explanation)
         if status == HTTPStatus.BAD_REQUEST:
             return UnknownQuery(f"{explanation} (HTTP {status}); upgrade reliamq in that service")
-        return ServiceError(f"{explanation} (HTTP {status}); check that service")
+        return error_type(f"{explanation} (HTTP {status}); check that service")
 
     def _quote(self, text: str) -> str:
         """Return a text from the server as one line for logs. The server may have echoed the token."""

@@ -36,6 +36,9 @@ class HttpStore:
     async def now(self) -> float:
         return self._client.require((await self._ask(PlainQuery("now"))).now)
 
+    async def last_loss_at(self) -> float | None:
+        return (await self._ask(PlainQuery("now", with_losses=True))).last_loss_at
+
     async def groups(self) -> Sequence[StoredGroup]:
         return self._client.require((await self._ask(PlainQuery("groups"))).groups)
 

@@ -48,9 +48,14 @@ HexKey = Annotated[str, Field(pattern="^([0-9a-f]{2})*$")]
 
 @dataclass(frozen=True, slots=True)
 class PlainQuery:
-    """Asks whether the service has tenants, for the time of its database, or for its groups and their handlers."""
+    """Asks whether the service has tenants, for the time of its database, or for its groups and their handlers.
+
+    Attributes:
+        with_losses: Whether the answer to `now` also has `last_loss_at`.
+    """
 
     kind: Literal["has_tenants", "now", "groups"]
+    with_losses: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -173,6 +178,7 @@ class EvidenceAnswer:
         notices: None if they cannot be read.
         summary: A `reliamq.ui.system.summary.ServiceSummary`, which only the original caller validates.
         summary_error: Why there is no summary.
+        last_loss_at: When the service last noticed a loss of data. None if it never has, and from version 0.3.
         is_peer_token: Whether the caller has used `ui.peer_token`. None from a version without that setting.
     """
 
@@ -188,4 +194,5 @@ class EvidenceAnswer:
     search: SearchResult | None = None
     summary: Mapping[str, Any] | None = None
     summary_error: str | None = None
+    last_loss_at: UnixTime | None = None
     is_peer_token: bool | None = None
