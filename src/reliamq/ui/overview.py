@@ -20,7 +20,9 @@ from reliamq.brokers.groups import UncheckedGroup, find_other_groups
 from reliamq.deployment.migration.extension import MigrationExtension
 from reliamq.deployment.registry.service import service_name
 from reliamq.history.reconciliation.losses import NoticedLoss, read_losses
+from reliamq.history.reconciliation.readiness import may_be_restart
 from reliamq.history.results import ReconciliationStatus
+from reliamq.history.storage.store import RESTART_SECONDS
 from reliamq.monitoring import (
     MigrationStatus,
     Status,
@@ -46,6 +48,7 @@ __all__ = ["GroupRow", "GroupSample", "Overview", "OverviewPoller"]
 SAMPLE_SECONDS = 10.0
 MAX_SAMPLES = 360
 AUDIT_SECONDS = 300.0
+AUDIT_TIMEOUT_SECONDS = 300.0
 FIRST_RESULT_WAIT_SECONDS = 1.5
 """How long a request waits for sources that have not responded yet."""
 DEPLOYMENT_DELAY_FACTOR = 20
@@ -187,6 +190,7 @@ class OverviewPoller:
         self._sources = self._build_sources()
         self._results: dict[str, Any] = {}
         self._findings: Sequence[Finding] | Exception | None = None
+        self._restart_since: float | None = None
         self._history = deque[Sample](maxlen=MAX_SAMPLES)
         self._group_history = defaultdict[tuple[str, str], deque[GroupSample]](partial(deque, maxlen=MAX_SAMPLES))
         self._ready = asyncio.Event()
@@ -261,11 +265,30 @@ class OverviewPoller:
         for row in rows:
             self._group_history[row.topic, row.group].append(GroupSample.of(row.status, sample.at))
 
-    async def _audit(self) -> None:
-        async with asyncio.timeout(AUDIT_SECONDS):
+    async def _audit(self) -> float:
+        """Run the audit, and return the seconds until the next one."""
+        async with asyncio.timeout(AUDIT_TIMEOUT_SECONDS):
             findings = await with_grace_period(audit_all(self._app))
+
+        is_restart = self._track_restart(findings)
+        if is_restart and isinstance(self._findings, Sequence):  # the last result for that service stays
+            added = [finding for finding in findings if not may_be_restart(finding)]
+            names = {(finding.subject, finding.setting) for finding in added}
+            findings = [*added, *(old for old in self._findings if (old.subject, old.setting) not in names)]
+
         self._findings = sorted(findings, key=lambda finding: list(Severity).index(finding.severity))
         self._has_audited.set()
+        return SAMPLE_SECONDS if is_restart else AUDIT_SECONDS
+
+    def _track_restart(self, findings: Sequence[Finding]) -> bool:
+        """Return whether another service has been unavailable for so short a time that it may be restarting."""
+        if not any(map(may_be_restart, findings)):
+            self._restart_since = None
+            return False
+
+        if self._restart_since is None:
+            self._restart_since = anyio.current_time()
+        return anyio.current_time() - self._restart_since < RESTART_SECONDS
 
     def _on_audit_error(self, error: Exception) -> float:
         """Show the error on the page, and retry early."""

@@ -20,11 +20,7 @@ from typer.testing import CliRunner, Result
 
 from reliamq import DeadLetter, Delivery, GroupSpec, Reliamq, RetryAfter, Settings, outbox
 from reliamq.cli.commands import command
-from reliamq.database import open_engine
 from reliamq.history.results import GroupTotals, Reconciliation, ReconciliationStatus
-from reliamq.parts.data_loss import DatabaseLoss
-from reliamq.settings import TableSettings
-from reliamq.stores.lock_table.checkpoints import DatabaseCheckpoints
 from tests.support.tenants import sql
 from tests.support.waiting import eventually, wait_while_progressing
 
@@ -163,16 +159,6 @@ def shop_in(folder: Path, *services: str, **options: Any) -> Service:
     """Return a publisher that reconciles continuously, and can read the databases of these services."""
     databases = {name: {"database": f"sqlite:///{folder}/{name}.db"} for name in services}
     return Service(folder, services=databases, reconcile={"every": timedelta(milliseconds=100)}, **options)
-
-
-async def record_loss(url: str, server: str = "database") -> None:
-    """Record a loss as the worker does that notices it."""
-    async with open_engine(url) as engine:
-        checkpoints = DatabaseCheckpoints(engine, TableSettings())
-        if server == "broker":
-            await checkpoints.record_broker_loss()
-        else:
-            await checkpoints.record_loss(DatabaseLoss("", "", survived_until=None, age_seconds=0, noticed_at=0))
 
 
 async def next_status(shop: Service) -> ReconciliationStatus:

@@ -13,11 +13,15 @@ import pytest
 
 from reliamq import Tenant
 from reliamq.app import databases_of
+from reliamq.database import open_engine
 from reliamq.history import AffectedGroup
 from reliamq.history.reconciliation.continuous import rounds
 from reliamq.history.reconciliation.losses import NoticedLoss, read_losses
+from reliamq.parts.data_loss import DatabaseLoss
+from reliamq.settings import TableSettings
+from reliamq.stores.lock_table.checkpoints import DatabaseCheckpoints
 from tests.core.checkpoints.test_relays import restorable_database
-from tests.core.history.reconciling import Service, record_loss
+from tests.core.history.reconciling import Service
 from tests.core.history.test_restores import Scene, around_next_check, open_scene
 from tests.support.dashboards import service_settings
 from tests.support.tenants import sql
@@ -33,6 +37,16 @@ def _like_days_of_kept_rows(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rounds, "SWEEP", rounds.Budget("sweep", "verified", 0, 0))
     monkeypatch.setattr(rounds, "DELAY_SECONDS", 0.0)
     monkeypatch.setattr(rounds, "MIN_ROUND_SECONDS", 3600.0)
+
+
+async def record_loss(url: str, server: str = "database") -> None:
+    """Record a loss as the worker does that notices it."""
+    async with open_engine(url) as engine:
+        checkpoints = DatabaseCheckpoints(engine, TableSettings())
+        if server == "broker":
+            await checkpoints.record_broker_loss()
+        else:
+            await checkpoints.record_loss(DatabaseLoss("", "", survived_until=None, age_seconds=0, noticed_at=0))
 
 
 async def losses_of(service: Service) -> Sequence[NoticedLoss]:

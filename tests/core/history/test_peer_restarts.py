@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import socket
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import aclosing, asynccontextmanager
 from datetime import timedelta
 from itertools import count
@@ -14,15 +14,21 @@ from typing import Any
 import pytest
 from starlette.responses import Response
 
+from reliamq import Reliamq
 from reliamq.history.reconciliation.continuous import restarts, rounds
 from reliamq.history.retention import expiry
-from reliamq.ui import Page
-from tests.core.history.reconciling import Service, record_loss
+from reliamq.operations.audit import audit_all
+from reliamq.spi import Finding
+from reliamq.ui import Page, overview
+from tests.core.history.reconciling import Service
+from tests.core.history.test_noticed_losses import record_loss
 from tests.core.history.test_restores import Scene
+from tests.integrations.ui.conftest import client_of, poll_page
 from tests.support.dashboards import READERS, TOKEN, serving
 from tests.support.jobs import run_job
 from tests.support.tenants import sql
 from tests.support.tiers import full
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("_unhurried_history")]
 ALWAYS_DUE = {"every": timedelta(microseconds=1)}
@@ -32,7 +38,7 @@ ALWAYS_DUE = {"every": timedelta(microseconds=1)}
 def _without_delays(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rounds, "DELAY_SECONDS", 0.0)
     monkeypatch.setattr(rounds, "RECHECK", rounds.Budget("recheck", "open", 1e12, 0))
-    for module in (restarts, expiry):
+    for module in (restarts, expiry, overview):
         monkeypatch.setattr(module, "RESTART_SECONDS", 3600.0)
 
 
@@ -207,3 +213,38 @@ async def test_expired_rows_are_held_without_a_warning_during_a_restart(
             monkeypatch.setattr(expiry, "RESTART_SECONDS", 0.0)
             await run_job(shop.app, "sent-row-expiry")
             assert "1 sent rows are held beyond outbox.keep" in caplog.text
+
+
+@pytest.mark.full
+async def test_the_audit_of_a_dashboard_is_repeated_early_and_keeps_its_result(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    audits = []
+
+    async def counted_audit(app: Reliamq) -> Sequence[Finding]:
+        audits.append(await audit_all(app))
+        return audits[-1]
+
+    def has_finding(view: Any) -> bool:
+        return "HTTP 502" in str(view["findings"])
+
+    monkeypatch.setattr(overview, "audit_all", counted_audit)
+    monkeypatch.setattr(overview, "SAMPLE_SECONDS", 0.05)
+    async with behind_proxy(tmp_path) as (scene, proxy), aclosing(Page(scene.checker.app, READERS)) as page:
+        headers = {"authorization": f"Bearer {TOKEN}", "accept": "application/json"}
+        async with client_of(page, headers=headers) as client:
+            proxy.status = 502
+            await poll_page(client, "/", has_finding)  # there is no earlier result
+            await eventually(lambda: len(audits) > 1)
+
+            monkeypatch.setattr(overview, "AUDIT_SECONDS", 0.05)
+            proxy.status = None
+            await poll_page(client, "/", lambda view: not has_finding(view))
+
+            proxy.status = 502
+            audits.clear()
+            await eventually(lambda: len(audits) > 2)
+            assert not has_finding((await client.get("/")).json())
+
+            monkeypatch.setattr(overview, "RESTART_SECONDS", 0.0)
+            await poll_page(client, "/", has_finding)

@@ -10,7 +10,7 @@ from datetime import timedelta
 from sqlalchemy import select
 
 from reliamq.history.context import HistoryContext
-from reliamq.history.storage.sources import RemoteSource, require_file
+from reliamq.history.storage.sources import MissingFile, RemoteSource, require_file
 from reliamq.history.tracking.groups import PROOFS
 from reliamq.history.tracking.reader import DATABASE_ERRORS, ServiceReader
 from reliamq.history.tracking.tracker import Tracker, open_tracker
@@ -21,10 +21,11 @@ from reliamq.runtime.text import describe_duration
 from reliamq.settings.durations import as_setting
 from reliamq.spi import WORKER_NUMBER, Finding, Severity
 
-__all__ = ["audit_recovery", "warn_at_startup"]
+__all__ = ["audit_recovery", "may_be_restart", "warn_at_startup"]
 
 logger = logging.getLogger("reliamq.recovery")
 
+AWAIT_START = "Audit again when the services have started."
 NOT_KEPT = Finding(
     Severity.RISKS,
     "recovery",
@@ -79,7 +80,12 @@ async def audit_recovery(context: HistoryContext) -> Sequence[Finding]:
     except DATABASE_ERRORS as error:
         if findings or not context.settings.services:
             return findings  # the database has its own audit
-        return [_unseen(summarize_error(error))]
+        return [_unseen(summarize_error(error), may_be_starting=isinstance(error, MissingFile))]
+
+
+def may_be_restart(finding: Finding) -> bool:
+    """Return whether a finding only says that a service could not be read, as happens while it starts."""
+    return finding.fix == AWAIT_START
 
 
 async def _audit_databases(context: HistoryContext, tracker: Tracker) -> AsyncIterator[Finding]:
@@ -114,7 +120,8 @@ async def _has_processed_any(context: HistoryContext, reader: ServiceReader) -> 
 
 def _audit_service(context: HistoryContext, service: ServiceReader) -> Iterator[Finding]:
     if service.problem is not None or not service.groups.rows:
-        yield _unseen(service.problem or f"{service.name} has not recorded its groups")
+        reason = service.problem or f"{service.name} has not recorded its groups"
+        yield _unseen(reason, may_be_starting=service.is_unavailable or service.is_unprepared)
         return
 
     current = service.groups.current_handlers
@@ -148,7 +155,7 @@ def _user_token(service: str) -> Finding:
     )
 
 
-def _unseen(reason: str) -> Finding:
+def _unseen(reason: str, *, may_be_starting: bool) -> Finding:
     return Finding(
         Severity.UNSEEN,
         "recovery",
@@ -156,7 +163,7 @@ def _unseen(reason: str) -> Finding:
         f"unknown ({reason})",
         "more than outbox.keep",
         "A loss cannot be repaired while the records of a listed service cannot be read.",
-        "Audit again when the services have started.",
+        AWAIT_START if may_be_starting else "Check that service and its entry in services, and audit again.",
         "I5",
         problem=f"the listed services could not be checked ({reason})",
     )
