@@ -21,7 +21,7 @@ async def test_the_groups_of_other_services_and_a_check_that_never_ran_are_named
         await poll_page(dashboard, "/", lambda page: page["history"])  # the captions appear with the charts
         overview = (await dashboard.get("/", headers=HTML)).text
         assert "Only in the groups below." in overview
-        assert 'sent by <bdi>shop</bdi> <span class="badge warn">not checked</span>' in overview
+        assert 'outbox <span class="badge warn">not checked</span>' in overview
 
         for path in ("/", "/topics", "/topic?topic=orders"):
             assert "<code>billing</code> on <code>orders</code>" in (await dashboard.get(path, headers=HTML)).text
