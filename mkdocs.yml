@@ -103,6 +103,7 @@ nav:
           - operations/sagas.md
           - operations/monitoring.md
           - operations/dashboard.md
+          - operations/system.md
       - Repair:
           - operations/troubleshooting.md
           - operations/dead-letters.md

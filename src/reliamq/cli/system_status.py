@@ -56,7 +56,7 @@ def _lines(view: SystemView) -> Iterator[str]:
         for duty in loss.duties:
             yield f"  {duty.publisher} ({duty.verdict.text}): reliamq reconcile --repair --since all"
 
-    for problem in view.problems:
+    for problem in view.distinct_problems:
         step = f"{problem.step}." if problem.step else ""
         yield f"{problem.level}: {problem.service}: {problem.text} {step} {_absolute(problem.url)}".rstrip()
     if view.conclusion:

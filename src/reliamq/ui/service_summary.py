@@ -25,6 +25,10 @@ async def summarize_service(settings: Settings, poller: OverviewPoller) -> Servi
         if entry.group and not entry.group.startswith(BACKFILL_PREFIX)
     ]
 
+    processes = registry.processes_of(overview.service)
+    may_have_workers = processes is None or any("worker" in process.roles for process in processes)
+    groups = [_summarize_group(row, may_have_workers=may_have_workers or not row.has_handlers) for row in overview.groups]
+
     errors = [visible(trouble) for trouble in overview.troubles]
     if overview.findings is None and not errors:
         errors.append("The audit has not finished yet.")
@@ -33,8 +37,8 @@ async def summarize_service(settings: Settings, poller: OverviewPoller) -> Servi
         name=overview.service,
         database_id=registry.database_id,
         topics=sorted(spec.name for spec in poller.specs),
-        groups=[*map(_summarize_group, overview.groups), *other_groups],
-        processes=registry.processes_of(overview.service),
+        groups=[*groups, *other_groups],
+        processes=processes,
         outbox_oldest_seconds=_outbox_age(overview, has_outbox=poller.has_outbox),
         parked=overview.outbox.parked if overview.outbox else 0,
         verification=_summarize_verification(overview),
@@ -47,7 +51,7 @@ async def summarize_service(settings: Settings, poller: OverviewPoller) -> Servi
     )
 
 
-def _summarize_group(row: GroupRow) -> GroupSummary:
+def _summarize_group(row: GroupRow, *, may_have_workers: bool) -> GroupSummary:
     is_paused = row.paused_since is not None
     if (status := row.status) is None:
         return GroupSummary(
@@ -62,7 +66,7 @@ def _summarize_group(row: GroupRow) -> GroupSummary:
         lag=row.lag,
         oldest_seconds=None if is_age_unknown else status.oldest_seconds or 0,
         dead_letters=None if not status.dead_letters and "dead_letters" in status.estimates else status.dead_letters,
-        consumers=None if "members" in status.estimates else len(status.members),
+        consumers=None if may_have_workers and "members" in status.estimates else len(status.members),
         is_paused=is_paused,
     )
 

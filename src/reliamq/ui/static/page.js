@@ -38,7 +38,7 @@ async function fetchLive(live) {
   }
 }
 
-// Preserves open details, checked boxes and the focus.
+// Preserves open details, checked boxes, the position of the diagram and the focus.
 function replace(live, fresh) {
   for (const element of live.querySelectorAll("details[id][open], input[id]:checked")) {
     const counterpart = fresh.querySelector(`#${CSS.escape(element.id)}`);
@@ -49,15 +49,17 @@ function replace(live, fresh) {
   }
 
   const focused = live.contains(document.activeElement) && identify(document.activeElement);
+  const scrolled = live.querySelector("#flow")?.scrollLeft;
   live.replaceWith(fresh);
+  if (scrolled) fresh.querySelector("#flow")?.scrollTo(scrolled, 0);
   [...fresh.querySelectorAll(FOCUSABLE)].find((element) => identify(element) === focused)?.focus({preventScroll: true});
   showSelectAll();
 }
 
 // Identifies a control by its action instead of its position, so that Enter never triggers a different button.
 function identify(element) {
-  const {tagName, id, href, value, form} = element;
-  return [tagName, id, href, value, form?.getAttribute("action"), element.closest("details")?.id].join();
+  const {tagName, id, value, form} = element;
+  return [tagName, id, element.getAttribute("href"), value, form?.getAttribute("action"), element.closest("details")?.id].join();
 }
 
 function showSelectAll() {

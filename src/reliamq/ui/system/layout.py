@@ -1,7 +1,7 @@
 """Arranges a directed graph in columns, so that most edges point right and none passes behind a node.
 
-This is a layered (Sugiyama) layout. An edge gets a waypoint in each column that it crosses, and edges from the same
-node share their waypoints.
+This is a layered (Sugiyama) layout. An edge gets a waypoint in each column that it crosses, and shares it with the
+other edges of its source or its target.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from statistics import fmean
 
 __all__ = ["Layout", "Slot", "arrange"]
 
-GAP = 14
+GAP = 20
 SWEEPS = 4
 
 Edge = tuple[str, str]
@@ -35,15 +35,15 @@ class Layout:
 def arrange(heights: Mapping[str, int], weights: Mapping[Edge, int], max_columns: int) -> Layout:
     """Lay out nodes with these heights. In a cycle, the edges with the least weight tend to point left."""
     columns = _assign_columns(sorted(heights), weights, max_columns)
-    routes = {edge: _route(edge, columns) for edge in sorted(weights)}
+    routes = _route(sorted(weights), columns)
     sizes = {slot: 0 for route in routes.values() for slot in route}
     sizes |= {(node, column): heights[node] for node, column in columns.items()}
 
-    neighbors = defaultdict[Slot, list[Slot]](list)
+    neighbors = defaultdict[Slot, set[Slot]](set)
     for route in routes.values():
         for first, second in pairwise(route):
-            neighbors[first].append(second)
-            neighbors[second].append(first)
+            neighbors[first].add(second)
+            neighbors[second].add(first)
 
     stacks = [sorted(slot for slot in sizes if slot[1] == column) for column in range(max(columns.values()) + 1)]
     height = max(sum(sizes[slot] + GAP for slot in stack) for stack in stacks)
@@ -64,8 +64,12 @@ def _assign_columns(nodes: Collection[str], weights: Mapping[Edge, int], max_col
         node = _most_upstream([node for node in nodes if node not in depths], weights)
         depths[node] = max((depth + 1 for other, depth in depths.items() if (other, node) in weights), default=0)
 
-    count = max(depths.values()) + 1
-    return {node: depth * min(count, max_columns) // count for node, depth in depths.items()}
+    while (last := max(depths.values())) >= max_columns:  # merge the two columns with the fewest edges between them
+        ends = [sorted((depths[source], depths[target])) for source, target in weights]
+        between = Counter(left for left, right in ends if right == left + 1)
+        merged = min(range(last), key=between.__getitem__)
+        depths = {node: depth - 1 if depth > merged else depth for node, depth in depths.items()}
+    return depths
 
 
 def _most_upstream(nodes: Collection[str], weights: Mapping[Edge, int]) -> str:
@@ -79,11 +83,17 @@ def _most_upstream(nodes: Collection[str], weights: Mapping[Edge, int]) -> str:
     return min(nodes, key=lambda node: (received[node] > 0, not sent[node], received[node] - sent[node]))
 
 
-def _route(edge: Edge, columns: Mapping[str, int]) -> list[Slot]:
-    source, target = edge
-    step = 1 if columns[target] >= columns[source] else -1
-    waypoints = [(source, column) for column in range(columns[source] + step, columns[target], step)]
-    return [(source, columns[source]), *waypoints, (target, columns[target])]
+def _route(edges: Collection[Edge], columns: Mapping[str, int]) -> dict[Edge, list[Slot]]:
+    fan_out = Counter(source for source, _ in edges)
+    fan_in = Counter(target for _, target in edges)
+
+    routes = {}
+    for source, target in edges:
+        step = 1 if columns[target] >= columns[source] else -1
+        bundle = target if fan_in[target] > fan_out[source] else source
+        waypoints = [(bundle, column) for column in range(columns[source] + step, columns[target], step)]
+        routes[source, target] = [(source, columns[source]), *waypoints, (target, columns[target])]
+    return routes
 
 
 def _spread(stack: Collection[Slot], sizes: Mapping[Slot, int], height: float) -> dict[Slot, float]:

@@ -83,12 +83,15 @@ def list_problems(
     if summary.verification is not None:
         yield from _verification_problems(service, summary.verification, owners)
     elif summary.is_reconciling and not summary.errors:
-        yield ServiceProblem("unknown", service.name, "Its sent messages have not been checked.", START_CHECK, None)
+        yield ServiceProblem("unknown", service.name, "Sent messages have not been checked.", START_CHECK, None)
 
     if summary.errors:
         further = f" ({format_count(len(summary.errors) - 1, 'further error')})" if summary.errors[1:] else ""
         text = f"{summary.errors[0].removesuffix('.')}{further}."
         yield ServiceProblem("unknown", service.name, text, "See the overview", service.link())
+
+    if summary.own_groups and all(group.consumers == 0 for group in summary.own_groups):
+        yield ServiceProblem("unknown", service.name, "No worker is running.", "Start one, unless it is restarting", None)
 
     yield from _group_problems(service, groups)
     yield from _outbox_problems(service, summary)
@@ -111,10 +114,10 @@ def _verification_problems(
             yield ServiceProblem(level, service.name, text, STEPS[state], service.link("reconciliation", state=state))
 
     if status.is_stale:
-        text = "Its sent messages have not been checked recently."
+        text = "Sent messages have not been checked recently."
         yield ServiceProblem("warning", service.name, text, START_CHECK, None)
     elif (status.unchecked or not status.is_complete) and not status.unknown:
-        text = "Its sent messages were only partly checked."
+        text = "Sent messages were only partly checked."
         yield ServiceProblem("unknown", service.name, text, "See why", service.link("reconciliation"))
 
 

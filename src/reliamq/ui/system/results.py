@@ -5,13 +5,13 @@ URLs of this service's own pages are relative.
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Literal, get_args
 
-from reliamq.ui.formats import format_count
+from reliamq.ui.formats import abbreviate, format_count
 from reliamq.ui.system.summary import ProcessSummary
 
 __all__ = [
@@ -162,6 +162,14 @@ class SystemView:
     problems: list[ServiceProblem]
     services: list[ServiceView]
     groups: list[GroupFlow]
+
+    @property
+    def distinct_problems(self) -> list[ServiceProblem]:
+        """The problems, with one entry for those that several services share. It has the first one's URL."""
+        shared = defaultdict[str, list[ServiceProblem]](list)
+        for problem in self.problems:
+            shared[problem.text].append(problem)
+        return [replace(same[0], service=abbreviate(each.service for each in same)) for same in shared.values()]
 
     @property
     def conclusion(self) -> str:

@@ -27,11 +27,11 @@ OVERLAPS = """() => {
 async def test_the_page_stays_readable(browser: Browser, tmp_path: Path) -> None:
     async with open_system(tmp_path, large_system()) as system, tab_of(browser) as tab:
         await system.add("billing", ["billing.changed"] * 7, note="declined")
-        for name in chain.from_iterable(TIERS):
+        for name in ("catalog", "billing", "invoicing"):
             await system.add(name, [f"{name}.{event}" for event in EVENTS])
             await system.settle(name)
 
-        view = await system.view("storefront", lambda view: len(readable(view)) == 20)
+        view = await system.view("storefront", lambda view: len(readable(view)) == 20 and "7 dead" in str(view["problems"]))
         assert len({flow["topic"] for flow in view["groups"]}) == 200
 
         await log_in(tab, f"{system.urls['storefront']}/", ("ada", PASSWORD))

@@ -42,6 +42,7 @@ async def test_every_dashboard_shows_all_services_although_each_lists_only_its_n
             system.routes
         )
         assert {flow["verdict"]["text"] for flow in view["groups"]} == {"not checked"}
+        assert "No worker is running." in problems_of(view, "ledger")
 
     assert tokens == {f"Bearer {token_of('ledger')}"}
     assert "charges" in await system.html("shop")
