@@ -17,7 +17,6 @@ from reliamq.ui import Page
 
 TOKEN = "r" * 16
 READERS = UiSettings(reader_token=TOKEN, read_only=True)
-PEERS = UiSettings(peer_token=TOKEN)
 
 
 @asynccontextmanager
@@ -39,12 +38,13 @@ async def serving(site: Any) -> AsyncIterator[str]:
 
 @asynccontextmanager
 async def service_settings(
-    app: Reliamq, access: str = "url", logins: UiSettings = PEERS
+    app: Reliamq, access: str = "url", logins: UiSettings | None = None
 ) -> AsyncIterator[dict[str, str]]:
     """Yield the entry of `services` that reads an application by its `database`, or by the `url` of its dashboard."""
     if access == "database":
         yield {"database": str(app.settings.database)}
         return
 
+    logins = logins or UiSettings(peer_token=TOKEN)  # not a constant, because version 0.3 imports this module too
     async with aclosing(Page(app, logins)) as page, serving(Starlette(routes=[Mount("/ops", page)])) as url:
         yield {"url": f"{url}/ops/", "token": TOKEN}

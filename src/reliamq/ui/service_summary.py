@@ -27,7 +27,9 @@ async def summarize_service(settings: Settings, poller: OverviewPoller) -> Servi
 
     processes = registry.processes_of(overview.service)
     may_have_workers = processes is None or any("worker" in process.roles for process in processes)
-    groups = [_summarize_group(row, may_have_workers=may_have_workers or not row.has_handlers) for row in overview.groups]
+    groups = [
+        _summarize_group(row, may_have_workers=may_have_workers or not row.has_handlers) for row in overview.groups
+    ]
 
     errors = [visible(trouble) for trouble in overview.troubles]
     if overview.findings is None and not errors:

@@ -15,9 +15,10 @@ from reliamq.ui import Page
 from reliamq.ui.routes import ROUTES
 from tests.core.history.reconciling import Order, Service
 from tests.integrations.ui.conftest import PASSWORD, Shop, client_of
-from tests.support.dashboards import PEERS, READERS, TOKEN, service_settings
+from tests.support.dashboards import READERS, TOKEN, service_settings
 from tests.support.tenants import sql
 
+PEERS = UiSettings(peer_token=TOKEN)
 pytestmark = pytest.mark.anyio
 PEER = {"authorization": f"Bearer {TOKEN}"}
 QUERY = {"query": {"kind": "has_tenants"}}

@@ -91,7 +91,9 @@ def list_problems(
         yield ServiceProblem("unknown", service.name, text, "See the overview", service.link())
 
     if summary.own_groups and all(group.consumers == 0 for group in summary.own_groups):
-        yield ServiceProblem("unknown", service.name, "No worker is running.", "Start one, unless it is restarting", None)
+        yield ServiceProblem(
+            "unknown", service.name, "No worker is running.", "Start one, unless it is restarting", None
+        )
 
     yield from _group_problems(service, groups)
     yield from _outbox_problems(service, summary)

@@ -19,13 +19,14 @@ class Publisher:
 
     Attributes:
         status: The result of its continuous reconciliation, if that can be read.
-        topics: The topics that it has sent. Without a result, also those that it may have sent.
+        topics: The topics that it has sent. Without a current result, also those that it may have sent.
     """
 
     def __init__(self, service: KnownService) -> None:
         self.service = service
         self.status = None if service.summary is None else service.summary.verification
-        self.topics = service.sent_topics if self.status else service.sent_topics | service.presumed_topics
+        is_current = self.status is not None and not self.status.is_stale
+        self.topics = service.sent_topics if is_current else service.sent_topics | service.presumed_topics
         self._affected = {counts.key: counts for counts in self.status.affected} if self.status else {}
         self._unchecked = set(self.status.unchecked if self.status else ())
         self._is_conclusive = self.status is not None and _is_conclusive(self.status)

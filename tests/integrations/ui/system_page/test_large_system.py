@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from itertools import chain
 from pathlib import Path
 
 import pytest
 from playwright.async_api import Browser, expect
 
 from tests.integrations.ui.conftest import PASSWORD, log_in, tab_of
-from tests.integrations.ui.system_page.services import EVENTS, TIERS, large_system, open_system, readable
+from tests.integrations.ui.system_page.services import EVENTS, large_system, open_system, readable
 
 pytestmark = [pytest.mark.anyio, pytest.mark.full("browser")]
 
@@ -31,7 +30,9 @@ async def test_the_page_stays_readable(browser: Browser, tmp_path: Path) -> None
             await system.add(name, [f"{name}.{event}" for event in EVENTS])
             await system.settle(name)
 
-        view = await system.view("storefront", lambda view: len(readable(view)) == 20 and "7 dead" in str(view["problems"]))
+        view = await system.view(
+            "storefront", lambda view: len(readable(view)) == 20 and "7 dead" in str(view["problems"])
+        )
         assert len({flow["topic"] for flow in view["groups"]}) == 200
 
         await log_in(tab, f"{system.urls['storefront']}/", ("ada", PASSWORD))
