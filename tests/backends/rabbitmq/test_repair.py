@@ -4,6 +4,8 @@ import pytest
 
 from tests.backends.all.reconciling import Shop
 from tests.core.history.reconciling import run_reconcile
+from tests.integrations.ui.conftest import operator_client, wait_for_job
+from tests.integrations.ui.test_repair import check, confirm, until_pending
 from tests.support.tenants import sql
 
 pytestmark = [
@@ -68,3 +70,20 @@ async def test_a_recorded_retry_that_the_broker_has_lost_is_not_taken_for_pendin
 
     assert (await run_reconcile(shop.app(), "--strict")).exit_code == 3
     assert await repair(shop) == (0, "6 republished")
+
+
+async def test_the_dashboard_repairs_presumed_losses_and_waits_for_a_counted_backlog(rabbitmq, tmp_path, monkeypatch):
+    shop = await shop_with_a_retry(rabbitmq, tmp_path, 5, "1h")
+    await lose_effects(tmp_path)
+
+    async with operator_client(shop.app()) as dashboard:
+        preview = await check(dashboard, "/repair")
+        job = await until_pending(dashboard, await confirm(dashboard, preview))
+        await shop.drain()
+        await shop.reconcile_until(lambda result: result.is_complete and not result.unknown)
+        monkeypatch.setattr("reliamq.ui.reconciliation.repair.MAX_IDLE_SECONDS", 0)
+        job = await wait_for_job(dashboard, job)
+
+    assert any("runs early" in warning for warning in preview["plan"]["warnings"])
+    assert (job["done"], job["summary"]["handled"], job["is_verified"]) == (5, 5, False)
+    assert await shop.without_effect() == {("ledger", "0")}

@@ -7,6 +7,7 @@ import re
 from collections.abc import AsyncIterator
 from contextlib import aclosing
 from datetime import UTC, datetime, timedelta
+from itertools import cycle
 from pathlib import Path
 
 import anyio
@@ -15,6 +16,7 @@ import jsonschema
 import pytest
 
 from reliamq import Tenant
+from reliamq.operations.environments.marking import mark_servers
 from reliamq.ui import Page
 from tests.core.history.reconciling import Service, next_status, run_reconcile, shop_in
 from tests.core.history.test_diverged import send_two_versions
@@ -25,8 +27,10 @@ from tests.integrations.ui.conftest import (
     client_of,
     operator_client,
     poll_page,
+    tab_of,
     wait_for_job,
 )
+from tests.support.dashboards import serving
 from tests.support.tenants import sql
 
 pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("_unhurried_history")]
@@ -78,7 +82,7 @@ async def until_pending(client: httpx.AsyncClient, job: dict) -> dict:
     return await poll_page(client, "/job", lambda job: "pending" in job["progress"] or job["trouble"], id=job["id"])
 
 
-async def read_html(client: httpx.AsyncClient, path: str, page: dict, **filters: object) -> str:
+async def read_html(client: httpx.AsyncClient, path: str, page: dict, /, **filters: object) -> str:
     """Return the HTML for the JSON of a job or a check."""
     params = {"id": page["id"]} if path == "/job" else {"after": page["check"]["after"], **filters}
     return (await client.get(path, params=params, headers=HTML)).raise_for_status().text
@@ -137,6 +141,7 @@ async def test_a_repair_needs_the_confirmation_of_the_recovery_steps(dashboard):
     assert (response.status_code, "advance its sequences" in response.text) == (400, True)
 
 
+@pytest.mark.full
 async def test_nothing_is_sent_if_more_is_missing_than_was_previewed(shop, dashboard):
     preview = await check(dashboard, "/repair")
     shop.lose("a")
@@ -351,3 +356,81 @@ async def test_a_link_from_another_dashboard_survives_the_login(shop, password, 
     assert 'name="next" value="repair"' in logged_out.text
     assert arrived.url.raw_path.decode() == target
     assert ('name="approval"' in text) == has_form
+
+
+@pytest.mark.full
+async def test_a_dashboard_of_another_environment_changes_nothing(shop, dashboard, tmp_path):
+    preview = await check(dashboard, "/repair")
+    await mark_servers(shop_in(tmp_path, "accounts", environment="production").app, force=True)
+
+    repair = await wait_for_job(dashboard, await confirm(dashboard, preview))
+    review = await wait_for_job(dashboard, (await dashboard.post("/review", json={"checksum": "0"})).json())
+    text = html.unescape(await read_html(dashboard, "/repair", await check(dashboard, "/repair")))
+
+    assert all("environment 'production'" in error for error in (repair["trouble"], review["trouble"], text))
+    assert (repair["done"], 'name="approval"' in text) == (0, False)
+
+
+@pytest.mark.full
+async def test_a_repair_that_is_cancelled_while_it_sends_can_be_run_again(shop, billing, dashboard, monkeypatch):
+    async def stall_after_one(send, positions, key):
+        await send(next(iter(positions)))
+        stalled.set()
+        await anyio.sleep_forever()
+
+    stalled = anyio.Event()
+    preview = await check(dashboard, "/repair")
+    with monkeypatch.context() as patch:
+        patch.setattr("reliamq.history.resending.resender.send_in_order", stall_after_one)
+        job = await confirm(dashboard, preview)
+        await stalled.wait()
+        job = await wait_for_job(dashboard, (await dashboard.post("/cancel", json={"id": job["id"]})).json())
+    assert (job["state"], job["done"], shop.app.is_open) == ("cancelled", 1, False)
+
+    job = await until_pending(dashboard, await confirm(dashboard, preview))
+    await billing.work()
+
+    assert (job["done"], (await wait_for_job(dashboard, job))["is_verified"]) == (1, True)
+    assert [message_id for _, message_id in billing.effects] == ["a", "b", "c"]
+
+
+@pytest.mark.full
+async def test_a_repair_that_cannot_send_fails_with_the_cause(dashboard, monkeypatch):
+    async def fail(send, positions, key):
+        raise OSError("the disk is full")
+
+    monkeypatch.setattr("reliamq.history.resending.resender.send_in_order", fail)
+
+    job = await wait_for_job(dashboard, await confirm(dashboard, await check(dashboard, "/repair")))
+
+    text = await read_html(dashboard, "/job", job)
+    assert (verdict_in(text), "the disk is full" in text) == ("Failed", True)
+
+
+@pytest.mark.full("browser")
+@pytest.mark.parametrize("has_javascript", [True, False])
+async def test_a_browser_repairs_although_two_processes_take_turns(shop, billing, browser, tmp_path, has_javascript):
+    first = Page(shop.app, LOGINS)
+    second = Page(shop_in(tmp_path, "accounts").app, LOGINS)
+    pages = cycle([first, second])
+
+    async def balance(scope, receive, send):
+        await (first if "." in scope["path"] else next(pages))(scope, receive, send)
+
+    async with (
+        aclosing(first),
+        aclosing(second),
+        billing.running(billing.app.run_worker),
+        serving(balance) as url,
+        tab_of(browser, java_script_enabled=has_javascript) as tab,
+    ):
+        await tab.goto(f"{url}/reconciliation?state=missing")
+        await tab.get_by_label("Name").fill("ada")
+        await tab.get_by_label("Password").fill(PASSWORD)
+        await tab.get_by_role("button", name="Log in").click()
+        await tab.get_by_role("link", name="Preview the repair").click()
+        await tab.get_by_label("These steps are done").check()
+        await tab.get_by_role("button", name="Repair 2 messages").click()
+        await tab.get_by_text("Verified", exact=True).wait_for()
+
+    assert [message_id for _, message_id in billing.effects] == ["a", "b", "c"]

@@ -16,8 +16,8 @@ from reliamq.history.reconciliation.reconciler import MAX_LISTED_IDS, Reconciler
 from reliamq.history.resending.commands import needs_confirmation
 from reliamq.history.results import GroupTotals
 from reliamq.history.tracking.observation import SCAN_SECONDS
+from reliamq.history.tracking.reader import DATABASE_ERRORS
 from reliamq.history.tracking.reused_ids import DIVERGED
-from reliamq.spi import ReliamqError
 from reliamq.ui.background import describe_cause, with_timeout
 from reliamq.ui.reconciliation.plan import RepairPlan, plan_repair
 from reliamq.ui.reconciliation.summary import CheckSummary, read_baseline
@@ -116,7 +116,7 @@ async def check_all(app: Reliamq, on_progress: Callable[[str], None]) -> CheckRe
     if plan.groups:
         try:
             await check_environment(app)
-        except (ReliamqError, OSError) as error:
+        except DATABASE_ERRORS as error:
             refusal = describe_cause(error)
     return CheckResult(CheckSummary.of(result, baseline), affected, plan, refusal)
 

@@ -33,6 +33,7 @@ __all__ = ["RepairJob", "start_repair"]
 logger = logging.getLogger("reliamq.ui")
 
 MIN_PAUSE_SECONDS = 1.0
+MAX_PAUSE_SECONDS = 20.0
 PAUSE_FACTOR = 4
 """The verification pauses this many times as long as its last check took, to leave the servers to the handlers."""
 MAX_IDLE_SECONDS = 300.0
@@ -117,6 +118,7 @@ class _Repair:
     async def verify(self) -> None:
         job = self._job
         job.step = "verifying"
+        job.progress = "checking which messages have been handled"
         await self._wait_for_groups()
 
         job.summary = await with_grace_period(self._check_all())
@@ -139,7 +141,7 @@ class _Repair:
                 return
 
             self._job.progress = "waiting for an unreadable server" if pending is None else f"{pending:,} still pending"
-            await anyio.sleep(max(MIN_PAUSE_SECONDS, PAUSE_FACTOR * (now - started_at)))
+            await anyio.sleep(min(MIN_PAUSE_SECONDS + PAUSE_FACTOR * (now - started_at), MAX_PAUSE_SECONDS))
 
     async def _count_pending(self) -> int | None:
         """Return how many messages the repaired groups may still get, or None if a server cannot be read."""

@@ -92,7 +92,7 @@ class CheckSummary:
         earlier = self.baseline.status
         if status is None:
             return earlier is not None  # it has become unreadable
-        if earlier is not None and (status == earlier or status.checked_at < earlier.checked_at):
+        if status == earlier:
             return False
 
         if self.is_accounted_for:
