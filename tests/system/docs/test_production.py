@@ -76,9 +76,6 @@ class Operator:
             terminal.start(step.command)
             wait_until(lambda: is_ready(health[1]), PROGRAM_TIMEOUT_SECONDS)
             self.workers[service] = (terminal, step)
-        elif step.command.startswith("reliamq ui"):
-            terminal.start(step.command)
-            terminal.expect(["... the dashboard is at ..."])
         else:
             terminal.run(step, repeat_while=lambda: step.command.startswith("reliamq history"))
 
