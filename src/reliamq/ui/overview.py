@@ -48,6 +48,8 @@ __all__ = ["GroupRow", "GroupSample", "Overview", "OverviewPoller"]
 SAMPLE_SECONDS = 10.0
 MAX_SAMPLES = 360
 AUDIT_SECONDS = 300.0
+EARLY_AUDIT_SECONDS = (15.0, 45.0)
+"""The first intervals, because workers that start with the dashboard have yet to declare their new groups."""
 AUDIT_TIMEOUT_SECONDS = 300.0
 FIRST_RESULT_WAIT_SECONDS = 1.5
 """How long a request waits for sources that have not responded yet."""
@@ -196,6 +198,7 @@ class OverviewPoller:
         self._ready = asyncio.Event()
         self._has_all_results = asyncio.Event()
         self._has_audited = asyncio.Event()
+        self._early_audits = iter(EARLY_AUDIT_SECONDS)
 
         self._polling = background.start(self._poll_sources())
         background.start(poll(self._take_sample, SAMPLE_SECONDS))
@@ -278,7 +281,7 @@ class OverviewPoller:
 
         self._findings = sorted(findings, key=lambda finding: list(Severity).index(finding.severity))
         self._has_audited.set()
-        return SAMPLE_SECONDS if is_restart else AUDIT_SECONDS
+        return SAMPLE_SECONDS if is_restart else next(self._early_audits, AUDIT_SECONDS)
 
     def _track_restart(self, findings: Sequence[Finding]) -> bool:
         """Return whether another service has been unavailable for so short a time that it may be restarting."""

@@ -238,6 +238,7 @@ async def test_the_audit_of_a_dashboard_is_repeated_early_and_keeps_its_result(
             await eventually(lambda: len(audits) > 1)
 
             monkeypatch.setattr(overview, "AUDIT_SECONDS", 0.05)
+            monkeypatch.setattr(overview, "EARLY_AUDIT_SECONDS", ())
             proxy.status = None
             await poll_page(client, "/", lambda view: not has_finding(view))
 

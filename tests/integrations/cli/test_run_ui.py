@@ -154,6 +154,19 @@ def test_a_service_that_only_publishes_serves_the_dashboard_with_its_relay(folde
     assert service.process.wait() == 0
 
 
+@pytest.mark.full
+@pytest.mark.usefixtures("initialized")
+def test_the_finding_about_a_new_group_ends_when_its_worker_has_started(folder: Path) -> None:
+    slow_start = "while os.environ.get('RELIAMQ_WORKER_NUMBER') == '0' and Path('blocked').exists(): time.sleep(0.05)"
+    (folder / "orders.py").write_text(f"{APPLICATION}{BLOCKING_HANDLER}{slow_start}")
+    (folder / "blocked").touch()
+
+    with running(folder, "run") as service:
+        wait_until(lambda: "group blocking" in str(service.ask("")["findings"]))
+        (folder / "blocked").unlink()
+        wait_until(lambda: "group blocking" not in str(service.ask("")["findings"]))
+
+
 @pytest.mark.parametrize("command", ["run", "relay"])
 def test_an_unusable_dashboard_is_refused_before_any_process_starts(folder: Path, run: Run, command: str) -> None:
     (folder / "bare.py").write_text("import sys\nfrom orders import app\nsys.modules['uvicorn'] = None\n")
