@@ -12,7 +12,9 @@ from sqlalchemy import Column, Integer, MetaData, Table, delete, insert, select,
 from sqlalchemy.ext.asyncio import AsyncSession
 
 from reliamq import Backoff, BrokerUnavailable, Rejected, Reliamq, RetryAfter, Unconfirmed, outbox
+from reliamq.app import databases_of
 from reliamq.database import open_sync_engine
+from reliamq.history.reconciliation.losses import read_losses
 from reliamq.settings import Settings
 from tests.support.waiting import eventually
 
@@ -115,6 +117,10 @@ class Ledger:
             return (await self.app.status()).groups
         except BrokerUnavailable:
             return []
+
+    async def servers_with_losses(self):
+        async with databases_of(self.app) as databases:
+            return [loss.server for loss in await read_losses(databases)]
 
     async def checkpoint(self):
         async with self.app.backend.checkpoints() as checkpoints:

@@ -101,6 +101,7 @@ async def test_a_replay_after_a_restore_of_the_database_applies_every_row_once(b
         await ledger.wait_until_idle()
 
     assert await ledger.booked() == [1, 2, 3, 4, 5]
+    assert await ledger.servers_with_losses() == ["database"]
     # The relay has started later, and reports the loss too if it had written a checkpoint
     assert [line for line in loss_reports(caplog, "database") if not line.startswith("the relay of")] == [report]
     assert loss_reports(caplog) == []
@@ -126,6 +127,7 @@ async def test_running_processes_report_a_restore_once_and_recover(embedded, dat
 
     assert sorted(await ledger.booked()) == [1, 2, 3, 4, 5, 6]
     assert loss_reports(caplog, "database") == [report]
+    assert await ledger.servers_with_losses() == ["database"]
     start, end = map(datetime.fromisoformat, re.search(r"between (\S+) and (\S+)", report).groups())
     assert datetime.now(UTC) - timedelta(minutes=10) < start < end <= datetime.now(UTC)
 
