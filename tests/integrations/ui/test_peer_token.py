@@ -81,6 +81,10 @@ async def test_a_peer_gets_no_error_text_because_it_can_quote_a_body(tmp_path: P
     assert CARD not in failed + parked
     assert "ValidationError: see the error on" in failed
 
+    async with aclosing(Page(billing.app, PEERS)) as page, client_of(page, headers=PEER) as client:
+        summary = await client.post("/evidence", json={"query": {"kind": "summary", "path": []}})
+    assert CARD not in summary.raise_for_status().text
+
 
 @pytest.mark.full
 @pytest.mark.parametrize("keep", ["1d", 0])
