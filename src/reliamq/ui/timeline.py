@@ -29,7 +29,7 @@ TONES: dict[str, str] = {
 
 EXPLANATIONS = {
     GroupState.PENDING: "The group has not reached the message yet.",
-    GroupState.MISSING: "The broker will not deliver the message. Run 'reliamq reconcile --repair --since all'.",
+    GroupState.MISSING: "The broker will not deliver the message. Its publisher can repair that.",
 }
 NEVER = datetime.max.replace(tzinfo=UTC)
 

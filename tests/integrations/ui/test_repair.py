@@ -100,6 +100,7 @@ async def test_missing_messages_are_listed_repaired_and_verified_once_they_are_h
     report = await check(dashboard)
     assert lists_in(report) == [("missing", "accounts", "billing", ["b", "c"])]
     assert 'href="message?id=b"' in await read_html(dashboard, "/reconciliation", report)
+    assert 'href="repair"' in (await dashboard.get("/message?id=b", headers=HTML)).text
 
     preview = await check(dashboard, "/repair")
     assert "Repair 2 messages" in await read_html(dashboard, "/repair", preview)

@@ -31,9 +31,10 @@ REASONS: Mapping[str, str] = {
 UNKNOWN_REASON = "it has recorded a reason that this version of reliamq does not know"
 RANDOM_IDS = "it may have sent messages with random ids, as reliamq 0.2 and earlier do, and would send them anew"
 UNRECORDED_RISKS = (
-    "if the database of {} was restored, its handlers run again, and may send other follow-ups than before: one can "
-    "repeat if its key is new, and can take another's id if their ids depend on their order; when the handlers have "
-    "caught up, 'reliamq reconcile --since all' in their application lists the diverged ones"
+    "if the database of {} was restored, its handlers run again, and may send other follow-ups than before. A "
+    "follow-up with a new key can take effect twice. If the follow-ups' ids depend on their order, one can be "
+    "discarded as a duplicate of another. When the handlers have caught up, look for diverged messages in their "
+    "application, on its dashboard or with 'reliamq reconcile --since all'"
 )
 
 
