@@ -399,7 +399,9 @@ class OverviewPoller:
         return result if isinstance(result, Status) else Status(None, (), None)
 
     def _error_messages(self) -> list[str]:
-        results = {**self._results, "The audit": self._findings}
+        """Return the errors in the order of the sources, so that the broker or the outbox comes first."""
+        results = {label: self._results[label] for label in self._sources if label in self._results}
+        results["The audit"] = self._findings
         if isinstance(by_tenant := results.get(OUTBOX), Mapping):
             results |= {f"The outbox of tenant '{tenant}'": result for tenant, result in by_tenant.items()}
 

@@ -326,7 +326,16 @@ async def test_the_dashboard_works_on_a_phone_without_javascript_and_with_the_ke
     with served(tmp_path) as page:
         async with tab_of(browser, java_script_enabled=False, **phone) as tab:
             await log_in(tab, page.url, page.login)
-            for name in ("Pause", "Resume", "Dead letters", "KeyError", "order-59", "Drop", "Drop 1"):
+            for name in (
+                "Pause",
+                "Resume when ready",
+                "Resume",
+                "Dead letters",
+                "KeyError",
+                "order-59",
+                "Drop",
+                "Drop 1",
+            ):
                 assert await tab.evaluate("document.documentElement.scrollWidth") <= 360
                 await go_to(name)
             await expect(tab.get_by_role("status")).to_have_text("done 1 of 1")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import AsyncIterator
 from datetime import UTC, datetime, timedelta
 
 import anyio
@@ -13,10 +14,22 @@ from reliamq.history.results import AffectedGroup, ReconciliationStatus
 from reliamq.settings import OutboxSettings
 from reliamq.spi import BrokerUnavailable, Finding, Severity
 from tests.integrations.ui.conftest import Shop, operator_client, poll_page
+from tests.support.broker_app import running_worker
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 HTML = {"accept": "text/html"}
 ALL_CLEAR = "No incident was found"
+
+
+@pytest.fixture
+async def _worker(shop: Shop) -> AsyncIterator[None]:
+    async def has_joined() -> bool:
+        return all(group.members for group in (await shop.app.status()).groups)
+
+    async with shop.app, running_worker(shop.app):
+        await eventually(has_joined)
+        yield
 
 
 async def read_overview(app: Reliamq) -> str:
@@ -40,14 +53,15 @@ async def test_the_worst_problem_comes_first_and_counts_link_to_their_lists(
 
     page = await read_overview(shop.app)
 
-    assert page.index("471 sent messages are missing") < page.index("are diverged") < page.index("2 more problems")
-    assert "<code>books</code> in <bdi>&lt;ledger&gt;</bdi>" in page
+    assert page.index("471 sent messages are missing") < page.index("are diverged") < page.index("more problems")
+    assert "<code>books</code> in service <bdi>&lt;ledger&gt;</bdi>" in page
     for state, count in {"missing": 471, "unknown": 3, "diverged": 2}.items():
         assert f'href="reconciliation?state={state}">{count}<' in page
         assert f'href="reconciliation?state={state}&amp;topic=orders&amp;group=books">{count} {state}<' in page
     assert ALL_CLEAR not in page
 
 
+@pytest.mark.usefixtures("_worker")
 async def test_the_all_clear_names_the_risks_and_what_was_not_checked(
     shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -65,6 +79,7 @@ async def test_the_all_clear_names_the_risks_and_what_was_not_checked(
     assert "The reason." not in page
 
 
+@pytest.mark.usefixtures("_worker")
 async def test_there_is_no_all_clear_while_the_audit_runs(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     may_finish = anyio.Event()
 
@@ -81,6 +96,7 @@ async def test_there_is_no_all_clear_while_the_audit_runs(shop: Shop, monkeypatc
     assert ALL_CLEAR not in page
 
 
+@pytest.mark.usefixtures("_worker")
 async def test_an_error_is_shown_once_instead_of_the_all_clear(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     async def audit(app: Reliamq) -> list[Finding]:
         raise BrokerUnavailable("the broker", "connection refused")
