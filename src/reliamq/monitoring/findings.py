@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
+from math import inf
+from weakref import WeakKeyDictionary
 
 from reliamq.monitoring.status import Status
+from reliamq.parts._acceptance import apply_acceptance
 from reliamq.spi import ConfigurationError, Finding, GroupStatus, NotPermitted, Severity, StoreUnavailable, TopicSpec
 from reliamq.stores import Databases
 from reliamq.stores.pauses import Paused
@@ -14,6 +18,7 @@ from reliamq.stores.pauses import Paused
 __all__ = [
     "MOVED",
     "SUSPENDED",
+    "FindingsCache",
     "StatusHook",
     "count_by_severity",
     "known_lag",
@@ -29,6 +34,22 @@ MOVED = "its broker"
 SUSPENDED = "suspended"
 """The `Finding.found` of a group whose workers wait because of a rename or a removal."""
 BACKLOG_FIELDS = frozenset({"unfinished", "oldest_seconds"})
+
+
+class FindingsCache:
+    """Lets each reader of the status, which has its own `Databases`, reuse the findings of a check for a while."""
+
+    def __init__(self, seconds: float) -> None:
+        self._seconds = seconds
+        self._entries = WeakKeyDictionary[Databases, tuple[float, Sequence[Finding]]]()
+
+    async def read(self, databases: Databases, check: Callable[[], Awaitable[Sequence[Finding]]]) -> Sequence[Finding]:
+        """Return the recent findings of a check, or run it. The setting `accepted_findings` is applied."""
+        checked_at, findings = self._entries.get(databases, (-inf, ()))
+        if time.monotonic() >= checked_at + self._seconds:
+            findings = await check()
+            self._entries[databases] = (time.monotonic(), findings)
+        return apply_acceptance(findings, databases.settings.accepted_findings)
 
 
 async def read_findings(hooks: Iterable[StatusHook], specs: Sequence[TopicSpec], databases: Databases) -> Status:

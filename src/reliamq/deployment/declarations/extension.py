@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections import defaultdict
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
-from math import inf
 from typing import cast
-from weakref import WeakKeyDictionary
 
 from reliamq.brokers import TopicPublisher, brokers_of
 from reliamq.brokers.composite import members_of
@@ -22,7 +19,7 @@ from reliamq.deployment.registry.sessions import Sessions, has_metadata, read_cu
 from reliamq.extensions import AppContext, Extension, WorkerContext
 from reliamq.handlers import Handler
 from reliamq.monitoring import Status
-from reliamq.parts._acceptance import apply_acceptance
+from reliamq.monitoring.findings import FindingsCache
 from reliamq.runtime.errors import summarize_error
 from reliamq.settings import Settings
 from reliamq.settings.brokers import DEFAULT_BROKER
@@ -46,7 +43,7 @@ class DeclarationsExtension(Extension):
         self._app = app
         self._sessions = sessions
         self._schedules = schedules
-        self._cached_findings = WeakKeyDictionary[Databases, tuple[float, Sequence[Finding]]]()
+        self._findings = FindingsCache(FINDINGS_CACHE_SECONDS)
 
     def _handlers_by_group(self) -> Mapping[GroupKey, Sequence[Handler]]:
         handlers = defaultdict[GroupKey, list[Handler]](list)
@@ -84,12 +81,7 @@ class DeclarationsExtension(Extension):
             yield
 
     async def status(self, status: Status, databases: Databases) -> Status:
-        checked_at, findings = self._cached_findings.get(databases, (-inf, ()))
-        if time.monotonic() >= checked_at + FINDINGS_CACHE_SECONDS:
-            findings = await self._compare(unavailable=status.away)
-            self._cached_findings[databases] = (time.monotonic(), findings)
-
-        findings = apply_acceptance(findings, self._app.get_settings().accepted_findings)
+        findings = await self._findings.read(databases, lambda: self._compare(unavailable=status.away))
         return replace(status, findings=(*status.findings, *findings))
 
     async def audit(self, settings: Settings) -> Sequence[Finding]:

@@ -4,14 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from collections.abc import AsyncIterator, Awaitable, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import replace
 from functools import partial
-from math import inf
 from typing import cast
-from weakref import WeakKeyDictionary
 
 import anyio
 
@@ -24,7 +21,7 @@ from reliamq.deployment.registry.sessions import has_metadata, read_current_snap
 from reliamq.extensions import AppContext, Extension, WorkerContext
 from reliamq.maintenance import Job, JobRun
 from reliamq.monitoring import Status
-from reliamq.parts._acceptance import apply_acceptance
+from reliamq.monitoring.findings import FindingsCache
 from reliamq.runtime.environment import WrongEnvironment
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.tasks import gather_results
@@ -52,7 +49,7 @@ class EnvironmentExtension(Extension):
         self._app = app
         self._refusal: WrongEnvironment | None = None
         self._scopes: dict[Databases, anyio.CancelScope] = {}  # one for each running worker and relay
-        self._cached_findings = WeakKeyDictionary[Databases, tuple[float, Sequence[Finding]]]()
+        self._findings = FindingsCache(FINDINGS_CACHE_SECONDS)
 
     # --- first use -------------------------------------------------------------------------------------------------
 
@@ -129,16 +126,14 @@ class EnvironmentExtension(Extension):
     # --- monitoring ------------------------------------------------------------------------------------------------
 
     async def status(self, status: Status, databases: Databases) -> Status:
-        settings = databases.settings
-        if settings.environment is None:
+        environment = databases.settings.environment
+        if environment is None:
             return status
 
-        checked_at, findings = self._cached_findings.get(databases, (-inf, ()))
-        if time.monotonic() >= checked_at + FINDINGS_CACHE_SECONDS:
-            findings = describe_marks(await read_marks(self._app, databases), settings.environment)
-            self._cached_findings[databases] = (time.monotonic(), findings)
+        async def check() -> Sequence[Finding]:
+            return describe_marks(await read_marks(self._app, databases), environment)
 
-        return replace(status, findings=(*status.findings, *apply_acceptance(findings, settings.accepted_findings)))
+        return replace(status, findings=(*status.findings, *await self._findings.read(databases, check)))
 
     async def audit(self, settings: Settings) -> Sequence[Finding]:
         if settings.environment is None:

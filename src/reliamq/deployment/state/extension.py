@@ -8,8 +8,6 @@ import time
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager
 from dataclasses import replace
-from math import inf
-from weakref import WeakKeyDictionary
 
 from reliamq.brokers import TopicPublisher
 from reliamq.brokers.groups import list_groups
@@ -25,8 +23,7 @@ from reliamq.deployment.state.relaying import RestoringPublisher
 from reliamq.extensions import AppContext, Extension, WorkerContext
 from reliamq.maintenance import Job
 from reliamq.monitoring import Status
-from reliamq.monitoring.findings import mark_cut_off
-from reliamq.parts._acceptance import apply_acceptance
+from reliamq.monitoring.findings import FindingsCache, mark_cut_off
 from reliamq.runtime.errors import summarize_error
 from reliamq.settings import Settings
 from reliamq.settings.brokers import DEFAULT_BROKER
@@ -51,7 +48,7 @@ class DeploymentStateExtension(Extension):
         self._app = app
         self._monitor: StateMonitor | None = None
         self._partitions = PartitionCheck()
-        self._cached_findings = WeakKeyDictionary[Databases, tuple[float, Sequence[Finding]]]()
+        self._findings = FindingsCache(FINDINGS_CACHE_SECONDS)
 
     # --- opening ---------------------------------------------------------------------------------------------------
 
@@ -181,18 +178,12 @@ class DeploymentStateExtension(Extension):
     # --- monitoring ------------------------------------------------------------------------------------------------
 
     async def status(self, status: Status, databases: Databases) -> Status:
-        checked_at, findings = self._cached_findings.get(databases, (-inf, ()))
-        if time.monotonic() >= checked_at + FINDINGS_CACHE_SECONDS:
+        async def check() -> Sequence[Finding]:
             layout = Layout(self._app)
             layout.brokers = [broker for broker in layout.brokers if (broker.name or DEFAULT_BROKER) not in status.away]
-            findings = (
-                tuple(await run_checks(layout, databases, status.paused or {}, self._partitions))
-                if layout.brokers
-                else ()
-            )
-            self._cached_findings[databases] = (time.monotonic(), findings)
+            return await run_checks(layout, databases, status.paused or {}, self._partitions) if layout.brokers else ()
 
-        findings = apply_acceptance(findings, self._app.get_settings().accepted_findings)
+        findings = await self._findings.read(databases, check)
         groups = status.groups and mark_cut_off(status.groups, findings)
         return replace(status, groups=groups, findings=(*status.findings, *findings))
 
