@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from reliamq.consuming.peers import Peers
@@ -78,6 +78,8 @@ class WorkerContext:
         health_of: Returns the health of the consumers of one of `groups`.
         paused_by: Returns who has paused a group, or None.
         peers: The other workers of each group. Fill it while entering `Extension.running`.
+        held_groups: Why a group must not start yet. It does not subscribe, is not registered, and gets no scheduled
+            runs. Add to it while entering `Extension.running`, and remove from it at any time.
     """
 
     settings: Settings
@@ -90,6 +92,7 @@ class WorkerContext:
     health_of: Callable[[tuple[str, str]], Sequence[ComponentHealth]]
     paused_by: Callable[[str], str | None]
     peers: dict[tuple[str, str], Peers]
+    held_groups: dict[tuple[str, str], str] = field(default_factory=dict)
 
     def runs_group(self, name: str) -> bool:
         """Return whether the worker runs a consumer group on any topic."""

@@ -53,9 +53,15 @@ async def add_due_runs(
 
 @asynccontextmanager
 async def running_schedules(
-    schedules: Collection[Schedule], databases: Databases, settings: Settings, clock: Clock
+    schedules: Collection[Schedule],
+    databases: Databases,
+    settings: Settings,
+    clock: Clock,
+    held_groups: Collection[tuple[str, str]],
 ) -> AsyncIterator[None]:
     """Add runs as they become due during the block. Database errors are logged and retried.
+
+    A schedule gets no runs while its topic and group are in `held_groups`, which is a live view.
 
     Raises:
         ConfigurationError: The database, the table or a permission is missing at startup. For a tenant, this is only
@@ -73,8 +79,12 @@ async def running_schedules(
 
     async def step() -> float:
         nonlocal delay
+        active = [schedule for schedule in schedules if (schedule.topic.name, schedule.group) not in held_groups]
         with low_priority(when=delay == MAX_SLEEP_SECONDS):  # no run is due
-            delay = await _add_to_all_outboxes(schedules, databases, settings, clock)
+            delay = await _add_to_all_outboxes(active, databases, settings, clock) if active else RETRY_SECONDS
+
+        if len(active) < len(schedules):
+            delay = min(delay, RETRY_SECONDS)
         return delay
 
     if not databases.has_tenants:  # an unavailable tenant must not delay the start

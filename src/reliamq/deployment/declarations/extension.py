@@ -78,6 +78,8 @@ class DeclarationsExtension(Extension):
                     worker.peers[group] = RegisteredPeers(session, group, types)
                     if (schedule := self._schedules.get(group[0])) is not None:
                         session.usage.schedules[group] = schedule.function
+                    if group in worker.held_groups:
+                        session.usage.held_groups = worker.held_groups
             yield
 
     async def status(self, status: Status, databases: Databases) -> Status:

@@ -26,6 +26,8 @@ from reliamq.deployment.registry.sessions import Session, has_metadata, open_ses
 from reliamq.deployment.registry.snapshot import LIVE_SECONDS, Observed, Snapshot
 from reliamq.extensions import AppContext, Extension, WorkerContext
 from reliamq.runtime.errors import summarize_error
+from reliamq.runtime.outage_log import OutageLog
+from reliamq.runtime.tasks import background_tasks
 from reliamq.settings import Settings
 from reliamq.spi import Backend, ConfigurationError, Finding, Severity
 from reliamq.stores import Databases
@@ -40,9 +42,13 @@ SEPARATOR = ".of."
 MAX_SUFFIX_CHARACTERS = 30
 REQUEST_SECONDS = 10.0
 POLL_SECONDS = 1.0
+RETRY_SECONDS = 5.0
 
 MOVED = "schedule '%s': service '%s' has a schedule with this name, so this service uses the topic '%s'"
 UNCHECKED = "cannot check whether another service has a schedule with the same name: %s"
+RETRYING = "cannot check which service owns the schedules, so they wait; retrying: %s"
+UNCONFIRMED = "it cannot check yet whether another service has a schedule with this name"
+REFUSED = "another service has a schedule with this name; the log has the fix"
 TAKEN = (
     "schedule '{name}': service '{owner.service}' has a schedule with this name, which was not known when the "
     "application opened; start this process again, and it will use its own topic"
@@ -66,7 +72,7 @@ class DeclaredSchedule(Protocol):
     topic: Topic[Any]
 
 
-class _Conflict(ConfigurationError):
+class _Conflict(Exception):
     """A worker would take the runs of another service."""
 
 
@@ -85,6 +91,7 @@ class ScheduleOwners(Extension):
         self._app = app
         self._schedules = schedules
         self._move = move
+        self._outage_log = OutageLog(logger)
         self._loaded_for: Settings | None = None
         self._has_run: set[str] = set()  # the groups that have run on their default topics
 
@@ -152,18 +159,54 @@ class ScheduleOwners(Extension):
 
     @asynccontextmanager
     async def running(self, worker: WorkerContext) -> AsyncIterator[None]:
+        """Hold each schedule until this service is known to own its topic. Other groups run meanwhile."""
+        retries = []
         for backend, schedules in self._by_backend():
             if schedules := [schedule for schedule in schedules if worker.runs_group(schedule.group)]:
-                async with _unless_unavailable(REQUEST_SECONDS) as timeout, open_session(backend) as session:
-                    service = await _identify(worker.databases, may_write=True)
-                    started_at = time.monotonic()
-                    for schedule in schedules:
-                        own = replace(service, function=schedule.function)
-                        while not await self._confirm(session, schedule, own, started_at):
-                            timeout.reschedule(asyncio.get_running_loop().time() + REQUEST_SECONDS)
-                            await asyncio.sleep(POLL_SECONDS)
-                            await session.watchers[0].refresh()
-        yield
+                worker.held_groups.update(dict.fromkeys(map(_group_of, schedules), UNCONFIRMED))
+                try:
+                    await self._release(worker, backend, schedules)
+                except _Conflict as conflict:
+                    raise ConfigurationError(str(conflict)) from None
+                except Exception as error:
+                    self._log_failure(error)
+                    retries.append((backend, schedules))
+
+        async with background_tasks(*(self._retry(worker, *retry) for retry in retries), name="schedule owners"):
+            yield
+
+    async def _retry(self, worker: WorkerContext, backend: Backend, schedules: Sequence[DeclaredSchedule]) -> None:
+        while held := _held(worker, schedules):
+            await asyncio.sleep(RETRY_SECONDS)
+            try:
+                await self._release(worker, backend, held)
+            except _Conflict as conflict:  # only a new process can choose another topic
+                logger.error("%s", conflict)
+                refused, *schedules = _held(worker, held)
+                worker.held_groups[_group_of(refused)] = REFUSED
+                for health in worker.health_of(_group_of(refused)):
+                    health.not_live = f"{health.label}: {REFUSED}"
+            except Exception as error:
+                self._log_failure(error)
+
+    def _log_failure(self, error: Exception) -> None:
+        self._outage_log.warning(RETRYING, summarize_error(error))
+
+    async def _release(self, worker: WorkerContext, backend: Backend, schedules: Sequence[DeclaredSchedule]) -> None:
+        """Confirm and release held schedules in order, until the first error."""
+        async with asyncio.timeout(REQUEST_SECONDS) as timeout, open_session(backend) as session:
+            service = await _identify(worker.databases, may_write=True)
+            started_at = time.monotonic()
+            for schedule in schedules:
+                own = replace(service, function=schedule.function)
+                try:
+                    while not await self._confirm(session, schedule, own, started_at):
+                        timeout.reschedule(asyncio.get_running_loop().time() + REQUEST_SECONDS)
+                        await asyncio.sleep(POLL_SECONDS)
+                        await session.watchers[0].refresh()
+                except ConfigurationError as error:  # version 0.3 runs schedules without permissions for the metadata
+                    self._outage_log.warning(UNCHECKED, summarize_error(error), key=UNCHECKED)
+                del worker.held_groups[_group_of(schedule)]
 
     async def _confirm(
         self, session: Session, schedule: DeclaredSchedule, own: ScheduleOwner, started_at: float
@@ -193,15 +236,21 @@ class ScheduleOwners(Extension):
         return await watcher.write(ScheduleOwner.name_for(schedule.topic.name), own, entry.revision)
 
 
+def _group_of(schedule: DeclaredSchedule) -> tuple[str, str]:
+    return schedule.topic.name, schedule.group
+
+
+def _held(worker: WorkerContext, schedules: Sequence[DeclaredSchedule]) -> list[DeclaredSchedule]:
+    return [schedule for schedule in schedules if _group_of(schedule) in worker.held_groups]
+
+
 @asynccontextmanager
-async def _unless_unavailable(seconds: float) -> AsyncIterator[asyncio.Timeout]:
+async def _unless_unavailable(seconds: float) -> AsyncIterator[None]:
     try:
         with otel.quiet():
-            async with asyncio.timeout(seconds) as timeout:
-                yield timeout
-    except _Conflict as conflict:
-        raise ConfigurationError(str(conflict)) from None
-    except Exception as error:  # whatever needs the server reports its outage, and the status reports a shared schedule
+            async with asyncio.timeout(seconds):
+                yield
+    except Exception as error:  # a worker checks again before it runs a schedule
         logger.info(UNCHECKED, summarize_error(error))
 
 
@@ -245,7 +294,7 @@ def _first_owner(schedule: DeclaredSchedule, own: ScheduleOwner, snapshots: Sequ
 
 
 def _workers_of(schedule: DeclaredSchedule, snapshots: Sequence[Snapshot]) -> list[Observed[Registration]]:
-    group = (schedule.topic.name, schedule.group)
+    group = _group_of(schedule)
     return [each for snapshot in snapshots for each in snapshot.registrations.values() if group in each.value.groups]
 
 

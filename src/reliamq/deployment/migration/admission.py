@@ -1,4 +1,4 @@
-"""Keeps a worker's consumers out of the groups that were renamed or removed. Its other groups keep running."""
+"""Keeps a worker's consumers out of the groups that are held, renamed or removed. Its other groups keep running."""
 
 from __future__ import annotations
 
@@ -26,20 +26,24 @@ class GroupAdmission:
         self._worker = worker
         self._reasons: dict[GroupKey, str | None] = dict.fromkeys(groups)
         self._read_at: list[float] = []
+        self._held: dict[GroupKey, str] = {}
         self._has_updated = False
 
     def update(self) -> None:
         """Apply the snapshots if they are new. The pauses are read more often, so they are about as recent."""
         snapshots = [watcher.snapshot for watcher in self._watchers if watcher.snapshot is not None]
         read_at = [snapshot.read_at for snapshot in snapshots]
-        if snapshots and read_at == self._read_at:
+        if snapshots and read_at == self._read_at and self._held == self._worker.held_groups:
             return
 
         self._read_at = read_at
+        self._held = self._worker.held_groups.copy()
         brokers = [snapshot.entries for snapshot in snapshots]
         for key in self._reasons:
+            if key in self._held:
+                self._apply(key, self._held[key])
             # A process that may not read the metadata has a lease without a snapshot
-            if not snapshots and self._watchers[0].lease_end(key[0]) < time.monotonic():
+            elif not snapshots and self._watchers[0].lease_end(key[0]) < time.monotonic():
                 self._apply(key, self._reasons[key] if self._has_updated else UNREAD)
             else:
                 found = suspensions.find_suspension(brokers, key, self._worker.groups, self._worker.paused_by(key[1]))

@@ -39,7 +39,8 @@ class Usage:
         topics: The topics that it declares or has published, except external ones.
         roles: How many times it runs a `worker` and a `relay`.
         groups: How many of its workers run each (topic, group).
-        handled_types: The message types of each of those groups.
+        held_groups: A live view of the groups that must not start yet.
+        handled_types: The message types of each group.
         schedules: The function of each schedule, by topic and group.
         key_samples: The samples of its keys, by topic and message type.
         key_mismatches: Until when it reports a message with another key, by topic, on the monotonic clock.
@@ -49,6 +50,7 @@ class Usage:
         self.topics: set[str] = set()
         self.roles = Counter[str]()
         self.groups = Counter[tuple[str, str]]()
+        self.held_groups: Collection[tuple[str, str]] = ()
         self.handled_types: dict[tuple[str, str], frozenset[str]] = {}
         self.schedules: dict[tuple[str, str], str] = {}
         self.key_samples: dict[tuple[str, str], KeySample] = {}
@@ -123,7 +125,7 @@ class Heartbeat:
     async def _describe(self) -> Registration:
         service = await self._identify()
         topics = tuple(sorted(self._usage.topics))
-        groups = tuple(sorted(+self._usage.groups))
+        groups = tuple(sorted(group for group in +self._usage.groups if group not in self._usage.held_groups))
         partner = "" if self._partner is None else self._partner.identity
         usage = self._usage
         types = usage.handled_types

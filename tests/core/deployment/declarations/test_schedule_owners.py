@@ -11,8 +11,10 @@ import anyio
 import pytest
 
 from reliamq import ConfigurationError, Reliamq, Settings, Tenant
-from tests.core.deployment.declarations.support import Cleaner
+from reliamq.spi import BrokerUnavailable, NotPermitted
+from tests.core.deployment.declarations.support import Cleaner, Order, Version, events
 from tests.support.docs import python, reliamq
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 
@@ -202,3 +204,66 @@ async def test_workers_are_not_ready_while_two_functions_keep_sharing_a_schedule
 
         await anyio.sleep(45)
         assert shop.app.health().ready
+
+
+class MetadataFault:
+    """Fails the requests for the broker's metadata while it has an error."""
+
+    def __init__(self, error: Exception | None, operation: str | None = None) -> None:
+        self.error = error
+        self._operation = operation
+
+    def __call__(self, operation: str, arguments: object) -> None:
+        if self.error is not None and "meta" in str(arguments) and self._operation in (None, operation):
+            raise self.error
+
+
+@pytest.mark.parametrize("operation", ["write", pytest.param(None, marks=pytest.mark.full)])
+async def test_only_the_schedule_waits_until_its_owner_can_be_checked(service: NewApp, operation: str | None) -> None:
+    fault = MetadataFault(BrokerUnavailable("memory://", "no leader"), operation)
+    shop = Cleaner(service("shop", faults=fault))
+    orders = Version(shop.app, Order, handled := [])
+
+    async with shop.working():
+        await orders.publish(events(Order, 1))
+        await eventually(lambda: handled)
+        await anyio.sleep(10)
+        assert shop.runs == []
+        assert "another service" in str(shop.app.health().not_ready)
+
+        fault.error = None
+        await shop.wait_for_runs()
+        await eventually(lambda: orders.is_ready)
+
+
+@pytest.mark.full
+async def test_an_unchecked_service_leaves_the_owners_runs_alone_and_asks_for_a_restart(service: NewApp) -> None:
+    fault = MetadataFault(BrokerUnavailable("memory://", "no leader"))
+    shop = Cleaner(service("shop"))
+    billing = Cleaner(service("billing", faults=fault), module="billing")
+
+    async with shop.working():
+        await shop.wait_for_runs()
+        async with billing.working():
+            await shop.wait_for_runs(10)
+            fault.error = None
+            await shop.wait_for_runs(10)
+
+            assert billing.runs == []
+            assert not billing.app.health().live
+            assert not [finding for finding in (await shop.app.status()).findings if "billing" in str(finding)]
+
+        restarted = Cleaner(service("billing"), module="billing")
+        async with restarted.working():
+            await restarted.wait_for_runs()
+            await shop.wait_for_runs()
+        assert list(restarted.app.topics) == SECOND
+
+
+@pytest.mark.parametrize("operation", [None, "write"])
+async def test_schedules_run_without_permissions_for_the_metadata(service: NewApp, operation: str | None) -> None:
+    fault = MetadataFault(NotPermitted("memory://", "use the metadata", "grant it"), operation)
+    shop = Cleaner(service("shop", faults=fault))
+
+    async with shop.working():
+        await shop.wait_for_runs()
