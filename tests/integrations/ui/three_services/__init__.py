@@ -1,0 +1,1 @@
+"""Three services in production: shop publishes to billing, and billing to ledger."""
