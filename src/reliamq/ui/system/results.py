@@ -94,7 +94,7 @@ class DataLoss:
     @property
     def headline(self) -> str:
         subject = "A broker" if self.server == "broker" else f"The database of {self.services[0]}"
-        return f"{subject} has lost data."
+        return f"{subject} has lost data." if self.is_open else f"{subject} lost data earlier."
 
 
 @dataclass(frozen=True, slots=True)
