@@ -19,7 +19,7 @@ from reliamq.brokers import brokers_of
 from reliamq.brokers.groups import UncheckedGroup, find_other_groups
 from reliamq.deployment.migration.extension import MigrationExtension
 from reliamq.deployment.registry.service import service_name
-from reliamq.history.reconciliation.losses import NoticedLoss, read_losses
+from reliamq.history.reconciliation.losses import read_losses
 from reliamq.history.reconciliation.readiness import may_be_restart
 from reliamq.history.results import ReconciliationStatus
 from reliamq.history.storage.store import RESTART_SECONDS
@@ -192,6 +192,7 @@ class OverviewPoller:
         self._sources = self._build_sources()
         self._results: dict[str, Any] = {}
         self._findings: Sequence[Finding] | Exception | None = None
+        self._losses: dict[str, datetime] = {}
         self._restart_since: float | None = None
         self._history = deque[Sample](maxlen=MAX_SAMPLES)
         self._group_history = defaultdict[tuple[str, str], deque[GroupSample]](partial(deque, maxlen=MAX_SAMPLES))
@@ -219,7 +220,7 @@ class OverviewPoller:
         if databases.has_outbox:
             connect = partial(_open_gracefully, lambda: open_outbox_reader(databases_of(app)))
             sources[OUTBOX] = (connect, outbox_delay_factor(databases))
-            connect = partial(_open_gracefully, lambda: nullcontext(partial(_read_losses, app)))
+            connect = partial(_open_gracefully, lambda: nullcontext(self._read_losses))
             sources[LOSSES] = (connect, outbox_delay_factor(databases))
 
         # The process that reconciles may be the only one with reconcile.every
@@ -258,6 +259,11 @@ class OverviewPoller:
 
                 await anyio.sleep(FIRST_RESULT_WAIT_SECONDS)
                 self._ready.set()  # a slow source must not delay every request
+
+    async def _read_losses(self) -> None:
+        async with databases_of(self._app) as databases:
+            async for loss in read_losses(databases):
+                self._losses[loss.server] = max(loss.noticed_at, self._losses.get(loss.server, loss.noticed_at))
 
     async def _take_sample(self) -> None:
         await self._ready.wait()
@@ -341,10 +347,9 @@ class OverviewPoller:
         result = self._results.get(REGISTRY)
         return result if isinstance(result, Registry) else Registry()
 
-    def losses(self) -> Sequence[NoticedLoss]:
-        """Return the recorded losses. If they cannot be read, the overview's `troubles` say so."""
-        result = self._results.get(LOSSES)
-        return result if isinstance(result, Sequence) else ()
+    def losses(self) -> Mapping[str, datetime]:
+        """Return when a `database` and a `broker` last lost data. A loss stays while its record cannot be read."""
+        return self._losses
 
     def group_history(self, topic: str, group: str) -> list[GroupSample]:
         """Return the samples of one group, oldest first."""
@@ -422,11 +427,6 @@ async def _read_deployment(app: Reliamq) -> Status:
     ]
     async with databases_of(app) as databases:
         return await read_findings([extension.status for extension in extensions], app.specs(), databases)
-
-
-async def _read_losses(app: Reliamq) -> Sequence[NoticedLoss]:
-    async with databases_of(app) as databases:
-        return await read_losses(databases)
 
 
 @asynccontextmanager

@@ -2,11 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from datetime import datetime
-
 from reliamq.brokers.groups import BACKFILL_PREFIX
-from reliamq.history.reconciliation.losses import NoticedLoss
 from reliamq.runtime.text import visible
 from reliamq.settings import Settings
 from reliamq.spi import Severity
@@ -45,8 +41,8 @@ async def summarize_service(settings: Settings, poller: OverviewPoller) -> Servi
         parked=overview.outbox.parked if overview.outbox else 0,
         verification=_summarize_verification(overview),
         is_reconciling=overview.is_reconciling,
-        database_loss=_latest(poller.losses(), "database"),
-        broker_loss=_latest(poller.losses(), "broker"),
+        database_loss=poller.losses().get("database"),
+        broker_loss=poller.losses().get("broker"),
         findings=_summarize_findings(overview),
         errors=errors,
         peers=[(name, service.url) for name, service in settings.services.items()],
@@ -98,10 +94,6 @@ def _summarize_verification(overview: Overview) -> VerificationSummary | None:
         ],
         unchecked=[(entry.topic, entry.group) for entry in status.unchecked],
     )
-
-
-def _latest(losses: Sequence[NoticedLoss], server: str) -> datetime | None:
-    return max((loss.noticed_at for loss in losses if loss.server == server), default=None)
 
 
 def _summarize_findings(overview: Overview) -> list[FindingSummary]:

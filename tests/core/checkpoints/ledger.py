@@ -120,7 +120,7 @@ class Ledger:
 
     async def servers_with_losses(self):
         async with databases_of(self.app) as databases:
-            return [loss.server for loss in await read_losses(databases)]
+            return [loss.server async for loss in read_losses(databases)]
 
     async def checkpoint(self):
         async with self.app.backend.checkpoints() as checkpoints:

@@ -51,7 +51,7 @@ async def record_loss(url: str, server: str = "database") -> None:
 
 async def losses_of(service: Service) -> Sequence[NoticedLoss]:
     async with databases_of(service.app) as databases:
-        return await read_losses(databases)
+        return [loss async for loss in read_losses(databases)]
 
 
 async def deliver_between_canaries(scene: Scene) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
@@ -41,22 +41,29 @@ class NoticedLoss:
     tenant: str | None = None
 
 
-async def read_losses(databases: Databases) -> Sequence[NoticedLoss]:
-    """Return the application's recorded losses, newest first. Writes nothing, and raises the error of any database."""
+async def read_losses(databases: Databases) -> AsyncIterator[NoticedLoss]:
+    """Yield the application's recorded losses. A database's error is raised last, so that it hides no other's loss."""
     if not databases.has_outbox:
-        return []
+        return
 
     read = partial(_read_times, databases.settings.tables)
     results = dict(await databases.for_each(read))
     if databases.has_tenants and databases.settings.database is not None:
-        results[None] = await read(await databases.main_engine("a checkpoint"))
+        try:
+            results[None] = await read(await databases.main_engine("a checkpoint"))
+        except DATABASE_ERRORS as error:
+            results[None] = error
 
-    losses = []
+    errors = []
     for tenant, times in results.items():
         if isinstance(times, Exception):
-            raise times
-        losses += [NoticedLoss(server, datetime.fromtimestamp(at, UTC), tenant) for server, at in times.items()]
-    return sorted(losses, key=lambda loss: loss.noticed_at, reverse=True)
+            errors.append(times)
+        else:
+            for server, at in times.items():
+                yield NoticedLoss(server, datetime.fromtimestamp(at, UTC), tenant)
+
+    if errors:
+        raise errors[0]
 
 
 async def read_last_loss(databases: Databases, tenant: str | None) -> float | None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from urllib.parse import urlencode
 
@@ -28,6 +28,9 @@ class KnownService:
         topics: The topics that it declares.
         groups: The groups that it runs.
         sent_topics: The topics that its outbox is known to have sent.
+        last_summary: Its last known state, also if there is an `error`.
+        aliases: The names under which services list it.
+        findable_groups: The groups that its reconciliation knows, from the broker or from a database that it reads.
     """
 
     name: str
@@ -38,6 +41,9 @@ class KnownService:
     topics: set[str] = field(default_factory=set)
     groups: set[GroupKey] = field(default_factory=set)
     sent_topics: set[str] = field(default_factory=set)
+    last_summary: ServiceSummary | None = None
+    aliases: set[str] = field(default_factory=set)
+    findable_groups: set[GroupKey] = field(default_factory=set)
 
     @property
     def presumed_topics(self) -> set[str]:
@@ -65,6 +71,7 @@ def list_services(
         if name in services:
             name = f"{name} ({len(services) + 1})"
         services[name] = _from_peer(name, peer)
+        services[name].aliases = {other.name for other in peers if _is_same(other, peer)}
 
     for entry in registered:
         if entry.name not in services and _is_connected(entry, list(services.values())):
@@ -72,7 +79,21 @@ def list_services(
             services[entry.name] = KnownService(entry.name, error=error)
         if entry.name in services and services[entry.name].summary is None:
             _add_registration(services[entry.name], entry)
+
+    for service in services.values():
+        if service.last_summary is not None:
+            service.findable_groups = _findable_groups(service.last_summary, services.values())
     return list(services.values())
+
+
+def _findable_groups(summary: ServiceSummary, services: Iterable[KnownService]) -> set[GroupKey]:
+    groups = {group.key for group in summary.groups}
+    listed = {name for name, _ in summary.peers}
+    for other in services:
+        database_id = other.last_summary and other.last_summary.database_id
+        if other.name in listed or other.aliases & listed or (database_id and database_id == summary.database_id):
+            groups |= other.groups
+    return groups
 
 
 def _is_same(peer: Peer, other: Peer) -> bool:
@@ -92,7 +113,7 @@ def _group_keys(summary: ServiceSummary) -> set[GroupKey]:
 
 
 def _from_peer(name: str, peer: Peer) -> KnownService:
-    service = KnownService(name, peer.url, error=peer.error)
+    service = KnownService(name, peer.url, error=peer.error, last_summary=peer.summary)
     if (summary := peer.summary) is None:
         return service
 

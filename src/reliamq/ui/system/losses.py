@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import Literal
 
@@ -20,7 +21,7 @@ RECENT = timedelta(days=3)
 
 def find_losses(publishers: Sequence[Publisher]) -> list[DataLoss]:
     """Return the losses of all services, open ones first. Those that noticed a loss of a broker share one entry."""
-    summaries = [(each.service, each.service.summary) for each in publishers if each.service.summary]
+    summaries = [(each.service, each.service.last_summary) for each in publishers if each.service.last_summary]
     losses = [
         _assess("database", [service], summary.database_loss, service.groups, publishers)
         for service, summary in summaries
@@ -28,11 +29,22 @@ def find_losses(publishers: Sequence[Publisher]) -> list[DataLoss]:
     ]
 
     if times := [summary.broker_loss for _, summary in summaries if summary.broker_loss]:
-        affected = [(service, summary) for service, summary in summaries if summary.broker_loss]
-        groups = {group.key for _, summary in affected for group in summary.groups}
-        losses.append(_assess("broker", [service for service, _ in affected], max(times), groups, publishers))
+        affected = [service for service, summary in summaries if summary.broker_loss]
+        topics = {topic for service in affected for topic in service.topics}
+        losses.append(_assess("broker", affected, max(times), _groups_of(topics, publishers), publishers))
 
     return sorted(filter(_is_relevant, losses), key=lambda loss: not loss.is_open)
+
+
+def _groups_of(topics: set[str], publishers: Sequence[Publisher]) -> set[GroupKey]:
+    """Ask all services, because the broker may have lost the groups too. A topic without any gets an unnamed one."""
+    known: set[GroupKey] = set()
+    for publisher in publishers:
+        known |= publisher.service.groups | publisher.service.findable_groups
+        known.update(counts.key for counts in (publisher.status.affected if publisher.status else ()))
+
+    unnamed = {(topic, "") for topic in topics.difference(topic for topic, _ in known)}
+    return {key for key in known if key[0] in topics} | unnamed
 
 
 def _is_relevant(loss: DataLoss) -> bool:
@@ -47,27 +59,31 @@ def _assess(
     groups: Collection[GroupKey],
     publishers: Sequence[Publisher],
 ) -> DataLoss:
+    unsent = {topic for topic, _ in groups}.difference(*(publisher.topics for publisher in publishers))
     duties = []
     confirmed = []
     for publisher in publishers:
-        its_groups = [key for key in groups if key[0] in publisher.topics]
-        is_opaque = publisher.service.summary is None and not publisher.service.topics
+        summary = publisher.service.summary
+        lacks_result = summary is not None and summary.is_reconciling and publisher.status is None
+        possible = unsent & publisher.service.topics if lacks_result else ()
+        its_groups = [key for key in groups if key[0] in publisher.topics or key[0] in possible]
+        is_opaque = summary is None and not publisher.service.topics
         if not its_groups and not (groups and is_opaque):
             continue
         if verdict := _outstanding(publisher, its_groups, noticed_at):
             duties.append(RepairDuty(publisher.service.name, verdict))
-        else:
+        elif any(topic in publisher.service.sent_topics for topic, _ in its_groups):
             confirmed.append(publisher.service.name)
 
-    unsent = sorted({topic for topic, _ in groups}.difference(*(publisher.topics for publisher in publishers)))
+    unsent_names = abbreviate(sorted(unsent))
     if duties:
         advice = "Run the repair in these publishers:"
     elif confirmed:
-        advice = f"Nothing that {', '.join(confirmed)} sent is missing any more."
+        advice = f"Nothing that {', '.join(confirmed)} sent is missing any more in the affected groups."
         if unsent:
-            advice += f" No known outbox has sent {abbreviate(unsent)}; repair in any service that publishes there."
+            advice += f" No known outbox has sent {unsent_names}; repair in any service that publishes there."
     elif groups:
-        advice = f"Run the repair in the publishers of {abbreviate(unsent)}. No known outbox has sent anything there."
+        advice = f"Run the repair in the publishers of {unsent_names}. No known outbox has sent anything there."
     else:
         advice = "No consumer group is affected, so there is nothing to repair. Lost transactions stay lost."
 
@@ -81,9 +97,14 @@ def _outstanding(publisher: Publisher, groups: Collection[GroupKey], noticed_at:
     service = publisher.service
     status = publisher.status
     if service.summary is None:
+        last_seen = Publisher(replace(service, summary=service.last_summary))
+        if last_seen.status is not None and _outstanding(last_seen, groups, noticed_at) is None:
+            return None
         return Verdict("unknown", "cannot be read", service.link())
 
     verdict = publisher.verdict_for(groups)
+    if status is not None and verdict.level == "unknown" and not publisher.can_find(groups):
+        return Verdict("unknown", "its setting services lacks a consumer", service.link("reconciliation"))
     if status is not None and status.checked_at > noticed_at:
         is_past_loss = status.verified_until is not None and status.verified_until > noticed_at
         if verdict.level == "ok" or is_past_loss:

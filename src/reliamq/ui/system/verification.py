@@ -45,13 +45,21 @@ class Publisher:
 
     def verdict_for(self, groups: Collection[GroupKey]) -> Verdict:
         """Return the state of what it has sent to these groups."""
+        if self.status is None:
+            return NOT_CHECKED
+
         affected = [self._affected[key] for key in groups if key in self._affected]
         only = {"topic": affected[0].topic, "group": affected[0].group} if len(affected) == 1 else {}
-        if found := self._worst_count(affected, only):
+        if affected and (found := self._worst_count(affected, only)):
             return found
 
         is_left_out = any(key in self._unchecked or (key[0], "") in self._affected for key in groups)
-        return Verdict("ok", "none missing") if self._is_conclusive and not is_left_out else NOT_CHECKED
+        is_checked = self._is_conclusive and not is_left_out and self.can_find(groups)
+        return Verdict("ok", "none missing") if is_checked else NOT_CHECKED
+
+    def can_find(self, groups: Collection[GroupKey]) -> bool:
+        """Return whether it knows all of these groups. Its result says nothing about any other group."""
+        return all(not key[1] or key in self.service.findable_groups or key in self._affected for key in groups)
 
     def _worst_count(
         self, entries: Sequence[GroupCounts | VerificationSummary], params: Mapping[str, str]
