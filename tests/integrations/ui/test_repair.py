@@ -198,6 +198,20 @@ async def test_a_repair_whose_messages_are_not_handled_is_not_verified(
 
 
 @pytest.mark.full
+@pytest.mark.parametrize(("rejected", "verdict"), [(set(), "Verified"), ({"b"}, "Not verified")])
+async def test_only_a_new_dead_letter_keeps_a_repair_from_being_verified(billing, dashboard, rejected, verdict):
+    billing.rejected = {"a", *rejected}
+    await billing.work()
+
+    job = await until_pending(dashboard, await confirm(dashboard, await check(dashboard, "/repair")))
+    await billing.work()
+    text = await read_html(dashboard, "/job", await wait_for_job(dashboard, job))
+
+    assert verdict_in(text) == verdict
+    assert "1 dead letter from before the repair" in text
+
+
+@pytest.mark.full
 async def test_a_double_click_and_a_second_process_send_nothing_more(billing, dashboard, tmp_path):
     preview = await check(dashboard, "/repair")
     first = await confirm(dashboard, preview)

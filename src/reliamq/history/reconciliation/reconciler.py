@@ -66,6 +66,7 @@ class _Counts:
 
     service: str | None
     missing: ReferenceList
+    dead: ReferenceList
     first_unknown: ReferenceList
     replay: ReplayCommand
     unlisted: UnlistedMessages
@@ -241,14 +242,18 @@ class Reconciler:
             unlisted = UnlistedMessages(self._spool)
             diverged = DivergedMessages(self._spool, *key)
             missing = ReferenceList(self._spool)
+            dead = ReferenceList(self._spool)
             first_unknown = ReferenceList(self._spool)
-            self._counts[key] = _Counts(service, missing, first_unknown, replay, unlisted, diverged)
+            self._counts[key] = _Counts(service, missing, dead, first_unknown, replay, unlisted, diverged)
         return key
 
     def _count(self, key: _Key, rows: Sequence[SentRow], verdicts: Sequence[Verdict]) -> None:
         counts = self._counts[key]
         counts.states.update(verdict.state for verdict in verdicts)
         counts.diverged.add(rows, verdicts)
+        if counts.states[GroupState.DEAD] > len(counts.dead):
+            pairs = zip(rows, verdicts, strict=True)
+            counts.dead.extend(row.reference for row, verdict in pairs if verdict.state is GroupState.DEAD)
 
         reasons = [verdict.detail for verdict in verdicts if verdict.state is GroupState.UNKNOWN]
         counts.unknown_reasons.update(dict.fromkeys(reasons))
@@ -446,6 +451,10 @@ class Reconciler:
     def missing_ids(self, totals: GroupTotals) -> Iterator[str]:
         """Yield the ids of all messages that a group in the result misses, as the outbox has them, in its order."""
         return self._counts_of(totals).missing.ids()
+
+    def dead_ids(self, totals: GroupTotals) -> Iterator[str]:
+        """Like `missing_ids`, for the dead letters."""
+        return self._counts_of(totals).dead.ids()
 
     def diverged_ids(self, totals: GroupTotals) -> Iterator[str]:
         """Like `missing_ids`, for the diverged messages."""

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
+from itertools import islice
 from typing import Literal
 
 import anyio
@@ -38,6 +39,8 @@ PAUSE_FACTOR = 4
 """The verification pauses this many times as long as its last check took, to leave the servers to the handlers."""
 MAX_IDLE_SECONDS = 300.0
 """The verification stops waiting if the number of pending messages has not fallen for this long."""
+MAX_OLD_DEAD_LETTERS = 100_000
+"""A job remembers this many dead letters from before the repair. Any others count as new."""
 
 
 @dataclass(slots=True)
@@ -47,6 +50,7 @@ class RepairJob(Job):
     Attributes:
         notes: What went wrong while sending.
         summary: The final check. Its handled, pending and dead messages are only those of the repaired groups.
+        old_dead_letters: Their dead letters from before the repair, which `summary` leaves out.
         is_verified: Whether those groups have handled their messages, and none is missing, unknown or diverged.
         is_outdated: Whether a further problem has been reported since the final check.
     """
@@ -55,6 +59,7 @@ class RepairJob(Job):
     progress: str = ""
     notes: Sequence[str] = ()
     summary: CheckSummary | None = None
+    old_dead_letters: int = 0
     is_verified: bool = False
     is_outdated: bool = False
 
@@ -82,6 +87,7 @@ class _Repair:
         self._previewed_until = order.until
         self._open_since = EPOCH
         self._verify_until: datetime | None = None
+        self._old_dead_letters: set[tuple[str, str]] = set()
 
     async def send(self) -> None:
         job = self._job
@@ -100,6 +106,7 @@ class _Repair:
 
             checked = reconciler.result()
             self._narrow_range(reconciler, checked)
+            self._old_dead_letters = set(islice(self._dead_letters(reconciler, checked), MAX_OLD_DEAD_LETTERS))
             job.state = "running"
             job.step = "sending"
             job.total = plan.count
@@ -163,12 +170,20 @@ class _Repair:
         async with reconciling(self._app, report_progress) as reconciler:
             await reconciler.examine(EPOCH, self._verify_until)
             result = reconciler.result()
+            old = sum(letter in self._old_dead_letters for letter in self._dead_letters(reconciler, result))
 
+        self._job.old_dead_letters = old
         repaired = CheckSummary.of(replace(result, groups=self._repaired_groups(result)), baseline)
         summary = CheckSummary.of(result, baseline)
         return replace(
-            summary, sent=repaired.sent, handled=repaired.handled, pending=repaired.pending, dead=repaired.dead
+            summary, sent=repaired.sent, handled=repaired.handled, pending=repaired.pending, dead=repaired.dead - old
         )
+
+    def _dead_letters(self, reconciler: Reconciler, result: Reconciliation) -> Iterator[tuple[str, str]]:
+        """Yield the group and the id of each dead letter in the repaired groups."""
+        for totals in self._repaired_groups(result):
+            group = group_ref(totals)
+            yield from ((group, message_id) for message_id in reconciler.dead_ids(totals))
 
     def _narrow_range(self, reconciler: Reconciler, result: Reconciliation) -> None:
         oldest = min([result.until.timestamp(), *reconciler.open_since.values()])
