@@ -12,7 +12,17 @@ from reliamq.ui.formats import sum_if_known
 from reliamq.ui.system.inventory import LOCAL, KnownService
 from reliamq.ui.system.losses import find_losses
 from reliamq.ui.system.problems import group_level, list_problems
-from reliamq.ui.system.results import DataLoss, GroupFlow, Level, ServiceProblem, ServiceView, SystemView, rank, worst
+from reliamq.ui.system.results import (
+    NO_SENT_ROWS,
+    DataLoss,
+    GroupFlow,
+    Level,
+    ServiceProblem,
+    ServiceView,
+    SystemView,
+    rank,
+    worst,
+)
 from reliamq.ui.system.summary import GroupKey, GroupSummary
 from reliamq.ui.system.verification import NOT_CHECKED, Publisher
 
@@ -49,7 +59,7 @@ def assemble(services: Sequence[KnownService]) -> SystemView:
         losses,
         sorted(problems, key=lambda problem: (rank(problem.level), problem.service)),
         sorted(views, key=lambda view: (rank(view.level), view.name)),
-        sorted(flows, key=lambda flow: (rank(flow.level), flow.topic, flow.group)),
+        sorted(flows, key=lambda flow: (flow.is_idle, rank(flow.level), flow.topic, flow.group)),
     )
 
 
@@ -102,6 +112,7 @@ def _build_flows(
             by_topic[topic].append(publisher)
 
     names = _publisher_names([publisher.service for publisher in publishers])
+    covered = _covered_topics(publishers)
     outdated = {
         (duty.publisher, service)
         for loss in losses
@@ -116,7 +127,8 @@ def _build_flows(
             NOT_CHECKED if (publisher.service.name, group.owner) in outdated else publisher.verdict_for([figures.key])
             for publisher in by_topic[figures.topic]
         ]
-        verdict = min(verdicts, key=lambda each: rank(each.level), default=NOT_CHECKED)
+        default = NO_SENT_ROWS if figures.topic in covered else NOT_CHECKED
+        verdict = min(verdicts, key=lambda each: rank(each.level), default=default)
         params = {"topic": figures.topic, "group": figures.group}
         yield GroupFlow(
             level=worst([group_level(figures), verdict.level]),
@@ -131,6 +143,19 @@ def _build_flows(
             url=group.reporter.link("group", **params) if group.reporter else None,
             dead_letters_url=group.reporter.link("failures", **params) if group.reporter else None,
         )
+
+
+def _covered_topics(publishers: Sequence[Publisher]) -> set[str]:
+    """Return the topics whose sent rows a current check would have found."""
+    covered: set[str] = set()
+    uncertain: set[str] = set()
+    for publisher in publishers:
+        service = publisher.service
+        if publisher.status is not None and publisher.status.is_complete and not publisher.status.is_stale:
+            covered |= service.presumed_topics
+        elif service.summary is None or service.summary.is_reconciling:
+            uncertain |= service.topics
+    return covered - uncertain
 
 
 def _publisher_names(services: Sequence[KnownService]) -> Mapping[str, list[str]]:

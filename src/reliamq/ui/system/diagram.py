@@ -81,7 +81,7 @@ def build_diagram(view: SystemView) -> Diagram:
     }
     for (source, target), its_flows in edges.items():
         for offset, ending in _arrow_ends(rows[target], its_flows).items():
-            level = worst(flow.level for flow in ending)
+            level = worst([flow.level for flow in ending if not flow.is_idle] or ["unknown"])
             topics = [flow.topic for flow in ending]
             boxes[source].arrows.append(Arrow(grid.path(source, target, offset), level, target, topics))
         boxes[source].arrows.sort(key=lambda arrow: -rank(arrow.level))

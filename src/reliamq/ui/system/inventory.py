@@ -73,17 +73,27 @@ def list_services(
         services[name] = _from_peer(name, peer)
         services[name].aliases = {other.name for other in peers if _is_same(other, peer)}
 
-    for entry in registered:
-        if entry.name not in services and _is_connected(entry, list(services.values())):
-            error = f"no service that can be read lists it; set services.{entry.name}.url"
-            services[entry.name] = KnownService(entry.name, error=error)
-        if entry.name in services and services[entry.name].summary is None:
-            _add_registration(services[entry.name], entry)
-
+    _add_registered(services, registered)
     for service in services.values():
         if service.last_summary is not None:
             service.findable_groups = _findable_groups(service.last_summary, services.values())
     return list(services.values())
+
+
+def _add_registered(services: dict[str, KnownService], registered: Sequence[RegisteredService]) -> None:
+    """Add what the broker knows of unreadable services. Each one that is added can connect further ones."""
+    remaining = sorted(registered, key=lambda entry: (entry.name not in services, not entry.is_live))
+    while True:
+        known = list(services.values())
+        entry = next((each for each in remaining if each.name in services or _is_connected(each, known)), None)
+        if entry is None:
+            return
+
+        remaining.remove(entry)
+        error = f"its dashboard is not known here; set services.{entry.name}.url"
+        service = services.setdefault(entry.name, KnownService(entry.name, error=error))
+        if service.summary is None:
+            _add_registration(service, entry)
 
 
 def _findable_groups(summary: ServiceSummary, services: Iterable[KnownService]) -> set[GroupKey]:
@@ -130,6 +140,11 @@ def _is_connected(entry: RegisteredService, services: Sequence[KnownService]) ->
     """Return False for another system on the same broker, and for a service that was renamed or retired."""
     if entry.is_live:
         return any(not service.topics.isdisjoint(entry.topics) for service in services)
+
+    published = set(entry.topics).difference(topic for topic, _ in entry.groups)
+    without_successor = published.difference(*(service.sent_topics | service.presumed_topics for service in services))
+    if any(topic in without_successor for service in services for topic, _ in service.groups):
+        return True
 
     existing = {group.key for service in services if service.summary for group in service.summary.groups}
     return not existing.difference(*(service.groups for service in services)).isdisjoint(entry.groups)

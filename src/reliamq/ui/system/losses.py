@@ -65,7 +65,8 @@ def _assess(
     for publisher in publishers:
         summary = publisher.service.summary
         lacks_result = summary is not None and summary.is_reconciling and publisher.status is None
-        possible = unsent & publisher.service.topics if lacks_result else ()
+        was_never_read = publisher.service.last_summary is None
+        possible = unsent & publisher.service.topics if lacks_result or was_never_read else ()
         its_groups = [key for key in groups if key[0] in publisher.topics or key[0] in possible]
         is_opaque = summary is None and not publisher.service.topics
         if not its_groups and not (groups and is_opaque):
@@ -81,7 +82,7 @@ def _assess(
     elif confirmed:
         advice = f"Nothing that {', '.join(confirmed)} sent is missing any more in the affected groups."
         if unsent:
-            advice += f" No known outbox has sent {unsent_names}; repair in any service that publishes there."
+            advice += f" No known outbox has sent {unsent_names}; if another service does, repair there too."
     elif groups:
         advice = f"Run the repair in the publishers of {unsent_names}. No known outbox has sent anything there."
     else:
@@ -100,6 +101,8 @@ def _outstanding(publisher: Publisher, groups: Collection[GroupKey], noticed_at:
         last_seen = Publisher(replace(service, summary=service.last_summary))
         if last_seen.status is not None and _outstanding(last_seen, groups, noticed_at) is None:
             return None
+        if not service.url and service.last_summary is None:
+            return Verdict("unknown", f"set services.{service.name}.url to see its result here")
         return Verdict("unknown", "cannot be read", service.link())
 
     verdict = publisher.verdict_for(groups)

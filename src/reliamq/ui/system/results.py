@@ -15,6 +15,7 @@ from reliamq.ui.formats import abbreviate, format_count
 from reliamq.ui.system.summary import ProcessSummary
 
 __all__ = [
+    "NO_SENT_ROWS",
     "DataLoss",
     "GroupFlow",
     "Level",
@@ -64,6 +65,10 @@ class Verdict:
     level: Level
     text: str
     url: str | None = None
+
+
+NO_SENT_ROWS = Verdict("unknown", "no sent rows")
+"""The publishers' checks work, but their outboxes have kept nothing of a topic. It is idle, or published directly."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,6 +123,11 @@ class GroupFlow:
     verdict: Verdict
     url: str | None
     dead_letters_url: str | None
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether it has nothing to verify, no backlog and no problem."""
+        return self.verdict == NO_SENT_ROWS and self.level == "unknown" and self.lag == self.dead_letters == 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,6 +188,10 @@ class SystemView:
             return ""
 
         text = f"No problem was found in {format_count(len(self.services), 'service')}."
-        if unchecked := {flow.topic for flow in self.groups if flow.level == "unknown"}:
+        unsent = {flow.topic for flow in self.groups if flow.verdict == NO_SENT_ROWS}
+        if unchecked := {flow.topic for flow in self.groups if flow.level == "unknown"} - unsent:
             text += f" The messages of {format_count(len(unchecked), 'topic')} were not verified."
+        if unsent:
+            topics = format_count(len(unsent), "topic")
+            text += f" No outbox has kept a message of {topics}. Direct publishes are not checked."
         return text
