@@ -65,8 +65,8 @@ def _assign_columns(nodes: Collection[str], weights: Mapping[Edge, int], max_col
         depths[node] = max((depth + 1 for other, depth in depths.items() if (other, node) in weights), default=0)
 
     while (last := max(depths.values())) >= max_columns:  # merge the two columns with the fewest edges between them
-        ends = [sorted((depths[source], depths[target])) for source, target in weights]
-        between = Counter(left for left, right in ends if right == left + 1)
+        ends = Counter((depths[source], depths[target]) for source, target in weights)
+        between = [ends[left, left + 1] + ends[left + 1, left] for left in range(last)]
         merged = min(range(last), key=between.__getitem__)
         depths = {node: depth - 1 if depth > merged else depth for node, depth in depths.items()}
     return depths
