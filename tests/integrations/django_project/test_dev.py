@@ -49,7 +49,10 @@ def test_manage_py_serves_the_dashboard_beside_a_worker_or_a_relay(project: Proj
     with running_dev(command, project.folder, project.environment) as service:
         service.wait_for(line)
         service.wait_for("log in with your name and this password")
-        assert httpx.get(service.url, timeout=PROGRAM_TIMEOUT_SECONDS, trust_env=False).is_success
+        with httpx.Client(base_url=service.url, timeout=PROGRAM_TIMEOUT_SECONDS, trust_env=False) as client:
+            for page in ("", "system", "reconciliation", "repair"):
+                assert "cannot be read:" not in client.get(page).raise_for_status().text
+        project.manage("reliamq", "status", "--all")
         assert service.stop() == 0
 
 
