@@ -19,6 +19,7 @@ from reliamq.brokers import Brokers, open_group_reader
 from reliamq.maintenance import Job, JobRun, MaintenanceRunner
 from reliamq.monitoring.findings import StatusHook, count_by_severity, known_lag, mark_cut_off, read_findings
 from reliamq.monitoring.status import count_outbox
+from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.polling import poll
 from reliamq.settings import TableSettings
 from reliamq.spi import Finding, GroupStatus, NotPermitted, TopicSpec
@@ -167,7 +168,7 @@ async def poll_source(
         nonlocal last_error_type
         on_result(error)
         if type(error) is not last_error_type:
-            logger.warning("cannot read the backlog from %s; retrying: %s", source, str(error).partition("\n")[0])
+            logger.warning("cannot read %s; retrying: %s", source, summarize_error(error))
 
         last_error_type = type(error)
         return next_delay(DENIED_RETRY_SECONDS if isinstance(error, NotPermitted) else RETRY_SECONDS)

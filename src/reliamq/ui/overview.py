@@ -36,6 +36,7 @@ from reliamq.monitoring.findings import known_lag, mark_cut_off, read_findings
 from reliamq.operations.audit import audit_all
 from reliamq.runtime.polling import poll
 from reliamq.spi import Finding, GroupStatus, OutboxStatus, Severity
+from reliamq.stores import Databases
 from reliamq.telemetry import otel
 from reliamq.ui.activity import Totals
 from reliamq.ui.background import BackgroundTasks, describe_cause, with_grace_period
@@ -218,10 +219,7 @@ class OverviewPoller:
 
         databases = databases_of(app)
         if databases.has_outbox:
-            connect = partial(_open_gracefully, lambda: open_outbox_reader(databases_of(app)))
-            sources[OUTBOX] = (connect, outbox_delay_factor(databases))
-            connect = partial(_open_gracefully, lambda: nullcontext(self._read_losses))
-            sources[LOSSES] = (connect, outbox_delay_factor(databases))
+            sources[OUTBOX] = (partial(_open_gracefully, self._open_outboxes), outbox_delay_factor(databases))
 
         # The process that reconciles may be the only one with reconcile.every
         if databases.has_outbox and (app.settings.outbox.keep or app.settings.reconcile.every):
@@ -260,10 +258,25 @@ class OverviewPoller:
                 await anyio.sleep(FIRST_RESULT_WAIT_SECONDS)
                 self._ready.set()  # a slow source must not delay every request
 
-    async def _read_losses(self) -> None:
-        async with databases_of(self._app) as databases:
+    @asynccontextmanager
+    async def _open_outboxes(self) -> AsyncIterator[Callable[[], Awaitable[Any]]]:
+        """Read the losses along with the outboxes, which saves connecting to every tenant again."""
+
+        async def read() -> Any:
+            await self._read_losses(databases)
+            return await read_outboxes()
+
+        databases = databases_of(self._app)
+        async with open_outbox_reader(databases) as read_outboxes:
+            yield read
+
+    async def _read_losses(self, databases: Databases) -> None:
+        try:
             async for loss in read_losses(databases):
                 self._losses[loss.server] = max(loss.noticed_at, self._losses.get(loss.server, loss.noticed_at))
+            self._results[LOSSES] = None
+        except Exception as error:  # shown on the page
+            self._results[LOSSES] = error
 
     async def _take_sample(self) -> None:
         await self._ready.wait()
@@ -409,6 +422,7 @@ class OverviewPoller:
         results["The audit"] = self._findings
         if isinstance(by_tenant := results.get(OUTBOX), Mapping):
             results |= {f"The outbox of tenant '{tenant}'": result for tenant, result in by_tenant.items()}
+        results[LOSSES] = self._results.get(LOSSES)
 
         failed = [
             f"{label} cannot be read: {describe_cause(result)}"
