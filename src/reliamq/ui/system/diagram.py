@@ -84,9 +84,10 @@ def build_diagram(view: SystemView) -> Diagram:
             level = worst([flow.level for flow in ending if not flow.is_idle] or ["unknown"])
             topics = [flow.topic for flow in ending]
             boxes[source].arrows.append(Arrow(grid.path(source, target, offset), level, target, topics))
-        boxes[source].arrows.sort(key=lambda arrow: -rank(arrow.level))
 
     # Later shapes are drawn on top
+    for box in boxes.values():
+        box.arrows.sort(key=lambda arrow: -rank(arrow.level))
     ordered = sorted(boxes.values(), key=lambda box: -rank(worst(arrow.level for arrow in box.arrows)))
     return Diagram(WIDTH, grid.layout.height, box_width, is_detailed, ordered)
 

@@ -29,11 +29,12 @@ __all__ = [
 ]
 
 Level = Literal["critical", "warning", "unknown", "ok"]
+LEVELS = get_args(Level)
 
 
 def rank(level: Level) -> int:
     """Return a sort key that puts the worst level first."""
-    return get_args(Level).index(level)
+    return LEVELS.index(level)
 
 
 def worst(levels: Iterable[Level]) -> Level:
