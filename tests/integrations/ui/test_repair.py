@@ -212,6 +212,25 @@ async def test_only_a_new_dead_letter_keeps_a_repair_from_being_verified(billing
 
 
 @pytest.mark.full
+async def test_a_repair_says_how_to_settle_the_messages_of_a_repeatable_handler(tmp_path):
+    billing = Service(tmp_path, "accounts", history={"keep": "1d"})
+    await billing.handle("billing").handle("receipts", effects="repeatable").start()
+    shop = shop_in(tmp_path, "accounts")
+    await shop.send(["a", "b"])
+    shop.lose("b")
+
+    async with operator_client(shop.app) as client:
+        job = await until_pending(client, await confirm(client, await check(client, "/repair")))
+        await billing.work()
+        text = await read_html(client, "/job", await wait_for_job(client, job))
+        (unknown,) = (await check(client))["affected"]
+
+    assert (verdict_in(text), "A repair does not send unknown messages" in text) == ("Not verified", True)
+    assert "a crash or a restore" in unknown["reasons"][0]
+    assert "outbox replay" in unknown["command"]
+
+
+@pytest.mark.full
 async def test_a_double_click_and_a_second_process_send_nothing_more(billing, dashboard, tmp_path):
     preview = await check(dashboard, "/repair")
     first = await confirm(dashboard, preview)

@@ -56,8 +56,8 @@ NO_RECORD = unknown(
     'handled messages, or use effects="transaction" to detect lost ones'
 )
 NO_EVENT = unknown(
-    'history.keep has no record of the message, but a crash can lose such records; use effects="transaction" to detect '
-    "lost messages"
+    "the history has no record of the message, but a crash or a restore can lose such records; a replay runs the "
+    'handler and records it, and only effects="transaction" can prove a loss'
 )
 UPCAST = unknown(
     "an upcast may have converted the message to a type that the group skips; if it never changes the type, annotate "

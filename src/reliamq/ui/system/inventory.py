@@ -90,7 +90,7 @@ def _add_registered(services: dict[str, KnownService], registered: Sequence[Regi
             return
 
         remaining.remove(entry)
-        error = f"its dashboard is not known here; set services.{entry.name}.url"
+        error = f"its dashboard is not known here under this name; set services.{entry.name}.url"
         service = services.setdefault(entry.name, KnownService(entry.name, error=error))
         if service.summary is None:
             _add_registration(service, entry)

@@ -9,7 +9,7 @@ from typing import Literal
 
 from reliamq.ui.formats import abbreviate
 from reliamq.ui.system.inventory import KnownService
-from reliamq.ui.system.results import DataLoss, RepairDuty, Verdict, rank
+from reliamq.ui.system.results import DataLoss, RepairDuty, Verdict, rank, worst
 from reliamq.ui.system.summary import GroupKey
 from reliamq.ui.system.verification import Publisher
 
@@ -17,6 +17,11 @@ __all__ = ["find_losses"]
 
 RECENT = timedelta(days=3)
 """An older loss is shown only while a publisher reports missing messages from before it."""
+ADVICE = {
+    "critical": "Run the repair in these publishers:",
+    "warning": "A repair does not send unknown or diverged messages. These publishers list them with the next step:",
+    "unknown": "Run the repair in these publishers, unless you already have:",
+}
 
 
 def find_losses(publishers: Sequence[Publisher]) -> list[DataLoss]:
@@ -78,9 +83,9 @@ def _assess(
 
     unsent_names = abbreviate(sorted(unsent))
     if duties:
-        advice = "Run the repair in these publishers:"
+        advice = ADVICE[worst(duty.verdict.level for duty in duties)]
     elif confirmed:
-        advice = f"Nothing that {', '.join(confirmed)} sent is missing any more in the affected groups."
+        advice = f"Nothing that {' or '.join(confirmed)} sent is missing any more in the affected groups."
         if unsent:
             advice += f" No known outbox has sent {unsent_names}; if another service does, repair there too."
     elif groups:

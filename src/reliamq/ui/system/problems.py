@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
 
 from reliamq.ui.formats import abbreviate, format_count, format_duration
 from reliamq.ui.system.inventory import KnownService
@@ -16,6 +17,8 @@ __all__ = ["group_level", "list_problems"]
 OLD_MESSAGE_SECONDS = 300.0
 UNATTENDED_SECONDS = 60.0
 """How long a message may wait for a relay or for any consumer, so that a restart is no problem."""
+SAGA_HOLD = timedelta(minutes=12)
+"""How long after a loss a saga's held timeouts explain its lag, including the time to catch up."""
 STEPS = {"missing": "List and repair them", "diverged": "Review them", "unknown": "See why"}
 START_CHECK = "Start a worker or a relay, or read its log"
 
@@ -28,21 +31,23 @@ class _GroupRule:
     step: str
 
 
+UNATTENDED = _GroupRule(
+    "critical",
+    lambda group: group.consumers == 0 and _has_waited(group, UNATTENDED_SECONDS),
+    "Messages are waiting without a consumer in {}.",
+    "Start a worker",
+)
+BEHIND = _GroupRule(
+    "warning",
+    lambda group: (group.oldest_seconds or 0) > OLD_MESSAGE_SECONDS,
+    f"Messages have waited for over {format_duration(OLD_MESSAGE_SECONDS)} in {{}}.",
+    "Check the retries and the throughput",
+)
 GROUP_RULES = (  # only the first that applies counts
     _GroupRule("warning", lambda group: group.is_undeclared, "The broker lacks {}.", "Start a worker"),
     _GroupRule("warning", lambda group: group.is_paused, "An operator has paused {}.", "Resume when ready"),
-    _GroupRule(
-        "critical",
-        lambda group: group.consumers == 0 and _has_waited(group, UNATTENDED_SECONDS),
-        "Messages are waiting without a consumer in {}.",
-        "Start a worker",
-    ),
-    _GroupRule(
-        "warning",
-        lambda group: (group.oldest_seconds or 0) > OLD_MESSAGE_SECONDS,
-        f"Messages have waited for over {format_duration(OLD_MESSAGE_SECONDS)} in {{}}.",
-        "Check the retries and the throughput",
-    ),
+    UNATTENDED,
+    BEHIND,
     _GroupRule(
         "unknown",
         lambda group: group.lag is None or group.dead_letters is None,
@@ -77,7 +82,9 @@ def list_problems(
     """
     if (summary := service.summary) is None:
         step = "Try its dashboard" if service.url else ""
-        yield ServiceProblem("unknown", service.name, f"It cannot be read: {service.error}.", step, service.link())
+        stopped = " The broker lists no live process of it." if service.processes == [] else ""
+        text = f"It cannot be read: {service.error}.{stopped}"
+        yield ServiceProblem("unknown", service.name, text, step, service.link())
         return
 
     if summary.verification is not None:
@@ -88,14 +95,16 @@ def list_problems(
     if summary.errors:
         further = f" ({format_count(len(summary.errors) - 1, 'further error')})" if summary.errors[1:] else ""
         text = f"{summary.errors[0].removesuffix('.')}{further}."
-        yield ServiceProblem("unknown", service.name, text, "See the overview", service.link())
+        is_cause = _lacks_database(summary) and any(_rule_for(group) is UNATTENDED for group in summary.own_groups)
+        level: Level = "critical" if is_cause else "unknown"
+        yield ServiceProblem(level, service.name, text, "See the overview", service.link())
 
-    if summary.own_groups and all(group.consumers == 0 for group in summary.own_groups):
+    if {group.consumers for group in summary.own_groups} == {0} and not _lacks_database(summary):
         yield ServiceProblem(
             "unknown", service.name, "No worker is running.", "Start one, unless it is restarting", None
         )
 
-    yield from _group_problems(service, groups)
+    yield from _group_problems(service, summary, groups)
     yield from _outbox_problems(service, summary)
     yield from _finding_problems(service, summary)
 
@@ -123,13 +132,29 @@ def _verification_problems(
         yield ServiceProblem("unknown", service.name, text, "See why", service.link("reconciliation"))
 
 
-def _group_problems(service: KnownService, groups: Sequence[GroupSummary]) -> Iterator[ServiceProblem]:
-    has_errors = bool(service.summary and service.summary.errors)
+def _lacks_database(summary: ServiceSummary) -> bool:
+    return bool(summary.errors) and summary.outbox_oldest_seconds is None
+
+
+def _step_for(rule: _GroupRule, summary: ServiceSummary, groups: Sequence[GroupSummary]) -> str:
+    if rule is UNATTENDED and _lacks_database(summary):
+        return "Check the database first, because workers stop consuming without it"
+
+    is_holding = summary.database_loss is not None and summary.database_loss > datetime.now(UTC) - SAGA_HOLD
+    if rule is BEHIND and is_holding and all(group.topic.startswith("saga.") for group in groups):
+        return "Wait, because sagas hold back their timeouts for ten minutes after a loss"
+    return rule.step
+
+
+def _group_problems(
+    service: KnownService, summary: ServiceSummary, groups: Sequence[GroupSummary]
+) -> Iterator[ServiceProblem]:
     for rule in GROUP_RULES:
         matches = [group for group in groups if _rule_for(group) is rule]
-        if matches and not (rule.level == "unknown" and has_errors):
+        if matches and not (rule.level == "unknown" and summary.errors):
             url = service.link("group", topic=matches[0].topic, group=matches[0].group)
-            yield ServiceProblem(rule.level, service.name, rule.text.format(_describe(matches)), rule.step, url)
+            step = _step_for(rule, summary, matches)
+            yield ServiceProblem(rule.level, service.name, rule.text.format(_describe(matches)), step, url)
 
     if failing := [group for group in groups if group.dead_letters]:
         count = sum(group.dead_letters or 0 for group in failing)
