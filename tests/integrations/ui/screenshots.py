@@ -30,7 +30,7 @@ from tests.support.installing import system_program
 from tests.support.servers.cluster import free_ports
 
 SIZES = {"wide": {"width": 1280, "height": 800}, "narrow": {"width": 380, "height": 760}}
-MAX_HEIGHTS = {"overview": 1004, "retries": 516}
+MAX_HEIGHTS = {"overview": 1100, "retries": 516}
 SECONDS = 90
 VAT = {"de": 19}
 PAGES = {

@@ -175,3 +175,14 @@ async def test_a_query_is_passed_on_only_to_listed_services(system: System) -> N
         assert (await ask(system.urls["ledger"]))["summary"] is None
         assert (await ask(*["billing", "shop"] * 11))["status"] == 400
         assert "peer-token" not in str(await ask("billing"))
+
+
+@pytest.mark.full
+async def test_listing_a_service_that_only_publishes_causes_no_finding(system: System) -> None:
+    await system.settle("shop")
+
+    view = await system.view("billing", lambda view: view["findings"] is not None and not view["troubles"], "/")
+    findings = await system.create_app("billing").audit()
+
+    assert "shop" not in view["troubled_services"]
+    assert [finding.summary for finding in findings if finding.subject == "recovery"] == []
