@@ -10,6 +10,7 @@ import pytest
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 
+from reliamq.operations.audit import audit_all
 from reliamq.ui import Page
 from tests.integrations.ui.conftest import client_of
 from tests.integrations.ui.system_page.services import System, by_name, problems_of, readable, token_of
@@ -179,10 +180,12 @@ async def test_a_query_is_passed_on_only_to_listed_services(system: System) -> N
 
 @pytest.mark.full
 async def test_listing_a_service_that_only_publishes_causes_no_finding(system: System) -> None:
+    async def recovery_findings() -> list[str]:
+        findings = await audit_all(system.create_app("billing"))
+        return [finding.summary for finding in findings if finding.subject == "recovery"]
+
     await system.settle("shop")
+    assert await recovery_findings() == []
 
-    view = await system.view("billing", lambda view: view["findings"] is not None and not view["troubles"], "/")
-    findings = await system.create_app("billing").audit()
-
-    assert "shop" not in view["troubled_services"]
-    assert [finding.summary for finding in findings if finding.subject == "recovery"] == []
+    system.sites["shop"] = Response(status_code=403)
+    assert "service 'shop'" in str(await recovery_findings())
