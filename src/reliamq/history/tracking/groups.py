@@ -56,7 +56,7 @@ NO_RECORD = unknown(
     'handled messages, or use effects="transaction" to detect lost ones'
 )
 NO_EVENT = unknown(
-    "the history has no record of the message, but a crash or a restore can lose such records; a replay runs the "
+    "the message has no record from history.keep, but a crash or a restore can lose such records; a replay runs the "
     'handler and records it, and only effects="transaction" can prove a loss'
 )
 UPCAST = unknown(
