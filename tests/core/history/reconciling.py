@@ -175,10 +175,15 @@ async def next_status(shop: Service) -> ReconciliationStatus:
 
 async def run_reconcile(app: Reliamq, *arguments: str) -> Result:
     """Run `reliamq reconcile checked:app` for a closed application."""
+    return await run_command(app, "reconcile", "checked:app", *arguments)
+
+
+async def run_command(app: Reliamq, name: str, *arguments: str) -> Result:
+    """Run a command, in whose arguments `checked:app` names this closed application."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setitem(sys.modules, "checked", SimpleNamespace(app=app))
         patch.setattr(sys, "path", list(sys.path))
-        invoke = partial(CliRunner().invoke, command("reconcile"), ["checked:app", *arguments], catch_exceptions=False)
+        invoke = partial(CliRunner().invoke, command(name), list(arguments), catch_exceptions=False)
         return await anyio.to_thread.run_sync(invoke)
 
 

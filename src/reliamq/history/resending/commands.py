@@ -30,6 +30,7 @@ class ReplayCommand:
     first_sent_at: float = math.inf
     last_sent_at: float = -math.inf
     allows_repeats: bool = False
+    has_repeatable: bool = False
 
     def include(self, sent_at: float, *, may_repeat: bool) -> None:
         """Cover a row that was sent at this Unix time."""
@@ -50,13 +51,16 @@ class ReplayCommand:
         now = time.monotonic()
         for row, sending in zip(unknown, sendings_of(unknown, self.tenant, offset), strict=True):
             self.include(row.sent_at, may_repeat=not expectation.tolerates_copy(sending, now))
+            self.has_repeatable |= expectation.is_repeatable
 
     def text(self) -> str | None:
         """Return the command line, or None if it covers no row."""
         if self.first_sent_at > self.last_sent_at:
             return None
 
-        words = ["reliamq", "outbox", "replay", *range_options(self.first_sent_at, self.last_sent_at)]
+        # A repeatable handler must end with the latest message of each key. But repeats are accepted for a fixed range
+        end = None if self.has_repeatable and not self.allows_repeats else self.last_sent_at
+        words = ["reliamq", "outbox", "replay", *range_options(self.first_sent_at, end)]
         words += ["--topic", self.topic]
         if self.group:
             words += ["--group", self.group]
@@ -81,9 +85,10 @@ def advice_for_unknown(totals: GroupTotals, spell: Callable[[str], str] = str) -
     return f"if the unknown messages were lost{condition}, run: {spell(totals.replay_command)}"
 
 
-def range_options(first_sent_at: float, last_sent_at: float) -> Sequence[str]:
+def range_options(first_sent_at: float, last_sent_at: float | None) -> Sequence[str]:
     """Return `--since` and `--until`, rounded outward to milliseconds, so that they cover hardly any other rows."""
-    return ["--since", _timestamp(first_sent_at - 0.001), "--until", _timestamp(last_sent_at + 0.002)]
+    since = ["--since", _timestamp(first_sent_at - 0.001)]
+    return since if last_sent_at is None else [*since, "--until", _timestamp(last_sent_at + 0.002)]
 
 
 def _timestamp(seconds: float) -> str:

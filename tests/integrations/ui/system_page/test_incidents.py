@@ -3,16 +3,12 @@
 from __future__ import annotations
 
 import json
-import sys
-from functools import partial
-from types import SimpleNamespace
 
-import anyio
 import pytest
-from typer.testing import CliRunner, Result
+from typer.testing import Result
 
 from reliamq import Reliamq
-from reliamq.cli.commands import command
+from tests.core.history.reconciling import run_command
 from tests.integrations.ui.conftest import client_of
 from tests.integrations.ui.system_page.services import System, by_name, problems_of, token_of
 
@@ -20,13 +16,7 @@ pytestmark = [pytest.mark.anyio, pytest.mark.full]
 
 
 async def run_status(app: Reliamq, *arguments: str) -> Result:
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setitem(sys.modules, "shown", SimpleNamespace(app=app))
-        patch.setattr(sys, "path", list(sys.path))
-        invoke = partial(
-            CliRunner().invoke, command("status"), ["shown:app", "--all", *arguments], catch_exceptions=False
-        )
-        return await anyio.to_thread.run_sync(invoke)
+    return await run_command(app, "status", "checked:app", "--all", *arguments)
 
 
 def verdicts(view: dict) -> dict[str, str]:
