@@ -20,9 +20,7 @@ from reliamq.brokers.groups import UncheckedGroup, find_other_groups
 from reliamq.deployment.migration.extension import MigrationExtension
 from reliamq.deployment.registry.service import service_name
 from reliamq.history.reconciliation.losses import read_losses
-from reliamq.history.reconciliation.readiness import may_be_restart
 from reliamq.history.results import ReconciliationStatus
-from reliamq.history.storage.store import RESTART_SECONDS
 from reliamq.monitoring import (
     MigrationStatus,
     Status,
@@ -33,12 +31,12 @@ from reliamq.monitoring import (
     total_status,
 )
 from reliamq.monitoring.findings import known_lag, mark_cut_off, read_findings
-from reliamq.operations.audit import audit_all
 from reliamq.runtime.polling import poll
 from reliamq.spi import Finding, GroupStatus, OutboxStatus, Severity
 from reliamq.stores import Databases
 from reliamq.telemetry import otel
 from reliamq.ui.activity import Totals
+from reliamq.ui.audit import AuditPoller
 from reliamq.ui.background import BackgroundTasks, describe_cause, with_grace_period
 from reliamq.ui.formats import sum_if_known
 from reliamq.ui.system.registry import Registry, read_registry
@@ -48,10 +46,6 @@ __all__ = ["GroupRow", "GroupSample", "Overview", "OverviewPoller"]
 
 SAMPLE_SECONDS = 10.0
 MAX_SAMPLES = 360
-AUDIT_SECONDS = 300.0
-EARLY_AUDIT_SECONDS = (15.0, 45.0)
-"""The first intervals, because workers that start with the dashboard have yet to declare their new groups."""
-AUDIT_TIMEOUT_SECONDS = 300.0
 FIRST_RESULT_WAIT_SECONDS = 1.5
 """How long a request waits for sources that have not responded yet."""
 DEPLOYMENT_DELAY_FACTOR = 20
@@ -192,19 +186,15 @@ class OverviewPoller:
         self.has_outbox = databases_of(app).has_outbox
         self._sources = self._build_sources()
         self._results: dict[str, Any] = {}
-        self._findings: Sequence[Finding] | Exception | None = None
         self._losses: dict[str, datetime] = {}
-        self._restart_since: float | None = None
         self._history = deque[Sample](maxlen=MAX_SAMPLES)
         self._group_history = defaultdict[tuple[str, str], deque[GroupSample]](partial(deque, maxlen=MAX_SAMPLES))
         self._ready = asyncio.Event()
         self._has_all_results = asyncio.Event()
-        self._has_audited = asyncio.Event()
-        self._early_audits = iter(EARLY_AUDIT_SECONDS)
 
         self._polling = background.start(self._poll_sources())
         background.start(poll(self._take_sample, SAMPLE_SECONDS))
-        background.start(poll(self._audit, AUDIT_SECONDS, self._on_audit_error))
+        self._audit = AuditPoller(app, background)
 
     def _build_sources(self) -> Mapping[str, tuple[Connect, float]]:
         """Return the connect function and the delay factor of each source, by its label."""
@@ -287,37 +277,6 @@ class OverviewPoller:
         for row in rows:
             self._group_history[row.topic, row.group].append(GroupSample.of(row.status, sample.at))
 
-    async def _audit(self) -> float:
-        """Run the audit, and return the seconds until the next one."""
-        async with asyncio.timeout(AUDIT_TIMEOUT_SECONDS):
-            findings = await with_grace_period(audit_all(self._app))
-
-        is_restart = self._track_restart(findings)
-        if is_restart and isinstance(self._findings, Sequence):  # the last result for that service stays
-            added = [finding for finding in findings if not may_be_restart(finding)]
-            names = {(finding.subject, finding.setting) for finding in added}
-            findings = [*added, *(old for old in self._findings if (old.subject, old.setting) not in names)]
-
-        self._findings = sorted(findings, key=lambda finding: list(Severity).index(finding.severity))
-        self._has_audited.set()
-        return SAMPLE_SECONDS if is_restart else next(self._early_audits, AUDIT_SECONDS)
-
-    def _track_restart(self, findings: Sequence[Finding]) -> bool:
-        """Return whether another service has been unavailable for so short a time that it may be restarting."""
-        if not any(map(may_be_restart, findings)):
-            self._restart_since = None
-            return False
-
-        if self._restart_since is None:
-            self._restart_since = anyio.current_time()
-        return anyio.current_time() - self._restart_since < RESTART_SECONDS
-
-    def _on_audit_error(self, error: Exception) -> float:
-        """Show the error on the page, and retry early."""
-        self._findings = error
-        self._has_audited.set()
-        return SAMPLE_SECONDS
-
     async def overview(self) -> Overview:
         await self._ready.wait()
 
@@ -331,7 +290,7 @@ class OverviewPoller:
             groups=rows,
             outbox=outbox,
             troubles=self._error_messages(),
-            findings=list(self._findings) if isinstance(self._findings, Sequence) else None,
+            findings=list(self._audit.result) if isinstance(self._audit.result, Sequence) else None,
             now=Sample.of(rows, outbox),
             history=list(self._history),
             can_pause=self._app.settings.database is not None,
@@ -354,7 +313,7 @@ class OverviewPoller:
         """Wait until the audit and every source have a result or an error, or for this long."""
         with anyio.move_on_after(seconds):
             await self._has_all_results.wait()
-            await self._has_audited.wait()
+            await self._audit.has_result.wait()
 
     def registry(self) -> Registry:
         result = self._results.get(REGISTRY)
@@ -419,7 +378,7 @@ class OverviewPoller:
     def _error_messages(self) -> list[str]:
         """Return the errors in the order of the sources, so that the broker or the outbox comes first."""
         results = {label: self._results[label] for label in self._sources if label in self._results}
-        results["The audit"] = self._findings
+        results["The audit"] = self._audit.result
         if isinstance(by_tenant := results.get(OUTBOX), Mapping):
             results |= {f"The outbox of tenant '{tenant}'": result for tenant, result in by_tenant.items()}
         results[LOSSES] = self._results.get(LOSSES)

@@ -19,7 +19,7 @@ from reliamq.history.reconciliation.continuous import restarts, rounds
 from reliamq.history.retention import expiry
 from reliamq.operations.audit import audit_all
 from reliamq.spi import Finding
-from reliamq.ui import Page, overview
+from reliamq.ui import Page, audit
 from tests.core.history.reconciling import Service
 from tests.core.history.test_noticed_losses import record_loss
 from tests.core.history.test_restores import Scene
@@ -38,7 +38,7 @@ ALWAYS_DUE = {"every": timedelta(microseconds=1)}
 def _without_delays(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rounds, "DELAY_SECONDS", 0.0)
     monkeypatch.setattr(rounds, "RECHECK", rounds.Budget("recheck", "open", 1e12, 0))
-    for module in (restarts, expiry, overview):
+    for module in (restarts, expiry, audit):
         monkeypatch.setattr(module, "RESTART_SECONDS", 3600.0)
 
 
@@ -228,8 +228,8 @@ async def test_the_audit_of_a_dashboard_is_repeated_early_and_keeps_its_result(
     def has_finding(view: Any) -> bool:
         return "HTTP 502" in str(view["findings"])
 
-    monkeypatch.setattr(overview, "audit_all", counted_audit)
-    monkeypatch.setattr(overview, "SAMPLE_SECONDS", 0.05)
+    monkeypatch.setattr(audit, "audit_all", counted_audit)
+    monkeypatch.setattr(audit, "RETRY_SECONDS", 0.05)
     async with behind_proxy(tmp_path) as (scene, proxy), aclosing(Page(scene.checker.app, READERS)) as page:
         headers = {"authorization": f"Bearer {TOKEN}", "accept": "application/json"}
         async with client_of(page, headers=headers) as client:
@@ -237,8 +237,8 @@ async def test_the_audit_of_a_dashboard_is_repeated_early_and_keeps_its_result(
             await poll_page(client, "/", has_finding)  # there is no earlier result
             await eventually(lambda: len(audits) > 1)
 
-            monkeypatch.setattr(overview, "AUDIT_SECONDS", 0.05)
-            monkeypatch.setattr(overview, "EARLY_AUDIT_SECONDS", ())
+            monkeypatch.setattr(audit, "AUDIT_SECONDS", 0.05)
+            monkeypatch.setattr(audit, "EARLY_AUDIT_SECONDS", ())
             proxy.status = None
             await poll_page(client, "/", lambda view: not has_finding(view))
 
@@ -247,5 +247,5 @@ async def test_the_audit_of_a_dashboard_is_repeated_early_and_keeps_its_result(
             await eventually(lambda: len(audits) > 2)
             assert not has_finding((await client.get("/")).json())
 
-            monkeypatch.setattr(overview, "RESTART_SECONDS", 0.0)
+            monkeypatch.setattr(audit, "RESTART_SECONDS", 0.0)
             await poll_page(client, "/", has_finding)

@@ -69,7 +69,7 @@ async def test_the_all_clear_names_the_risks_and_what_was_not_checked(
         severities = (Severity.RISKS, Severity.UNSEEN)
         return [Finding(severity, "server a", "fsync", "off", "on", "The reason.", "") for severity in severities]
 
-    monkeypatch.setattr("reliamq.ui.overview.audit_all", audit)
+    monkeypatch.setattr("reliamq.ui.audit.audit_all", audit)
 
     page = await read_overview(shop.app)
 
@@ -87,7 +87,7 @@ async def test_there_is_no_all_clear_while_the_audit_runs(shop: Shop, monkeypatc
         await may_finish.wait()
         return []
 
-    monkeypatch.setattr("reliamq.ui.overview.audit_all", audit)
+    monkeypatch.setattr("reliamq.ui.audit.audit_all", audit)
     async with operator_client(shop.app) as dashboard:
         page = (await dashboard.get("/", headers=HTML)).text
         may_finish.set()
@@ -101,7 +101,7 @@ async def test_an_error_is_shown_once_instead_of_the_all_clear(shop: Shop, monke
     async def audit(app: Reliamq) -> list[Finding]:
         raise BrokerUnavailable("the broker", "connection refused")
 
-    monkeypatch.setattr("reliamq.ui.overview.audit_all", audit)
+    monkeypatch.setattr("reliamq.ui.audit.audit_all", audit)
 
     page = await read_overview(shop.app)
 

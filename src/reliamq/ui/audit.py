@@ -1,0 +1,68 @@
+"""Repeats the audit in the background, for the overview."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+
+import anyio
+
+from reliamq.app import Reliamq
+from reliamq.history.reconciliation.readiness import may_be_restart
+from reliamq.history.storage.store import RESTART_SECONDS
+from reliamq.operations.audit import audit_all
+from reliamq.runtime.polling import poll
+from reliamq.spi import Finding, Severity
+from reliamq.ui.background import BackgroundTasks, with_grace_period
+
+__all__ = ["AuditPoller"]
+
+AUDIT_SECONDS = 300.0
+EARLY_AUDIT_SECONDS = (15.0, 45.0)
+"""The first intervals, because workers that start with the dashboard have yet to declare their new groups."""
+AUDIT_TIMEOUT_SECONDS = 300.0
+RETRY_SECONDS = 10.0
+
+
+class AuditPoller:
+    """Keeps the latest findings, worst first, or the error. The result is None until the first audit has ended."""
+
+    def __init__(self, app: Reliamq, background: BackgroundTasks) -> None:
+        self.result: Sequence[Finding] | Exception | None = None
+        self.has_result = asyncio.Event()
+        self._app = app
+        self._restart_since: float | None = None
+        self._early_audits = iter(EARLY_AUDIT_SECONDS)
+
+        background.start(poll(self._audit, AUDIT_SECONDS, self._on_audit_error))
+
+    async def _audit(self) -> float:
+        """Run the audit, and return the seconds until the next one."""
+        async with asyncio.timeout(AUDIT_TIMEOUT_SECONDS):
+            findings = await with_grace_period(audit_all(self._app))
+
+        is_restart = self._track_restart(findings)
+        if is_restart and isinstance(self.result, Sequence):  # the last result for that service stays
+            added = [finding for finding in findings if not may_be_restart(finding)]
+            names = {(finding.subject, finding.setting) for finding in added}
+            findings = [*added, *(old for old in self.result if (old.subject, old.setting) not in names)]
+
+        self.result = sorted(findings, key=lambda finding: list(Severity).index(finding.severity))
+        self.has_result.set()
+        return RETRY_SECONDS if is_restart else next(self._early_audits, AUDIT_SECONDS)
+
+    def _track_restart(self, findings: Sequence[Finding]) -> bool:
+        """Return whether another service has been unavailable for so short a time that it may be restarting."""
+        if not any(map(may_be_restart, findings)):
+            self._restart_since = None
+            return False
+
+        if self._restart_since is None:
+            self._restart_since = anyio.current_time()
+        return anyio.current_time() - self._restart_since < RESTART_SECONDS
+
+    def _on_audit_error(self, error: Exception) -> float:
+        """Show the error on the page, and retry early."""
+        self.result = error
+        self.has_result.set()
+        return RETRY_SECONDS
