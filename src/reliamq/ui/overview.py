@@ -182,6 +182,7 @@ class OverviewPoller:
     def __init__(self, app: Reliamq, background: BackgroundTasks) -> None:
         self._app = app
         self._background = background
+        self._topics = set(app.topics)
         self.specs = app.specs()
         self.has_outbox = databases_of(app).has_outbox
         self._sources = self._build_sources()
@@ -277,7 +278,16 @@ class OverviewPoller:
         for row in rows:
             self._group_history[row.topic, row.group].append(GroupSample.of(row.status, sample.at))
 
+    def _follow_topics(self) -> None:
+        """A schedule gets another topic when the application finds that another service has its name."""
+        if self._app.topics.keys() != self._topics:
+            self._topics = set(self._app.topics)
+            self.specs = self._app.specs()
+            self._sources = self._build_sources()
+            self.refresh()
+
     async def overview(self) -> Overview:
+        self._follow_topics()
         await self._ready.wait()
 
         rows = self._group_rows()

@@ -10,6 +10,7 @@ import pytest
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 
+from reliamq import Reliamq
 from reliamq.operations.audit import audit_all
 from reliamq.ui import Page
 from tests.integrations.ui.conftest import client_of
@@ -189,3 +190,20 @@ async def test_listing_a_service_that_only_publishes_causes_no_finding(system: S
 
     system.sites["shop"] = Response(status_code=403)
     assert "service 'shop'" in str(await recovery_findings())
+
+
+@pytest.mark.full
+async def test_a_schedule_that_shares_its_name_with_another_service_is_shown_with_its_own_topic(system: System) -> None:
+    def with_schedule(name: str) -> Reliamq:
+        app = system.create_app(name)
+        app.every("@daily", name="cleanup")(lambda: None)
+        return app
+
+    async with with_schedule("shop"), with_schedule("billing"), aclosing(Page(with_schedule("billing"))) as page:
+        system.pages["other"] = page
+        await system.view("other", lambda view: view["findings"] is not None, "/")
+        view = await system.view("other", bool)
+
+        urls = {flow["topic"]: flow["url"] for flow in view["groups"] if flow["service"] == "billing"}
+        assert set(urls) == {"orders", "schedule.cleanup.of.billing"}
+        assert "cleanup" in await system.html("other", urls["schedule.cleanup.of.billing"].removeprefix("."))
