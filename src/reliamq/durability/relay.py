@@ -29,7 +29,8 @@ from reliamq.runtime.tasks import background_tasks, gather_all
 from reliamq.spi import KeepsCheckpoints, Message
 from reliamq.stores import Databases
 from reliamq.stores.lock_table.checkpoint_state import outbox_group
-from reliamq.stores.lock_table.checkpoints import DatabaseCheckpoints
+from reliamq.stores.lock_table.checkpoints import TIMEOUT_SECONDS, DatabaseCheckpoints
+from reliamq.stores.lock_table.environment import DatabaseMark
 from reliamq.telemetry.health import ComponentHealth
 
 __all__ = ["RelayCheckpoints"]
@@ -143,10 +144,16 @@ class RelayCheckpoints:
             if self._unvisited:
                 tenant = self._unvisited.pop()
                 action = _action(tenant)
+                await self._check_environment(tenant)
                 await outboxes.advance(tenant)
                 self._visit_failures.discard(action)
         except Exception as error:  # the next turn tries again
             self._visit_failures.add(action, error)
+
+    async def _check_environment(self, tenant: str | None) -> None:
+        """The list includes tenants that the relay has refused, whose databases it must not change."""
+        async with asyncio.timeout(TIMEOUT_SECONDS):
+            await DatabaseMark(await self._databases.engine(tenant), self._databases.settings).check_once()
 
     async def _advance(self, outboxes: OutboxCheckpoints) -> None:
         if any(monitor.is_working for monitor in self._monitors):
