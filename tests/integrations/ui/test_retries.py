@@ -17,7 +17,7 @@ from tests.integrations.ui.test_dashboard import HTML
 from tests.integrations.ui.test_topics import BILLING, overview_totals, total
 from tests.support.broker_app import running_worker
 from tests.support.brokers import Broker, broker as broker, only_on
-from tests.support.dashboards import service_settings
+from tests.support.dashboards import READERS, service_settings
 from tests.support.servers.closed_port import CLOSED_ADDRESS
 from tests.support.timeouts import TIMEOUT_SECONDS
 
@@ -148,6 +148,9 @@ async def test_the_retries_of_another_service_come_from_its_database_or_its_dash
     assert "setting services" in (await retries_with())["notes"][0]
     assert summary(await retries_with(billing={"database": billing.settings.database})) == FAILED_ONCE
     async with service_settings(billing) as by_url:
+        withheld = "ValueError: see the error on that service's dashboard"
+        assert summary(await retries_with(billing=by_url)) == [(*entry[:2], withheld) for entry in FAILED_ONCE]
+    async with service_settings(billing, logins=READERS) as by_url:
         assert summary(await retries_with(billing=by_url)) == FAILED_ONCE
 
 
