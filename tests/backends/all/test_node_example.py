@@ -97,17 +97,23 @@ def shipments(folder: Path) -> list[int]:
     return query(folder / "shipping.db", "SELECT number FROM shipments ORDER BY rowid")
 
 
-def lags(folder: Path) -> dict[str, int]:
-    """Return the lag of each group. On RabbitMQ, that of a running Node consumer is an estimate, such as `~0`."""
-    rows = re.findall(r"^orders +(\w+) +~?(\d+)", reliamq(folder, "status", "shop:app").stdout, re.M)
-    return {group: int(lag) for group, lag in rows}
+def lags(folder: Path) -> dict[str, int | None]:
+    """Return the lag of each group, or None if it is unknown."""
+    rows = re.findall(r"^orders +(\w+) +~?(\d+|\?)", reliamq(folder, "status", "shop:app").stdout, re.M)
+    return {group: None if lag == "?" else int(lag) for group, lag in rows}
+
+
+def has_caught_up(folder: Path) -> bool:
+    """On RabbitMQ, empty queues give an unknown lag, because Node does not report its unacknowledged messages."""
+    is_rabbitmq = os.environ["RELIAMQ_BROKER"].startswith("rabbitmq")
+    return lags(folder) == {"billing": 0, "shipping": None if is_rabbitmq else 0}
 
 
 def consume_all(folder: Path, deliveries: int) -> str:
     """Run both consumers until Node has logged this many orders and neither has a lag. Return Node's log."""
     with running(folder, "run", "shop:app") as worker_log, node_consumer(folder) as log:
         wait_until(lambda: log.read_text().count("from partition") >= deliveries, describe=log.read_text)
-        wait_until(lambda: lags(folder) == {"billing": 0, "shipping": 0}, describe=worker_log.read_text)
+        wait_until(lambda: has_caught_up(folder), describe=worker_log.read_text)
     return log.read_text()
 
 
@@ -200,7 +206,7 @@ def test_reconciliation_cannot_check_the_node_group_but_a_replay_reaches_it(
 
     with running(folder, "run", "shop:app", "--relay"), node_consumer(folder) as log:
         wait_until(lambda: "shipped order 1" in log.read_text(), describe=log.read_text)
-        wait_until(lambda: lags(folder) == {"billing": 0, "shipping": 0})
+        wait_until(lambda: has_caught_up(folder))
         report = reliamq(folder, "reconcile", "shop:app", "--since", "all")
 
         run(folder, "reliamq outbox replay shop:app --since 1h --group shipping --allow-repeats --yes")
