@@ -29,11 +29,13 @@ from reliamq.runtime.tasks import background_tasks, gather_all
 from reliamq.spi import KeepsCheckpoints, Message
 from reliamq.stores import Databases
 from reliamq.stores.lock_table.checkpoint_state import outbox_group
-from reliamq.stores.lock_table.checkpoints import TIMEOUT_SECONDS, DatabaseCheckpoints
+from reliamq.stores.lock_table.checkpoints import DatabaseCheckpoints
 from reliamq.stores.lock_table.environment import DatabaseMark
 from reliamq.telemetry.health import ComponentHealth
 
 __all__ = ["RelayCheckpoints"]
+
+MARK_TIMEOUT_SECONDS = 10.0
 
 
 OUTBOXES_PER_ROUND = 5
@@ -152,7 +154,7 @@ class RelayCheckpoints:
 
     async def _check_environment(self, tenant: str | None) -> None:
         """The list includes tenants that the relay has refused, whose databases it must not change."""
-        async with asyncio.timeout(TIMEOUT_SECONDS):
+        async with asyncio.timeout(MARK_TIMEOUT_SECONDS):
             await DatabaseMark(await self._databases.engine(tenant), self._databases.settings).check_once()
 
     async def _advance(self, outboxes: OutboxCheckpoints) -> None:
