@@ -129,7 +129,7 @@ def _exit_code(result: Reconciliation, *, is_unverified: bool) -> int:
 
 def _print_text(reconciler: Reconciler, result: Reconciliation, target: str) -> None:
     from reliamq.history.resending.commands import advice_for_unknown
-    from reliamq.history.tracking.reused_ids import DIVERGED
+    from reliamq.history.tracking.reused_ids import DIVERGED_REASONS
 
     for totals in result.groups:
         disjoint = replace(totals, handled=totals.handled - totals.reviewed, unknown=totals.unknown - totals.diverged)
@@ -137,7 +137,7 @@ def _print_text(reconciler: Reconciler, result: Reconciliation, target: str) -> 
         typer.echo(visible(f"{_label(totals)}: {totals.sent} sent = {' + '.join(terms)}"))
 
         for reason in totals.unknown_reasons:
-            is_diverged = any(reason == verdict.detail for verdict in DIVERGED)
+            is_diverged = reason in DIVERGED_REASONS
             typer.echo(visible(f"  {reason}" if is_diverged else f"  unknown: {reason}"))
         if totals.replay_command or (disjoint.unknown and not result.is_complete):
             typer.echo(visible(f"  {advice_for_unknown(totals, partial(with_target, target))}"))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import cache
-from urllib.parse import urlencode
 
 from jinja2 import Environment, PackageLoader, StrictUndefined
 from markupsafe import Markup, escape
@@ -23,7 +22,7 @@ from reliamq.ui.formats import (
     time_ago,
 )
 from reliamq.ui.system.diagram import build_diagram
-from reliamq.ui.text import key_text
+from reliamq.ui.text import key_text, page_link
 from reliamq.ui.timeline import TONES, timeline_of
 
 __all__ = ["Problem", "render_html"]
@@ -54,7 +53,12 @@ def _environment() -> Environment:
         lstrip_blocks=True,
         auto_reload=False,
     )
-    environment.globals |= {"link": _link, "build_chart": build_chart, "build_diagram": build_diagram, "tones": TONES}
+    environment.globals |= {
+        "link": page_link,
+        "build_chart": build_chart,
+        "build_diagram": build_diagram,
+        "tones": TONES,
+    }
     environment.filters |= {
         "lines": _multiline,
         "number": format_number,
@@ -80,10 +84,3 @@ def _finalize(value: object) -> object:
 def _multiline(text: str) -> Markup:
     """Escape a text but keep its newlines and tabs, for a block that contains nothing else."""
     return escape(visible(text, keep="\n\t"))
-
-
-def _link(path: str, *base_params: dict[str, object], **overrides: object) -> str:
-    """Return a relative URL with the non-empty parameters."""
-    merged = {name: value for params in (*base_params, overrides) for name, value in params.items()}
-    query = urlencode({name: value for name, value in merged.items() if value}, doseq=True, errors="backslashreplace")
-    return f"{path}?{query}" if query else path

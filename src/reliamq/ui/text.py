@@ -1,4 +1,4 @@
-"""Encodes untrusted text from messages for forms, JSON responses and the log."""
+"""Encodes untrusted text from messages for forms, links, JSON responses and the log."""
 
 from __future__ import annotations
 
@@ -7,8 +7,9 @@ import json
 from dataclasses import asdict, is_dataclass
 from datetime import datetime
 from typing import Any
+from urllib.parse import urlencode
 
-__all__ = ["as_json", "key_text", "short_hash"]
+__all__ = ["as_json", "key_text", "page_link", "short_hash"]
 
 _HTML_ESCAPES = str.maketrans({"<": "\\u003c", ">": "\\u003e", "&": "\\u0026"})
 
@@ -32,6 +33,13 @@ def _to_serializable(value: Any) -> object:
 
 def key_text(key: bytes | None) -> str | None:
     return None if key is None else key.decode(errors="backslashreplace")
+
+
+def page_link(path: str, *base_params: dict[str, object], **overrides: object) -> str:
+    """Return a relative URL with the non-empty parameters."""
+    merged = {name: value for params in (*base_params, overrides) for name, value in params.items()}
+    query = urlencode({name: value for name, value in merged.items() if value}, doseq=True, errors="backslashreplace")
+    return f"{path}?{query}" if query else path
 
 
 def short_hash(*names: str | None) -> str:

@@ -15,7 +15,7 @@ from reliamq.idempotency.reused_ids import REMEDY, reuse_record_type
 from reliamq.parts.identity import is_derived_id
 from reliamq.stores.history_tables import Event, Inbox
 
-__all__ = ["DIVERGED", "REUSED", "REVIEWED", "SETTLE_SECONDS", "find_diverged", "is_reviewed"]
+__all__ = ["DIVERGED", "DIVERGED_REASONS", "REUSED", "REVIEWED", "SETTLE_SECONDS", "find_diverged", "is_reviewed"]
 
 SETTLE_SECONDS = 1.0
 """A relay records a confirmation within about this time. An id that was handled even earlier may be reused."""
@@ -26,6 +26,7 @@ CHANGED = unknown(
     "a duplicate; compare the sender's data with the group's, and correct the difference"
 )
 DIVERGED = (REUSED, CHANGED)
+DIVERGED_REASONS = {verdict.detail for verdict in DIVERGED}
 REVIEWED = Verdict(GroupState.HANDLED, detail="a different copy was discarded, and an operator has reviewed that")
 
 

@@ -17,7 +17,7 @@ from reliamq.history.resending.commands import needs_confirmation
 from reliamq.history.results import GroupTotals
 from reliamq.history.tracking.observation import SCAN_SECONDS
 from reliamq.history.tracking.reader import DATABASE_ERRORS
-from reliamq.history.tracking.reused_ids import DIVERGED
+from reliamq.history.tracking.reused_ids import DIVERGED_REASONS
 from reliamq.ui.background import describe_cause, with_timeout
 from reliamq.ui.reconciliation.plan import RepairPlan, plan_repair
 from reliamq.ui.reconciliation.summary import CheckSummary, read_baseline
@@ -40,7 +40,6 @@ EPOCH = datetime.fromtimestamp(0, UTC)
 MAX_CACHED_IDS = 100_000
 STALL_SECONDS = 3 * SCAN_SECONDS
 """A check reports no progress while it reads a long backlog, which it may do twice."""
-DIVERGED_REASONS = {verdict.detail for verdict in DIVERGED}
 MISSING_REASON = "the group had to handle these messages, has no record of them, and will not get them from the broker"
 
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from urllib.parse import urlencode
 
 from reliamq.deployment.registry.processes import RegisteredService
 from reliamq.ui.system.peers import Peer
 from reliamq.ui.system.registry import summarize_processes
 from reliamq.ui.system.summary import GroupKey, ProcessSummary, ServiceSummary
+from reliamq.ui.text import page_link
 
 __all__ = ["LOCAL", "KnownService", "list_services"]
 
@@ -52,8 +52,7 @@ class KnownService:
 
     def link(self, page: str = "", **params: str) -> str | None:
         """Return the URL of a page of its dashboard."""
-        query = urlencode({name: value for name, value in params.items() if value}, errors="backslashreplace")
-        return f"{self.url}/{page}{'?' if query else ''}{query}" if self.url else None
+        return f"{self.url}/{page_link(page, **params)}" if self.url else None
 
 
 def list_services(
