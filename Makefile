@@ -13,7 +13,7 @@ export PYTHONDONTWRITEBYTECODE =
 PYTEST := pytest -q -n auto --dist loadgroup $(if $(ORDER),--order $(ORDER))
 
 .PHONY: demo check test test-full tests-check tests-test lint types imports install-servers system-packages \
-	coverage constraints docs reference chaos chaos-page chaos-regressions soak oldest newest interpreter servers \
+	coverage constraints docs reference chaos chaos-page chaos-regressions release-check soak oldest newest interpreter servers \
 	servers-stop format bench bench-short clean
 
 demo: $(VENV)/.installed
@@ -74,10 +74,11 @@ constraints: $(VENV)/bin/python
 # The fault-injection suite, which needs root; see docs/about/fault-injection.md.
 # A part of it: make chaos BROKERS="nats redis" FAULTS="broker-restore" SEED=7
 # The chain of three services alone: make chaos FAULTS=chain
+# A failover and a restore under load, with default timeouts: make chaos BROKERS=kafka RATE=50
 chaos: install-servers
-	$(BIN)/python -m tests.system.chaos --brokers $(BROKERS) --faults $(FAULTS) --seed $(SEED)
+	$(BIN)/python -m tests.system.chaos --brokers $(BROKERS) --faults $(FAULTS) --seed $(SEED) $(if $(RATE),--rate $(RATE))
 
-# Writes docs/about/fault-injection.md from the latest results of `make chaos`.
+# Writes docs/about/fault-injection.md from the latest results of `make chaos` and `make release-check`.
 chaos-page: $(VENV)/.installed-dev
 	$(BIN)/python -m tests.system.chaos.publishing
 
@@ -90,12 +91,17 @@ chaos-regressions: install-servers
 soak: install-servers
 	$(BIN)/python -m tests.support.parts $@ $(if $(PARTS),--parts $(PARTS))
 
+# Checks one commit before a release. It needs root and an idle machine; see CONTRIBUTING.md.
+# Some of its steps: make release-check PARTS="restore-kafka upgrade"
+release-check: install-servers
+	$(BIN)/python -m tests.support.parts $@ $(if $(PARTS),--parts $(PARTS))
+
 CORE_TESTS := $(addprefix tests/,core/app core/consuming core/parts core/publishing core/topics backends/embedded integrations/cli)
 
 # Runs the core tests and those of Kafka with the oldest dependencies that pyproject.toml allows.
 OLDEST := build/oldest
 oldest: install-servers
-	$(PYTHON) -m venv $(OLDEST)
+	$(PYTHON) -m venv --clear $(OLDEST)
 	$(OLDEST)/bin/python -m pip install $(PIP_OPTIONS) uv
 	$(OLDEST)/bin/uv pip install --quiet --python $(OLDEST) --resolution lowest-direct -e '.[all]'
 	$(OLDEST)/bin/uv pip install --quiet --python $(OLDEST) -e '.[dev]'

@@ -1,15 +1,20 @@
-"""The command behind `make test-full` and `make soak`: runs parts one after another, and prints the result of each."""
+"""The command behind `make test-full`, `make soak` and `make release-check`: runs parts one after another."""
 
 import argparse
 import os
+import signal
 import subprocess
 import sys
 import time
+from functools import partial
 
-from tests.support.selection import PARTS
+from tests.support.selection import PARALLEL, PARTS
+from tests.system.release.check import ReleaseCheck
+from tests.system.release.prerequisites import missing_prerequisites
+from tests.system.release.results import report
+from tests.system.release.steps import STEPS
 from tests.system.soak import parts as soak
 
-PARALLEL = ["-n", "auto", "--dist", "loadgroup"]
 SOAK_EFFORT = "20"
 """How many times more examples the property-based tests try in `make soak`."""
 
@@ -17,7 +22,7 @@ SOAK_EFFORT = "20"
 def parse_arguments():
     parser = argparse.ArgumentParser(prog="python -m tests.support.parts")
     targets = parser.add_subparsers(dest="target", required=True)
-    for target, parts in {"test-full": PARTS, "soak": soak.PARTS}.items():
+    for target, parts in {"test-full": PARTS, "soak": soak.PARTS, "release-check": tuple(STEPS)}.items():
         subparser = targets.add_parser(target)
         subparser.add_argument("--parts", nargs="+", choices=parts, default=parts, help="default: all")
     return parser.parse_args()
@@ -33,21 +38,44 @@ def run_part(target, part):
     return subprocess.run(command, env=os.environ | {"TESTS_EFFORT": SOAK_EFFORT}).returncode
 
 
-def main():
-    arguments = parse_arguments()
+def run_parts(target, parts, run):
+    """Run every part, print the result of each, and return the parts for which `run` has returned a failure."""
     summary = []
     failed = []
-    for part in arguments.parts:
-        sys.stderr.write(f"\n{arguments.target}: {part}\n")
+    for part in parts:
+        sys.stderr.write(f"\n{target}: {part}\n")
         started = time.monotonic()
-        exit_code = run_part(arguments.target, part)
+        failure = run(part)
         minutes = (time.monotonic() - started) / 60
 
-        summary.append(f"{part:<16} {'FAILED' if exit_code else 'passed'} in {minutes:.1f} min\n")
-        if exit_code:
+        summary.append(f"{part:<18} {'FAILED' if failure else 'passed'} in {minutes:.1f} min\n")
+        if failure:
             failed.append(part)
 
     sys.stdout.writelines(summary)
+    return failed
+
+
+def check_release(parts):
+    check = ReleaseCheck()
+    if missing := list(missing_prerequisites(parts)):
+        sys.exit("\n- ".join(["The release check cannot start:", *missing]))
+
+    for number in (signal.SIGINT, signal.SIGTERM):  # also end the running step, which has its own process group
+        signal.signal(number, signal.default_int_handler)
+
+    failed = run_parts("release-check", parts, lambda part: check.run(part, STEPS[part]))
+    sys.stdout.write(f"\n{report(check.results())}\n")
+    return failed
+
+
+def main():
+    arguments = parse_arguments()
+    if arguments.target == "release-check":
+        failed = check_release(arguments.parts)
+    else:
+        failed = run_parts(arguments.target, arguments.parts, partial(run_part, arguments.target))
+
     if failed:
         sys.exit(f'repeat the failed parts with: make {arguments.target} PARTS="{" ".join(failed)}"')
 

@@ -21,6 +21,7 @@ if TYPE_CHECKING:  # the benchmarks start servers without pytest
 
 TIERS = ("check", "test", "full", "soak")
 TIER_VARIABLE = "TESTS_TIER"
+PARALLEL = ("-n", "auto", "--dist", "loadgroup")
 
 CLUSTER_PARTS = ("kafka", "rabbitmq", "redis", "valkey", "nats")
 """The parts that start a cluster of their broker. They repeat that broker's tests from `make test` on it."""

@@ -4,12 +4,15 @@ import argparse
 import random
 import sys
 from functools import partial
+from pathlib import Path
 
 from tests.system.chaos.chain.faults import CHAIN_BROKERS, CHAIN_FAULTS
 from tests.system.chaos.clusters import BROKERS
 from tests.system.chaos.faults import CATALOG
 from tests.system.chaos.infrastructure import sandbox
-from tests.system.chaos.runner import run_broker
+from tests.system.chaos.runner import OUTPUT, run_broker
+
+LOADED_FAULTS = ["broker-failover", "broker-restore"]
 
 say = partial(print, flush=True)
 
@@ -24,7 +27,16 @@ def parse_arguments():
         help="default: all; 'chain' selects all of the chain",
     )
     parser.add_argument("--seed", nargs="?", type=int, help="default: a random one")
+    parser.add_argument("--rate", type=int, default=0, help="orders per second, with default timeouts")
+    parser.add_argument("--output", type=Path, help="the folder for results and logs")
     arguments = parser.parse_args()
+
+    # Results under load stay apart, so that they are not published as cells of the matrix.
+    arguments.output = arguments.output or (OUTPUT / f"rate-{arguments.rate}" if arguments.rate else OUTPUT)
+    if arguments.rate:
+        arguments.faults = arguments.faults or LOADED_FAULTS
+        if arguments.rate < 0 or not set(arguments.faults) <= set(LOADED_FAULTS):
+            parser.error(f"a rate must be positive, and applies only to {' and '.join(LOADED_FAULTS)}")
 
     selected = arguments.faults or [*CATALOG, "chain"]
     arguments.faults = [name for choice in selected for name in (CHAIN_FAULTS if choice == "chain" else [choice])]
@@ -45,7 +57,8 @@ def main():
 
     failed = []
     for broker in arguments.brokers or BROKERS:
-        results = run_broker(broker, arguments.faults, seed, say=say)
+        folder = arguments.output.resolve() / broker
+        results = run_broker(broker, arguments.faults, seed, rate=arguments.rate, folder=folder, say=say)
         failed += [f"{broker} {result.fault}" for result in results if result.failures]
 
     if failed:

@@ -5,6 +5,7 @@ import sys
 from pathlib import Path
 
 from tests import ROOT
+from tests.support.load import RATE
 from tests.system.chaos.clusters.postgresql import Postgresql
 from tests.system.chaos.infrastructure.commands import SetupError, wait_for
 from tests.system.chaos.infrastructure.network import Network
@@ -16,6 +17,17 @@ RELIAMQ = Path(sys.executable).with_name("reliamq")
 HEALTH_PORT = 9100
 LEASE_SECONDS = 10
 """The default of 30 s would make it impossible to take over a failed worker's messages within the 30 s target."""
+
+if RATE:
+    SETTINGS = {"RELIAMQ_PROFILE": "production"}
+    LOAD = f"{RATE} orders/s, production profile, default timeouts"
+else:
+    SETTINGS = {
+        "RELIAMQ_OUTBOX__KEEP": "1d",
+        "RELIAMQ_RELAY__POLL": "500ms",
+        "RELIAMQ_WORKER__LEASE": str(LEASE_SECONDS),
+    }
+    LOAD = f"about 1.5 orders/s, lease of {LEASE_SECONDS} s"
 
 
 class Deployment:
@@ -44,9 +56,7 @@ class Deployment:
             "RELIAMQ_BROKER": self.broker.url,
             "RELIAMQ_DATABASE": self.database.url,
             "RELIAMQ_DURABILITY": broker_class.durability,
-            "RELIAMQ_OUTBOX__KEEP": "1d",
-            "RELIAMQ_RELAY__POLL": "500ms",
-            "RELIAMQ_WORKER__LEASE": str(LEASE_SECONDS),
+            **SETTINGS,
         }
 
     @property

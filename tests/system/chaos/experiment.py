@@ -4,18 +4,22 @@ import random
 import time
 from datetime import UTC, datetime, timedelta
 
-from tests.system.chaos.deployment import APPLICATION
+from tests.support.load import RATE
+from tests.system.chaos.deployment import APPLICATION, LOAD
 from tests.system.chaos.faults.definition import Scene
-from tests.system.chaos.history import read_history
+from tests.system.chaos.history import POLL_SECONDS, read_history
 from tests.system.chaos.infrastructure.commands import SetupError
 from tests.system.chaos.judge import Judge
 from tests.system.chaos.laboratory import STEADY_SECONDS
 from tests.system.chaos.reconciliation import ReconciliationJudge
 from tests.system.chaos.result import Result
 
-LONGEST_HOLD_SECONDS = 50
+LONGEST_HOLD_SECONDS = 120 if RATE else 50
 STALL_SECONDS = 100
 """Without any progress for this long after healing, the system counts as stalled."""
+CATCH_UP_SECONDS = 180
+LAG_SECONDS = 10
+"""The handlers have caught up when every older message has had its effect."""
 MAX_FAILED_REPAIRS = 5
 REACTION_SECONDS = 8
 """How long the operator waits for the reports of the other groups."""
@@ -23,7 +27,7 @@ REACTION_SECONDS = 8
 
 class Experiment:
     def __init__(self, laboratory, fault, seed):
-        self.result = Result(fault.name, seed)
+        self.result = Result(fault.name, seed, load=LOAD)
         self.began_at = time.monotonic()
 
         self._laboratory = laboratory
@@ -52,7 +56,10 @@ class Experiment:
         self._note("HEALED")
         self._losses.allow(self._scene.losses)
         history, missing = self._recover(healed_at)
+        if RATE and not missing:
+            history = self._catch_up()
 
+        judge.check_load()
         judge.check_safety(history, missing)
         judge.check_liveness(history, healed_at)
         judge.check_logs(expected)
@@ -73,7 +80,7 @@ class Experiment:
         while time.monotonic() < started_at + LONGEST_HOLD_SECONDS:
             if self._is_as_expected(expected):
                 return
-            time.sleep(1)
+            time.sleep(POLL_SECONDS)
 
         if expected.progress and (idle := self._idle(expected)):
             self.result.paused_until_healed = True
@@ -109,7 +116,21 @@ class Experiment:
             if fewest_pending is None or pending < fewest_pending:
                 fewest_pending = pending
                 progressed_at = time.monotonic()
-            time.sleep(1)
+            time.sleep(POLL_SECONDS)
+
+    def _catch_up(self):
+        """Require the handlers to keep up with the load, and not only the producer. Return the latest history."""
+        deadline = time.monotonic() + CATCH_UP_SECONDS
+        while True:
+            cutoff = time.monotonic() - LAG_SECONDS
+            history = read_history(self._deployment)
+            late = self._losses.unexplained(history, cutoff, reported=self.result.replayed)
+            if not late:
+                return history
+            if time.monotonic() > deadline:
+                self.result.failures.append(f"the handlers do not catch up: {len(late)} effects are late or lost")
+                return history
+            time.sleep(POLL_SECONDS)
 
     def _repair_if_reported(self):
         """Run the command that the log names, and again after a later report or if a server could not be read."""

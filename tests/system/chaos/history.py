@@ -7,9 +7,12 @@ from dataclasses import dataclass
 from itertools import pairwise
 
 from reliamq.cli.proving.checker import Entry, Facts, check
-from tests.system.chaos.workload.streams import KEYS, SCHEDULE_SECONDS, STREAMS
+from tests.support.load import RATE
+from tests.system.chaos.workload.streams import SCHEDULE_SECONDS, STREAMS
 
-SEQUENCES = [(stream, key) for stream in STREAMS for key in ([None] if stream.timed else KEYS)]
+POLL_SECONDS = 3 if RATE else 1
+"""Between two reads of the history. Reading a long one takes CPU time from the application."""
+SEQUENCES = [(stream, key) for stream in STREAMS for key in ([None] if stream.timed else stream.keys)]
 """Progress is judged separately for each key of each stream, so that one stalled partition counts."""
 
 
@@ -88,7 +91,7 @@ def read_history(deployment):
     produced = {}
     for stream in STREAMS:
         if stream.source == "outbox":
-            produced[stream.name] = orders
+            produced[stream.name] = [order for order in orders if order.key in stream.keys]
         elif stream.source == "direct":
             produced[stream.name] = records[stream.name]
         else:
@@ -96,6 +99,11 @@ def read_history(deployment):
 
     vanished = [order for order in records["order"] if order.number not in stored]
     return History(produced, effects, vanished, {order.number for order in records["rolled-back"]})
+
+
+def read_commit_times(deployment, since):
+    records = read_lines(deployment.records / "produced")
+    return [at for stream, _, _, at in records if stream == "order" and at >= since]
 
 
 def _scheduled_runs(effects):

@@ -1,8 +1,10 @@
 """Decides whether a cell has passed, and records its figures."""
 
+import time
 from bisect import bisect_left
 
-from tests.system.chaos.history import read_history
+from tests.support.load import RATE, describe_shortfall, slowest_rate
+from tests.system.chaos.history import read_commit_times, read_history
 from tests.system.chaos.workload.streams import STREAMS
 
 LATE_REPORT_SECONDS = 60
@@ -34,6 +36,17 @@ class Judge:
             changed_at = max(self._monitors[host].changed_at for host in expected.unready)
             self._result.unready_seconds = round(max(0, changed_at - started_at), 1)
 
+    def check_load(self):
+        now = time.monotonic()
+        commit_times = read_commit_times(self._laboratory.deployment, self._began_at)
+        self._result.orders = len(commit_times)
+        self._result.slowest_rate = slowest_rate(commit_times, self._began_at, now)
+
+        if self._result.slowest_rate < RATE:
+            self._fail(describe_shortfall(self._result.slowest_rate, RATE))
+        if RATE and self._result.paused_until_healed:
+            self._fail("the healthy servers did not take over during the fault")
+
     def check_safety(self, history, missing):
         result = self._result
         before = self._history_before
@@ -53,7 +66,7 @@ class Judge:
             self._fail(f"{len(missing)} messages have no effect (lost or stalled), such as {', '.join(examples)}")
         if result.duplicated:
             self._fail(f"{result.duplicated} transactional effects are duplicated")
-        if result.out_of_order and not self._scene.losses:
+        if result.out_of_order and not result.replayed:
             self._fail(f"{result.out_of_order} effects are out of order")
         if phantoms := self._losses.phantoms(history):
             self._fail(f"{len(phantoms)} effects belong to orders that were never durably committed")

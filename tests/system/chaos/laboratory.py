@@ -3,7 +3,7 @@
 import re
 import time
 
-from tests.system.chaos.history import read_history
+from tests.system.chaos.history import POLL_SECONDS, read_history
 from tests.system.chaos.infrastructure.commands import wait_for
 from tests.system.chaos.losses import Losses
 from tests.system.chaos.monitor import Monitor
@@ -27,7 +27,7 @@ class Laboratory:
         wait_for(self.is_ready, "the workers and relays to be ready")
 
         ready_at = time.monotonic()
-        wait_for(lambda: self._has_caught_up(ready_at), "the first effects", interval=1)
+        wait_for(lambda: self._has_caught_up(ready_at), "the first effects", interval=POLL_SECONDS)
 
     def _has_caught_up(self, moment):
         """The producer starts first. Its backlog must not count against the first fault."""

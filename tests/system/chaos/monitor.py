@@ -13,7 +13,9 @@ PROBE_SECONDS = 1
 LIVENESS_FAILURES = 10
 """After so many failed probes in a row, an orchestrator would restart the process."""
 
-_LOSS_REPORT = re.compile(r"has lost data.*'reliamq (reconcile --repair[^']*)'", re.DOTALL)
+_LOSS_REPORT = re.compile(
+    r"(?:has lost data|sent messages are missing).*'reliamq (reconcile --repair[^']*)'", re.DOTALL
+)
 
 
 @dataclass(frozen=True)

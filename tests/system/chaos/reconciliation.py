@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from datetime import datetime
 
 from tests.system.chaos.faults.definition import DATABASE
-from tests.system.chaos.history import read_history, read_lines
+from tests.system.chaos.history import POLL_SECONDS, read_history, read_lines
 
 WAIT_SECONDS = 90
 """For the next surviving message to be handled, or for a reconciliation to finish."""
@@ -21,6 +21,7 @@ STREAMS_BY_GROUP = {
         "mail": "lease",
     },
     "invoices": {"archive": "psycopg-batch"},
+    "prepaid": {"fulfillment": "prepaid"},
 }
 LEASE_GROUP = "mail"
 SCHEDULE_GROUP = "schedule.tick"
@@ -117,7 +118,7 @@ class ReconciliationJudge:
         fewest_lost = len(expected)
         progressed_at = started_at
         while failures and time.monotonic() < progressed_at + WAIT_SECONDS:
-            time.sleep(1)
+            time.sleep(POLL_SECONDS)
             lost = without_effect(expected, read_history(self._deployment))
             if len(lost) < fewest_lost:  # a message in the backlog has no effect yet, but is not lost
                 fewest_lost = len(lost)

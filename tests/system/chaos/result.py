@@ -10,6 +10,10 @@ class Result:
     """What one fault did to one broker.
 
     Attributes:
+        commit: The source that ran. It and the next three are None in a result from before they were recorded.
+        load: The intended load, and the settings that go with it.
+        orders: The orders that were committed from the injection until the recovery.
+        slowest_rate: These orders per second, in the slowest half minute.
         produced: Messages times the groups that receive them.
         lost: Effects that are missing after the recovery, without a report or although no guarantee allows it.
         reported_lost: Directly published messages, and orders, that a server lost and reliamq reported.
@@ -29,6 +33,10 @@ class Result:
 
     fault: str
     seed: int
+    commit: str | None = None
+    load: str | None = None
+    orders: int | None = None
+    slowest_rate: float | None = None
     details: str = ""
     seconds: float = 0
     produced: int = 0
@@ -58,6 +66,7 @@ class Result:
         verdict = "FAILED" if self.failures else "ok" if self.meets_target else "ok, but slow"
         times = {"resumed": self.resume_seconds, "paused": self.pause_seconds, "unready": self.unready_seconds}
         figures = [
+            *([f"{self.orders} orders, at least {self.slowest_rate}/s"] if self.orders else []),
             f"lost {self.lost}",
             f"duplicated {self.duplicated}",
             f"out of order {self.out_of_order}",

@@ -12,7 +12,7 @@ from psycopg.rows import class_row
 
 GROUPS = {"orders": ("invoices",), "activity": ("feed", "audit")}
 """The groups that record each message of a topic. The saga's groups are judged by its outcomes."""
-ORDERED_KINDS = ("plain", "blocking retry")
+ORDERED_KINDS = ("plain", "blocking retry", "prepaid")
 """Non-blocking retries, replayed dead letters and delayed messages may be overtaken."""
 
 
@@ -85,7 +85,7 @@ class Books:
 
         paid = {message.cause for message in self.sent if message.topic == "payments"}
         for order in self.sent:
-            if order.topic != "orders" or order.delay:
+            if order.topic != "orders" or order.delay or order.kind == "prepaid":
                 continue
 
             found = results.pop(order.token, [])

@@ -42,12 +42,14 @@ class Deployment:
 
     Attributes:
         workers: The number of `reliamq run` processes that the next deployment of a service gets.
+        is_production: Whether it gets the production profile, and reconciles with the other service.
         kills: How many processes were killed.
         on_tick: Injects faults.
     """
 
     def __init__(self, folder: Path, databases: Mapping[str, str]) -> None:
         self.workers = 1
+        self.is_production = False
         self.kills = 0
         self.on_tick: Callable[[], None] = lambda: None
         self._folder = folder
@@ -122,6 +124,10 @@ class Deployment:
         }
         if previous is not None:
             environment["RELIAMQ_PREVIOUS_BROKER"] = previous.url
+        if self.is_production:
+            (other,) = set(SERVICES) - {service}
+            environment["RELIAMQ_PROFILE"] = "production"
+            environment[f"RELIAMQ_SERVICES__{other.upper()}__DATABASE"] = self._databases[other]
         self._environments[service] = environment
 
         for role in ["relay", *["run"] * self.workers, *(["web"] if service == "shop" else [])]:

@@ -8,9 +8,8 @@ from datetime import timedelta
 import anyio
 
 from tests.system.chaos.chain.services import shop
+from tests.system.chaos.chain.services.shared import BURST_ORDERS, ORDERS_PER_SECOND
 
-ORDERS_PER_SECOND = 1
-BURST_ORDERS = 50
 PACKING_TIMES = [None, timedelta(seconds=5)]
 """So that some parcels reach the saga before their payment, or even before their order, and some after it."""
 

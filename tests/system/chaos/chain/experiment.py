@@ -9,6 +9,7 @@ from contextlib import ExitStack, contextmanager
 from tests.system.chaos.chain import checker
 from tests.system.chaos.chain.faults import CHAIN_FAULTS
 from tests.system.chaos.chain.result import ChainResult
+from tests.system.chaos.chain.services.shared import LOAD
 from tests.system.chaos.infrastructure.commands import wait_for
 
 USABLE_CONNECTIONS = 10
@@ -25,7 +26,7 @@ _FULL_POOLS = f"""
 
 class ChainExperiment:
     def __init__(self, chain, name, seed):
-        self.result = ChainResult(name, seed)
+        self.result = ChainResult(name, seed, load=LOAD)
         self.began_at = time.time()
 
         self._chain = chain

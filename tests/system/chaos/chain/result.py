@@ -8,6 +8,7 @@ class ChainResult:
     """What one fault did to the chain on one broker.
 
     Attributes:
+        commit, load: As in `Result`.
         orders: The orders that were judged.
         backlog: The effects that were outstanding when billing's pool was full.
         lost_by_fault: Sent messages, times their groups, that had no effect until a repair.
@@ -22,6 +23,8 @@ class ChainResult:
 
     fault: str
     seed: int
+    commit: str | None = None
+    load: str | None = None
     seconds: float = 0
     orders: int = 0
     backlog: int = 0

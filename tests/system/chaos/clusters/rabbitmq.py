@@ -7,6 +7,7 @@ from contextlib import ExitStack, contextmanager
 from http.client import HTTPConnection, HTTPException
 
 from tests.support.installing import program
+from tests.support.load import RATE
 from tests.support.servers.rabbitmq_installation import Installation, write_home
 from tests.system.chaos.clusters.base import Cluster, DamagedData
 from tests.system.chaos.infrastructure.commands import SetupError, execute, wait_for
@@ -64,7 +65,8 @@ class Rabbitmq(Cluster):
     def url(self):
         servers = ",".join(host.name for host in self.hosts)
         management_url = f"http://{self.hosts[0].name}:{MANAGEMENT_PORT}"
-        return f"rabbitmq://{CREDENTIALS}@{servers}?heartbeat_seconds=5&management_url={management_url}"
+        heartbeat = "" if RATE else "heartbeat_seconds=5&"
+        return f"rabbitmq://{CREDENTIALS}@{servers}?{heartbeat}management_url={management_url}"
 
     def launch(self, host):
         environment = {

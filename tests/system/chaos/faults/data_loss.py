@@ -3,6 +3,7 @@
 import time
 from contextlib import ExitStack
 
+from tests.support.load import RATE
 from tests.system.chaos.faults.definition import BROKER, DATABASE, Expectation, fault
 
 LOST_SECONDS = 8
@@ -35,7 +36,10 @@ def _restore(scene, cluster, server):
     scene.note(f"snapshot of the {server}")
     time.sleep(LOST_SECONDS)
 
-    cluster.kill()
+    if RATE:
+        _kill_with_backlog(scene, cluster)
+    else:
+        cluster.kill()
     yield Expectation(DOWN_SECONDS)
 
     cluster.restore()
@@ -43,15 +47,18 @@ def _restore(scene, cluster, server):
     cluster.start()
 
 
-@fault("broker-wipe", "Wipe: all of the broker's data", target=BROKER)
-def broker_wipe(scene):
-    # Without a backlog, the wipe would lose only messages that have had their effect.
+def _kill_with_backlog(scene, cluster):
+    """Without a backlog, a broker would lose only messages that have had their effect."""
     with ExitStack() as stack:
         for worker in scene.deployment.workers:
             stack.enter_context(worker.paused())
         time.sleep(BACKLOG_SECONDS)
-        scene.broker.kill()
+        cluster.kill()
 
+
+@fault("broker-wipe", "Wipe: all of the broker's data", target=BROKER)
+def broker_wipe(scene):
+    _kill_with_backlog(scene, scene.broker)
     if scene.broker.runs_in_application:
         scene.deployment.kill_application()
     yield Expectation(DOWN_SECONDS)

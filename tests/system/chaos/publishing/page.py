@@ -2,7 +2,7 @@
 
 import re
 import textwrap
-from collections import defaultdict
+from collections import Counter, defaultdict
 from pathlib import Path
 from string import Template
 
@@ -16,6 +16,8 @@ from tests.system.chaos.faults.definition import LONGER_THAN_LEASES
 from tests.system.chaos.judge import RELAY_LINES_PER_MINUTE, WORKER_LINES_PER_MINUTE
 from tests.system.chaos.publishing import records
 from tests.system.chaos.result import TARGET_SECONDS
+from tests.system.release import results as release
+from tests.system.release.steps import REQUIRED_RATE
 
 TEMPLATES = {
     ROOT / "docs/about/fault-injection.md": Path(__file__).with_name("template.md"),
@@ -27,9 +29,17 @@ def render(template):
     results = {broker: records.load(broker, CATALOG) for broker in BROKERS}
     chain = {broker: records.load(broker, CHAIN_FAULTS) for broker in CHAIN_BROKERS}
     takeovers = [name for name in CATALOG if any(_pause(results[broker].get(name)) for broker in BROKERS)]
+    cells = [result for column in results.values() for result in column.values()]
 
     return Template(template.read_text()).substitute(
-        totals=_totals([result for column in results.values() for result in column.values()]),
+        release_check=release.report(release.read(records.RELEASE_CHECK)),
+        rate=REQUIRED_RATE,
+        totals=_totals(cells),
+        reordered=sum(cell.out_of_order for cell in cells if cell.replayed),
+        resent_cells=sum(cell.replayed for cell in cells),
+        takeovers=sum(cell.pause_seconds is not None for cell in cells),
+        slow_takeovers=sum((cell.pause_seconds or 0) > TARGET_SECONDS for cell in cells),
+        no_takeovers=sum(cell.paused_until_healed and cell.pause_seconds > TARGET_SECONDS for cell in cells),
         recovery=_matrix(results, CATALOG, _recovery),
         takeover=_matrix(results, takeovers, lambda result: _pause(result) or "–"),
         brokers="\n\n".join(_describe(broker, results[broker]) for broker in BROKERS),
@@ -56,6 +66,7 @@ def _totals(results):
     unready = [result.unready_seconds for result in results if result.unready_seconds is not None]
     rows = {
         "Cells run": f"{len(results)} of {applicable}",
+        "Commits": _commits(results, "`e1d3a709`"),
         "Cells failed": sum(bool(result.failures) for result in results),
         "Effects expected": total("produced"),
         "Lost silently, or not recovered": total("lost"),
@@ -76,6 +87,13 @@ def _totals(results):
     return _table(["", "All cells"], rows.items())
 
 
+def _commits(results, published_in):
+    """Of a result without a commit, the history shows only when it was published."""
+    unrecorded = f"not recorded; before {published_in}, which precedes release 0.3"
+    counts = Counter(f"`{result.commit}`" if result.commit else unrecorded for result in results)
+    return ", ".join(f"{commit} ({count} cells)" for commit, count in counts.items())
+
+
 def _chain_totals(results):
     attributes = {
         "Orders": "orders",
@@ -91,6 +109,7 @@ def _chain_totals(results):
     }
     rows = {
         "Cells run": f"{len(results)} of {len(CHAIN_BROKERS) * len(CHAIN_FAULTS)}",
+        "Commits": _commits(results, "`a4df8024`"),
         "Cells failed": sum(bool(result.failures) for result in results),
         **{title: f"{sum(getattr(result, name) for result in results):,}" for title, name in attributes.items()},
     }

@@ -9,6 +9,7 @@ from tests.system.chaos.faults import CATALOG
 from tests.system.chaos.runner import parse_result
 
 FOLDER = Path(__file__).with_name("results")
+RELEASE_CHECK = FOLDER / "release-check.jsonl"
 
 
 def load(broker, names=(*CATALOG, *CHAIN_FAULTS)):

@@ -12,6 +12,7 @@ from sqlalchemy.orm import Session
 
 from reliamq import Batch, Reliamq, outbox
 from reliamq.schedules import ScheduledRun
+from tests.support.load import RATE
 from tests.system.chaos.workload.streams import SCHEDULE_SECONDS, append_record
 
 WORK_SECONDS = 0.02
@@ -36,6 +37,7 @@ orders = app.topic("orders", Event, key=lambda event: event.key)
 invoices = app.topic("invoices", Event, key=lambda event: event.key)
 clicks = app.topic("clicks", Event, key=lambda event: event.key)
 reminders = app.topic("reminders", Reminder)
+prepaid = app.topic("prepaid", Event, key=lambda event: event.key) if RATE else None
 
 
 def effect(stream, number, key):
@@ -90,6 +92,13 @@ def count_click(click: Event, session: Session) -> None:
 @app.handler(reminders, group="reminding", effects="transaction")
 async def remind(reminder: Reminder, session: AsyncSession) -> None:
     await session.execute(INSERT_EFFECT, effect(reminder.stream, reminder.number, reminder.key))
+
+
+if RATE:
+
+    @app.handler(prepaid, group="fulfillment", effects="transaction")
+    async def fulfill(order: Event, session: AsyncSession) -> None:
+        await session.execute(INSERT_EFFECT, effect("prepaid", order.number, order.key))
 
 
 @app.every(f"*/{SCHEDULE_SECONDS} * * * * *", missed="all")

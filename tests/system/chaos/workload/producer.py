@@ -9,9 +9,10 @@ import logging
 import anyio
 
 from reliamq import BrokerUnavailable, Rejected, Unconfirmed
+from tests.support.load import RATE, keep_rate
 from tests.system.chaos.workload.application import Event, Reminder, app, clicks, reminders
 from tests.system.chaos.workload.streams import KEYS, append_record, next_number
-from tests.system.chaos.workload.transactions import DATABASE_ERRORS, DELAY, TRANSACTIONS, Cancelled
+from tests.system.chaos.workload.transactions import DATABASE_ERRORS, DELAY, TRANSACTIONS, Cancelled, commit_prepaid
 
 INTERVAL_SECONDS = 0.6
 ROLL_BACK_EVERY = 19
@@ -37,6 +38,13 @@ async def place_orders():
             place_order = next(transactions)
 
         await anyio.sleep(INTERVAL_SECONDS)
+
+
+async def place_prepaid_order(key):
+    """A failure ends the producer and so fails the cell: a fault of the broker must not affect a commit."""
+    order = Event(number=next_number(), key=key)
+    await commit_prepaid(order)
+    append_record("produced", "order", order.number, key)
 
 
 async def publish_until_confirmed(stream, topic, event, delay=None):
@@ -72,6 +80,8 @@ async def main():
         tasks.start_soon(place_orders)
         tasks.start_soon(publish_clicks)
         tasks.start_soon(publish_reminders)
+        if RATE:
+            tasks.start_soon(keep_rate, place_prepaid_order)
 
 
 if __name__ == "__main__":

@@ -7,9 +7,10 @@ import time
 
 import anyio
 
+from tests.support.load import RATE
 from tests.system.chaos.workload.application import app
 
-INTERVAL_SECONDS = 3
+INTERVAL_SECONDS = 10 if RATE else 3
 TIMEOUT_SECONDS = 45
 
 logger = logging.getLogger("reconciler")

@@ -5,7 +5,9 @@ import os
 import time
 from dataclasses import dataclass
 
-KEYS = [f"account-{number}" for number in range(6)]
+from tests.support.load import CUSTOMERS, RATE
+
+KEYS = tuple(f"account-{number}" for number in range(6))
 SCHEDULE_SECONDS = 3
 
 TABLES = """
@@ -29,12 +31,14 @@ class Stream:
         source: "outbox" (one message for each order), "direct" or "schedule".
         timed: Whether the messages wait for the wall clock. These have no order to check.
         transactional: Whether an effect must never repeat.
+        keys: The keys of its orders or messages.
     """
 
     name: str
     source: str
     timed: bool = False
     transactional: bool = True
+    keys: tuple[str, ...] = KEYS
 
 
 STREAMS = [
@@ -48,12 +52,17 @@ STREAMS = [
     Stream("direct", "direct"),
     Stream("delayed-direct", "direct", timed=True),
     Stream("schedule", "schedule", timed=True),
+    *([Stream("prepaid", "outbox", keys=CUSTOMERS)] if RATE else []),
 ]
+
+_last_number = 0
 
 
 def next_number():
-    """Return a message's number: the milliseconds on the monotonic clock, which all hosts share."""
-    return int(time.monotonic() * 1000)
+    """Return a message's unique number: the milliseconds on the monotonic clock, which all hosts share."""
+    global _last_number
+    _last_number = max(_last_number + 1, int(time.monotonic() * 1000))
+    return _last_number
 
 
 def append_record(name, stream, number, key):

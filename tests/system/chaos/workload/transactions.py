@@ -9,7 +9,7 @@ from sqlalchemy import text
 from sqlalchemy.exc import SQLAlchemyError
 
 from reliamq import outbox, sync
-from tests.system.chaos.workload.application import Reminder, app, orders, reminders
+from tests.system.chaos.workload.application import Reminder, app, orders, prepaid, reminders
 
 DELAY = timedelta(seconds=3)
 DATABASE_ERRORS = (
@@ -32,6 +32,13 @@ class Cancelled(Exception):
 
 def reminder_of(order):
     return Reminder(stream="delayed-outbox", **order.model_dump())
+
+
+async def commit_prepaid(order):
+    """Commit an order of the additional load, which has one message and one effect."""
+    async with app.transaction() as session:
+        await session.execute(text(INSERT_ORDER.format(":number", ":key")), order.model_dump())
+        outbox.add(session, prepaid, order)
 
 
 async def with_session(order, roll_back):

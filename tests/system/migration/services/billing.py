@@ -7,13 +7,22 @@ from sqlalchemy.ext.asyncio import AsyncSession
 
 from reliamq import DeadLetter, Delivery, Reliamq, RetryAfter, Settings
 from tests.system.migration.services import ledger
-from tests.system.migration.services.messages import Activity, Event, OrderPlaced, Outcome, Paid, Reminder, account_of
+from tests.system.migration.services.messages import (
+    Activity,
+    Event,
+    OrderPlaced,
+    Outcome,
+    Paid,
+    PrepaidOrder,
+    Reminder,
+    account_of,
+)
 
 LONG_RETRY = timedelta(seconds=35)
 ON_PURPOSE = "fails on purpose"
 
 app = Reliamq(Settings(source="billing"))
-orders = app.topic("orders", OrderPlaced, Reminder, key=account_of)
+orders = app.topic("orders", OrderPlaced, PrepaidOrder, Reminder, key=account_of)
 activity = app.topic("activity", Activity, key=account_of)
 payments = app.topic("payments", Paid, key=account_of)
 outcomes = app.topic("outcomes", Outcome, key=account_of)
@@ -36,6 +45,11 @@ async def invoice(order: OrderPlaced, session: AsyncSession, delivery: Delivery)
     if order.will_be_paid:
         payment = Paid(token=ledger.new_token(), account=order.account, order=order.token)
         await ledger.send(session, payments, payment, cause=order.token)
+
+
+@app.handler(orders, group="invoices", effects="transaction")
+async def invoice_prepaid(order: PrepaidOrder, session: AsyncSession, delivery: Delivery) -> None:
+    await ledger.apply(session, delivery, order.token)
 
 
 @app.handler(orders, group="invoices", effects="transaction")

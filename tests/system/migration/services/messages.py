@@ -4,7 +4,7 @@ from typing import Literal
 
 from pydantic import BaseModel
 
-Kind = Literal["plain", "blocking retry", "long retry", "dead letter", "delayed", "delayed on the broker"]
+Kind = Literal["plain", "blocking retry", "long retry", "dead letter", "delayed", "delayed on the broker", "prepaid"]
 
 
 class Event(BaseModel):
@@ -22,6 +22,10 @@ class Event(BaseModel):
 
 class OrderPlaced(Event):
     will_be_paid: bool = True
+
+
+class PrepaidOrder(Event):
+    """An order of the additional load. It has one effect, and no saga."""
 
 
 class Reminder(Event):

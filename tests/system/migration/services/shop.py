@@ -7,7 +7,15 @@ from sqlalchemy.ext.asyncio import AsyncSession
 
 from reliamq import Delivery, Reliamq, Saga, SagaContext, Settings
 from tests.system.migration.services import ledger
-from tests.system.migration.services.messages import Activity, OrderPlaced, Outcome, Paid, Reminder, account_of
+from tests.system.migration.services.messages import (
+    Activity,
+    OrderPlaced,
+    Outcome,
+    Paid,
+    PrepaidOrder,
+    Reminder,
+    account_of,
+)
 
 PAYMENT_TIMEOUT = timedelta(seconds=30)
 
@@ -21,7 +29,7 @@ class PaymentOverdue(BaseModel):
 
 
 app = Reliamq(Settings(source="shop"))
-orders = app.topic("orders", OrderPlaced, Reminder, key=account_of)
+orders = app.topic("orders", OrderPlaced, PrepaidOrder, Reminder, key=account_of)
 activity = app.topic("activity", Activity, key=account_of)
 payments = app.topic("payments", Paid, key=account_of)
 outcomes = app.topic("outcomes", Outcome, key=account_of)

@@ -10,8 +10,9 @@ from pathlib import Path
 
 from reliamq import Rejected, Unconfirmed
 from reliamq.telemetry.logs import JsonFormatter
+from tests.support.load import RATE, keep_rate
 from tests.system.migration.services import ledger
-from tests.system.migration.services.messages import Activity, OrderPlaced, Reminder
+from tests.system.migration.services.messages import Activity, OrderPlaced, PrepaidOrder, Reminder
 from tests.system.migration.services.shop import activity, app, orders
 
 ORDERS_PER_SECOND = 2.5
@@ -47,6 +48,11 @@ async def place_order() -> None:
             await ledger.send(session, orders, reminder, delay=DELAY_SECONDS)
 
 
+async def place_prepaid_order(account: str) -> None:
+    async with app.transaction() as session:
+        await ledger.send(session, orders, PrepaidOrder(token=ledger.new_token(), account=account, kind="prepaid"))
+
+
 async def publish_reminder() -> None:
     """Publish without the outbox, which may fail while a broker is down."""
     reminder = Reminder(token=ledger.new_token(), account=choose_account(), kind="delayed on the broker")
@@ -70,6 +76,9 @@ async def main(ready_file: Path) -> None:
 
     async with app, asyncio.TaskGroup() as requests:
         ready_file.touch()
+        if RATE:
+            requests.create_task(keep_rate(place_prepaid_order, stop.is_set))
+
         while not stop.is_set():
             requests.create_task(place_order())
             if random.random() < 0.1:

@@ -8,6 +8,10 @@ from sqlalchemy import text
 
 WORK_SECONDS = 0.05
 
+ORDERS_PER_SECOND = 1
+BURST_ORDERS = 50
+LOAD = f"{ORDERS_PER_SECOND} order/s and bursts of {BURST_ORDERS}"
+
 TABLE = """
     CREATE TABLE effects (kind text, order_id text, at float8 DEFAULT extract(epoch FROM clock_timestamp()))
 """

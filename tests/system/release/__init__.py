@@ -1,0 +1,1 @@
+"""`make release-check`: its steps, its prerequisites and its results."""
