@@ -33,6 +33,12 @@ class BackgroundLoop:
         self._lock = threading.Lock()
         self._thread: _LoopThread | None = None
 
+    @property
+    def resources(self) -> Resources | None:
+        """What the loop has opened, or None if it is not running."""
+        thread = self._thread
+        return None if thread is None else thread.resources
+
     def call(self, work: Callable[[Resources], Coroutine[Any, Any, T]]) -> T:
         """Run `work` in the loop, and return its result. If the caller is interrupted, the work continues."""
         with self._lock:
@@ -81,7 +87,7 @@ class _LoopThread(threading.Thread):
     def __init__(self) -> None:
         super().__init__(name="reliamq.sync", daemon=True)
         self.loop = asyncio.new_event_loop()
-        self._resources = Resources()
+        self.resources = Resources()
         self._stop_requested = asyncio.Event()
         self._calls: set[Any] = set()
 
@@ -100,7 +106,7 @@ class _LoopThread(threading.Thread):
         task = asyncio.current_task()
         self._calls.add(task)
         try:
-            return await work(self._resources)
+            return await work(self.resources)
         finally:
             self._calls.remove(task)
 
@@ -116,7 +122,7 @@ class _LoopThread(threading.Thread):
             await asyncio.wait(self._calls)  # each call has its own deadline
 
         try:
-            await self._resources.aclose()
+            await self.resources.aclose()
         finally:
             await end_tasks(asyncio.all_tasks() - {asyncio.current_task()})
 

@@ -6,13 +6,13 @@ import asyncio
 import atexit
 import concurrent.futures.thread  # noqa: F401  # its fork hook blocks threads, so it must be registered before ours
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Coroutine, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
-from reliamq.app import Internals, Reliamq, native_sync_transaction, sync_transaction
+from reliamq.app import Internals, Reliamq, Sessions, native_sync_transaction, sync_transaction
 from reliamq.handlers.connections import require_connection_name
 from reliamq.handlers.sessions import session_base
 from reliamq.runtime.unprotected import (
@@ -32,6 +32,7 @@ if TYPE_CHECKING:  # an application without a database starts faster without SQL
 
 __all__ = ["close", "load_schemas", "publish", "transaction"]
 
+T = TypeVar("T")
 C = TypeVar("C")
 M = TypeVar("M")
 MIN_DEADLINE = timedelta(milliseconds=1)
@@ -106,14 +107,23 @@ def transaction(app: Reliamq, connection: type | None = None, *, tenant: str | N
     warn_if_transactional(SECOND_TRANSACTION)
     if connection is not None and session_base(connection) is None:
         require_connection_name("transaction: connection", connection, ["psycopg.Connection"])
-        source = _background.call(lambda resources: resources.native_source(app, tenant))
+        source = _source(app, tenant, connection, lambda sessions: sessions.native_source("psycopg.Connection", tenant))
         with native_sync_transaction(source) as lent:
             yield lent
         return
 
-    engine, factory = _background.call(lambda resources: resources.sync_source(app, tenant, connection))
+    engine, factory = _source(app, tenant, connection, lambda sessions: sessions.sync_source(tenant, connection))
     with sync_transaction(engine, factory) as session:
         yield session
+
+
+def _source(
+    app: Reliamq, tenant: str | None, kind: type | None, ask: Callable[[Sessions], Coroutine[Any, Any, T]]
+) -> T:
+    """Return the source of a transaction, if possible without two thread switches to the background loop and back."""
+    opened = _background.resources
+    known: T | None = opened.find_source(app, kind) if opened is not None and tenant is None else None
+    return known or _background.call(lambda resources: resources.open_source(app, kind, ask))
 
 
 def load_schemas(app: Reliamq) -> None:

@@ -6,21 +6,16 @@ import asyncio
 import contextvars
 import logging
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Hashable
 from contextlib import AsyncExitStack, aclosing
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
+from weakref import WeakKeyDictionary
 
 from reliamq.app import Internals, Reliamq, Sessions, databases_of, sessions_of
 from reliamq.runtime.errors import summarize_error
 from reliamq.settings import masked
 from reliamq.spi import BrokerUnavailable
-
-if TYPE_CHECKING:
-    from sqlalchemy import Engine
-
-    from reliamq.database.native import NativeSource
-    from reliamq.database.sessions.factory import SessionFactory
 
 __all__ = ["Resources"]
 
@@ -32,11 +27,12 @@ ENGINE_TIMEOUT_SECONDS = 90.0
 
 
 class Resources:
-    """The applications and databases that the background loop has opened. All methods run in that loop."""
+    """The applications and databases that the background loop has opened. The async methods run in that loop."""
 
     def __init__(self) -> None:
         self._app_tasks: dict[Reliamq, _AppTask] = {}
         self._sessions: dict[Reliamq, Sessions] = {}
+        self._sources = WeakKeyDictionary[Sessions, dict[Hashable, Any]]()
         self._stack = AsyncExitStack()
         self._sessions_lock = asyncio.Lock()
 
@@ -65,25 +61,32 @@ class Resources:
 
         return timedelta(seconds=time.monotonic() - started)
 
-    async def sync_source(
-        self, app: Reliamq, tenant: str | None, session_class: type | None
-    ) -> tuple[Engine, SessionFactory | None]:
-        """Return the engine and the session factory for a transaction.
+    async def open_source(
+        self, app: Reliamq, kind: type | None, ask: Callable[[Sessions], Coroutine[Any, Any, T]]
+    ) -> T:
+        """Return the engine or the pool for a transaction.
+
+        Args:
+            app: The application.
+            kind: The class of the session or the connection, or None for the default.
+            ask: Opens the source. It runs in the event loop that owns the application's databases.
 
         Raises:
             TimeoutError: The database or the event loop of `app` is not responding.
         """
-        return await self._ask_sessions(app, lambda sessions: sessions.sync_source(tenant, session_class))
-
-    async def native_source(self, app: Reliamq, tenant: str | None) -> NativeSource:
-        """Return the pool for a transaction on a `psycopg.Connection`. Raises the errors of `sync_source`."""
-        return await self._ask_sessions(app, lambda sessions: sessions.native_source("psycopg.Connection", tenant))
-
-    async def _ask_sessions(self, app: Reliamq, ask: Callable[[Sessions], Coroutine[Any, Any, T]]) -> T:
         async with asyncio.timeout(ENGINE_TIMEOUT_SECONDS):
             sessions = sessions_of(app) if app.is_open else await self._standalone_sessions(app)
-            future = asyncio.run_coroutine_threadsafe(ask(sessions), sessions.loop)
-            return await asyncio.wrap_future(future)
+            key = _source_key(sessions, kind)
+            source = await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(ask(sessions), sessions.loop))
+
+        if app.tenants is None:  # a tenant can be removed or moved at any time
+            self._sources.setdefault(sessions, {})[key] = source
+        return source
+
+    def find_source(self, app: Reliamq, kind: type | None) -> Any:
+        """Return an earlier result of `open_source` that is still valid, or None. Any thread may call this."""
+        sessions = sessions_of(app) if app.is_open else self._sessions.get(app)
+        return None if sessions is None else self._sources.get(sessions, {}).get(_source_key(sessions, kind))
 
     async def aclose(self) -> None:
         """Close the applications and the databases. Each application first waits for pending confirmations (P7)."""
@@ -101,6 +104,12 @@ class Resources:
                 sessions = aclosing(Sessions(databases_of(app)))
                 self._sessions[app] = await self._stack.enter_async_context(sessions)
         return self._sessions[app]
+
+
+def _source_key(sessions: Sessions, kind: type | None) -> Hashable:
+    """Return what a source depends on. An application can replace or rebind its sessionmaker between transactions."""
+    setup = sessions.databases.setup
+    return kind, setup.factories.get(False), setup.engine_for(setup.database, is_async=False)
 
 
 class _AppTask:

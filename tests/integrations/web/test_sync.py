@@ -13,7 +13,8 @@ from pathlib import Path
 
 import anyio.to_thread
 import pytest
-from sqlalchemy import text
+from sqlalchemy import NullPool, create_engine, text
+from sqlalchemy.orm import sessionmaker
 
 from reliamq import ConfigurationError, Rejected, Reliamq, Settings, Unconfirmed, Unroutable, outbox, sync
 from reliamq.testing import run
@@ -82,6 +83,35 @@ async def test_a_message_is_unconfirmed_if_the_loop_of_the_application_is_blocke
         with ThreadPoolExecutor() as threads, pytest.raises(Unconfirmed, match=r"message mine .* blocked"):
             threads.submit(sync.publish, app, orders, ORDER, id="mine", deadline=timedelta(milliseconds=10)).result()
         await anyio.wait_all_tasks_blocked()
+
+
+@pytest.mark.anyio
+async def test_only_the_first_transaction_needs_the_loop_of_the_application(app: Reliamq) -> None:
+    def read() -> int:
+        with sync.transaction(app) as session:
+            return session.scalar(text("SELECT 1"))
+
+    async with app:
+        await anyio.to_thread.run_sync(read)
+        with ThreadPoolExecutor(1) as thread:
+            assert thread.submit(read).result() == 1  # this blocks the loop
+
+
+def test_transactions_follow_a_sessionmaker_that_is_added_and_rebound(app: Reliamq, tmp_path: Path) -> None:
+    def bind() -> object:
+        with sync.transaction(app) as session:
+            return session.get_bind()
+
+    engine = create_engine(app.settings.database, poolclass=NullPool)
+    sessions = sessionmaker(engine)
+    assert bind() is bind() is not engine
+
+    app.use_sessions(sessions)
+    assert bind() is bind() is engine
+
+    sessions.configure(bind=create_engine(f"sqlite:///{tmp_path}/other.db", poolclass=NullPool))
+    with pytest.raises(ConfigurationError, match="database"):
+        bind()
 
 
 def test_without_a_broker_a_message_is_rejected_and_the_outbox_works(tmp_path: Path) -> None:
