@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from functools import cache
 from typing import Any
 
 from sqlalchemy import ColumnElement, Executable, Insert, Select, Table, delete, exists, func, insert, select, update
@@ -56,7 +57,7 @@ class SentRows:
         self._keep = keep.total_seconds()
         self._reading = engine.execution_options(**{READING: True})
         self._checked = False
-        self._last_replay = select(select(tables.replay.c.number).scalar_subquery(), now_seconds())
+        self.last_replay_query = _last_replay_query(tables)
 
     async def check(self) -> None:
         """Raise ConfigurationError if the database lacks a table or a row that retention needs."""
@@ -72,9 +73,12 @@ class SentRows:
 
     # --- settlement ------------------------------------------------------------------------------------------------
 
-    async def last_replay(self, connection: Executor) -> tuple[int, bool]:
-        """Return the number of the last replay, or 0, and whether that replay is more recent than `keep`."""
-        found: Sequence[Any] = (await connection.execute(self._last_replay)).one()
+    async def last_replay(self, connection: Executor, known: Sequence[Any]) -> tuple[int, bool]:
+        """Return the number of the last replay, or 0, and whether that replay is more recent than `keep`.
+
+        `known` is the row of `last_replay_query` if the caller has just read it, and otherwise empty.
+        """
+        found: Sequence[Any] = known or (await connection.execute(self.last_replay_query)).one()
         number, now = found
         return int(number or 0), bool(number) and number / 1000 > now - self._keep
 
@@ -179,6 +183,12 @@ class SentRows:
         query = select(func.count(), func.min(sent.c.sent_at)).select_from(sent)
         number, oldest = (await connection.execute(query)).one()
         return int(number), _date_or_none(oldest)
+
+
+@cache
+def _last_replay_query(tables: OutboxTables) -> Select[Any]:
+    columns = [select(tables.replay.c.number).scalar_subquery(), now_seconds()]
+    return select(*columns)
 
 
 async def _lock_replays(connection: AsyncConnection, replays: Table, *, exclusive: bool) -> int:

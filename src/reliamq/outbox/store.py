@@ -26,7 +26,7 @@ from reliamq.outbox.claims import claims_on
 from reliamq.outbox.claims.linger import Linger
 from reliamq.outbox.claims.plain import PlainClaims
 from reliamq.outbox.claims.postgresql import PostgresqlClaims
-from reliamq.outbox.claims.rows import outbox_row, rows_of
+from reliamq.outbox.claims.rows import COLUMNS, outbox_row, rows_of
 from reliamq.outbox.clock_steps import ClockSteps, retry_seconds
 from reliamq.outbox.delayed import LaterRows
 from reliamq.outbox.positions import CHUNK, remove, without_reused_positions
@@ -254,19 +254,25 @@ class SqlOutboxStore:
     async def _first_rows(
         self, connection: Executor, buckets: Sequence[int], limit: int, max_bytes: int, excluded: Sequence[str]
     ) -> list[OutboxRow]:
-        # A replay puts rows back below the low watermarks, so the rows are valid only if no new replay is found after
-        # reading them
+        # A replay puts rows back below the low watermarks, so the rows are valid only if no new replay is found in the
+        # same snapshot or a later one
+        arguments = connection, buckets, limit, max_bytes, excluded
         while True:
             known_replays = self._replays
-            found = await self._claims.first_rows(connection, buckets, limit, max_bytes, excluded)
-            replays, is_recent = (0, False) if self._sent is None else await self._sent.last_replay(connection)
+            if self._sent is not None and isinstance(self._claims, PostgresqlClaims):  # this saves a round trip
+                found = await self._claims.first_rows(*arguments, self._sent.last_replay_query)
+            else:
+                found = await self._claims.first_rows(*arguments)
+
+            extra = found[0][len(COLUMNS) :] if found else ()
+            replays, is_recent = (0, False) if self._sent is None else await self._sent.last_replay(connection, extra)
             if replays == known_replays:
                 break
 
             self._replays = replays
             self._claims.reset()
 
-        rows = [outbox_row(values, replays) for values in found]
+        rows = [outbox_row(values[: len(COLUMNS)], replays) for values in found]
 
         # Mark all rows, because after a database restore, pending and delayed rows may also have been sent before
         return [replace(row, message=as_replayed(row.message)) for row in rows] if is_recent else rows

@@ -111,9 +111,15 @@ class PostgresqlClaims:
         return Lease(buckets or (), lacks_rows, has_standby, server_started_at)
 
     async def first_rows(
-        self, connection: Executor, buckets: Sequence[int], limit: int, max_bytes: int, excluded: Sequence[str]
+        self,
+        connection: Executor,
+        buckets: Sequence[int],
+        limit: int,
+        max_bytes: int,
+        excluded: Sequence[str],
+        extra: Select[Any] | None = None,
     ) -> Sequence[Sequence[Any]]:
-        """See `reliamq.outbox.claims.Claims.first_rows`."""
+        """See `reliamq.outbox.claims.Claims.first_rows`. The columns of `extra`, a cached query, follow in each row."""
         parameters = {
             "buckets": buckets,
             "watermarks": self._watermarks.positions,
@@ -123,7 +129,7 @@ class PostgresqlClaims:
             **exclusion_parameters(excluded),
         }
 
-        query = _first_rows(self._rows, bool(excluded))
+        query = _first_rows(self._rows, bool(excluded), extra)
         found: Sequence[Any] = (await connection.execute(query, parameters)).all()
         if found:
             self._watermarks.record_claim(found[-1][0], len(found))
@@ -166,7 +172,7 @@ def _peek(rows: Rows, other: Select[Any]) -> Executable:
 
 
 @cache
-def _first_rows(rows: Rows, has_excluded: bool) -> Select[Any]:
+def _first_rows(rows: Rows, has_excluded: bool, extra: Select[Any] | None) -> Select[Any]:
     """Return the query for the first sendable rows of several buckets."""
     buckets = func.unnest(bindparam("buckets", type_=ARRAY(Integer)))
     bucket = buckets.table_valued("number", name="bucket").render_derived()
@@ -181,7 +187,7 @@ def _first_rows(rows: Rows, has_excluded: bool) -> Select[Any]:
     # PostgreSQL stores large bodies out of line (TOAST), and knows their length without reading them
     before = bytes_before(row.c.body, row.c.position)
     found = select(row, before.label("before")).select_from(chosen.join(row, true())).subquery()
-    wanted = [found.c[name] for name in COLUMNS]
+    wanted = [*(found.c[name] for name in COLUMNS), *(() if extra is None else extra.selected_columns)]
     return select(*wanted).where(found.c.before < MAX_BYTES).order_by(found.c.position)
 
 
