@@ -26,6 +26,8 @@ __all__ = ["is_relay_checkout", "set_ping_policy"]
 
 RECENT_SECONDS = 1.0
 """No firewall forgets a connection this soon after its use, and a server that ends it says so on the socket."""
+NOTHING_TO_READ = 0
+"""The only valid mark with psycopg, so its socket is not examined when it returns to the pool."""
 BYTES_RECEIVED = struct.Struct("128xQ")
 """The field `tcpi_bytes_received` of Linux's `struct tcp_info`."""
 
@@ -45,7 +47,7 @@ def set_ping_policy(engine: Engine) -> None:
     def note_return(connection: Any, _record: object) -> None:
         if connection is not None:  # None if it was invalidated
             driver = driver_of(connection)
-            returned[driver] = (time.monotonic(), read_mark(driver))
+            returned[driver] = (time.monotonic(), read_mark(driver) if is_asyncpg else NOTHING_TO_READ)
 
     def ping(default_ping: Callable[[Any], bool], connection: Any) -> bool:
         if is_relay_checkout.get():
@@ -74,7 +76,7 @@ def _ping_asyncpg(connection: Any) -> bool:
 def _psycopg_mark(driver: Any) -> int | None:
     """Return a number that stays the same while the server is silent, or None if the connection needs a ping."""
     # psycopg reads only during a statement, so whatever arrives in between stays on the socket
-    return None if driver.closed or _is_readable(driver.fileno()) else 0
+    return None if driver.closed or _is_readable(driver.fileno()) else NOTHING_TO_READ
 
 
 def _asyncpg_mark(driver: Any) -> int | None:
