@@ -2,7 +2,8 @@
 
 Values are bound parameters, and errors are SQLAlchemy's. If anything could observe or change the statement, it gets the
 ordinary execution: a user's engine, an event listener, logging, an execution option such as a tenant's schema, or an
-instrumented driver. So does every statement on a version of psycopg whose internals have changed.
+instrumented driver. So does every statement on a version of psycopg whose internals have changed. Sentry's listeners
+count only within a sampled span.
 """
 
 from __future__ import annotations

@@ -20,6 +20,7 @@ from sqlalchemy.util import await_only, greenlet_spawn
 from sqlalchemy.util.queue import Empty
 
 from reliamq.database.dialect_hooks import wrap_method
+from reliamq.runtime.tracers import is_unsampled_sentry_listener
 
 if TYPE_CHECKING:  # an engine does not need the ORM
     from sqlalchemy.orm import Mapper, Session
@@ -93,11 +94,14 @@ def engine_isolation_level(dialect: Dialect) -> str | None:
 
 
 def has_listeners(connection: Connection) -> bool:
-    """Return whether code other than reliamq's may have a listener that sees the statements of a connection."""
+    """Return whether code other than reliamq's may have a listener that needs to see a connection's next statement."""
     # The public `event.contains` only finds a given function
     if connection._has_events or connection.engine._has_events:  # they stay true after a listener is removed
         events = connection.dispatch
-        if events.before_execute or events.before_cursor_execute or events.after_cursor_execute or events.after_execute:
+        # Sentry adds a pair of listeners. SQLAlchemy wraps the first, so only the second can be recognized
+        unneeded = sum(map(is_unsampled_sentry_listener, events.after_cursor_execute))
+        on_cursor = max(len(events.before_cursor_execute), len(events.after_cursor_execute))
+        if on_cursor > unneeded or events.before_execute or events.after_execute:
             return True
 
     return _has_foreign(connection.dialect.dispatch.do_execute)

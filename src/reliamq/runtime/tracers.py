@@ -11,7 +11,7 @@ from contextlib import ExitStack, contextmanager
 from contextvars import Context, ContextVar, copy_context
 from typing import Any
 
-__all__ = ["is_loaded", "query_span", "quiet", "traced_copies"]
+__all__ = ["is_loaded", "is_unsampled_sentry_listener", "query_span", "quiet", "traced_copies"]
 
 _is_quiet = ContextVar("reliamq_is_quiet", default=False)
 
@@ -59,6 +59,15 @@ def traced_copies(context: Context) -> Callable[[], Context]:
 def is_loaded() -> bool:
     """Return whether `query_span` may have an effect. This is cheap enough for each statement."""
     return "ddtrace" in sys.modules or "sentry_sdk" in sys.modules
+
+
+def is_unsampled_sentry_listener(listener: object) -> bool:
+    """Return whether a SQLAlchemy listener is Sentry's, and the caller is outside of any sampled span."""
+    if getattr(listener, "__module__", None) != "sentry_sdk.integrations.sqlalchemy":
+        return False
+
+    get_current_span = getattr(sys.modules["sentry_sdk"], "get_current_span", None)  # old versions lack it
+    return get_current_span is not None and not getattr(get_current_span(), "sampled", False)
 
 
 @contextmanager

@@ -16,8 +16,9 @@ from reliamq.database import open_engine, open_sync_engine
 from reliamq.idempotency import TransactionGuard
 from reliamq.spi import EffectBusy, ProcessedId
 from tests.support.connections import wait_for_blocked
+from tests.support.forked import exit_code_of
 from tests.support.outbox import Order, orders
-from tests.support.timeouts import TIMEOUT_SECONDS
+from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS, TIMEOUT_SECONDS
 
 from .conftest import query
 
@@ -207,6 +208,44 @@ async def test_the_insert_is_visible_to_an_observer(engine, caplog, observer):
     assert await TransactionGuard(engine).apply(new_id(), nothing)
 
     assert any(str(value).startswith("INSERT INTO reliamq_processed") for value in [*seen, *caplog.messages])
+
+
+async def check_inserts_with_sentry(url):
+    import sentry_sdk
+    from sentry_sdk.integrations.sqlalchemy import SqlalchemyIntegration
+
+    class Discarding(sentry_sdk.Transport):
+        def capture_envelope(self, envelope):
+            pass
+
+    seen = []
+    sentry_sdk.init(
+        transport=Discarding(),
+        default_integrations=False,
+        integrations=[SqlalchemyIntegration()],
+        traces_sample_rate=1.0,
+        before_breadcrumb=lambda breadcrumb, _: seen.append(breadcrumb["message"].split()[0]),
+    )
+
+    async def observe():
+        seen.clear()
+        assert await TransactionGuard(engine).apply(new_id(), lambda session: session.execute(text("SELECT 1")))
+        return seen
+
+    async with open_engine(url) as engine:
+        await observe()  # connects
+        assert await observe() == ["SELECT"]
+
+        with sentry_sdk.start_span(name="request"):
+            assert await observe() == ["INSERT", "SELECT"]
+
+        event.listen(engine.sync_engine, "before_cursor_execute", lambda *_: None)
+        assert await observe() == ["INSERT", "SELECT"]
+
+
+async def test_sentry_sees_the_insert_only_in_a_sampled_span_or_beside_another_listener(engine, postgresql_url):
+    """It runs in a child, because the SDK's listeners cannot be removed."""
+    assert exit_code_of(anyio.run, check_inserts_with_sentry, postgresql_url, timeout=PROGRAM_TIMEOUT_SECONDS) == 0
 
 
 async def test_a_listener_that_was_removed_does_not_slow_down_the_insert(engine):
