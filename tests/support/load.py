@@ -3,6 +3,8 @@
 import os
 import time
 from collections import Counter
+from contextlib import suppress
+from pathlib import Path
 
 import anyio
 
@@ -14,6 +16,7 @@ CUSTOMERS = tuple(f"customer-{number}" for number in range(32))
 HEADROOM = 1.1
 """Producers offer more than the required rate, so that a few late commits do not fail a run."""
 WINDOW_SECONDS = 30
+PRODUCER_NICENESS = -5
 
 
 async def keep_rate(place_order, is_stopped=lambda: False):
@@ -25,10 +28,19 @@ async def keep_rate(place_order, is_stopped=lambda: False):
             await place_order(customer)
             due += len(CUSTOMERS) * interval
 
+    _raise_priority()
     interval = 1 / (RATE * HEADROOM)
     async with anyio.create_task_group() as tasks:
         for index, customer in enumerate(CUSTOMERS):
             tasks.start_soon(order_regularly, customer, time.monotonic() + index * interval)
+
+
+def _raise_priority():
+    """Keep the load up while servers start and backlogs drain on the same cores. Real customers do not slow down."""
+    with suppress(OSError):  # it needs root; the rate is measured in any case
+        os.setpriority(os.PRIO_PROCESS, 0, PRODUCER_NICENESS)
+        if os.getsid(0) == os.getpid():  # Linux may divide the CPU time by session first
+            Path("/proc/self/autogroup").write_text(str(PRODUCER_NICENESS))
 
 
 def slowest_rate(commit_times, start, end):

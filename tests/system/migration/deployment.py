@@ -116,6 +116,8 @@ class Deployment:
         """Start processes with these settings, and stop the service's former ones when the new ones are ready."""
         self.note(f"deploying {service} with {broker.name}" + (f" and previous {previous.name}" if previous else ""))
         durabilities = [each.durability for each in (broker, previous) if each]
+        if self.is_production and service in self._environments:  # on Redis, raising it is a procedure of its own
+            durabilities.append(self._environments[service]["RELIAMQ_DURABILITY"])
         environment = {name: value for name, value in os.environ.items() if not name.startswith("RELIAMQ_")} | {
             "PYTHONPATH": os.pathsep.join(filter(None, [str(ROOT), os.environ.get("PYTHONPATH")])),
             "RELIAMQ_DATABASE": self._databases[service],

@@ -51,7 +51,9 @@ class Process:
             command = reliamq_command(service, role, "--log-format", "json", "--health", str(self._port))
 
         with log.open("w") as output:
-            self._popen = subprocess.Popen(command, env=environment, cwd=log.parent, stdout=output, stderr=output)
+            self._popen = subprocess.Popen(
+                command, env=environment, cwd=log.parent, stdout=output, stderr=output, start_new_session=True
+            )
 
     def __str__(self) -> str:
         return self.log.stem
