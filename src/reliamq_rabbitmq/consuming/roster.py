@@ -69,7 +69,7 @@ def new_identity() -> Identity:
 
 
 class Details(NamedTuple):
-    """What the heartbeats of versions after 0.3 add. The field names are transmitted.
+    """What the heartbeats add from version 0.4 on. The field names are transmitted.
 
     Attributes:
         worker: The id of the consumer's worker.

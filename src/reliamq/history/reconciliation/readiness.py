@@ -150,7 +150,7 @@ def _user_token(service: str) -> Finding:
         "a reader's or an operator's token",
         "its peer token",
         "The token lets this application read that service's message bodies, and an operator's also permits changes.",
-        "In that service, move the token to ui.peer_token, which needs a version after 0.3. "
+        "In that service, move the token to ui.peer_token, which needs version 0.4 or newer. "
         f"If other clients use it too, create a new one for ui.peer_token and services.{service}.token.",
     )
 
