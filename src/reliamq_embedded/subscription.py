@@ -38,7 +38,7 @@ JOIN = """
 CLOCK_CHECK_SECONDS = 1.0
 """The longest sleep before a due time, which is on a clock that can step."""
 EMPTY_CLAIM_DELAY_SECONDS = 0.005  # between claims that find only keys leased to other consumers
-REMEMBERED_RECEIPTS = 10_000  # so that a repeated settlement is not reported as too late
+REMEMBERED_RECEIPTS = 100  # so that a repeated settlement is not reported as too late
 
 
 async def join(database: Database, topic: str, group: str) -> Member:

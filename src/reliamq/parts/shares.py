@@ -31,8 +31,11 @@ LEASE_CHECK_SECONDS = 0.2
 BUFFER_CHECK_SECONDS = 1.0
 LONG = timedelta(seconds=30)
 """A non-blocking retry with a longer delay is stored outside its partition."""
-MIN_REMEMBERED_RECEIPTS = 10_000
-"""At least this many settled receipts are remembered, so that a repeated settlement is not reported as late."""
+MIN_REMEMBERED_RECEIPTS = 100
+"""The last batch and at least this many receipts are remembered, so that a repeated settlement is not reported as late.
+
+The number is small, because a process has a subscription for each topic and group.
+"""
 MANY_DELAYED = 400
 """This many delayed messages nearly fill the smallest default read-ahead buffer of a partition."""
 DELAYED_CHECK_SECONDS = 2.0
