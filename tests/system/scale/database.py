@@ -27,7 +27,7 @@ TABLES = f"""
 EFFECTS = """
     SELECT number, worker, 1000 *
         extract(epoch FROM pg_xact_commit_timestamp(effects.xmin) - pg_xact_commit_timestamp(events.xmin))::float8
-    FROM effects LEFT JOIN events USING (number) ORDER BY position
+    FROM effects LEFT JOIN events USING (number) ORDER BY position OFFSET %s
 """
 SESSIONS = f"SELECT application_name FROM pg_stat_activity WHERE datname = current_database() AND usename = '{ROLE}'"
 REFUSAL = re.compile("remaining connection slots are reserved|too many clients")
@@ -65,9 +65,9 @@ class Database:
         """Return the first value of the first row."""
         return self._connection.execute(statement).fetchone()[0]
 
-    def effects(self) -> list[Effect]:
-        """Return the committed effects, in the order in which the handlers ran."""
-        return [Effect(*row) for row in self._connection.execute(EFFECTS)]
+    def effects(self, skip: int = 0) -> list[Effect]:
+        """Return the committed effects, in the order in which the handlers ran, without the first `skip`."""
+        return [Effect(*row) for row in self._connection.execute(EFFECTS, [skip])]
 
     def latencies(self, numbers: Collection[int]) -> list[float]:
         """Return the milliseconds from the commit of each of these events to that of its effect."""

@@ -58,6 +58,10 @@ class Deployment:
         for source in set(inherited["PYTHONPATH"].split(os.pathsep)) - {str(ROOT)}:
             compileall.compile_dir(source, quiet=1)
 
+    def enable_telemetry(self) -> None:
+        """Turn on traces and metrics in the processes that start from now on."""
+        self._environment["SCALE_TELEMETRY"] = "on"
+
     def declare(self) -> None:
         process = self.start("declare", [*RELIAMQ, "declare", APP])
         self._running.remove(process)

@@ -43,7 +43,7 @@ class Process:
     def is_ready(self) -> bool:
         is_ready = "not ready" not in self.health()
         if is_ready and not self._children:
-            self._children = self._family()[1:]
+            self._children = self.family()[1:]
         return is_ready
 
     def check_running(self) -> None:
@@ -63,20 +63,21 @@ class Process:
         self._popen.terminate()
 
     def kill(self) -> None:
-        for member in self._family():
+        for member in self.family():
             with suppress(psutil.NoSuchProcess):
                 member.kill()
         self._popen.wait()
 
     def cpu_seconds(self) -> float:
-        return sum(sum(member.cpu_times()[:2]) for member in self._family())
+        return sum(sum(member.cpu_times()[:2]) for member in self.family())
 
     def connections(self, ports: Collection[int]) -> int:
         """Count its and its children's connections to these ports."""
-        sockets = [socket for member in self._family() for socket in member.net_connections("tcp")]
+        sockets = [socket for member in self.family() for socket in member.net_connections("tcp")]
         return sum(socket.status == psutil.CONN_ESTABLISHED and socket.raddr.port in ports for socket in sockets)
 
-    def _family(self) -> list[psutil.Process]:
+    def family(self) -> list[psutil.Process]:
+        """Return the process and then its children, or nothing if it has exited."""
         if self._popen.poll() is not None:
             return []
         process = psutil.Process(self._popen.pid)

@@ -26,6 +26,11 @@ async def apply(event: Event, session: AsyncSession) -> None:
         await asyncio.sleep(seconds)  # with its transaction open
 
 
+if "SCALE_TELEMETRY" in os.environ:
+    from tests.system.scale import telemetry
+
+    telemetry.enable()
+
 app = Reliamq()
 topics = [app.topic(name, Event, key=lambda event: event.key) for name in os.environ["SCALE_TOPICS"].split()]
 for topic in topics:

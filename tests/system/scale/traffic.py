@@ -96,9 +96,9 @@ class Traffic:
         return numbers
 
     @contextmanager
-    def steady(self, clients: int, rate: float) -> Iterator[None]:
+    def steady(self, clients: int, rate: float, seed: int | str = 0) -> Iterator[None]:
         """Start `rate` requests per second during the block, at random times, unless all clients are waiting."""
-        generator = random.Random(0)
+        generator = random.Random(seed)
         started = []
         with ThreadPoolExecutor(clients) as pool:
 
