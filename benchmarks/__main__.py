@@ -1,9 +1,8 @@
 """Measures the main job with reliamq and its peers, and what many topics and processes cost.
 
-A complete run takes about two hours on two slow cores, and needs an idle machine. It replaces the results in
-build/benchmarks, and writes docs/about/performance.md and the figures in README.md. A run of only parts of `scale`
-replaces their results and their sections of that page. Any other run writes only to build/benchmarks-partial. To
-compare chosen contestants, use `python -m benchmarks.job`.
+A complete run takes about three hours on two slow cores, and needs an idle machine and no uncommitted change in src.
+Each part saves its result in build/benchmarks, and rewrites its own section of the manual. `comparison` also writes
+the figures in README.md. To compare chosen contestants, use `python -m benchmarks.job`.
 """
 
 from __future__ import annotations
@@ -11,7 +10,6 @@ from __future__ import annotations
 import argparse
 import itertools
 import json
-import shutil
 import signal
 import subprocess
 import sys
@@ -22,11 +20,11 @@ from pathlib import Path
 
 from tests import ROOT
 
-from benchmarks import page, readme, summary
+from benchmarks import page, summary
 from benchmarks.figures import Figures
-from benchmarks.parts import GROUPS, MAIN_PARTS, PARTS, SCALE_PARTS, stopping_afterwards
+from benchmarks.markdown import join
+from benchmarks.parts import GROUPS, PARTS, stopping_afterwards
 from benchmarks.results import NotPublishable, Result, Results, Run
-from benchmarks.scale.sections import SECTIONS
 
 COMPLETE_FOLDER = ROOT / "build" / "benchmarks"
 PARTIAL_FOLDER = ROOT / "build" / "benchmarks-partial"
@@ -39,13 +37,11 @@ def parse_arguments() -> argparse.Namespace:
     modes = parser.add_mutually_exclusive_group()
     modes.add_argument("--quick", action="store_true", help="check that the parts run; writes only to build/")
     modes.add_argument("--draft", action="store_true", help="also run on a busy machine; writes only to build/")
-    modes.add_argument("--page", action="store_true", help="only write the page, from the saved results")
+    modes.add_argument("--page", action="store_true", help="only write the sections, from the saved results")
 
     arguments = parser.parse_args()
     if unknown := [part for part in arguments.parts if part not in GROUPS]:
         parser.error(f"there is no part {', '.join(unknown)}; choose from {', '.join(GROUPS)}")
-    if arguments.page and arguments.parts:
-        parser.error("--page measures nothing, so it takes no parts")
     if arguments.page and not Results.read(COMPLETE_FOLDER):
         parser.error(f"{COMPLETE_FOLDER} has no results; run `make bench` first")
     return arguments
@@ -91,40 +87,35 @@ def _interrupt(process: subprocess.Popen[bytes]) -> None:
         process.kill()
 
 
-def publish(results: Results, *, only_scale: bool) -> None:
-    if only_scale:
-        headings = page.update_scale(results, ROOT / "docs")
-        print(f"Wrote the sections of docs/{page.PAGE} whose parts have all finished: {', '.join(headings) or 'none'}")
-    else:
-        print(f"Wrote {page.write(results, ROOT / 'docs')}")
-        readme.update(results, ROOT / "README.md")
-
-
 def main() -> None:
     # A background job inherits an ignored SIGINT, and would pass that on to the parts
     signal.signal(signal.SIGINT, signal.default_int_handler)
     arguments = parse_arguments()
-    parts = list(dict.fromkeys(part for name in arguments.parts or PARTS for part in GROUPS[name]))
-    only_scale = SCALE_PARTS.keys() >= set(parts)
-    is_draft = arguments.quick or arguments.draft or (bool(arguments.parts) and not only_scale)
+    parts = list(dict.fromkeys(part for name in arguments.parts or ["all"] for part in GROUPS[name]))
+    is_draft = arguments.quick or arguments.draft
     folder = PARTIAL_FOLDER if is_draft else COMPLETE_FOLDER
 
     if not arguments.page:
-        run = Run.start()
+        run = Run.start(wait_until_idle=not is_draft)
         if not is_draft:
-            run.check_idle()
-        if folder.exists() and (is_draft or not only_scale):
-            shutil.rmtree(folder)
+            run.check_publishable()
         measure(run, parts, folder, arguments.quick)
 
     results = Results.read(folder)
     selected = results.only(parts)
-    tables = [block for section in SECTIONS for block in section(selected) if block.startswith(("#", "|"))]
-    print(f"\n{page.join([summary.render(selected), *tables])}")
+    sections = [section for section in page.SECTIONS if selected.only(section.parts)]
+    tables = [block for section in sections for block in section(results) if block.startswith(("#", "|"))]
+    print(f"\n{join([summary.render(selected), *tables])}")
+
     if is_draft:
-        print(f"Wrote {page.write_draft(results, folder)}")
-    else:
-        publish(results, only_scale=not selected.only(MAIN_PARTS))
+        page.copy_pages(folder)
+    for section in sections:
+        if is_draft:
+            print(f"Wrote '{section.heading}' in {page.write(section, results, folder)}")
+        elif missing := section.missing_parts(results):
+            print(f"'{section.heading}' was not written; it still needs: make bench PARTS='{' '.join(missing)}'")
+        else:
+            print(f"Wrote '{section.heading}' in {page.publish(section, results, ROOT)}")
 
     if failures := selected.failures():
         sys.exit("\n".join(failures))
@@ -136,4 +127,4 @@ if __name__ == "__main__":
     except NotPublishable as error:
         sys.exit(f"The page was not written: {error}")
     except KeyboardInterrupt:
-        sys.exit("Interrupted. If this was a complete run, --page writes the page from its finished parts.")
+        sys.exit("Interrupted. --page writes the sections whose parts have finished.")

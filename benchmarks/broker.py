@@ -69,6 +69,11 @@ class Broker(ABC):
         """reliamq's URL with the default number of partitions."""
         return self.url
 
+    @property
+    def client_url(self) -> str:
+        """The URL for other libraries."""
+        return self.default_url
+
     def our_urls(self) -> Mapping[str, str]:
         """Return the URL for each way in which reliamq takes part, by the name of the contestant."""
         return {OURS: self.url}

@@ -16,6 +16,9 @@ MIN_ROUNDS = 5
 CPU = ", µs of CPU"
 PEER_TIMEOUT_SECONDS = 40.0
 """A peer that takes longer for one turn counts as stuck."""
+T_QUANTILES = (12.71, 4.30, 3.18, 2.78, 2.57, 2.45, 2.36, 2.31, 2.26, 2.23, 2.20, 2.18, 2.16, 2.14, 2.13, 2.12, 2.11)
+"""Student's t for a two-sided 95 % interval, from one degree of freedom. Beyond the table, the last value applies."""
+UNRESOLVED = "≈"
 
 
 class Figures(dict[str, list[float]]):
@@ -109,6 +112,21 @@ def rounded(value: float) -> str:
         return "0"
     places = (1 if abs(value) < 1 else 2) - math.floor(math.log10(abs(value)))
     return f"{round(value, places):,.{max(0, places)}f}"
+
+
+def estimate(ratios: Sequence[float]) -> str:
+    """Return the geometric mean of the rounds' ratios and its 95 % confidence interval, marked if that includes 1."""
+    if not ratios or min(ratios) <= 0:
+        return "–"
+    mean = statistics.geometric_mean(ratios)
+    if len(ratios) == 1:
+        return f"{UNRESOLVED}{mean:.2f}"
+
+    standard_error = statistics.stdev(map(math.log, ratios)) / math.sqrt(len(ratios))
+    factor = math.exp(T_QUANTILES[: len(ratios) - 1][-1] * standard_error)
+    low = round(mean / factor, 2)
+    high = round(mean * factor, 2)
+    return f"{UNRESOLVED if low <= 1 <= high else ''}{mean:.2f} ({low:.2f}–{high:.2f})"
 
 
 def spread(values: Sequence[float]) -> str:

@@ -49,26 +49,14 @@ class Kafka(Broker):
     def running(cls) -> Iterator[Self]:
         yield cls(KafkaCluster.shared())
 
-    @asynccontextmanager
-    async def _admin(self) -> AsyncIterator[AIOKafkaAdminClient]:
-        admin = AIOKafkaAdminClient(bootstrap_servers=self.addresses)
-        await admin.start()
-        try:
-            yield admin
-        finally:
-            await admin.close()
-
     async def version(self) -> str:
         return next(kafka_jars().glob("kafka-clients-*.jar")).stem.removeprefix("kafka-clients-")
 
     async def create(self, topic: str) -> None:
-        async with self._admin() as admin:
-            await admin.create_topics([NewTopic(topic, PARTITIONS, 3, topic_configs=SAFE_TOPIC)])
-            while await _leaders(admin, topic) < PARTITIONS:  # noqa: ASYNC110  # Kafka does not tell
-                await asyncio.sleep(0.05)
+        await create_topic(self.addresses, topic, PARTITIONS)
 
     async def remove(self, prefix: str) -> None:
-        async with self._admin() as admin:
+        async with _admin(self.addresses) as admin:
             await admin.delete_topics([topic for topic in await admin.list_topics() if prefix in topic])
 
     def producer(self) -> AIOKafkaProducer:
@@ -94,6 +82,25 @@ class Kafka(Broker):
                 if batches := await consumer.getmany(timeout_ms=1000, max_records=BATCH):
                     yield [record.value for records in batches.values() for record in records]
                     await consumer.commit()
+
+
+async def create_topic(addresses: Sequence[str], topic: str, partitions: int) -> None:
+    """Create a topic that is as durable as reliamq's, unless it exists."""
+    async with _admin(addresses) as admin:
+        if topic not in await admin.list_topics():
+            await admin.create_topics([NewTopic(topic, partitions, 3, topic_configs=SAFE_TOPIC)])
+        while await _leaders(admin, topic) < partitions:  # noqa: ASYNC110  # Kafka does not tell
+            await asyncio.sleep(0.05)
+
+
+@asynccontextmanager
+async def _admin(addresses: Sequence[str]) -> AsyncIterator[AIOKafkaAdminClient]:
+    admin = AIOKafkaAdminClient(bootstrap_servers=addresses)
+    await admin.start()
+    try:
+        yield admin
+    finally:
+        await admin.close()
 
 
 async def _leaders(admin: AIOKafkaAdminClient, topic: str) -> int:

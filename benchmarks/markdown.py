@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import statistics
 import textwrap
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 
 from benchmarks.figures import Figures, rounded
 
@@ -30,10 +30,35 @@ def median(values: Sequence[float] | None) -> str:
     return rounded(statistics.median(values)) if values else "–"
 
 
+def mean(values: Sequence[float] | None) -> str:
+    """Return the geometric mean, or a dash. Unlike with medians, the ratio of two means is the mean of the ratios."""
+    return rounded(statistics.geometric_mean(values)) if values else "–"
+
+
+def count(values: Sequence[float] | None) -> str:
+    return f"{statistics.median(values):,.0f}" if values else "–"
+
+
+def span(numbers: Collection[float]) -> str:
+    """Return the range of some whole numbers in words, or a dash."""
+    if not numbers:
+        return "–"
+    return " to ".join(f"{number:,.0f}" for number in sorted({min(numbers), max(numbers)}))
+
+
+def unbreakable(text: str) -> str:
+    """Return a text that `paragraph` keeps on one line."""
+    return text.replace(" ", "\N{NO-BREAK SPACE}")
+
+
+def join(blocks: Iterable[str]) -> str:
+    return "\n\n".join(filter(None, blocks)) + "\n"
+
+
 def version_list(versions: Iterable[str]) -> str:
     """Return a sentence for `paragraph`, in which no name is separated from its version."""
-    unbreakable = sorted((version.replace(" ", "\N{NO-BREAK SPACE}") for version in versions), key=str.lower)
-    return f"Versions: {', '.join(unbreakable)}." if unbreakable else ""
+    names = sorted(map(unbreakable, versions), key=str.lower)
+    return f"Versions: {', '.join(names)}." if names else ""
 
 
 def percentiles(figures: Figures, label: str, percents: Sequence[int] = (50, 99)) -> list[str]:

@@ -15,9 +15,11 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+from tests import ROOT
 from tests.support.servers.__main__ import KINDS
 
-from benchmarks.results import Result, Run, installed_versions
+from benchmarks.job.contestants import PAIRS
+from benchmarks.results import Result, Run
 
 
 @dataclass(frozen=True)
@@ -38,24 +40,12 @@ class Part:
 
 
 BROKERS = {"kafka": "Kafka", "rabbitmq": "RabbitMQ", "redis": "Redis", "nats": "NATS"}
-"""The brokers other than PostgreSQL, with their names on the page. Each has a part."""
+"""The brokers other than PostgreSQL, with their names on the page."""
 
-
-def _job_on(broker: str) -> Part:
-    return Part("benchmarks.job.comparison:measure_broker", 600, broker, (broker,))
-
-
-MAIN_PARTS = {
-    "job": Part("benchmarks.job.comparison:measure_peers", 2400),
-    "production": Part("benchmarks.production:measure", 480),
-    "kafka": _job_on("kafka"),
-    "rabbitmq": _job_on("rabbitmq"),
-    "nats": _job_on("nats"),
-    "redis": _job_on("redis"),
-    "switches": Part("benchmarks.switches:measure", 240, "redis"),
+_COMPARISON = {
+    f"comparison-{broker}": Part("benchmarks.job.comparison:measure_broker", 2400, broker, (broker,))
+    for broker in PAIRS
 }
-"""Their figures are compared with each other, so they are published only from one run."""
-
 _IDLE = {
     f"idle-{broker}": Part("benchmarks.scale.idle:measure", 900, arguments=(broker,))
     for broker in ("redis", "kafka", "rabbitmq", "postgresql")
@@ -64,16 +54,30 @@ _SYSTEM = {
     f"system-{broker}": Part("benchmarks.scale.system:measure", 3000, arguments=(broker,))
     for broker in ("redis", "kafka", "rabbitmq")
 }
-SCALE_PARTS = {
+_SCALE = {
     **_IDLE,
     "fairness": Part("benchmarks.scale.fairness:measure", 600),
     "neighbors": Part("benchmarks.scale.neighbors:measure", 900),
     **_SYSTEM,
 }
-"""Each has its own servers and its own basis of comparison, so it can be measured and published separately."""
 
-PARTS = MAIN_PARTS | SCALE_PARTS
-GROUPS = {"scale": list(SCALE_PARTS), "idle": list(_IDLE), "system": list(_SYSTEM)} | {name: [name] for name in PARTS}
+PARTS = {
+    **_COMPARISON,
+    "job": Part("benchmarks.job.comparison:measure_postgresql", 2400),
+    "production": Part("benchmarks.production:measure", 480),
+    "switches": Part("benchmarks.switches:measure", 240, "redis"),
+    **_SCALE,
+}
+"""Each has its own basis of comparison, so it can be measured and published separately."""
+
+GROUPS = {
+    "all": [*_COMPARISON, "job", "production", "switches", *_SCALE],
+    "comparison": list(_COMPARISON),
+    "scale": list(_SCALE),
+    "idle": list(_IDLE),
+    "system": list(_SYSTEM),
+    **{name: [name] for name in PARTS},
+}
 """The parts that each name on the command line selects."""
 
 
@@ -90,10 +94,7 @@ def main(name: str, file: str, run: str, *flags: str) -> None:
     logging.disable()
     part = PARTS[name]
     figures = pkgutil.resolve_name(part.function)(*part.arguments, quick="--quick" in flags)
-    if name in MAIN_PARTS:
-        figures.versions |= installed_versions()
-
-    Result.of(Run(**json.loads(run)), figures).save(Path(file))
+    Result.of(Run(**json.loads(run)).compared_with(ROOT), figures).save(Path(file))
 
 
 if __name__ == "__main__":

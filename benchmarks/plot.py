@@ -16,7 +16,7 @@ TOP = 34
 ROW_HEIGHT = 24
 BAR_HEIGHT = 17
 NAMES_WIDTH = 220
-CAPTION = "Throughput: the median of the rounds, with a line over their range. Latency: p50, with a line to p99."
+CAPTION = "Throughput: the mean of the rounds, with a line over their range. Latency: p50, with a line to p99."
 ROWS: tuple[str | Contestant, ...] = tuple(row for group in GROUPS for row in (group.title, *group.contestants))
 
 
@@ -49,8 +49,8 @@ def svg(figures: Figures) -> str:
 def _throughput(figures: Figures, contestant: Contestant) -> Bar | None:
     if not (values := figures.get(contestant.label(THROUGHPUT))):
         return None
-    median = statistics.median(values)
-    return Bar(median, min(values), max(values), rounded(median))
+    mean = statistics.geometric_mean(values)
+    return Bar(mean, min(values), max(values), rounded(mean))
 
 
 def _latency(figures: Figures, contestant: Contestant) -> Bar | None:

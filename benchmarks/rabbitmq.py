@@ -55,6 +55,10 @@ class Rabbitmq(Broker):
     def default_url(self) -> str:
         return self._first_node
 
+    @property
+    def client_url(self) -> str:
+        return self.amqp_url
+
     def our_urls(self) -> Mapping[str, str]:
         return {OURS: self.url, f"{OURS}, 4 queues": self.default_url}
 

@@ -5,28 +5,30 @@ from __future__ import annotations
 import json
 import os
 import platform
+import shutil
+import subprocess
 from collections.abc import Collection
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime
 from importlib import metadata
 from pathlib import Path
 from typing import Self
 
 import psutil
+from tests import ROOT
 
 from benchmarks.figures import MIN_ROUNDS, Figures
-from benchmarks.job.workload import REPEATED_TURNS
+from benchmarks.job.workload import REPEATED_TURNS, WITHOUT_ROUNDS
 
-LIBRARIES = ("reliamq", "pydantic", "SQLAlchemy", "Django", "asyncpg", "psycopg", "uvloop")
-CLIENTS = ("aiokafka", "aio-pika", "redis", "nats-py")
-PEERS = ("pgqueuer", "faststream-outbox")
+LIBRARIES = ("SQLAlchemy", "asyncpg", "psycopg")
 IDLE_SAMPLE_SECONDS = 5.0
+IDLE_SAMPLES = 12
 MAX_BUSY_PERCENT = 10.0
 """The CPU use, in percent of one core, up to which the machine counts as idle."""
 
 
 class NotPublishable(Exception):
-    """The figures do not come from one run on an idle machine, with enough rounds."""
+    """The figures do not come from committed source on an idle machine, with enough rounds."""
 
 
 @dataclass(frozen=True)
@@ -37,26 +39,43 @@ class Run:
         started: The time in UTC.
         machine: A description of the machine.
         busy_percent: The CPU use of the whole machine just before the run, in percent of one core.
+        commit: The commit that was checked out.
+        is_modified: Whether `src` differed from that commit.
     """
 
     started: str
     machine: str
     busy_percent: float
+    commit: str = ""
+    is_modified: bool = False
 
     @classmethod
-    def start(cls) -> Self:
-        """Sample the machine's CPU use for a few seconds, and return a run that starts then."""
-        busy_percent = sum(psutil.cpu_percent(IDLE_SAMPLE_SECONDS, percpu=True))
+    def start(cls, *, wait_until_idle: bool = False) -> Self:
+        """Sample the machine's CPU use, and return a run that starts then. The wait is limited to a minute."""
+        for _ in range(IDLE_SAMPLES if wait_until_idle else 1):
+            busy_percent = sum(psutil.cpu_percent(IDLE_SAMPLE_SECONDS, percpu=True))
+            if busy_percent <= MAX_BUSY_PERCENT:
+                break
+
         gibibytes = psutil.virtual_memory().total / 2**30
         machine = f"{platform.system()} on {platform.machine()} with {os.cpu_count()} cores and {gibibytes:.0f} GiB"
-        return cls(f"{datetime.now(UTC):%Y-%m-%d %H:%M:%S}", machine, busy_percent)
+        commit = _git(ROOT, "rev-parse", "--short=8", "HEAD")
+        return cls(f"{datetime.now(UTC):%Y-%m-%d %H:%M:%S}", machine, busy_percent, commit).compared_with(ROOT)
+
+    def compared_with(self, repository: Path) -> Self:
+        """Return the run, marked as modified if `src` now differs from its commit."""
+        changed = _git(repository, "diff", "--name-only", self.commit, "--", "src")
+        added = _git(repository, "ls-files", "--others", "--exclude-standard", "src")
+        return replace(self, is_modified=True) if changed or added else self
 
     @property
     def date(self) -> str:
         return self.started.partition(" ")[0]
 
-    def check_idle(self) -> None:
-        """Raise `NotPublishable` unless the machine was idle at the start."""
+    def check_publishable(self) -> None:
+        """Raise `NotPublishable` unless the source was committed, and the machine was idle at the start."""
+        if self.is_modified or not self.commit:
+            raise NotPublishable("src differed from the run's commit; commit the changes, and run `make bench` again")
         if self.busy_percent > MAX_BUSY_PERCENT:
             raise NotPublishable(
                 f"the machine was not idle at the start: other processes used {self.busy_percent:.0f} % of a core, "
@@ -131,18 +150,19 @@ class Results(dict[str, Result]):
     def only(self, parts: Collection[str]) -> Self:
         return type(self)({part: result for part, result in self.items() if part in parts})
 
-    def check_publishable(self) -> None:
-        """Raise `NotPublishable` unless every figure has enough rounds, from one run that began on an idle machine."""
-        if "job" not in self or not self["job"].figures:
-            raise NotPublishable("the part `job` has no figures; fix the cause, and run `make bench` again")
-        if len({result.run for result in self.values()}) > 1:
-            raise NotPublishable("the results are from different runs; run `make bench` again")
-        self.run.check_idle()
+    def origin(self) -> str:
+        """Return the commits, the dates and the machines, as part of a sentence."""
+        runs = [result.run for result in self.values()]
+        commits = sorted({f"at commit {run.commit} on {run.date}" for run in runs})
+        return f"{' and '.join(commits)}, on {' and '.join(sorted({run.machine for run in runs}))}"
 
+    def check_rounds(self) -> None:
+        """Raise `NotPublishable` unless every part has figures, and every figure has enough rounds."""
         for part, result in self.items():
-            figures = result.figures
+            if not (figures := result.figures):
+                raise NotPublishable(f"the part `{part}` has no figures; fix the cause, and run it again")
             for label, rounds in (*figures.items(), *figures.samples.items()):
-                if len(rounds) < MIN_ROUNDS and not label.startswith(REPEATED_TURNS):
+                if len(rounds) < MIN_ROUNDS and not label.startswith(WITHOUT_ROUNDS):
                     raise NotPublishable(
                         f"'{label}' in the part `{part}` has {len(rounds)} of the required {MIN_ROUNDS} rounds"
                     )
@@ -171,9 +191,13 @@ class Results(dict[str, Result]):
         return {f"{name} {version}" for result in self.values() for name, version in result.versions.items()}
 
 
-def installed_versions() -> dict[str, str]:
+def installed_versions(*peers: str) -> dict[str, str]:
     versions = {"Python": platform.python_version()}
-    for name in (*LIBRARIES, *CLIENTS, *PEERS):
+    for name in (*LIBRARIES, *peers):
         for distribution in metadata.distributions(name=name):
-            versions["redis-py" if name == "redis" else name] = distribution.version
+            versions[name] = distribution.version
     return versions
+
+
+def _git(repository: Path, *arguments: str) -> str:
+    return subprocess.check_output([shutil.which("git") or "git", *arguments], cwd=repository, text=True).strip()

@@ -9,7 +9,18 @@ from contextlib import asynccontextmanager, suppress
 import asyncpg
 import psutil
 
-from benchmarks.job.workload import COMMITS, CONNECTIONS, CPU, SERVER, TOTAL_CPU, WAL_BYTES
+from benchmarks.job.workload import (
+    COMMITS,
+    CONNECTIONS,
+    CPU,
+    DOUBLED,
+    LOST,
+    ORDERS,
+    REORDERED,
+    SERVER,
+    TOTAL_CPU,
+    WAL_BYTES,
+)
 
 POLL_SECONDS = 0.025
 
@@ -19,6 +30,12 @@ COUNTS = """
            count(*) FILTER (WHERE copies > 1) AS duplicated,
            count(*) FILTER (WHERE orders.number IS NULL) AS unexpected
     FROM orders FULL JOIN (SELECT number, count(*) AS copies FROM effects GROUP BY number) AS applied USING (number)
+"""
+# An order was overtaken if its first effect came after that of a later order with the same key.
+OVERTAKEN = """
+    SELECT count(*) FILTER (WHERE number < newest)
+    FROM (SELECT number, max(number) OVER (PARTITION BY account ORDER BY min(position)) AS newest
+          FROM effects GROUP BY account, number) AS applied
 """
 TIMES = """
     SELECT extract(epoch FROM max(applied) - min(placed))::float8,
@@ -67,6 +84,23 @@ class Observer:
         counts = await self._connection.fetchrow(COUNTS)
         if any(counts.values()):
             raise WrongEffects(", ".join(f"{count} {kind}" for kind, count in counts.items()))
+
+    async def count_defects(self) -> dict[str, int]:
+        """Return how many orders were committed, and how many of them were lost, doubled and reordered.
+
+        Raises:
+            WrongEffects: An effect has no order.
+        """
+        counts = await self._connection.fetchrow(COUNTS)
+        if counts["unexpected"]:
+            raise WrongEffects(f"{counts['unexpected']} unexpected")
+
+        return {
+            ORDERS: await self._connection.fetchval("SELECT count(*) FROM orders"),
+            LOST: counts["missing"],
+            DOUBLED: counts["duplicated"],
+            REORDERED: await self._connection.fetchval(OVERTAKEN),
+        }
 
     async def commit_times(self, first_order: int) -> tuple[float, list[float]]:
         """Return the seconds from the first order to the last effect, and the milliseconds from each to its effect."""

@@ -8,15 +8,18 @@ import random
 import statistics
 import time
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from functools import partial
 
 from benchmarks.job.observer import POLL_SECONDS, Observer
 from benchmarks.job.workload import (
     CALLERS,
     FIXED_RATE,
     IDLE_LATENCY,
+    KEYS_PER_CALLER,
     LATENCIES,
     MAX_PENDING,
+    MEDIAN_LATENCY,
     ONE_KEY_THROUGHPUT,
     THROUGHPUT,
     Load,
@@ -49,7 +52,7 @@ class LoadGenerator:
 
     async def run(self, load: Load) -> dict[str, list[float]]:
         """Run the phases, and return the values of each metric."""
-        await self._run_callers(lambda: self._placed < load.warmup_orders, order)
+        await self._run_callers(lambda: self._placed < load.warmup_orders, [order] * CALLERS)
         gc.collect()
         gc.freeze()  # as `reliamq run` does, but for every contestant
 
@@ -62,11 +65,22 @@ class LoadGenerator:
 
         if load.fixed_rate_seconds:
             values[LATENCIES] = await self._measure_fixed_rate(load.fixed_rate_seconds)
+            values[MEDIAN_LATENCY] = [statistics.median(values[LATENCIES])]
         if load.idle_orders:
             values[IDLE_LATENCY] = [await self._measure_idle_latency(load.idle_orders)]
         if load.one_key_seconds:
             values[ONE_KEY_THROUGHPUT] = [await self._measure_throughput(load.one_key_seconds, _order_with_one_key)]
         return values
+
+    async def run_until_killed(self, first_number: int) -> None:
+        """Place orders under full load. Their numbers start at or above `first_number`."""
+
+        def create(caller: int, number: int) -> Order:
+            account = f"account-{caller}-{self._random.randrange(KEYS_PER_CALLER)}"
+            return order(first_number + number).model_copy(update={"account": account})
+
+        self._placed = await self._observer.progress()  # so that lost orders do not count as pending
+        await self._run_callers(lambda: True, [partial(create, caller) for caller in range(CALLERS)])
 
     async def _measure_full_load(self, seconds: float) -> dict[str, float]:
         first_order = self._placed
@@ -80,7 +94,7 @@ class LoadGenerator:
     async def _measure_throughput(self, seconds: float, create: Callable[[int], Order]) -> float:
         first_order = self._placed
         deadline = time.monotonic() + seconds
-        await self._run_callers(lambda: self._placed == first_order or time.monotonic() < deadline, create)
+        await self._run_callers(lambda: self._placed == first_order or time.monotonic() < deadline, [create] * CALLERS)
 
         duration, _ = await self._observer.commit_times(first_order)
         return (self._placed - first_order) / duration
@@ -113,12 +127,15 @@ class LoadGenerator:
         _, latencies = await self._observer.commit_times(first_order)
         return statistics.median(latencies)
 
-    async def _run_callers(self, should_continue: Callable[[], bool], create: Callable[[int], Order]) -> None:
+    async def _run_callers(
+        self, should_continue: Callable[[], bool], factories: Sequence[Callable[[int], Order]]
+    ) -> None:
+        """Run one caller for each factory of orders."""
         finished = asyncio.Event()
         async with asyncio.TaskGroup() as background:
             background.create_task(self._track_progress(finished))
             async with asyncio.TaskGroup() as callers:
-                for _ in range(CALLERS):
+                for create in factories:
                     callers.create_task(self._call(should_continue, create))
             finished.set()
 

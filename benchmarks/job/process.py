@@ -49,7 +49,7 @@ class Deployments:
 
         request = {
             "options": contestant.options,
-            "one_process": contestant.one_process,
+            "embedded": contestant.embedded,
             "servers": asdict(servers),
             "load": asdict(load.only(contestant.phases)),
             "seed": seed,

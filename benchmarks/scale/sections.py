@@ -2,56 +2,26 @@
 
 from __future__ import annotations
 
-import statistics
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterator, Sequence
 
 from tests.system.scale import scenario
 from tests.system.scale.database import MAX_CONNECTIONS, SLOW_SECONDS
 
 from benchmarks.figures import MIN_ROUNDS, Figures, rounded, spread
 from benchmarks.job.workload import IDLE_TOPICS, QUIET_SECONDS, THROUGHPUT, TOTAL_CPU
-from benchmarks.markdown import bullets, median, paragraph, percentiles, table, version_list
-from benchmarks.parts import BROKERS, GROUPS
+from benchmarks.markdown import bullets, count, median, paragraph, percentiles, table
+from benchmarks.parts import BROKERS
 from benchmarks.results import Results
 from benchmarks.scale import fairness, idle, neighbors, system
 from benchmarks.scale.versions import RELEASED, VERSIONS
+from benchmarks.section import Section
 
 TITLES = BROKERS | {"postgresql": "PostgreSQL"}
 
 
-@dataclass(frozen=True)
-class Section:
-    """A section with the results of one of the `GROUPS` of parts."""
-
-    heading: str
-    group: str
-    body: Callable[[Results], Iterator[str]]
-
-    @property
-    def parts(self) -> Sequence[str]:
-        return GROUPS[self.group]
-
-    def __call__(self, results: Results) -> Iterator[str]:
-        """Yield its blocks, or nothing if none of its parts has run."""
-        if not (own := results.only(self.parts)):
-            return
-
-        runs = sorted({f"on {result.run.date}, on {result.run.machine}" for result in own.values()})
-        yield self.heading
-        yield from self.body(own)
-        yield bullets(*own.failures(), *own.repetitions())
-        source = f"Measured with `make\N{NO-BREAK SPACE}bench\N{NO-BREAK SPACE}PARTS={self.group}`"
-        yield paragraph(f"{source} {', and '.join(runs)}. {version_list(own.versions())}")
-
-
-def _count(values: Sequence[float] | None) -> str:
-    return f"{statistics.median(values):,.0f}" if values else "–"
-
-
 def _phase_cells(figures: Figures, phase: str) -> Iterator[str]:
     for metric in (system.REQUESTS, system.FAILED_REQUESTS, system.WRONG_EFFECTS, system.PEAK_CONNECTIONS):
-        yield _count(figures.get(f"{metric}: {phase}"))
+        yield count(figures.get(f"{metric}: {phase}"))
     for metric in (system.RESPONSE_TIMES, system.LATENCIES):
         yield " / ".join(percentiles(figures, f"{metric}: {phase}"))
 
@@ -109,7 +79,7 @@ def _fairness(results: Results) -> Iterator[str]:
 def _idle_cells(figures: Figures, name: str, metrics: Sequence[str]) -> Iterator[str]:
     for metric in metrics:
         values = figures.get(f"{metric}: {name}")
-        yield _count(values) if metric in (idle.DATABASE_CONNECTIONS, idle.BROKER_CONNECTIONS) else median(values)
+        yield count(values) if metric in (idle.DATABASE_CONNECTIONS, idle.BROKER_CONNECTIONS) else median(values)
 
         if metric == metrics[0]:
             (released,) = figures.get(f"{metric}: {RELEASED}", [0])
@@ -162,7 +132,7 @@ def _neighbors(results: Results) -> Iterator[str]:
     yield paragraph(f"""
         This is the first row of [the main job](#the-main-job), in {MIN_ROUNDS} rounds, with and without {IDLE_TOPICS}
         further topics in the same processes. Each of those has a handler, and got its only message {QUIET_SECONDS} s
-        before the warm-up.""")
+        before the warm-up. Each ratio is the median of the rounds' own ratios.""")
     yield table(("Version", "Orders per second alone", "Beside idle topics", "÷ alone", "CPU per order, ÷ alone"), rows)
 
 

@@ -9,12 +9,21 @@ from typing import Any
 
 import asyncpg
 from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.orm import Session
 
 from benchmarks.job.implementations.commands import CommandsJob
-from benchmarks.job.implementations.shared import SESSION_EFFECT, SESSION_ORDER
-from benchmarks.job.workload import ASYNCPG_EFFECT, ASYNCPG_ORDER, PlaceOrder, Servers, parameters_of, row_of
+from benchmarks.job.implementations.shared import SESSION_EFFECT, SESSION_ORDER, in_threads
+from benchmarks.job.workload import (
+    ASYNCPG_EFFECT,
+    ASYNCPG_ORDER,
+    CONCURRENCY,
+    PlaceOrder,
+    Servers,
+    parameters_of,
+    row_of,
+)
 from benchmarks.orders import Order
-from reliamq import Batch, Reliamq, outbox
+from reliamq import Batch, Reliamq, outbox, sync
 from reliamq.settings import Settings
 
 
@@ -23,33 +32,60 @@ class ReliamqJob(CommandsJob):
 
     Args:
         servers: Where the turn runs.
-        library: `session` or `asyncpg`.
+        library: `session`, `sync-session` or `asyncpg`.
         driver: The driver in the database URL. By default, the URL names none.
         batch: Whether the handler has `Batch()`.
+        concurrency: The number of handlers that run at once.
+        recovery_seconds: Replaces the timeouts after which a killed process's messages are delivered again.
         settings: The settings that differ from the defaults.
     """
 
     def __init__(
-        self, servers: Servers, *, library: str = "session", driver: str = "", batch: bool = False, **settings: Any
+        self,
+        servers: Servers,
+        *,
+        library: str = "session",
+        driver: str = "",
+        batch: bool = False,
+        concurrency: int = CONCURRENCY,
+        recovery_seconds: int | None = None,
+        **settings: Any,
     ) -> None:
         super().__init__(servers)
-        self._uses_sessions = library == "session"
+        self._library = library
         self._database = servers.database.replace("://", f"+{driver}://") if driver else servers.database
         self._batch = Batch() if batch else None
-        self._settings = settings
+        self._concurrency = concurrency
+        self._settings = {"broker": servers.broker, **settings}
+
+        if recovery_seconds:
+            self._settings |= {"worker": {"lease": recovery_seconds}, "relay": {"lease": recovery_seconds}}
+            if servers.protocol == "kafka":
+                self._settings["broker"] += f"?session_timeout_seconds={recovery_seconds}"
 
     @cached_property
     def app(self) -> Reliamq:
-        app = Reliamq(Settings(broker=self.servers.broker, database=self._database, uvloop=False, **self._settings))
+        app = Reliamq(Settings(database=self._database, uvloop=False, **self._settings))
         self._orders = app.topic(self.servers.topic, Order, key=lambda order: order.account)
-        handler = apply_with_session if self._uses_sessions else apply_with_asyncpg
-        app.handler(self._orders, group="bench", effects="transaction", batch=self._batch)(handler)
+        register = app.handler(
+            self._orders, group="bench", effects="transaction", batch=self._batch, concurrency=self._concurrency
+        )
+        register(HANDLERS[self._library])
         return app
 
     @asynccontextmanager
     async def producer(self) -> AsyncIterator[PlaceOrder]:
         async with self.app:
-            yield self._place_with_session if self._uses_sessions else self._place_with_asyncpg
+            if self._library == "sync-session":
+                with in_threads(self._place_with_sync_session) as place:
+                    yield place
+            else:
+                yield self._place_with_session if self._library == "session" else self._place_with_asyncpg
+
+    def _place_with_sync_session(self, order: Order) -> None:
+        with sync.transaction(self.app) as session:
+            session.execute(SESSION_ORDER, parameters_of(order))
+            outbox.add(session, self._orders, order)
 
     async def _place_with_session(self, order: Order) -> None:
         async with self.app.transaction() as session:
@@ -68,3 +104,10 @@ async def apply_with_session(order: Order, session: AsyncSession) -> None:
 
 async def apply_with_asyncpg(order: Order, connection: asyncpg.Connection) -> None:
     await connection.execute(ASYNCPG_EFFECT, *row_of(order))
+
+
+def apply_with_sync_session(order: Order, session: Session) -> None:
+    session.execute(SESSION_EFFECT, parameters_of(order))
+
+
+HANDLERS = {"session": apply_with_session, "sync-session": apply_with_sync_session, "asyncpg": apply_with_asyncpg}

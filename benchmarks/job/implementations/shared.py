@@ -6,8 +6,10 @@ import asyncio
 import gc
 import signal
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
+from functools import partial
 from typing import ClassVar
 
 import anyio
@@ -17,7 +19,10 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, create_async_engin
 
 from benchmarks.job.workload import (
     ASYNCPG_EFFECT,
+    CALLERS,
+    CONCURRENCY,
     INSERT_PROCESSED,
+    MAX_PENDING,
     SQLALCHEMY_EFFECT,
     SQLALCHEMY_ORDER,
     WORKER,
@@ -52,9 +57,9 @@ class Job(ABC):
     def producer(self) -> AbstractAsyncContextManager[PlaceOrder]:
         """Create the library's tables, and yield the function that places an order."""
 
-    @abstractmethod
     async def serve(self, role: str, stop: anyio.Event) -> None:
-        """Run a service until `stop` is set."""
+        """Run a service until `stop` is set. A synchronous library overrides `main` instead."""
+        raise NotImplementedError
 
     def main(self, role: str) -> None:
         """Run a service as this process's only work, until SIGTERM."""
@@ -68,14 +73,45 @@ class Job(ABC):
         asyncio.run(serve_until_signal())
 
     @asynccontextmanager
-    async def in_this_process(self) -> AsyncIterator[None]:
-        """Run all services during the block, which is inside `producer`."""
+    async def in_this_process(self, roles: Iterable[str]) -> AsyncIterator[None]:
+        """Run these services during the block, which is inside `producer`."""
         stop = anyio.Event()
         async with anyio.create_task_group() as tasks:
-            for role in self.roles:
+            for role in roles:
                 tasks.start_soon(self.serve, role, stop)
             yield
             stop.set()
+
+
+class PeerJob(Job):
+    """The job with another library on a broker.
+
+    Args:
+        servers: Where the turn runs.
+        concurrency: The number of handlers that run at once.
+        prefetch: The number of messages to read ahead. By default, this never limits the worker.
+        recovery_seconds: Replaces the timeouts after which a killed process's messages are delivered again.
+    """
+
+    def __init__(
+        self,
+        servers: Servers,
+        *,
+        concurrency: int = CONCURRENCY,
+        prefetch: int = MAX_PENDING,
+        recovery_seconds: int | None = None,
+    ) -> None:
+        super().__init__(servers)
+        self.concurrency = concurrency
+        self.prefetch = prefetch
+        self.recovery_seconds = recovery_seconds
+
+
+@contextmanager
+def in_threads(place: Callable[[Order], None]) -> Iterator[PlaceOrder]:
+    """Give each caller of a blocking function a thread."""
+    with ThreadPoolExecutor(CALLERS) as threads:
+        yield partial(asyncio.get_running_loop().run_in_executor, threads, place)
 
 
 def create_pool(database: str, size: int) -> asyncpg.Pool:

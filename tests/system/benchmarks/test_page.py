@@ -1,40 +1,54 @@
-"""The page and the README report the stored results. These tests measure nothing."""
+"""The pages and the README report the stored results. These tests measure nothing."""
 
 from __future__ import annotations
 
 import shutil
+import subprocess
+from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path
 from xml.etree import ElementTree
 
 import pytest
 from benchmarks import page, readme, summary
-from benchmarks.figures import Figures
+from benchmarks.figures import Figures, estimate
 from benchmarks.job import workload
-from benchmarks.job.contestants import ASYNCPG, GROUPS, ON_OTHER_BROKERS, ON_POSTGRESQL, PGQUEUER
-from benchmarks.job.workload import CONNECTIONS, CPU, IDLE_LATENCY, LATENCIES, REPEATED_TURNS, THROUGHPUT
+from benchmarks.job.broker_section import COMPARISON
+from benchmarks.job.contestants import (
+    ASYNCPG,
+    DRAMATIQ,
+    GROUPS,
+    ON_POSTGRESQL,
+    PAIRS,
+    PGQUEUER,
+    SYNC,
+    Contestant,
+    on_broker,
+)
+from benchmarks.job.workload import LATENCIES, REPEATED_TURNS, THROUGHPUT
 from benchmarks.measuring import Reading
-from benchmarks.parts import BROKERS, PARTS
+from benchmarks.parts import PARTS
 from benchmarks.results import NotPublishable, Result, Results, Run
 from benchmarks.scale import idle, system
 
 from tests import ROOT
 
-RUN = Run("2026-01-01 10:00:00", "a machine", busy_percent=1)
-PHASE_METRICS = {
-    "full": (THROUGHPUT, workload.TOTAL_CPU, workload.COMMITS, *CPU.values(), *CONNECTIONS.values()),
-    "idle": (IDLE_LATENCY,),
-    "key": (workload.ONE_KEY_THROUGHPUT,),
-    "rate": (),
-}
+RUN = Run("2026-01-01 10:00:00", "a machine", busy_percent=1, commit="0123abcd")
+
+
+@pytest.fixture(autouse=True)
+def pages(tmp_path: Path) -> None:
+    page.copy_pages(tmp_path)
 
 
 def store(folder: Path, part: str, figures: Figures, *, run: Run = RUN, failure: str = "") -> None:
     Result.of(run, figures, failure=failure).save(folder / f"{part}.json")
 
 
-def write_page(folder: Path) -> str:
-    return page.write(Results.read(folder), folder).read_text("utf-8")
+def publish(folder: Path, group: str) -> str:
+    """Return the text of the page, from the heading of the group's section."""
+    (section,) = (section for section in page.SECTIONS if section.group == group)
+    return page.publish(section, Results.read(folder), folder).read_text("utf-8").partition(section.heading)[2]
 
 
 def cells_after(text: str, *first_cells: str) -> list[str]:
@@ -48,97 +62,142 @@ def unwrapped(text: str) -> str:
     return " ".join(text.split())
 
 
-def job_figures(contestants: tuple = ON_POSTGRESQL) -> Figures:
-    """Return five rounds of ones for the phases of each contestant, and some distinct values on asyncpg."""
-    figures = Figures()
-    for contestant in contestants:
-        figures |= {contestant.label(metric): [1] * 5 for phase in contestant.phases for metric in PHASE_METRICS[phase]}
+def ones(contestants: Iterable[Contestant]) -> Figures:
+    return Figures({contestant.label(metric): [1] * 5 for contestant in contestants for metric in summary.METRICS})
 
-    figures[ASYNCPG.label(THROUGHPUT)] = [100, 300, 200, 200, 250]
-    figures[PGQUEUER.label(THROUGHPUT)] = [200, 600, 100, 400, 125]
-    figures[ASYNCPG.label(IDLE_LATENCY)] = [4, 6, 5, 5, 5]
+
+def job_figures() -> Figures:
+    figures = ones(ON_POSTGRESQL)
+    figures[ASYNCPG.label(THROUGHPUT)] = [100, 400, 200, 200, 200]
+    figures[PGQUEUER.label(THROUGHPUT)] = [200, 800, 800, 400, 200]
     figures.samples[ASYNCPG.label(LATENCIES)] = [[7.0] * 20] * 4 + [[7.0] * 18 + [80, 90]]
     return figures
 
 
-def test_ratios_are_taken_within_rounds_and_percentiles_over_all_rounds(tmp_path: Path) -> None:
+def store_comparison(folder: Path) -> None:
+    """Store results in which Dramatiq is twice as fast as reliamq on Redis, and loses orders."""
+    for broker in PAIRS:
+        store(folder, f"comparison-{broker}", ones(on_broker(broker)))
+
+    figures = ones(on_broker("redis"))
+    figures[DRAMATIQ.label("concurrency")] = [8]
+    for contestant, rate, latency, counts in ((SYNC, 200, 9, (2500, 0, 0, 0)), (DRAMATIQ, 400, 5, (2100, 14, 0, 31))):
+        figures[contestant.label(THROUGHPUT)] = [rate] * 5
+        figures.samples[contestant.label(LATENCIES)] = [[latency]] * 5
+        for metric, count in zip((workload.ORDERS, *workload.DEFECTS), counts, strict=True):
+            figures.add(contestant.with_kills().label(metric), count)
+    store(folder, "comparison-redis", figures)
+
+
+def test_a_ratio_is_the_quotient_of_the_printed_rates(tmp_path: Path) -> None:
     store(tmp_path, "job", job_figures())
 
-    cells = cells_after(write_page(tmp_path), "asyncpg", "reliamq")
-    assert cells == ["200 (100–300)", "0.50 (0.50–2.00)", "7.00", "80.0", "5.00"]
-    assert "0.50 (0.50–2.00)" in summary.render(Results.read(tmp_path))
+    text = publish(tmp_path, "job")
+
+    assert cells_after(text, "asyncpg", "reliamq") == ["200", "0.50 (0.27–0.92)", "7.00", "80.0"]
+    assert cells_after(text, "asyncpg", "pgqueuer")[0] == "400"
+    assert "0.50 (0.27–0.92)" in summary.render(Results.read(tmp_path))
 
 
-def test_one_run_measures_every_ratio_of_the_summary(tmp_path: Path) -> None:
-    for part in PARTS:
-        store(tmp_path, part, job_figures(ON_OTHER_BROKERS if part in BROKERS else ON_POSTGRESQL))
+def test_a_difference_is_unresolved_until_it_has_enough_rounds() -> None:
+    assert estimate([1.21]) == "≈1.21"
+    assert estimate([1, 1.21] * 2) == "≈1.10 (0.92–1.31)"
+    assert estimate([1, 1.21] * 10) == "1.10 (1.05–1.15)"
 
-    assert len(summary.render(Results.read(tmp_path)).splitlines()) == len(summary.RATIOS)
+
+def test_the_comparison_and_the_readme_show_a_peer_that_wins(tmp_path: Path) -> None:
+    store_comparison(tmp_path)
+
+    text = publish(tmp_path, "comparison")
+
+    block = (tmp_path / "README.md").read_text("utf-8").partition(readme.START)[2]
+    assert cells_after(text, "Redis", "Dramatiq (8)") == ["400", "0.50 (0.50–0.50)", "5.00/5.00", "14/0/31 of 2,100"]
+    assert cells_after(block, "Redis", "Dramatiq") == ["0.50 (0.50–0.50)", "9.00 / 5.00", "0/0/0", "14/0/31"]
+    assert cells_after(block, "Redis", "Celery")[-1] == "–/–/–"
+    assert "2,100 to 2,500 orders" in unwrapped(block)
+    assert "at commit 0123abcd on 2026-01-01, on a machine" in unwrapped(block)
 
 
-def test_a_section_on_scale_is_rewritten_once_all_its_parts_have_finished(tmp_path: Path) -> None:
+def test_one_broker_can_be_repeated(tmp_path: Path) -> None:
+    store_comparison(tmp_path)
+    store(tmp_path, "comparison-kafka", Figures(), failure="the run was interrupted")
+    assert COMPARISON.missing_parts(Results.read(tmp_path)) == ["comparison-kafka"]
+
+    store(tmp_path, "comparison-kafka", ones(on_broker("kafka")), run=replace(RUN, commit="4567abcd"))
+
+    assert "commit 0123abcd on 2026-01-01 and at commit 4567abcd" in unwrapped(publish(tmp_path, "comparison"))
+
+
+@pytest.mark.parametrize(
+    ("group", "name", "start", "end"),
+    [
+        ("comparison", "README.md", readme.START, readme.END),
+        ("comparison", COMPARISON.page, "## Measurements", "## Task queues"),
+        ("job", page.MAIN_JOB.page, "## The main job", "## The production profile"),
+    ],
+)
+def test_a_part_changes_only_its_own_text(tmp_path: Path, group: str, name: str, start: str, end: str) -> None:
+    store_comparison(tmp_path)
     store(tmp_path, "job", job_figures())
-    store(tmp_path, "neighbors", Figures())
-    original = write_page(tmp_path)
-    figures = Figures({f"{idle.CPU}: reliamq": [3], f"{idle.CPU}: last release": [20]})
-    later = replace(RUN, started="2026-02-02 10:00:00")
 
-    for broker in idle.PEERS:
-        assert (tmp_path / page.PAGE).read_text("utf-8") == original
-        store(tmp_path, f"idle-{broker}", figures, run=later)
-        page.update_scale(Results.read(tmp_path).only(PARTS.keys() - {"job", "neighbors"}), tmp_path)
+    publish(tmp_path, group)
 
-    text = (tmp_path / page.PAGE).read_text("utf-8")
-    assert cells_after(text, "Kafka", "reliamq")[:2] == ["3.00", "0.15"]
-    assert "`make bench PARTS=idle` on 2026-02-02" in unwrapped(text)
-    assert "`make bench` on 2026-01-01" in unwrapped(text)
-    assert text == write_page(tmp_path)
+    original, updated = ((folder / name).read_text("utf-8") for folder in (ROOT, tmp_path))
+    assert RUN.commit in updated
+    assert updated.partition(start)[0] == original.partition(start)[0]
+    assert updated.partition(end)[2] == original.partition(end)[2]
 
 
-def test_a_section_on_scale_is_not_published_from_a_busy_machine(tmp_path: Path) -> None:
-    store(tmp_path, "job", job_figures())
-    store(tmp_path, "fairness", Figures(), run=replace(RUN, busy_percent=60))
+def test_an_idle_service_is_compared_with_the_last_release(tmp_path: Path) -> None:
+    store(tmp_path, "idle-kafka", Figures({f"{idle.CPU}: reliamq": [3], f"{idle.CPU}: last release": [20]}))
 
-    for publish in (page.write, page.update_scale):
-        with pytest.raises(NotPublishable, match="not idle"):
-            publish(Results.read(tmp_path), tmp_path)
+    assert cells_after(publish(tmp_path, "idle"), "Kafka", "reliamq")[:2] == ["3.00", "0.15"]
 
 
 def test_a_violation_is_reported_beside_the_figures(tmp_path: Path) -> None:
     figures = Figures({f"{system.FAILED_REQUESTS}: backlog": [2]}, violations=["2 requests failed"])
-    store(tmp_path, "job", job_figures())
     store(tmp_path, "system-redis", figures)
 
-    text = write_page(tmp_path)
+    text = publish(tmp_path, "system")
 
     assert cells_after(text, "Redis, 100 topics", "backlog")[1] == "2"
     assert "The part `system-redis` failed a check: 2 requests failed." in unwrapped(text)
 
 
 @pytest.mark.parametrize(
-    ("part", "figures", "run", "reason"),
+    ("figures", "run", "reason"),
     [
-        ("switches", Figures({"rate: session": [1] * 4}), RUN, "'rate: session' in the part `switches` has 4 of"),
-        ("switches", Figures(samples={"latencies: session": [[1] * 9]}), RUN, "has 1 of the required 5 rounds"),
-        ("switches", Figures(), replace(RUN, started="2026-01-01 11:00:00"), "from different runs"),
-        ("job", job_figures(), replace(RUN, busy_percent=60), "not idle at the start: other processes used 60 %"),
-        ("job", Figures(), RUN, "the part `job` has no figures"),
+        (Figures({"rate: sync": [1] * 4}), RUN, "'rate: sync' in the part `comparison-redis` has 4 of"),
+        (Figures(ones([SYNC]), samples={"latencies: sync": [[1] * 9]}), RUN, "has 1 of the required 5 rounds"),
+        (ones([SYNC]), replace(RUN, is_modified=True), "src differed from the run's commit"),
+        (ones([SYNC]), replace(RUN, busy_percent=60), "not idle at the start: other processes used 60 %"),
+        (Figures(), RUN, "the part `comparison-redis` has no figures"),
     ],
 )
-def test_unreliable_results_are_not_published(
-    tmp_path: Path, part: str, figures: Figures, run: Run, reason: str
-) -> None:
-    file = Path(shutil.copy(ROOT / "README.md", tmp_path))
-    store(tmp_path, "job", job_figures())
-    store(tmp_path, part, figures, run=run)
+def test_unreliable_results_are_not_published(tmp_path: Path, figures: Figures, run: Run, reason: str) -> None:
+    store_comparison(tmp_path)
+    store(tmp_path, "comparison-redis", figures, run=run)
 
     with pytest.raises(NotPublishable, match=reason):
-        write_page(tmp_path)
-    with pytest.raises(NotPublishable, match=reason):
-        readme.update(Results.read(tmp_path), file)
+        publish(tmp_path, "comparison")
 
-    assert not (tmp_path / page.PAGE).exists()
-    assert file.read_bytes() == (ROOT / "README.md").read_bytes()
+    for name in ("README.md", COMPARISON.page):
+        assert (tmp_path / name).read_bytes() == (ROOT / name).read_bytes()
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("name", "is_modified"), [("src/old.py", True), ("src/new.py", True), ("README.md", False)])
+def test_only_changes_in_src_mark_a_run_as_modified(tmp_path: Path, name: str, is_modified: bool) -> None:
+    git = [shutil.which("git") or "git", "-C", tmp_path]
+    (tmp_path / "src").mkdir()
+    (tmp_path / "src" / "old.py").touch()
+    for command in (["init", "--quiet"], ["add", "."]):
+        subprocess.run([*git, *command], check=True)
+    run = replace(RUN, commit=subprocess.check_output([*git, "write-tree"], text=True).strip())
+
+    (tmp_path / name).write_text("changed")
+
+    assert run.compared_with(tmp_path).is_modified == is_modified
 
 
 def test_failures_are_reported_instead_of_figures(tmp_path: Path) -> None:
@@ -147,14 +206,12 @@ def test_failures_are_reported_instead_of_figures(tmp_path: Path) -> None:
     figures.absent[ASYNCPG.name] = "1 duplicated"
     figures.add(PGQUEUER.label(REPEATED_TURNS), 1)
     store(tmp_path, "job", figures)
-    store(tmp_path, "kafka", Figures(), failure="it did not finish within 9 s")
 
-    text = write_page(tmp_path)
+    text = publish(tmp_path, "job")
 
-    assert cells_after(text, "asyncpg", "reliamq") == ["–"] * 5
+    assert cells_after(text, "asyncpg", "reliamq") == ["–"] * 4
     assert "`asyncpg` has no figures: 1 duplicated." in unwrapped(text)
     assert "`pgqueuer` failed one turn, and repeated it." in unwrapped(text)
-    assert "The part `kafka` has no figures: it did not finish within 9 s." in unwrapped(text)
 
 
 @pytest.mark.anyio
@@ -175,21 +232,9 @@ def test_the_prose_fits_a_terminal_and_the_chart_names_every_group(tmp_path: Pat
     for part in PARTS:
         store(tmp_path, part, job_figures())
 
-    text = write_page(tmp_path)
+    publish(tmp_path, "job")
+    text = "\n".join(block for section in page.SECTIONS for block in section(Results.read(tmp_path)))
 
     assert [line for line in text.splitlines() if len(line) > 100 and line[0] != "|"] == []
-    chart = ElementTree.parse(tmp_path / page.PICTURE).getroot()  # noqa: S314  # our own file
+    chart = ElementTree.parse(tmp_path / "docs" / page.PICTURE).getroot()  # noqa: S314  # our own file
     assert set(chart.itertext()) >= {"7.00 / 80.0", *(group.title for group in GROUPS)}
-
-
-def test_the_readme_changes_only_between_its_markers(tmp_path: Path) -> None:
-    file = Path(shutil.copy(ROOT / "README.md", tmp_path))
-    original = file.read_text("utf-8")
-    store(tmp_path, "job", job_figures())
-
-    readme.update(Results.read(tmp_path), file)
-
-    updated = file.read_text("utf-8")
-    assert cells_after(updated, "asyncpg", "reliamq") == ["200", "7.00", "80.0"]
-    assert updated.partition(readme.START)[0] == original.partition(readme.START)[0]
-    assert updated.partition(readme.END)[2] == original.partition(readme.END)[2]
