@@ -20,6 +20,7 @@ from benchmarks.markdown import join, paragraph, table
 from benchmarks.results import Results
 from benchmarks.scale import sections as scale
 from benchmarks.section import Section
+from benchmarks.steady.section import steady_load
 
 SWITCHES = {"uvloop": "uvloop", "metrics": "`--metrics`", "traces": "Traces, 1% sampled"}
 
@@ -75,4 +76,5 @@ SECTIONS = (
     PRODUCTION,
     Section("## uvloop, metrics and traces", "switches", _switches, has_rounds=True),
     *scale.SECTIONS,
+    Section("## An hour of steady load", "steady", steady_load),
 )

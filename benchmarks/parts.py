@@ -67,6 +67,7 @@ PARTS = {
     "production": Part("benchmarks.production:measure", 480),
     "switches": Part("benchmarks.switches:measure", 240, "redis"),
     **_SCALE,
+    "steady": Part("benchmarks.steady.load:measure", 6000),
 }
 """Each has its own basis of comparison, so it can be measured and published separately."""
 

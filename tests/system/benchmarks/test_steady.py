@@ -3,8 +3,12 @@
 import random
 
 import pytest
-from benchmarks.steady import flatness
+from benchmarks.figures import Figures
+from benchmarks.results import Result, Results
+from benchmarks.steady import flatness, load, section, service
 from benchmarks.steady.flatness import REFERENCE, rises
+
+from tests.system.benchmarks.test_page import RUN
 
 
 def hour(start: float, end: float, noise: float = 0) -> list[float]:
@@ -56,3 +60,15 @@ def test_a_slower_machine_explains_times_but_not_memory() -> None:
 
 def test_a_faster_machine_does_not_lower_the_limits() -> None:
     assert not list(rises({REFERENCE: hour(6, 3), f"{flatness.P50}: redis": hour(20, 20)}))
+
+
+def test_the_section_adds_up_the_processes_of_each_broker() -> None:
+    figures = Figures({REFERENCE: hour(3, 3), load.BUSY: hour(60, 60)})
+    for broker in load.BROKERS:
+        figures |= {f"{service.ORDERS}: {broker}": hour(600, 600), f"{service.WRONG_EFFECTS}: {broker}": [0]}
+    figures |= {f"{flatness.MEMORY}: redis {process}": hour(100, 106) for process in ("web-01", "worker-01")}
+
+    _, table, _ = section.steady_load(Results(steady=Result.of(RUN, figures)))
+
+    assert "| Orders | 36,000 | 36,000 | 36,000 | – |" in table
+    assert "| Memory, MiB | – | – | 202→210 | 5 |" in table
