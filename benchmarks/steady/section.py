@@ -20,7 +20,8 @@ def _change(figures: Figures, prefix: str) -> str:
 
 
 def steady_load(results: Results) -> Iterator[str]:
-    if not (figures := results["steady"].figures):
+    figures = results["steady"].figures
+    if BUSY not in figures:
         return
 
     totals = [
