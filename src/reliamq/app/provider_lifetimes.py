@@ -1,7 +1,8 @@
 """Reports providers whose lifetime or cleanup is not what their signature suggests.
 
 `def unit_of_work(session: AsyncSession | None = None)` looks as if it got the session of each attempt. But it needs no
-arguments, so a worker calls it once. Startup fails if that can lose or repeat writes, and otherwise logs a warning.
+arguments, so a worker calls it once. Startup fails if its exit code, which is meant for each message, would run only at
+shutdown. Other such providers may only read, or be a shared client, so they cause a warning.
 """
 
 from __future__ import annotations
@@ -71,16 +72,17 @@ def _check_parameters(
         if wanted is None or (not is_shared and _is_filled(factory, parameter, wanted)):
             continue
 
-        if is_shared and factory.has_exit_code:
+        exits_at_shutdown = is_shared and factory.has_exit_code
+        if exits_at_shutdown:
             risk = ", and its exit code would run only at shutdown, after the messages were acknowledged"
         elif is_certain and wanted in transactional and any(handler.effects == "transaction" for handler in users):
-            risk = ", and its writes would be outside the handler's transaction"
+            risk = ", and any writes would be outside the handler's transaction"
         else:
             risk = ""
 
         template = CALLED_ONCE if is_shared else NOT_FILLED
         problem = template.format(kind=factory.kind.__name__, name=parameter.name, wanted=wanted.__name__, risk=risk)
-        if risk:
+        if exits_at_shutdown and wanted is not Tenant:
             raise ConfigurationError(problem)
         logger.warning("%s", problem)
 

@@ -138,15 +138,11 @@ async def deliver(app: Reliamq) -> None:
         (exiting(Annotated[Session, "a marker"]), AT_SHUTDOWN),
         (exiting(list[Delivery] | None), AT_SHUTDOWN),
         (exiting(Order | None), AT_SHUTDOWN),
-        (exiting(Tenant | None), AT_SHUTDOWN),
         (exiting(Audit | None), AT_SHUTDOWN),
-        (Work, OUTSIDE),
-        (per_attempt, OUTSIDE),
-        (with_connection, OUTSIDE),
         (bare_generator, "decorate it with @contextlib.contextmanager"),
     ],
 )
-async def test_a_provider_that_could_lose_or_repeat_writes_is_refused(provider: Any, problem: str) -> None:
+async def test_a_provider_whose_exit_code_would_miss_its_message_is_refused(provider: Any, problem: str) -> None:
     with pytest.raises(ConfigurationError, match=problem):
         await deliver(app_with(provider))
 
@@ -195,6 +191,23 @@ async def test_a_provider_that_may_be_intended_causes_a_warning(
     await deliver(app_with(provider, effects=effects))
 
     assert f"the provider of Work {warning}" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("provider", "risk"),
+    [
+        (Work, OUTSIDE),
+        (per_attempt, OUTSIDE),
+        (with_connection, OUTSIDE),
+        (exiting(Tenant | None), AT_SHUTDOWN),
+    ],
+)
+async def test_a_reader_or_a_shared_client_starts_as_in_0_3_with_a_warning(
+    provider: Any, risk: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    await deliver(app_with(provider))
+
+    assert risk in caplog.text
 
 
 @pytest.mark.parametrize(
