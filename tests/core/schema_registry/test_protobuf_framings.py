@@ -35,14 +35,15 @@ async def deliver(consumer: Consumer, framing: str, index: int, message: Any) ->
 
 @every_framing
 @with_and_without_registry
-async def test_another_message_of_the_file_has_an_unknown_type(framing: str, registry: bool) -> None:
+async def test_another_message_of_the_file_is_not_read_as_the_only_class(framing: str, registry: bool) -> None:
     external = Plain(id=InBody("cents"))
     consumer = Consumer(None, Payment, serializer=Protobuf(registry=registry), external=external, unknown="pass")
 
     await deliver(consumer, framing, 1, REFUNDED)
     await deliver(consumer, framing, 0, PAID)
 
-    assert (consumer.handled, consumer.reasons) == ([PAID], [])
+    assert consumer.handled == [PAID]
+    assert len(consumer.reasons) == (0 if registry and framing == "body" else 1)
     assert consumer.ids == ["bank.Payment 50" if registry else "50"]
 
 
@@ -57,6 +58,20 @@ async def test_a_selected_class_does_not_read_another_message_of_the_file(framin
 
     assert consumer.handled == [PAID, PAID]
     assert "it is a bank.Refund of bank.proto, whose field 2 is 'order', not 'cents'" in consumer.reasons[0]
+
+
+@pytest.mark.parametrize(
+    ("framing", "registry"), [("body", False), ("id in a header", False), ("id in a header", True)]
+)
+async def test_a_message_that_0_3_handled_is_not_skipped_if_the_producers_file_has_another_order(
+    framing: str, registry: bool
+) -> None:
+    consumer = Consumer(None, Payment, serializer=Protobuf(registry=registry), unknown="pass")
+
+    await deliver(consumer, framing, 1, PAID)
+
+    (reason,) = consumer.reasons
+    assert "message index 1, which is bank.Refund" in reason
 
 
 async def test_the_index_in_a_header_selects_one_of_several_classes() -> None:

@@ -27,6 +27,10 @@ UNKNOWN_INDEX = (
     "it has {}, which this application's .proto file lacks; generate the classes from the producer's file, "
     "or select the class with Plain(type=…)"
 )
+OTHER_INDEX = (
+    "it has {}, which is {} in this application's .proto file; generate the classes from the producer's file, "
+    "or add that class to the topic"
+)
 UNREADABLE_HEADER = (
     f"its header '{ID_HEADER}' has no readable message index; configure the producer to put the schema id in the "
     "body, or select the class with Plain(type=…)"
@@ -112,7 +116,12 @@ class ProtobufFormat(FetchingFormat[Writer]):
 
         if indexes not in self._records:  # it may be a class that has moved, so it must not be skipped as unknown
             raise ValueError(UNKNOWN_INDEX.format(describe_indexes(indexes)))
-        return self._records[indexes]
+
+        record = self._records[indexes]
+        # Version 0.3 read this as the only class. That was right if the producer's file has another order
+        if len(self._types) == 1 and record not in self._types:
+            raise ValueError(OTHER_INDEX.format(describe_indexes(indexes), record))
+        return record
 
     def _find_record(self, schema_id: int, indexes: Indexes) -> str:
         if not self.needs_registry and self.known_writer(schema_id) is None:
