@@ -140,7 +140,7 @@ class ScheduleOwners(Extension):
                     await self._load(databases)
 
                 service = await _identify(databases, may_write=False)
-                async with open_session(backend, databases.settings.environment or "") as session:
+                async with open_session(backend, databases.settings.environment or "", polls=False) as session:
                     for schedule in schedules:
                         await self._choose_topic(session, schedule, replace(service, function=schedule.function))
 
@@ -194,7 +194,7 @@ class ScheduleOwners(Extension):
 
     async def _release(self, worker: WorkerContext, backend: Backend, schedules: Sequence[DeclaredSchedule]) -> None:
         """Confirm and release held schedules in order, until the first error."""
-        async with asyncio.timeout(REQUEST_SECONDS) as timeout, open_session(backend) as session:
+        async with asyncio.timeout(REQUEST_SECONDS) as timeout, open_session(backend, polls=False) as session:
             service = await _identify(worker.databases, may_write=True)
             started_at = time.monotonic()
             for schedule in schedules:

@@ -151,11 +151,18 @@ def _retry_identity(error: Exception) -> float:
 
 
 @asynccontextmanager
-async def open_session(backend: Backend, environment: str | None = None) -> AsyncIterator[Session]:
-    """Open a session without a registration, for a command. See `Watcher` for `environment`."""
+async def open_session(
+    backend: Backend, environment: str | None = None, *, polls: bool = True
+) -> AsyncIterator[Session]:
+    """Open a session without a registration, for a command. See `Watcher` for `environment`.
+
+    Pass `polls=False` for only a few requests. Closing would cancel the first poll, which RabbitMQ's client logs.
+    """
     session = Session(backend, None, environment)
     try:
-        session.start()
+        session.serve()
+        if polls:
+            session.start()
         yield session
     finally:
         await session.close()
