@@ -13,7 +13,7 @@ from reliamq.handlers.factories import Factories
 from reliamq.handlers.functions import label_of
 from reliamq.schedules.functions import effects_for, taking_the_run
 from reliamq.schedules.runner import running_schedules
-from reliamq.schedules.schedule import Missed, Schedule
+from reliamq.schedules.schedule import Missed, Schedule, create_topic
 from reliamq.schedules.times import Times
 from reliamq.spi import ConfigurationError
 
@@ -75,7 +75,7 @@ class ScheduleExtension(Extension):
             return
 
         schedule = self._schedules[old]
-        schedule.use_topic(new)
+        schedule.topic = create_topic(new, schedule.topic.broker)
         self._schedules[new] = self._schedules.pop(old)
         self._app.replace_topic(old, schedule.topic)
 

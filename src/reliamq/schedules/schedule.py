@@ -15,7 +15,7 @@ from reliamq.schedules.times import Times
 from reliamq.spi.arguments import check_name, need
 from reliamq.topics import Topic
 
-__all__ = ["ON_TIME_SECONDS", "Missed", "Schedule", "ScheduleCursor", "ScheduledRun"]
+__all__ = ["ON_TIME_SECONDS", "Missed", "Schedule", "ScheduleCursor", "ScheduledRun", "create_topic"]
 
 Missed = Literal["latest", "all", "skip"]
 ON_TIME_SECONDS = 60
@@ -44,6 +44,11 @@ class ScheduleCursor(NamedTuple):
     done_until: int
 
 
+def create_topic(name: str, broker: str | None) -> Topic[ScheduledRun]:
+    """Return a topic for a schedule. All runs share one key, so that they are handled sequentially."""
+    return Topic(name, ScheduledRun, key=lambda run: run.schedule, source=None, broker=broker, partitions=1)
+
+
 class Schedule:
     """A cron schedule and the topic of its runs. See `reliamq.Reliamq.every`.
 
@@ -65,15 +70,7 @@ class Schedule:
         self.is_starting = False
         self.function = ""
         self.group = f"schedule.{name}"
-        self._broker = broker
-        self.use_topic(self.group)
-
-    def use_topic(self, name: str) -> None:
-        """Replace `topic` with a new one."""
-        # All runs share one key, so that they are handled sequentially
-        self.topic: Topic[ScheduledRun] = Topic(
-            name, ScheduledRun, key=lambda run: run.schedule, source=None, broker=self._broker, partitions=1
-        )
+        self.topic = create_topic(self.group, broker)
 
     def advance(self, progress: ScheduleCursor | None, now: int) -> tuple[Sequence[ScheduledRun], ScheduleCursor]:
         """Return the runs to add now, and the progress to store with them. `progress` is None on the first start."""

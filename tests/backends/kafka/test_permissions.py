@@ -97,9 +97,11 @@ class Order(BaseModel):
     number: int
 
 
-async def grant_only(settings: KafkaSettings, permissions: Sequence[Permission], topic: str) -> None:
-    """Replace the ACLs of the restricted user."""
-    principal = f"User:{RESTRICTED}"
+async def grant_only(
+    settings: KafkaSettings, permissions: Sequence[Permission], topic: str, user: str = RESTRICTED
+) -> None:
+    """Replace the ACLs of a restricted user."""
+    principal = f"User:{user}"
     everything = (ANY, None, ANY, principal, None, ANY, ANY)
     async with open_admin(settings) as admin:
         await admin._client._send_request(DeleteAclsRequest(*everything))  # type: ignore[arg-type]

@@ -46,10 +46,21 @@ from tests.support.servers.kafka_cleanup import delete_all_data
 from tests.support.servers.process import ServerProcess
 from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 
-__all__ = ["PASSWORD", "RESTRICTED", "ROTATING", "SESSION_SECONDS", "USER", "KafkaCluster", "KafkaNode"]
+__all__ = [
+    "PASSWORD",
+    "RESTRICTED",
+    "RESTRICTED_USERS",
+    "ROTATING",
+    "SESSION_SECONDS",
+    "USER",
+    "KafkaCluster",
+    "KafkaNode",
+]
 
 RESTRICTED = "restricted"
-"""A user on the listener SECURE with only the permissions that a test grants. All others are superusers."""
+"""A user on the listener SECURE with only the permissions that a test grants."""
+RESTRICTED_USERS = (RESTRICTED, "declarer", "relay", "worker")
+"""All such users, for a test with several roles at once. All others are superusers."""
 ROTATING = "rotating"
 """A superuser whose SCRAM password tests may set."""
 SESSION_SECONDS = 6
@@ -91,7 +102,7 @@ authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer
 super.users=User:ANONYMOUS;User:{user};User:{rotating}
 sasl.enabled.mechanisms=PLAIN,SCRAM-SHA-512
 listener.name.secure.plain.sasl.jaas.config=org.apache.kafka.common.security.plain.PlainLoginModule required \
-user_{user}="{password}" user_{restricted}="{password}";
+user_{user}="{password}" {restricted};
 listener.name.secure.scram-sha-512.sasl.jaas.config=org.apache.kafka.common.security.scram.ScramLoginModule required;
 listener.name.secure.ssl.keystore.type=PEM
 listener.name.secure.ssl.keystore.location={folder}/server.pem
@@ -300,7 +311,7 @@ def _configure(folder: Path, ports: list[Ports], overrides: str) -> None:
             min_in_sync=min(2, len(ports)),
             folder=home,
             user=USER,
-            restricted=RESTRICTED,
+            restricted=" ".join(f'user_{name}="{PASSWORD}"' for name in RESTRICTED_USERS),
             rotating=ROTATING,
             password=PASSWORD,
             session_ms=SESSION_SECONDS * 1000,

@@ -229,7 +229,7 @@ def test_the_release_without_marks_runs_beside_them(production) -> None:
     mark(production)
     production.place("first")
 
-    variables = {**released.environment("fad23493"), **production.variables}
+    variables = {**released.environment(released.RELEASE_0_3), **production.variables}
     del variables["RELIAMQ_ENVIRONMENT"]
     program = [sys.executable, "-c", "from reliamq.cli.main import main; main()", "run", "shop:app", "--relay"]
     with subprocess.Popen(program, cwd=production.folder, env=variables) as old:

@@ -6,7 +6,7 @@ import re
 import subprocess
 import sys
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
@@ -72,6 +72,9 @@ class Process:
     def stop(self) -> None:
         """Shut down gracefully."""
         self._process.terminate()
+        self.wait_for_success()
+
+    def wait_for_success(self) -> None:
         assert self._process.wait(TIMEOUT_SECONDS) == 0, self._deployment.logs()
 
     def kill(self) -> None:
@@ -121,20 +124,21 @@ class Deployment:
             before: The process whose backlog it takes over.
         """
         arguments = [self.topic, name, role, *(process.name for process in before)]
+        variables = {
+            **environment(version),
+            **self._settings,
+            "RELIAMQ_SOURCE": f"service {name}",  # messages come from other services, too
+            "UPGRADE_LATE": str(self.late_seconds),
+            "UPGRADE_CONNECTION": self.connection if version == "today" else "",
+        }
+        return self.spawn(name, ["-m", "tests.system.upgrade.process", *arguments], variables)
+
+    def spawn(self, name: str, arguments: Sequence[str], variables: Mapping[str, str]) -> Process:
+        """Start Python with these arguments, and with exactly these environment variables."""
         path = self.folder / f"{name}.log"
         with path.open("wb") as log:
             process = subprocess.Popen(
-                [sys.executable, "-m", "tests.system.upgrade.process", *arguments],
-                cwd=self.folder,
-                env={
-                    **environment(version),
-                    **self._settings,
-                    "RELIAMQ_SOURCE": f"service {name}",  # messages come from other services, too
-                    "UPGRADE_LATE": str(self.late_seconds),
-                    "UPGRADE_CONNECTION": self.connection if version == "today" else "",
-                },
-                stdout=log,
-                stderr=log,
+                [sys.executable, *arguments], cwd=self.folder, env=variables, stdout=log, stderr=log
             )
         self._logs[process.pid] = path
         self._processes.callback(process.wait)

@@ -38,6 +38,8 @@ CORE_MODULES = """
 MODULES = ("reliamq", *(f"reliamq.{name}" for name in CORE_MODULES.split()), "reliamq_postgresql.tables")
 """Every module that the compatibility page or the API reference promises. An older release lacks some of them."""
 WITH_THEIR_MODULES = ("reliamq.spi", "reliamq.testing")
+INTERNAL = re.compile(r"\._|\.staging\.(database|handler_warnings|surroundings)$")
+"""Matches the submodules of those packages that no program has a reason to import."""
 EMBEDDED = "reliamq.embedded" if find_spec("reliamq.embedded") else "reliamq_embedded"
 """Where the embedded broker was when it was released, or where it is."""
 BACKENDS = {
@@ -65,7 +67,8 @@ def names() -> Iterator[tuple[str, Described]]:
     for package in WITH_THEIR_MODULES:
         module = import_module(package)
         for found in pkgutil.walk_packages(module.__path__, f"{package}."):
-            yield from _names_of(import_module(found.name))
+            if not INTERNAL.search(found.name):
+                yield from _names_of(import_module(found.name))
 
 
 def has_module(name: str) -> bool:

@@ -28,11 +28,14 @@ from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 
 __all__ = [
     "BEFORE_0_3",
+    "BEFORE_0_4",
     "FIRST_RELEASE",
     "LATEST_RELEASE",
     "RELEASES",
+    "RELEASE_0_3",
     "TODAY",
     "environment",
+    "extract_released",
     "read_released_file",
     "released_clients",
     "released_source",
@@ -43,10 +46,12 @@ RELEASES = ("fd2880c", "7c8bdf0", "ff1d62d0", "fad23493")
 """The released commits, oldest first. Today's version must keep their interfaces and read their data."""
 FIRST_RELEASE = RELEASES[0]
 LATEST_RELEASE = RELEASES[-1]
+RELEASE_0_3 = RELEASES[3]
 BEFORE_0_3 = RELEASES[:3]
+BEFORE_0_4 = RELEASES[:4]
 TODAY = ROOT / "src"
 RELEASED_CLIENTS = ("aiokafka==0.14.0", "async-timeout==5.0.1")
-"""The releases cannot import aiokafka 0.15. The second package is a dependency of the first."""
+"""The releases before 0.4 cannot import aiokafka 0.15. The second package is a dependency of the first."""
 
 
 def environment(version: str) -> dict[str, str]:
@@ -61,7 +66,8 @@ def environment(version: str) -> dict[str, str]:
     else:
         source = released_source(commit)
         path = [source / "backends", TODAY] if only_backends else [source / "src", source / "backends"]
-        path.append(released_clients())
+        if commit in BEFORE_0_4 or commit not in RELEASES:  # the benchmarks also run other commits
+            path.append(released_clients())
 
     return {**os.environ, "PYTHONPATH": os.pathsep.join(map(str, (*path, ROOT)))}
 
@@ -107,8 +113,10 @@ def _install_clients(folder: Path) -> None:
         run_installer(subject, [sys.executable, "-m", *install])
 
 
-def _unpack(commit: str, folder: Path) -> None:
-    command = [shutil.which("git") or "git", "archive", "--format=zip", commit, "src", "pyproject.toml"]
+def extract_released(commit: str, folder: Path, *paths: str) -> None:
+    """Copy files and folders of a release into `folder`."""
+    require_tier("full", "the Git history")
+    command = [shutil.which("git") or "git", "archive", "--format=zip", commit, *paths]
     archive = subprocess.run(command, cwd=ROOT, capture_output=True)
     if archive.returncode:
         reason = archive.stderr.decode(errors="replace").strip()
@@ -118,6 +126,10 @@ def _unpack(commit: str, folder: Path) -> None:
         )
     with zipfile.ZipFile(io.BytesIO(archive.stdout)) as files:
         files.extractall(folder)
+
+
+def _unpack(commit: str, folder: Path) -> None:
+    extract_released(commit, folder, "src", "pyproject.toml")
     (folder / "backends").mkdir()
     for package in (folder / "src").glob("reliamq_*"):
         package.rename(folder / "backends" / package.name)

@@ -22,15 +22,12 @@ from tests.system.upgrade.released import (
 pytestmark = [pytest.mark.full("upgrade"), pytest.mark.timeout(900)]
 
 TEST_MODULES = {
-    "fd2880c": "tests/conformance/test_embedded.py",
-    "7c8bdf0": "tests/conformance/test_embedded.py",
-    "ff1d62d0": "tests/backends/embedded/test_conformance.py",
-    "fad23493": "tests/backends/embedded/test_conformance.py",
+    **dict.fromkeys(RELEASES[:2], "tests/conformance/test_embedded.py"),
+    **dict.fromkeys(RELEASES[2:], "tests/backends/embedded/test_conformance.py"),
 }
 GUIDES = {
-    "7c8bdf0": "docs/backend-author.md",
-    "ff1d62d0": "docs/internals/writing-a-backend.md",
-    "fad23493": "docs/internals/writing-a-backend.md",
+    RELEASES[1]: "docs/backend-author.md",
+    **dict.fromkeys(RELEASES[2:], "docs/internals/writing-a-backend.md"),
 }
 """The guides with a complete backend, which is built on `reliamq.logkit`."""
 

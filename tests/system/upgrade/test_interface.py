@@ -39,6 +39,7 @@ def test_the_comparison_covers_every_module_that_the_docs_promise() -> None:
     paragraph = (ROOT / "docs" / "reference/compatibility.md").read_text("utf-8").split("The public modules are")[1]
     listed = re.findall(r"`([\w.]+)`", paragraph.split("\n\n")[0])
     promised = {name if name.startswith("reliamq") else f"reliamq.{name}" for name in listed}
+    promised.remove("reliamq.parts")  # the API reference lists its modules
     for page in (ROOT / "docs" / "reference" / "api").glob("*.md"):
         for name in re.findall(r"^::: (\S+)", page.read_text("utf-8"), re.MULTILINE):
             is_module = has_module(name) and name.islower()

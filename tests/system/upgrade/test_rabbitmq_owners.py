@@ -1,4 +1,4 @@
-"""On RabbitMQ, a released worker and today's workers agree on the owner of every partition."""
+"""On RabbitMQ, a worker of 0.3 or older and today's workers agree on the owner of every partition."""
 
 import os
 import sys
@@ -15,14 +15,14 @@ from reliamq_rabbitmq.consuming.roster import MAX_MISSED_HEARTBEATS
 from tests.support.waiting import eventually
 from tests.system.upgrade.conftest import url_of
 from tests.system.upgrade.rabbitmq_consumer import consume_all
-from tests.system.upgrade.released import RELEASES, environment
+from tests.system.upgrade.released import BEFORE_0_4, environment
 
 pytestmark = [pytest.mark.anyio, pytest.mark.full("upgrade"), pytest.mark.xdist_group("rabbitmq")]
 
 TOPICS = "abcdef"  # so many that heartbeats which take turns would be too rare for a release
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", BEFORE_0_4)
 async def test_each_partition_has_one_owner_beside_a_release_and_after_it(rabbitmq, release):
     url = url_of("rabbitmq", rabbitmq)
     backend = open_backend(url)

@@ -13,7 +13,7 @@ from tests.core.history.reconciling import Service, next_status
 from tests.core.history.test_noticed_losses import record_loss
 from tests.support.dashboards import TOKEN, service_settings
 from tests.system.upgrade.reconciling import publisher
-from tests.system.upgrade.released import environment, run_module
+from tests.system.upgrade.released import RELEASE_0_3, environment, run_module
 
 pytestmark = [pytest.mark.anyio, pytest.mark.full("upgrade"), pytest.mark.usefixtures("_unhurried_history")]
 ONE_MISSING = (AffectedGroup("orders", "billing", "billing", missing=1),)
@@ -39,7 +39,7 @@ async def test_an_old_publisher_takes_a_turn_and_reads_a_new_dashboard(tmp_path,
         assert (await next_status(shop)).affected == ONE_MISSING
 
         arguments = json.dumps([str(tmp_path), settings])
-        await anyio.to_thread.run_sync(partial(run_module, "fad23493", publisher.__module__, input=arguments))
+        await anyio.to_thread.run_sync(partial(run_module, RELEASE_0_3, publisher.__module__, input=arguments))
         status = await shop.app.reconciliation_status()
         assert (status.missing, status.is_complete, status.affected) == (1, True, ())
 
@@ -48,7 +48,7 @@ async def test_an_old_publisher_takes_a_turn_and_reads_a_new_dashboard(tmp_path,
 
 async def test_a_new_publisher_reads_an_old_dashboard(tmp_path, billing):
     command = [sys.executable, "-m", "tests.system.upgrade.diverging", str(tmp_path)]
-    async with await anyio.open_process(command, env=environment("fad23493"), stderr=None) as old:
+    async with await anyio.open_process(command, env=environment(RELEASE_0_3), stderr=None) as old:
         url = (await old.stdout.receive()).decode().strip()
         status = await next_status(publisher(tmp_path, {"url": url, "token": TOKEN}))
 

@@ -11,12 +11,12 @@ from reliamq.spi import GroupSpec, TopicSpec
 from tests.support.servers.redis import RedisPair
 from tests.support.waiting import eventually
 from tests.system.upgrade.redis_consumer import TOPICS
-from tests.system.upgrade.released import FIRST_RELEASE, LATEST_RELEASE, environment
+from tests.system.upgrade.released import FIRST_RELEASE, RELEASE_0_3, environment
 
 pytestmark = [pytest.mark.anyio, pytest.mark.full("upgrade"), pytest.mark.xdist_group("redis")]
 
 
-@pytest.mark.parametrize("release", [FIRST_RELEASE, LATEST_RELEASE])
+@pytest.mark.parametrize("release", [FIRST_RELEASE, RELEASE_0_3])
 async def test_the_released_rule_applies_while_a_released_worker_runs(redis: RedisPair, release: str) -> None:
     backend = open_backend(redis.url)
     specs = [TopicSpec(topic, (GroupSpec("g"),), partitions=4) for topic in TOPICS]

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from datetime import timedelta
 
 import anyio
 import pytest
 
-from reliamq.spi import Ack, Delivery, Retry
+from reliamq.spi import Ack, Retry
 from reliamq.testing.harness import HOUR, LEASE, PATIENCE, Stage, bodies, promise
 
 SHORT = timedelta(seconds=0.3)
@@ -145,7 +144,7 @@ async def test_a_thousand_retries_that_give_way_for_an_hour_hold_up_nobody(stage
     async with stage.member_for(*stage.numbered(1100, key=b"k")) as member:
         retried = 0
         while retried < 1100:  # a backend may deliver only a few messages of a key at a time
-            received: Sequence[Delivery] = ()
+            received = None
             with anyio.move_on_after(PATIENCE.total_seconds()):
                 while not received:
                     received = await member.receive()
