@@ -19,8 +19,8 @@ DATABASE_CONNECTIONS = "Database connections"
 BROKER_CONNECTIONS = "Broker connections"
 CPU = "CPU per order, ms"
 DATABASE_CPU = "PostgreSQL CPU per order, ms"
-P50 = "p50, ms"
-P99 = "p99, ms"
+MEDIAN_LATENCY = "p50, ms"
+TAIL_LATENCY = "p99, ms"
 RECONCILIATION_LAG = "Reconciliation lag, s"
 REFERENCE = "CPU of a fixed computation, ms"
 """Shows how the speed of the machine has changed."""
@@ -55,8 +55,8 @@ TOLERANCES = {
     BROKER_CONNECTIONS: Tolerance(amount=2),
     CPU: Tolerance(percent=25, slowdown_power=1),
     DATABASE_CPU: Tolerance(percent=25, slowdown_power=1),
-    P50: Tolerance(percent=50, slowdown_power=2),
-    P99: Tolerance(percent=100, slowdown_power=2),
+    MEDIAN_LATENCY: Tolerance(percent=50, slowdown_power=2),
+    TAIL_LATENCY: Tolerance(percent=100, slowdown_power=2),
     RECONCILIATION_LAG: Tolerance(amount=30),
 }
 

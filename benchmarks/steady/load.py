@@ -75,7 +75,7 @@ def _record(minute: int, window: Mapping[str, float]) -> None:
         print(json.dumps({"minute": minute, **window}), file=file)
 
     memory = sum(value for label, value in window.items() if label.startswith(flatness.MEMORY))
-    p50 = " / ".join(f"{value:.0f}" for label, value in window.items() if label.startswith(flatness.P50))
+    p50 = " / ".join(f"{value:.0f}" for label, value in window.items() if label.startswith(flatness.MEDIAN_LATENCY))
     print(f"minute {minute}: {window[BUSY]:.0f} % busy, {memory:.1f} MiB, p50 {p50} ms", flush=True)
 
 

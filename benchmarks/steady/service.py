@@ -101,7 +101,7 @@ class Service:
         latencies = [effect.milliseconds for effect in effects if effect.milliseconds is not None]
         if len(latencies) > 1:
             percentiles = statistics.quantiles(latencies, n=100, method="inclusive")
-            values |= {flatness.P50: percentiles[49], flatness.P99: percentiles[98]}
+            values |= {flatness.MEDIAN_LATENCY: percentiles[49], flatness.TAIL_LATENCY: percentiles[98]}
             values |= {metric: 1000 * (self._cpu[metric] - before[metric]) / len(effects) for metric in before}
         return {f"{metric}: {self.name}": value for metric, value in values.items()}
 

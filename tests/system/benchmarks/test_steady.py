@@ -25,8 +25,8 @@ def hour(start: float, end: float, noise: float = 0) -> list[float]:
         (flatness.BROKER_CONNECTIONS, 30, 34, 0),
         (flatness.CPU, 20, 32, 3),
         (flatness.DATABASE_CPU, 2, 3.2, 0.3),
-        (flatness.P50, 20, 45, 5),
-        (flatness.P99, 100, 400, 60),
+        (flatness.MEDIAN_LATENCY, 20, 45, 5),
+        (flatness.TAIL_LATENCY, 100, 400, 60),
         (flatness.RECONCILIATION_LAG, 20, 80, 8),
     ],
 )
@@ -44,14 +44,14 @@ def test_slow_growth_is_told_from_noise(metric: str, start: float, end: float, n
 
 
 def test_a_few_slow_minutes_are_no_growth() -> None:
-    assert not list(rises({REFERENCE: hour(3, 3), f"{flatness.P99}: redis": [100] * 55 + [5000] * 5}))
+    assert not list(rises({REFERENCE: hour(3, 3), f"{flatness.TAIL_LATENCY}: redis": [100] * 55 + [5000] * 5}))
 
 
 def test_a_slower_machine_explains_times_but_not_memory() -> None:
     timeline = {
         REFERENCE: hour(3, 4.5),
         f"{flatness.CPU}: redis": hour(20, 30),
-        f"{flatness.P50}: redis": hour(20, 60),
+        f"{flatness.MEDIAN_LATENCY}: redis": hour(20, 60),
         f"{flatness.MEMORY}: redis": hour(120, 129),
     }
 
@@ -59,7 +59,7 @@ def test_a_slower_machine_explains_times_but_not_memory() -> None:
 
 
 def test_a_faster_machine_does_not_lower_the_limits() -> None:
-    assert not list(rises({REFERENCE: hour(6, 3), f"{flatness.P50}: redis": hour(20, 20)}))
+    assert not list(rises({REFERENCE: hour(6, 3), f"{flatness.MEDIAN_LATENCY}: redis": hour(20, 20)}))
 
 
 def test_the_section_adds_up_the_processes_of_each_broker() -> None:
