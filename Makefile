@@ -150,12 +150,9 @@ reference: $(VENV)/.installed-dev
 docs: $(VENV)/.installed-dev
 	NO_MKDOCS_2_WARNING=1 $(BIN)/python -m mkdocs build --strict --site-dir build/site
 
-# Compares reliamq with its peers, in an environment that has them, and writes docs/about/performance.md and the README's
-# figures. It takes about two hours, and refuses to start on a busy machine. Running clusters are stopped first: each
-# starts empty, and runs only for its own parts.
-# Selected parts, without changing the page: make bench PARTS="job kafka". The page again, from the saved results:
-# make bench PARTS=--page. Chosen contestants: build/bench/bin/python -m benchmarks.job --help
-# The parts on scale rewrite their own sections of the page: make bench PARTS=scale; see benchmarks/README.md.
+# Compares reliamq with its peers, in an environment that has them, and writes the figures of the manual and the README.
+# It takes about three hours, and needs an idle machine. Running clusters are stopped first: each starts empty, and runs
+# only for its own parts. The README's table alone: make bench PARTS=comparison. benchmarks/README.md lists the parts.
 BENCH := build/bench
 bench: $(VENV)/.installed-dev $(BENCH)/.installed
 	$(BIN)/python -m tests.support.servers stop

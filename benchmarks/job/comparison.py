@@ -53,12 +53,18 @@ class Schedule:
 
     rounds: int = MIN_ROUNDS
     load: Load = field(default_factory=Load)
-    turn_timeout: float = 180.0
+    turn_timeout: float = 300.0
     seconds: float = math.inf
 
 
 QUICK_LOAD = Load(
-    warmup_orders=50, full_seconds=0.5, fixed_rate_seconds=0.5, idle_orders=3, one_key_seconds=0.1, kills=1
+    warmup_orders=50,
+    full_seconds=0.5,
+    fixed_rate_seconds=0.5,
+    idle_orders=3,
+    one_key_seconds=0.1,
+    kills=1,
+    orders_per_kill=50,
 )
 QUICK = Schedule(rounds=1, load=QUICK_LOAD)
 
@@ -66,8 +72,8 @@ QUICK = Schedule(rounds=1, load=QUICK_LOAD)
 MAX_ROUNDS = 20
 POSTGRESQL_LOAD = Load(full_seconds=4, fixed_rate_seconds=2)
 POSTGRESQL_SECONDS = 750
-BROKER_LOAD = Load(full_seconds=6, fixed_rate_seconds=2)
-BROKER_SECONDS = {"kafka": 500, "rabbitmq": 940, "redis": 900}
+BROKER_LOAD = Load(warmup_orders=400, full_seconds=6, fixed_rate_seconds=2)
+BROKER_SECONDS = {"kafka": 600, "rabbitmq": 930, "redis": 830}
 
 
 class Comparison:

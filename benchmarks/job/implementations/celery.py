@@ -51,6 +51,7 @@ class CeleryJob(TaskQueueJob):
         return {
             "task_default_queue_type": "quorum",
             "task_default_exchange_type": "topic",
+            "broker_native_delayed_delivery_queue_type": "classic",  # no order passes through these 28 queues
             "broker_transport_options": {"confirm_publish": True},
         }
 

@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import sys
 from abc import abstractmethod
+from importlib import import_module
 from types import SimpleNamespace
 
 import anyio
 import typer
 
 import reliamq.cli.main
-import reliamq.cli.relay  # imported once, instead of in each turn
 from benchmarks.job.implementations.shared import Job
 from benchmarks.job.workload import RELAY, WORKER
 from reliamq import Reliamq
 from reliamq.cli import worker_process
+
+# These are imported once, instead of in each turn.
+for module in ("reliamq.cli.relay", "reliamq_kafka.backend", "reliamq_rabbitmq.backend", "reliamq_redis.backend"):
+    import_module(module)
 
 served = SimpleNamespace()
 """Has the application of this process, because the commands load it by name."""
