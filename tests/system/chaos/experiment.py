@@ -10,7 +10,7 @@ from tests.system.chaos.faults.definition import Scene
 from tests.system.chaos.history import POLL_SECONDS, read_history
 from tests.system.chaos.infrastructure.commands import SetupError
 from tests.system.chaos.judge import Judge
-from tests.system.chaos.laboratory import STEADY_SECONDS
+from tests.system.chaos.laboratory import LAG_SECONDS, STEADY_SECONDS
 from tests.system.chaos.reconciliation import ReconciliationJudge
 from tests.system.chaos.result import Result
 
@@ -18,8 +18,6 @@ LONGEST_HOLD_SECONDS = 120 if RATE else 50
 STALL_SECONDS = 100
 """Without any progress for this long after healing, the system counts as stalled."""
 CATCH_UP_SECONDS = 180
-LAG_SECONDS = 10
-"""The handlers have caught up when every older message has had its effect."""
 MAX_FAILED_REPAIRS = 5
 REACTION_SECONDS = 8
 """How long the operator waits for the reports of the other groups."""

@@ -3,6 +3,7 @@
 import re
 import time
 
+from tests.support.load import RATE
 from tests.system.chaos.history import POLL_SECONDS, read_history
 from tests.system.chaos.infrastructure.commands import wait_for
 from tests.system.chaos.losses import Losses
@@ -11,6 +12,8 @@ from tests.system.chaos.timeline import Timeline
 
 STEADY_SECONDS = 8
 """How long a state must last before it counts as the reaction to a fault."""
+LAG_SECONDS = 10
+"""The handlers have caught up when every older message has had its effect."""
 
 
 class Laboratory:
@@ -28,6 +31,9 @@ class Laboratory:
 
         ready_at = time.monotonic()
         wait_for(lambda: self._has_caught_up(ready_at), "the first effects", interval=POLL_SECONDS)
+        if RATE:
+            goal = f"the handlers to keep up with {RATE} orders a second, which needs two idle cores"
+            wait_for(lambda: self._has_caught_up(time.monotonic() - LAG_SECONDS), goal, interval=POLL_SECONDS)
 
     def _has_caught_up(self, moment):
         """The producer starts first. Its backlog must not count against the first fault."""

@@ -6,10 +6,11 @@ from collections import Counter
 from dataclasses import dataclass
 from datetime import datetime
 
+from tests.support.load import RATE
 from tests.system.chaos.faults.definition import DATABASE
 from tests.system.chaos.history import POLL_SECONDS, read_history, read_lines
 
-WAIT_SECONDS = 90
+WAIT_SECONDS = 300 if RATE else 90
 """For the next surviving message to be handled, or for a reconciliation to finish."""
 
 STREAMS_BY_GROUP = {

@@ -11,7 +11,8 @@ from tests.support.load import RATE
 from tests.system.chaos.workload.application import app
 
 INTERVAL_SECONDS = 10 if RATE else 3
-TIMEOUT_SECONDS = 45
+TIMEOUT_SECONDS = 150 if RATE else 45
+"""Ends a run that hangs. Under load, a run reads some 20,000 rows, and a backlog of thousands."""
 
 logger = logging.getLogger("reconciler")
 
