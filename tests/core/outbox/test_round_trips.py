@@ -119,10 +119,10 @@ async def wired(server: PostgresqlServer, driver: str, features: str) -> AsyncIt
     [
         ("psycopg", "plain", 4, 1),  # lease, read, settle, and a lease that finds nothing
         ("asyncpg", "plain", 4, 1),
-        ("psycopg", "tenant keep", 5, 1),  # and the check for a replay
-        ("asyncpg", "tenant keep", 5, 1),
-        ("psycopg", "pgbouncer tenant keep", 5, 1),
-        ("asyncpg", "pgbouncer tenant keep", 5, 4),  # BEGIN with the settings, prepare, execute, COMMIT
+        ("psycopg", "tenant keep", 4, 1),  # the read includes the check for a replay
+        ("asyncpg", "tenant keep", 4, 1),
+        ("psycopg", "pgbouncer tenant keep", 4, 1),
+        ("asyncpg", "pgbouncer tenant keep", 4, 4),  # BEGIN with the settings, prepare, execute, COMMIT
     ],
 )
 async def test_round_trips_of_a_single_row_and_of_an_empty_poll(
