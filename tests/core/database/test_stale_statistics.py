@@ -9,10 +9,14 @@ import pytest
 from reliamq import Settings, idempotency, outbox
 from reliamq.backends import open_backend
 from reliamq.database import open_engine
+from reliamq.history.storage.sources import Source
+from reliamq.history.storage.sql_store import SqlStore
 from reliamq.idempotency import TransactionGuard
 from reliamq.logkit import Note, Record
 from reliamq.outbox import SqlOutboxStore
+from reliamq.settings import DEFAULT_TABLES
 from reliamq.spi import ProcessedId
+from reliamq.stores.history_tables import Evidence
 from reliamq.stores.leases import open_lease_store
 from tests.support.databases import database_url
 from tests.support.waiting import wait_until
@@ -39,6 +43,7 @@ MESSAGES = """
 PENDING = MESSAGES.format(table="reliamq_outbox", columns="attempts, available_at", values="0, 0")
 DELAYED = MESSAGES.format(table="reliamq_outbox_later", columns="due_at", values="n")
 IDS = "INSERT INTO {table} SELECT 'orders', 'billing', 'Order', n, {values} FROM generate_series(1, %s::int) AS n"
+MANY_TOPICS = "INSERT INTO reliamq_processed SELECT n % 30, n % 30, n % 30, n, n FROM generate_series(1, 30000) AS n"
 
 
 class Relay:
@@ -143,6 +148,11 @@ def without_driver(url):
     return f"postgresql:{url.partition(':')[2]}"
 
 
+def count_reads(admin):
+    wait_until(lambda: not admin.execute(OTHER_CLIENTS).rowcount)  # a session reports its counters as it ends
+    return admin.execute(READS).fetchone()[0]
+
+
 def cases():
     for workload in (Relay, Retention, Delayed, Inbox, Leases, Broker):
         for statistics in ("emptied", "emptied-with-pages", "always-empty"):
@@ -176,7 +186,32 @@ async def test_a_burst_takes_linear_work(workload_class, statistics, driver, req
                     await workload.fill(count)
                 await workload.drain(count)
 
-        wait_until(lambda: not admin.execute(OTHER_CLIENTS).rowcount)  # a session reports its counters as it ends
-        (reads,) = admin.execute(READS).fetchone()
+        reads = count_reads(admin)
 
     assert LOOKUPS <= reads < READS_PER_ROW * (BEFORE + BURST)
+
+
+@pytest.mark.full("postgresql")
+@pytest.mark.parametrize("is_analyzed", [True, False])
+@pytest.mark.parametrize("driver", ["psycopg", "asyncpg-15"])
+async def test_reconciliation_reads_only_its_ids_from_the_inbox_of_many_topics(driver, is_analyzed, request, tmp_path):
+    """The topic determines the group and the type, so the planner expects only a few rows in each group."""
+    url = database_url(request, driver, tmp_path)
+    ids = [str(30 * number) for number in range(LOOKUPS)]
+
+    with psycopg.connect(without_driver(url), autocommit=True) as admin:
+        async with open_engine(url, pool_size=1) as engine:
+            store = SqlStore(Source(None, None, engine, DEFAULT_TABLES))
+            await idempotency.create_tables_async(engine)
+            admin.execute("ALTER TABLE reliamq_processed SET (autovacuum_enabled = off)")
+            admin.execute("VACUUM ANALYZE reliamq_processed")
+            for _ in range(WARM_UP):
+                assert await store.processed(Evidence.INBOX, "0", "0", "0", ids) == {}
+
+            admin.execute(MANY_TOPICS)
+            if is_analyzed:
+                admin.execute("ANALYZE reliamq_processed")
+            found = await store.processed(Evidence.INBOX, "0", "0", "0", ids)
+
+        assert found == {message_id: float(message_id) for message_id in ids[1:]}
+        assert len(found) <= count_reads(admin) < 2 * LOOKUPS

@@ -6,10 +6,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import fields
 from typing import Any
 
-from sqlalchemy import ARRAY, ColumnElement, Select, String, Table, any_, bindparam, select
+from sqlalchemy import ARRAY, ColumnElement, Select, String, Table, any_, bindparam, func, select, true
 from sqlalchemy.exc import DBAPIError
 
 from reliamq.database import lacks_table, now_seconds, permanent_errors
+from reliamq.database.planner import use_indexes
 from reliamq.database.restores import require_restored
 from reliamq.history.storage.sources import Source
 from reliamq.history.storage.store import StoredEvent
@@ -59,8 +60,11 @@ class SqlStore:
         self, evidence: Evidence, topic: str, group: str, message_type: str, ids: Sequence[str]
     ) -> Mapping[str, float] | None:
         table = self._tables[evidence]
-        query = self._select_processed(table, topic, group, message_type).where(self._among(table, ids))
-        rows = await self._read(query)
+        query = self._select_processed(table, topic, group, message_type)
+        if self._engine.dialect.name == "postgresql" and ids:
+            rows = await self._read(query, each_id=ids)
+        else:
+            rows = await self._read(query.where(self._among(table, ids)))
         return None if table.name in self.missing_tables else dict(rows)
 
     async def has_processed_any(self, topic: str, group: str, message_type: str) -> bool:
@@ -93,26 +97,36 @@ class SqlStore:
             return table.c.message_id == any_(bindparam("ids", ids, ARRAY(String)))
         return table.c.message_id.in_(ids)
 
-    async def _read(self, query: Select[Any]) -> Sequence[Any]:
+    async def _read(self, query: Select[Any], each_id: Sequence[str] = ()) -> Sequence[Any]:
         tables = {table.name for table in _tables_of(query)}
         if tables & self.missing_tables:
             return []
 
         try:
-            return await self._execute(query)
+            return await self._execute(query, each_id)
         except DBAPIError as error:
             if not any(lacks_table(error, table) for table in tables):
                 raise
             self.missing_tables |= tables
             return []
 
-    async def _execute(self, query: Select[Any]) -> Sequence[Any]:
-        """Return the rows of a query, unless its table is being restored."""
+    async def _execute(self, query: Select[Any], each_id: Sequence[str]) -> Sequence[Any]:
+        """Return the rows of a query, unless its table is being restored. With `each_id`, look up only these ids."""
         with permanent_errors(self._engine.url):
             async with self._engine.connect() as connection:
-                rows = (await connection.execute(query)).all()
+                if each_id:
+                    await use_indexes(connection)
+                rows = (await connection.execute(_for_each(query, each_id) if each_id else query)).all()
                 await connection.run_sync(require_restored, *_tables_of(query))
         return rows
+
+
+def _for_each(query: Select[Any], ids: Sequence[str]) -> Select[Any]:
+    """Return a PostgreSQL query that makes one lookup in the primary key for each id."""
+    # With many topics, the planner underestimates a group's rows. For `= ANY`, PostgreSQL 15 then reads all of them
+    wanted = func.unnest(bindparam("ids", ids, ARRAY(String))).table_valued("id", name="wanted").render_derived()
+    found = query.where(query.selected_columns.message_id == wanted.c.id).limit(1).lateral("found")
+    return select(found).select_from(wanted.join(found, true()))
 
 
 def _tables_of(query: Select[Any]) -> Sequence[Table]:
