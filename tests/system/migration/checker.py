@@ -10,9 +10,9 @@ from typing import NamedTuple
 import psycopg
 from psycopg.rows import class_row
 
-GROUPS = {"orders": ("invoices",), "activity": ("feed", "audit")}
+GROUPS = {"orders": ("invoices",), "prepaid": ("invoices",), "activity": ("feed", "audit")}
 """The groups that record each message of a topic. The saga's groups are judged by its outcomes."""
-ORDERED_KINDS = ("plain", "blocking retry", "prepaid")
+ORDERED_KINDS = ("plain", "blocking retry")
 """Non-blocking retries, replayed dead letters and delayed messages may be overtaken."""
 
 
@@ -85,7 +85,7 @@ class Books:
 
         paid = {message.cause for message in self.sent if message.topic == "payments"}
         for order in self.sent:
-            if order.topic != "orders" or order.delay or order.kind == "prepaid":
+            if order.topic != "orders" or order.delay:
                 continue
 
             found = results.pop(order.token, [])

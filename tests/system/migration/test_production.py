@@ -33,7 +33,7 @@ def test_a_move_with_a_backlog(
     ended_at = time.time()
 
     books = deployment.finish()
-    order_times = [message.at for message in books.sent if message.topic == "orders" and not message.delay]
+    order_times = [each.at for each in books.sent if each.topic in ("orders", "prepaid") and not each.delay]
     rate = slowest_rate(order_times, started_at, ended_at)
     deployment.note(f"{len(order_times)} orders, at least {rate} a second")
 

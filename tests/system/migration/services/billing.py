@@ -6,6 +6,7 @@ from sqlalchemy import select
 from sqlalchemy.ext.asyncio import AsyncSession
 
 from reliamq import DeadLetter, Delivery, Reliamq, RetryAfter, Settings
+from tests.support.load import RATE
 from tests.system.migration.services import ledger
 from tests.system.migration.services.messages import (
     Activity,
@@ -22,10 +23,11 @@ LONG_RETRY = timedelta(seconds=35)
 ON_PURPOSE = "fails on purpose"
 
 app = Reliamq(Settings(source="billing"))
-orders = app.topic("orders", OrderPlaced, PrepaidOrder, Reminder, key=account_of)
+orders = app.topic("orders", OrderPlaced, Reminder, key=account_of)
 activity = app.topic("activity", Activity, key=account_of)
 payments = app.topic("payments", Paid, key=account_of)
 outcomes = app.topic("outcomes", Outcome, key=account_of)
+prepaid = app.topic("prepaid", PrepaidOrder, key=account_of) if RATE else None
 
 
 async def fail_if_asked(event: Event, session: AsyncSession, delivery: Delivery) -> None:
@@ -47,9 +49,11 @@ async def invoice(order: OrderPlaced, session: AsyncSession, delivery: Delivery)
         await ledger.send(session, payments, payment, cause=order.token)
 
 
-@app.handler(orders, group="invoices", effects="transaction")
-async def invoice_prepaid(order: PrepaidOrder, session: AsyncSession, delivery: Delivery) -> None:
-    await ledger.apply(session, delivery, order.token)
+if RATE:
+
+    @app.handler(prepaid, group="invoices", effects="transaction")
+    async def invoice_prepaid(order: PrepaidOrder, session: AsyncSession, delivery: Delivery) -> None:
+        await ledger.apply(session, delivery, order.token)
 
 
 @app.handler(orders, group="invoices", effects="transaction")

@@ -4,7 +4,6 @@ import uuid
 from datetime import timedelta
 
 import sqlalchemy as sa
-from sqlalchemy.dialects.postgresql import insert
 from sqlalchemy.ext.asyncio import AsyncSession
 
 from reliamq import Delivery, Topic, outbox
@@ -45,6 +44,18 @@ effects = sa.Table(
 fixes = sa.Table("fixes", tables, sa.Column("name", sa.Text))
 """The messages of the kind `dead letter` fail while this is empty."""
 
+RECORD_MESSAGE = sa.text("""
+    WITH counter AS (
+        INSERT INTO counters VALUES (:account, 1)
+        ON CONFLICT (account) DO UPDATE SET number = counters.number + 1 RETURNING account, number
+    )
+    INSERT INTO sent (token, topic, account, number, kind, cause, is_certain, delay)
+    SELECT :token, :topic, account, number, :kind, :cause, true, :delay FROM counter
+""")
+RECORD_EFFECT = sa.text(
+    'INSERT INTO effects ("group", token, result, position) VALUES (:group, :token, :result, :position)'
+)
+
 
 def new_token() -> str:
     return uuid.uuid4().hex
@@ -54,17 +65,12 @@ async def send(
     session: AsyncSession, topic: Topic, event: Event, *, cause: str | None = None, delay: float = 0
 ) -> None:
     """Add a message to the outbox, and record it."""
-    count = insert(counters).values(account=event.account, number=1)
-    count = count.on_conflict_do_update(index_elements=["account"], set_={"number": counters.c.number + 1})
-    number = await session.scalar(count.returning(counters.c.number))
-
     row = event.model_dump(include={"token", "account", "kind"})
-    await session.execute(sent.insert().values(**row, topic=topic.name, number=number, cause=cause, delay=delay))
+    await session.execute(RECORD_MESSAGE, row | {"topic": topic.name, "cause": cause, "delay": delay})
     outbox.add(session, topic, event, delay=timedelta(seconds=delay) or None)
 
 
 async def apply(session: AsyncSession, delivery: Delivery, token: str, result: str | None = None) -> None:
     """Record the effect of a message."""
-    await session.execute(
-        effects.insert().values(group=delivery.group, token=token, result=result, position=delivery.position)
-    )
+    row = {"group": delivery.group, "token": token, "result": result, "position": delivery.position}
+    await session.execute(RECORD_EFFECT, row)

@@ -4,7 +4,7 @@ from typing import Literal
 
 from pydantic import BaseModel
 
-Kind = Literal["plain", "blocking retry", "long retry", "dead letter", "delayed", "delayed on the broker", "prepaid"]
+Kind = Literal["plain", "blocking retry", "long retry", "dead letter", "delayed", "delayed on the broker"]
 
 
 class Event(BaseModel):

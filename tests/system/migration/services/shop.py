@@ -6,6 +6,7 @@ from pydantic import BaseModel
 from sqlalchemy.ext.asyncio import AsyncSession
 
 from reliamq import Delivery, Reliamq, Saga, SagaContext, Settings
+from tests.support.load import RATE
 from tests.system.migration.services import ledger
 from tests.system.migration.services.messages import (
     Activity,
@@ -29,10 +30,11 @@ class PaymentOverdue(BaseModel):
 
 
 app = Reliamq(Settings(source="shop"))
-orders = app.topic("orders", OrderPlaced, PrepaidOrder, Reminder, key=account_of)
+orders = app.topic("orders", OrderPlaced, Reminder, key=account_of)
 activity = app.topic("activity", Activity, key=account_of)
 payments = app.topic("payments", Paid, key=account_of)
 outcomes = app.topic("outcomes", Outcome, key=account_of)
+prepaid = app.topic("prepaid", PrepaidOrder, key=account_of) if RATE else None
 
 checkout = Saga("checkout", Checkout)
 

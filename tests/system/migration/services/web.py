@@ -1,6 +1,7 @@
 """The shop's web process. It places orders until SIGTERM, and exits with an error if a transaction fails."""
 
 import asyncio
+import fcntl
 import logging
 import random
 import signal
@@ -13,10 +14,10 @@ from reliamq.telemetry.logs import JsonFormatter
 from tests.support.load import RATE, keep_rate
 from tests.system.migration.services import ledger
 from tests.system.migration.services.messages import Activity, OrderPlaced, PrepaidOrder, Reminder
-from tests.system.migration.services.shop import activity, app, orders
+from tests.system.migration.services.shop import activity, app, orders, prepaid
 
-ORDERS_PER_SECOND = 2.5
-"""Each order leads to five messages."""
+ORDERS_PER_SECOND = 0.5 if RATE else 2.5
+"""Each of these orders leads to five messages. Beside the additional load, two cores have no room for more."""
 ORDER_KINDS = {"plain": 80, "blocking retry": 10, "long retry": 5, "dead letter": 5}
 ACTIVITY_KINDS = {"plain": 90, "blocking retry": 10}
 DELAY_SECONDS = 30.0
@@ -33,11 +34,9 @@ def choose_kind(weights: dict[str, int]) -> str:
     return random.choices(list(weights), list(weights.values()))[0]
 
 
-async def place_order() -> None:
+async def place_order(kind: str) -> None:
     account = choose_account()
-    order = OrderPlaced(
-        token=ledger.new_token(), account=account, kind=choose_kind(ORDER_KINDS), will_be_paid=random.random() < 0.9
-    )
+    order = OrderPlaced(token=ledger.new_token(), account=account, kind=kind, will_be_paid=random.random() < 0.9)
     visit = Activity(token=ledger.new_token(), account=account, kind=choose_kind(ACTIVITY_KINDS))
 
     async with app.transaction() as session:
@@ -50,7 +49,14 @@ async def place_order() -> None:
 
 async def place_prepaid_order(account: str) -> None:
     async with app.transaction() as session:
-        await ledger.send(session, orders, PrepaidOrder(token=ledger.new_token(), account=account, kind="prepaid"))
+        await ledger.send(session, prepaid, PrepaidOrder(token=ledger.new_token(), account=account))
+
+
+async def place_prepaid_orders(lock_file: Path, stop: asyncio.Event) -> None:
+    """Take over the additional load when the former process stops. A deployment does not double the traffic."""
+    with lock_file.open("w") as lock:
+        await asyncio.to_thread(fcntl.flock, lock, fcntl.LOCK_EX)
+        await keep_rate(place_prepaid_order, stop.is_set)
 
 
 async def publish_reminder() -> None:
@@ -77,10 +83,12 @@ async def main(ready_file: Path) -> None:
     async with app, asyncio.TaskGroup() as requests:
         ready_file.touch()
         if RATE:
-            requests.create_task(keep_rate(place_prepaid_order, stop.is_set))
+            requests.create_task(place_prepaid_orders(ready_file.with_name("load.lock"), stop))
+            for kind in ORDER_KINDS:  # the few random orders may leave one out
+                requests.create_task(place_order(kind))
 
         while not stop.is_set():
-            requests.create_task(place_order())
+            requests.create_task(place_order(choose_kind(ORDER_KINDS)))
             if random.random() < 0.1:
                 requests.create_task(publish_reminder())
             await asyncio.sleep(random.expovariate(ORDERS_PER_SECOND))
