@@ -9,6 +9,7 @@ from tests.system.chaos.infrastructure.commands import wait_for
 from tests.system.chaos.losses import Losses
 from tests.system.chaos.monitor import Monitor
 from tests.system.chaos.timeline import Timeline
+from tests.system.chaos.workload.streams import LOAD_SWITCH
 
 STEADY_SECONDS = 8
 """How long a state must last before it counts as the reaction to a fault."""
@@ -28,10 +29,12 @@ class Laboratory:
     def start(self):
         self.deployment.start()
         wait_for(self.is_ready, "the workers and relays to be ready")
+        (self.deployment.records / LOAD_SWITCH).touch()
 
         ready_at = time.monotonic()
         wait_for(lambda: self._has_caught_up(ready_at), "the first effects", interval=POLL_SECONDS)
         if RATE:
+            time.sleep(LAG_SECONDS)
             goal = f"the handlers to keep up with {RATE} orders a second, which needs two idle cores"
             wait_for(lambda: self._has_caught_up(time.monotonic() - LAG_SECONDS), goal, interval=POLL_SECONDS)
 

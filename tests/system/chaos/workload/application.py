@@ -97,8 +97,8 @@ async def remind(reminder: Reminder, session: AsyncSession) -> None:
 if RATE:
 
     @app.handler(prepaid, group="fulfillment", effects="transaction")
-    async def fulfill(order: Event, session: AsyncSession) -> None:
-        await session.execute(INSERT_EFFECT, effect("prepaid", order.number, order.key))
+    async def fulfill(order: Event, connection: asyncpg.Connection) -> None:
+        await connection.execute(INSERT_EFFECT_ASYNCPG, *effect("prepaid", order.number, order.key).values())
 
 
 @app.every(f"*/{SCHEDULE_SECONDS} * * * * *", missed="all")

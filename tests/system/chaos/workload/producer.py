@@ -5,16 +5,17 @@ It adds no timeout of its own, so a call that hangs inside reliamq shows as a st
 
 import itertools
 import logging
+import os
 
 import anyio
 
 from reliamq import BrokerUnavailable, Rejected, Unconfirmed
 from tests.support.load import RATE, keep_rate
 from tests.system.chaos.workload.application import Event, Reminder, app, clicks, reminders
-from tests.system.chaos.workload.streams import KEYS, append_record, next_number
+from tests.system.chaos.workload.streams import KEYS, LOAD_SWITCH, append_record, next_number
 from tests.system.chaos.workload.transactions import DATABASE_ERRORS, DELAY, TRANSACTIONS, Cancelled, commit_prepaid
 
-INTERVAL_SECONDS = 0.6
+INTERVAL_SECONDS = 2 if RATE else 0.6
 ROLL_BACK_EVERY = 19
 
 logger = logging.getLogger("producer")
@@ -45,6 +46,12 @@ async def place_prepaid_order(key):
     order = Event(number=next_number(), key=key)
     await commit_prepaid(order)
     append_record("produced", "order", order.number, key)
+
+
+async def place_prepaid_orders():
+    while not await anyio.Path(os.environ["CHAOS_RECORDS"], LOAD_SWITCH).exists():  # noqa: ASYNC110
+        await anyio.sleep(0.2)
+    await keep_rate(place_prepaid_order)
 
 
 async def publish_until_confirmed(stream, topic, event, delay=None):
@@ -81,7 +88,7 @@ async def main():
         tasks.start_soon(publish_clicks)
         tasks.start_soon(publish_reminders)
         if RATE:
-            tasks.start_soon(keep_rate, place_prepaid_order)
+            tasks.start_soon(place_prepaid_orders)
 
 
 if __name__ == "__main__":

@@ -7,8 +7,10 @@ from dataclasses import dataclass
 
 from tests.support.load import CUSTOMERS, RATE
 
-KEYS = tuple(f"account-{number}" for number in range(6))
+KEYS = tuple(f"account-{number}" for number in range(2 if RATE else 6))
 SCHEDULE_SECONDS = 3
+LOAD_SWITCH = "start-load"
+"""The additional load begins when this file appears among the records."""
 
 TABLES = """
     CREATE TABLE orders (number bigint PRIMARY KEY, key text NOT NULL);

@@ -36,9 +36,9 @@ def reminder_of(order):
 
 async def commit_prepaid(order):
     """Commit an order of the additional load, which has one message and one effect."""
-    async with app.transaction() as session:
-        await session.execute(text(INSERT_ORDER.format(":number", ":key")), order.model_dump())
-        outbox.add(session, prepaid, order)
+    async with app.transaction(asyncpg.Connection) as connection:
+        await connection.execute(INSERT_ORDER.format("$1", "$2"), order.number, order.key)
+        await outbox.insert_async(connection, prepaid, order)
 
 
 async def with_session(order, roll_back):
