@@ -49,7 +49,7 @@ async def place_prepaid_order(key):
 
 
 async def place_prepaid_orders():
-    while not await anyio.Path(os.environ["CHAOS_RECORDS"], LOAD_SWITCH).exists():  # noqa: ASYNC110
+    while not await anyio.Path(os.environ["CHAOS_RECORDS"], LOAD_SWITCH).exists():
         await anyio.sleep(0.2)
     await keep_rate(place_prepaid_order)
 
