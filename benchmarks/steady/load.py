@@ -37,7 +37,7 @@ class Load:
     windows: int
 
 
-REAL = Load(topics=30, rate=10, warm_up_windows=5, windows=60)
+REAL = Load(topics=30, rate=5, warm_up_windows=5, windows=60)
 QUICK = Load(topics=3, rate=5, warm_up_windows=1, windows=1)
 
 
