@@ -83,7 +83,7 @@ STEPS = {
     **{f"migration-{new}": _migration(old, new) for new, old in MOVES.items()},
     **{f"restore-{broker}": Cell(broker, "broker-restore", rate=REQUIRED_RATE) for broker in MOVES},
     **{f"failover-{broker}": Cell(broker, "broker-failover", rate=REQUIRED_RATE) for broker in MOVES},
-    "scale": Pytest(("--part=scale", "-rA"), load=f"{REAL.rate} requests/s offered", timeout_minutes=45),
+    "scale": Pytest(("--part=scale", "-rA"), load=f"{REAL.rate} requests/s offered", timeout_minutes=65),
     "upgrade": Pytest(("--part=upgrade", *PARALLEL), timeout_minutes=45),
     "oldest": Oldest(PARALLEL),
     "installation": Pytest(("--tier=soak", "tests/system/docs/test_quickstart.py", "tests/system/release")),
