@@ -26,8 +26,8 @@ def missing_prerequisites(names):
         yield f"Python imports {reliamq.__file__} instead of this checkout. Unset PYTHONPATH, or run `make clean`."
     if shutil.disk_usage(ROOT).free < DISK_GIB * GIB:
         yield f"The environments and logs need {DISK_GIB} GiB of disk space. Free that much in {ROOT}."
-    if "scale" in names and psutil.virtual_memory().available < MEMORY_GIB * GIB:
-        yield f"The step 'scale' needs {MEMORY_GIB} GiB of free memory. Stop other processes, or use a larger machine."
+    if any(name.startswith("scale-") for name in names) and psutil.virtual_memory().available < MEMORY_GIB * GIB:
+        yield f"The scale steps need {MEMORY_GIB} GiB of free memory. Stop other processes, or use a larger machine."
     if "upgrade" in names:
         yield from _check_history()
     if brokers := {STEPS[name].broker for name in names if isinstance(STEPS[name], Cell)}:

@@ -79,11 +79,16 @@ def _migration(old, new):
     return Pytest(("--tier=soak", "--basetemp={folder}/logs", test), rate=REQUIRED_RATE)
 
 
+def _scale(broker):
+    test = f"tests/system/scale/test_system.py::test_steady_traffic_a_backlog_and_a_rolling_restart[{broker}]"
+    return Pytest(("--part=scale", "-rA", test), load=f"{REAL.rate} requests/s offered", timeout_minutes=45)
+
+
 STEPS = {
     **{f"migration-{new}": _migration(old, new) for new, old in MOVES.items()},
     **{f"restore-{broker}": Cell(broker, "broker-restore", rate=REQUIRED_RATE) for broker in MOVES},
     **{f"failover-{broker}": Cell(broker, "broker-failover", rate=REQUIRED_RATE) for broker in MOVES},
-    "scale": Pytest(("--part=scale", "-rA"), load=f"{REAL.rate} requests/s offered", timeout_minutes=65),
+    **{f"scale-{broker}": _scale(broker) for broker in MOVES},
     "upgrade": Pytest(("--part=upgrade", *PARALLEL), timeout_minutes=45),
     "oldest": Oldest(PARALLEL),
     "installation": Pytest(("--tier=soak", "tests/system/docs/test_quickstart.py", "tests/system/release")),

@@ -100,14 +100,14 @@ def test_the_figures_of_pytest_are_recorded(clone, tmp_path):
 
 
 def test_the_check_passes_only_with_every_step_on_one_commit_within_the_limit():
-    others = {name: StepResult(name, "a", failure=None) for name in STEPS if name != "scale"}
+    others = {name: StepResult(name, "a", failure=None) for name in STEPS if name != "oldest"}
 
-    assert verdict(others | {"scale": StepResult("scale", "a", failure=None)}) == "passed"
-    assert verdict(others | {"scale": StepResult("scale", "b", failure=None)}) == "incomplete"
-    assert verdict(others | {"scale": StepResult("scale", "a", failure=None, seconds=7201)}) == "failed"
-    assert verdict(others | {"scale": StepResult("scale", "a")}) == "failed"
+    assert verdict(others | {"oldest": StepResult("oldest", "a", failure=None)}) == "passed"
+    assert verdict(others | {"oldest": StepResult("oldest", "b", failure=None)}) == "incomplete"
+    assert verdict(others | {"oldest": StepResult("oldest", "a", failure=None, seconds=7201)}) == "failed"
+    assert verdict(others | {"oldest": StepResult("oldest", "a")}) == "failed"
     assert verdict(others) == verdict({}) == "incomplete"
-    assert "| `scale` | not run |" in report(others)
+    assert "| `oldest` | not run |" in report(others)
 
 
 def test_a_burst_does_not_make_up_for_a_stall():
