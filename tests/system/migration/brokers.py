@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from urllib.parse import urlencode
@@ -12,6 +12,7 @@ from tests.support.servers.cluster import free_ports
 from tests.support.servers.kafka import KafkaNode
 from tests.support.servers.nats import SingleNats
 from tests.support.servers.postgresql import PORTS, run_postgresql
+from tests.support.servers.process import ServerProcess
 from tests.support.servers.rabbitmq import RabbitmqNode
 from tests.support.servers.redis import RedisPair
 
@@ -28,6 +29,7 @@ class Broker:
         durability: The highest value of the setting `durability` that it provides.
         kill: Ends its servers with SIGKILL.
         restart: Starts them again, and waits until they are ready.
+        servers: The processes of a broker other than PostgreSQL.
     """
 
     name: str
@@ -35,6 +37,7 @@ class Broker:
     durability: str
     kill: Callable[[], None]
     restart: Callable[[], None]
+    servers: Sequence[ServerProcess] = ()
 
 
 @contextmanager
@@ -57,7 +60,8 @@ def run_broker(name: str, **options: object) -> Iterator[Broker]:
         try:
             node.start()
             node.wait_until_healthy()
-            yield Broker(name, _with_query(node.url, node.options | options), node.durability, kill, node.start)
+            url = _with_query(node.url, node.options | options)
+            yield Broker(name, url, node.durability, kill, node.start, node.servers)
         finally:
             kill()
             node.stop()
