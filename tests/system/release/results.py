@@ -9,7 +9,7 @@ from tests.system.release.steps import STEPS
 OUTPUT = ROOT / "build" / "release-check"
 LIMIT_MINUTES = 120
 COUNTS = {"orders": "orders", "lost": "lost", "duplicated": "duplicated", "out_of_order": "reordered"}
-TEST_COUNTS = {"passed": "tests passed", "failed": "failed", "skipped": "skipped"}
+TEST_COUNTS = {"passed": "passed", "failed": "failed", "skipped": "skipped"}
 
 
 @dataclass
