@@ -42,7 +42,7 @@ __all__ = [
     "run_module",
 ]
 
-RELEASES = ("fd2880c", "7c8bdf0", "ff1d62d0", "fad23493")
+RELEASES = ("fd2880c", "7c8bdf0", "ff1d62d0", "fad23493", "37b8145d")
 """The released commits, oldest first. Today's version must keep their interfaces and read their data."""
 FIRST_RELEASE = RELEASES[0]
 LATEST_RELEASE = RELEASES[-1]
