@@ -9,7 +9,7 @@ from tests.system.release.steps import STEPS
 OUTPUT = ROOT / "build" / "release-check"
 LIMIT_MINUTES = 120
 COUNTS = {"orders": "orders", "lost": "lost", "duplicated": "duplicated", "out_of_order": "reordered"}
-TEST_COUNTS = {"passed": "passed", "failed": "failed", "skipped": "skipped"}
+TEST_COUNTS = ("passed", "failed", "skipped")
 
 
 @dataclass
@@ -87,7 +87,7 @@ def _describe(result):
     if "orders" in figures:
         counts = [f"{figures[name]:,.0f} {label}" for name, label in COUNTS.items()]
     else:
-        counts = [f"{figures[name]:,} {label}" for name, label in TEST_COUNTS.items() if figures.get(name)]
+        counts = [f"{figures[name]:,} {name}" for name in TEST_COUNTS if figures.get(name)]
     if figures.get("reported_lost"):
         counts.append(f"{figures['reported_lost']} direct publishes lost")
     return [outcome, result.load, ", ".join(counts), f"{result.seconds / 60:.1f}"]
