@@ -66,6 +66,7 @@ def reconcile(
     not repaired. Exit code 2: a broker or a database could not be read. Exit code 3: a repair has left unknown
     messages after a loss, or --strict has failed.
     """
+    from reliamq.deployment.state.checks.other_tables import describe_stranded_rows
     from reliamq.history.reconciliation.diverged import LIST_CHANGED
     from reliamq.history.reconciliation.reconciler import open_reconciler
 
@@ -106,7 +107,11 @@ def reconcile(
             elif repair:
                 typer.echo(f"{result.repaired} republished")
 
-            is_verified = not result.unknown and not result.unchecked
+            stranded = await describe_stranded_rows(Internals(app).context)
+            for line in stranded:
+                print_notice(f"not checked: {line}")
+
+            is_verified = not result.unknown and not result.unchecked and not stranded
             return _exit_code(result, is_unverified=is_unfinished or (strict and not is_verified))
 
     if mark_reviewed is not None:

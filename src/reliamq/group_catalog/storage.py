@@ -12,8 +12,11 @@ from copy import deepcopy
 from dataclasses import dataclass
 from typing import TypeVar
 
+from sqlalchemy.ext.asyncio import AsyncEngine
+
 from reliamq.database.sqlite import missing_file
 from reliamq.runtime.tasks import gather_results
+from reliamq.settings import TableSettings
 from reliamq.stores import Databases
 from reliamq.stores.group_table.rows import REFRESH_SECONDS, RecordedGroups
 from reliamq.stores.group_table.store import GroupTable
@@ -27,7 +30,7 @@ from reliamq.stores.progress_table.deployment_state import (
 )
 from reliamq.topics.groups import SAGA_PREFIX, GroupKey
 
-__all__ = ["DeploymentStore"]
+__all__ = ["DeploymentStore", "read_revision"]
 
 T = TypeVar("T")
 
@@ -62,7 +65,7 @@ class DeploymentStore:
             engine = await self._databases.engine(tenant)
             return RecordedGroups() if missing_file(engine) else await GroupTable(engine, self._tables).read()
 
-        return next(iter(await self._read_each(read)), RecordedGroups())
+        return next(iter(await self.read_each(read)), RecordedGroups())
 
     async def update(self, change: Callable[[DeploymentState], object]) -> DeploymentState:
         """Apply a change atomically, and return the result. `change` may be called repeatedly, on fresh objects."""
@@ -95,9 +98,10 @@ class DeploymentStore:
 
     async def _read_copies(self) -> list[_Copy]:
         """Return the usable copies, with the current one first."""
-        return sorted(await self._read_each(self._read_copy), key=lambda copy: -copy.revision.number)
+        return sorted(await self.read_each(self._read_copy), key=lambda copy: -copy.revision.number)
 
-    async def _read_each(self, read: Callable[[str | None], Awaitable[T]]) -> Sequence[T]:
+    async def read_each(self, read: Callable[[str | None], Awaitable[T]]) -> Sequence[T]:
+        """Call `read` for each tenant that keeps a copy. An error is raised only if none has succeeded."""
         tenants = sorted(await self._databases.tenant_names(), key=str)[:COPIES]
         await self._databases.start_refreshing()  # otherwise each engine would list the tenants again
 
@@ -123,10 +127,13 @@ class DeploymentStore:
         if missing_file(engine):  # a connection would create it
             return _Copy(rows, Revision(0, DeploymentState()))
 
-        revision = await rows.read()
-        if not revision.number:
-            revision = Revision(0, _derive_state(await GroupTable(engine, self._tables).read()))
-        return _Copy(rows, revision)
+        return _Copy(rows, await read_revision(engine, self._tables))
+
+
+async def read_revision(engine: AsyncEngine, tables: TableSettings) -> Revision:
+    """Return the deployment state in one set of tables. Raises NotPermitted and the database's errors."""
+    revision = await DeploymentRows(engine, tables).read()
+    return revision if revision.number else Revision(0, _derive_state(await GroupTable(engine, tables).read()))
 
 
 def _derive_state(groups: RecordedGroups) -> DeploymentState:

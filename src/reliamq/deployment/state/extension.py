@@ -152,6 +152,7 @@ class DeploymentStateExtension(Extension):
         layout = Layout(self._app)
         if layout.to_record().sagas:
             await self._refuse_renamed_sagas(layout, monitor.recorder.state, worker.databases)
+        await monitor.check_tables(is_worker=True)
         monitor.recorder.add_worker(worker.groups)
         monitor.wake()
 

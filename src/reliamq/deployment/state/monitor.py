@@ -59,6 +59,7 @@ class StateMonitor:
         self._started_at = time.monotonic()
         self._due_at = self._started_at + FIRST_ROUND_SECONDS
         self._reported_at = -inf
+        self._tables_reported_at = -inf
         self._logged: set[str] = set()
 
     async def add_broker(self, broker: ConfiguredBroker) -> None:
@@ -75,7 +76,15 @@ class StateMonitor:
         self._wakeup.set()
 
     async def start(self) -> None:
-        """Record the deployment once the tables exist, and log what earlier ones have left."""
+        """Record the deployment once the tables exist, and log what earlier ones have left.
+
+        Raises:
+            ConfigurationError: The tables are new, and the application's former ones still have rows.
+        """
+        if not self._brokers:  # otherwise their declaration has loaded it
+            await self.recorder.load()
+        await self.check_tables(is_worker=False)
+
         self.has_started = True
         await self.recorder.store()
         try:
@@ -83,6 +92,13 @@ class StateMonitor:
                 await self._report()
         except Exception as error:  # the job tries again, and reports a failure
             logger.debug("cannot check yet what earlier deployments have left: %s", summarize_error(error))
+
+    async def check_tables(self, *, is_worker: bool) -> None:
+        """See `refuse_new_tables`. Call this before the application or the worker is recorded."""
+        from reliamq.deployment.state.checks.other_tables import refuse_new_tables
+
+        if self.recorder.database_error is None:
+            await refuse_new_tables(self._layout, self.recorder.state, is_worker=is_worker)
 
     def running(self) -> AbstractAsyncContextManager[None]:
         """Update the state during the block, and after a clean exit, because the next start may use another broker."""
@@ -110,6 +126,8 @@ class StateMonitor:
         if self._unchecked or (is_round and is_report_due):
             try:
                 await self._report()
+                if is_round and now > self._tables_reported_at + ROLLOUT_SECONDS:
+                    await self._report_other_tables()
             except Exception as error:  # not raised, so that an unavailable broker is still retried soon
                 run.record_error(error)
 
@@ -168,6 +186,13 @@ class StateMonitor:
         self._log(logging.WARNING, former.findings)
         if former.moved:
             await self.recorder.store(partial(changes.record_moved, groups=former.moved))
+
+    async def _report_other_tables(self) -> None:
+        from reliamq.deployment.state.checks.other_tables import find_stranded_rows
+
+        self._tables_reported_at = time.monotonic()
+        async with self._layout.app.maintenance.databases() as databases:
+            self._log(logging.ERROR, await find_stranded_rows(self._layout, self.recorder.state, databases))
 
     def _log(self, level: int, findings: Iterable[Finding]) -> None:
         for finding in findings:

@@ -17,13 +17,13 @@ from reliamq.stores import Databases
 from reliamq.stores.history_tables import is_unusable
 from reliamq.topics.groups import SAGA_PREFIX
 
-__all__ = ["count_rows", "read_last_steps"]
+__all__ = ["count_rows", "read_last_steps", "saga_instances"]
 
 Counts = Mapping[str, Counter[str]]
 
 
 @cache
-def _instances(settings: TableSettings) -> Table:
+def saga_instances(settings: TableSettings) -> Table:
     """Return some columns of the saga table, which an application that has removed its last saga does not load."""
     return Table(
         f"{settings.prefix}saga",
@@ -47,7 +47,7 @@ async def count_rows(databases: Databases, topics: Collection[str], sagas: Colle
                 by_topic[topic][noun] += count
 
     if sagas:
-        instance = _instances(databases.settings.tables).c
+        instance = saga_instances(databases.settings.tables).c
         query = select(instance.name, func.count()).where(instance.name.in_(_stored_names(sagas)))
         for name, count in await _query_all(
             databases, query.where(instance.is_completed == false()).group_by(instance.name)
@@ -59,7 +59,7 @@ async def count_rows(databases: Databases, topics: Collection[str], sagas: Colle
 
 async def read_last_steps(databases: Databases, sagas: Collection[str]) -> Mapping[str, float]:
     """Return the Unix time of the latest step of each saga that has instances, by the name of its group."""
-    instance = _instances(databases.settings.tables).c
+    instance = saga_instances(databases.settings.tables).c
     query = select(instance.name, func.max(instance.updated_at)).where(instance.name.in_(_stored_names(sagas)))
     rows = await _query_all(databases, query.group_by(instance.name))
     return {SAGA_PREFIX + name: updated_at for name, updated_at in sorted(rows, key=lambda row: row[1])}

@@ -55,12 +55,18 @@ async def run_checks(
     async def check_names() -> Sequence[Finding]:
         return (await find_former_names(layout, state, databases, time.time())).findings
 
+    async def check_tables() -> Sequence[Finding]:
+        from reliamq.deployment.state.checks.other_tables import find_stranded_rows
+
+        return await find_stranded_rows(layout, state, databases)
+
     async def check_starts() -> Sequence[Finding]:
         return [describe_ignored_start(group) for group in await find_ignored_starts(layout)]
 
     checks: dict[str, Check] = {}
     if databases.has_outbox:
         checks = {"earlier deployments": read_state, "former brokers": check_brokers, "former names": check_names}
+        checks["other tables"] = check_tables
         checks["removed handlers"] = lambda: find_removed_handlers(layout, databases)
     if databases.settings.database is not None:
         checks["shared groups"] = lambda: find_shared_groups(layout, databases)
