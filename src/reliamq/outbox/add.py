@@ -9,6 +9,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
+from functools import cache
 from typing import Any, ClassVar, TypeAlias, TypeVar, overload
 
 from sqlalchemy import (
@@ -35,6 +36,8 @@ from reliamq.outbox.due import Due, cancellation, checked_id, due_of, explain_mi
 from reliamq.outbox.duplicates import SESSION_TABLE, IgnorableId, duplicate_error, ignore_duplicates_on, is_duplicate
 from reliamq.outbox.key_locks import check_locked, key_locks, lock_number, locked_position
 from reliamq.outbox.messages import create_message, may_be_pending
+from reliamq.outbox.placement import Producer, is_settled, place
+from reliamq.outbox.redirection import RedirectedId, redirect_on
 from reliamq.outbox.table import NEW_ROW, OutboxMessage, columns_of
 from reliamq.outbox.target import Target, target_of
 from reliamq.outbox.uncommitted import note_message
@@ -69,24 +72,30 @@ class _Position(TypeDecorator[int]):
         return locked_position(self.target, bindparam)
 
 
-class _NewMessage:
+class _NewRow:
+    """A row that a session has not inserted yet. `target` is that of its class, unless the row was redirected."""
+
+    target: Target
+    origin: Topic[Any]
+    message_id: str | IgnorableId | RedirectedId
+    due: Due | None = None
+
+
+class _NewMessage(_NewRow):
     """A pending outbox row in a session. Each outbox has its own mapped subclass."""
 
-    target: ClassVar[Target]
     insertion: ClassVar[Insert]
     column_names: ClassVar[frozenset[str]]
-    message_id: str | IgnorableId
     topic: str
     key: bytes | None
     position: int
     locked = False  # True once the keys of all messages in the flush are locked, or the INSERT will lock the key
 
 
-class _NewDelayedMessage:
+class _NewDelayedMessage(_NewRow):
     """A pending row for a delayed message. Its key is locked only when a relay moves it to the outbox."""
 
-    target: ClassVar[Target]
-    message_id: str | IgnorableId
+    is_placed = False
 
 
 _CLASSES: dict[Target, type] = {}
@@ -104,11 +113,16 @@ def _map_class(classes: dict[Target, type], new_class: Callable[[Target], type],
         return classes[target]
 
 
-def _new_class(target: Target) -> type:
+@cache
+def _message_table(target: Target) -> Table:
     table = target.tables.message.to_metadata(MetaData())
     table.info = {SESSION_TABLE: True}
     table.c.position.type = _Position(target)
+    return table
 
+
+def _new_class(target: Target) -> type:
+    table = _message_table(target)
     # With the position as the primary key, SQLAlchemy would fetch each row's position from the database
     mapper_args = {"concrete": True, "primary_key": [table.c.message_id, table.c.topic], "eager_defaults": False}
     insertion = table.insert().inline()
@@ -119,10 +133,15 @@ def _new_class(target: Target) -> type:
     return mapped
 
 
-def _new_delayed_class(target: Target) -> type:
+@cache
+def _delayed_table(target: Target) -> Table:
     table = target.tables.later.to_metadata(MetaData())
     table.info = {SESSION_TABLE: True}
+    return table
 
+
+def _new_delayed_class(target: Target) -> type:
+    table = _delayed_table(target)
     namespace = {"__table__": table, "__mapper_args__": {"concrete": True, "eager_defaults": False}, "target": target}
     # As a subclass of OutboxMessage, it uses the same bind in a session with several databases
     mapped = type(f"_NewDelayedMessage{len(_DELAYED_CLASSES)}", (OutboxMessage, _NewDelayedMessage), namespace)
@@ -243,28 +262,29 @@ def _add(
 
     if due is None:
         new_message = _CLASSES.get(target) or _map_class(_CLASSES, _new_class, target)
-        for row in [_new_row(new_message, message) for message in messages]:
+        for row in [_new_row(new_message, topic, message) for message in messages]:
             sync_session.add(row)
         return
 
     new_message = _DELAYED_CLASSES.get(target) or _map_class(_DELAYED_CLASSES, _new_delayed_class, target)
     due_at = Due.after(due.seconds) if due.is_delay else due.seconds
-    sync_session.add_all([new_message(**columns_of(message), due_at=due_at) for message in messages])
+    sync_session.add_all([_new_row(new_message, topic, message, due=due, due_at=due_at) for message in messages])
 
 
-def _new_row(new_message: type, message: Message) -> object:
+def _new_row(new_message: type, topic: Topic[Any], message: Message, **values: object) -> object:
     row = new_message()
-    vars(row).update(columns_of(message))  # an INSERT needs no change history, which the constructor would record
+    # An INSERT needs no change history, which the constructor would record
+    vars(row).update(columns_of(message), origin=topic, **values)
     return row
 
 
 def _ignorable_row(target: Target, topic: Topic[Any], message: Message, due: Due | None) -> object:
     marker = IgnorableId(message, topic.codec, due)
     # With a position, the ORM expects no result from an INSERT that may be skipped, and batches these rows separately
-    values = {**columns_of(message), "message_id": marker, "position": marker}
+    values = {"message_id": marker, "position": marker}
     if due is None:
-        return _map_class(_CLASSES, _new_class, target)(**values)
-    return _map_class(_DELAYED_CLASSES, _new_delayed_class, target)(**values, due_at=marker)
+        return _new_row(_map_class(_CLASSES, _new_class, target), topic, message, **values)
+    return _new_row(_map_class(_DELAYED_CLASSES, _new_delayed_class, target), topic, message, **values, due_at=marker)
 
 
 @overload
@@ -301,14 +321,20 @@ def cancel(session: AnySession, topic: Topic[Any], id: str) -> bool | Coroutine[
 
 def _cancel(session: Session, topic: Topic[Any], id: str) -> bool:
     parameters = {"topic": topic.name, "id": checked_id(topic.name, id)}
-    table = target_of(topic).tables.later
     if any(isinstance(instance, _NewDelayedMessage) for instance in session.new):
         session.flush()
 
     connection = session.connection(bind_arguments={"mapper": class_mapper(OutboxMessage)})
     require_transactional_connection(connection)
-    _check_environment(connection, target_of(topic))
+    selected = target_of(topic)
+    target = _place(connection, topic, selected)
+    _check_environment(connection, target)
 
+    # An earlier version may have added the message to the selected copy
+    return any(_delete(connection, outbox.tables.later, parameters) for outbox in dict.fromkeys([target, selected]))
+
+
+def _delete(connection: Connection, table: Table, parameters: Mapping[str, str]) -> bool:
     with explain_missing_table(table):
         missed = None
         while not connection.execute(cancellation(table), parameters).rowcount:
@@ -323,6 +349,12 @@ def _cancel(session: Session, topic: Topic[Any], id: str) -> bool:
 
 def _before_delayed_insert(_mapper: object, connection: Connection, message: _NewDelayedMessage) -> None:
     require_transactional_connection(connection)
+    if not message.is_placed and (session := object_session(message)) is not None:
+        added = [instance for instance in session.new if isinstance(instance, _NewDelayedMessage)]
+        _redirect(connection, added)
+        for row in added:
+            row.is_placed = True
+
     _check_environment(connection, message.target)
     _require_table(connection, message.target.tables.later)
     if isinstance(message.message_id, IgnorableId):
@@ -352,8 +384,39 @@ def _before_insert(_mapper: object, connection: Connection, message: _NewMessage
 
 def _prepare_insert(connection: Connection, added: Sequence[_NewMessage]) -> None:
     require_transactional_connection(connection)
+    _redirect(connection, added)
     _check_environment(connection, added[0].target)
     _lock_keys(connection, added)
+
+
+def _place(connection: Connection, topic: Topic[Any], target: Target) -> Target:
+    dialect = connection.dialect  # an engine shares it only with its `execution_options` copies
+    if is_settled(topic, target, dialect, dialect):
+        return target
+
+    def fetch(query: str) -> object:
+        return connection.exec_driver_sql(query, execution_options={"no_parameters": True}).first()
+
+    schema = connection.schema_for_object(target.tables.message)
+    return place(topic, target, Producer(dialect, dialect, connection.engine.url.database, schema), fetch)
+
+
+def _redirect(connection: Connection, added: Sequence[_NewRow]) -> None:
+    """Redirect the rows for which the transaction has selected an unused copy of the outbox."""
+    placed: dict[Target, Target] = {}
+    for row in added:
+        if row.target not in placed:
+            placed[row.target] = _place(connection, row.origin, row.target)
+        if (target := placed[row.target]) is row.target or isinstance(row.message_id, RedirectedId):
+            continue
+
+        redirect_on(connection)
+        if isinstance(row.message_id, IgnorableId):
+            ignore_duplicates_on(connection)
+
+        table = _message_table(target) if isinstance(row, _NewMessage) else _delayed_table(target)
+        marker = RedirectedId(row.message_id, table, row.due)
+        vars(row).update(target=target, message_id=marker, position=marker, due_at=marker)
 
 
 def _check_environment(connection: Connection, target: Target) -> None:
@@ -392,6 +455,9 @@ def insert_last_message(session: Session) -> None:
 
     connection = session.connection()
     _prepare_insert(connection, [row])
+    if isinstance(row.message_id, RedirectedId):
+        return
+
     values = NEW_ROW | {name: value for name, value in vars(row).items() if name in row.column_names}
 
     try:

@@ -21,12 +21,15 @@ from reliamq.topics.codec import Codec
 __all__ = [
     "SESSION_TABLE",
     "IgnorableId",
+    "Row",
     "describe_duplicate",
     "duplicate_error",
     "ignore_duplicates_on",
     "insert_or_skip",
+    "inserts_messages",
     "is_duplicate",
     "may_have_skipped",
+    "prepare_ignorable",
 ]
 
 SESSION_TABLE = "reliamq_session_table"
@@ -84,7 +87,7 @@ def _explain_duplicate(context: ExceptionContext) -> IntegrityError | None:
     execution: Any = context.execution_context
     if not isinstance(context.sqlalchemy_exception, IntegrityError) or getattr(execution, "compiled", None) is None:
         return None
-    if not _inserts_messages(execution.compiled.statement) or not is_duplicate(context.original_exception):
+    if not inserts_messages(execution.compiled.statement) or not is_duplicate(context.original_exception):
         return None
 
     return duplicate_error(context.original_exception, execution.compiled_parameters)
@@ -131,17 +134,18 @@ def _replace_insert(
     connection: Connection, statement: Any, many: Sequence[Row], single: Row, _options: object
 ) -> tuple[Any, Sequence[Row], Row]:
     rows = many or [single]
-    if not _inserts_messages(statement) or not all(isinstance(row.get("message_id"), IgnorableId) for row in rows):
+    if not inserts_messages(statement) or not all(isinstance(row.get("message_id"), IgnorableId) for row in rows):
         return statement, many, single
 
     # One statement per row, in order. The last one takes the place of the ORM's statement
     for row in rows[:-1]:
-        connection.execute(*_prepare_insert(connection, statement.table, row))
-    last_statement, last_row = _prepare_insert(connection, statement.table, rows[-1])
+        connection.execute(*prepare_ignorable(connection, statement.table, row))
+    last_statement, last_row = prepare_ignorable(connection, statement.table, rows[-1])
     return last_statement, [], last_row
 
 
-def _prepare_insert(connection: Connection, table: Table, row: Row) -> tuple[Insert, Row]:
+def prepare_ignorable(connection: Connection, table: Table, row: Row) -> tuple[Insert, Row]:
+    """Return the statement and the values for a row with an `IgnorableId`, which must be executed next."""
     marker: IgnorableId = row["message_id"]
     values = {name: value for name, value in row.items() if value is not marker}
     values["message_id"] = marker.message.id
@@ -159,5 +163,6 @@ def _skipping_insert(table: Table, dialect: str, is_delay: bool) -> Insert:
     return statement.values(due_at=Due.after(bindparam("seconds", type_=Double))) if is_delay else statement
 
 
-def _inserts_messages(statement: object) -> bool:
+def inserts_messages(statement: object) -> bool:
+    """Return whether a statement inserts a session's messages."""
     return isinstance(statement, Insert) and SESSION_TABLE in getattr(statement.table, "info", ())

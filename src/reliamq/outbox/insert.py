@@ -28,6 +28,7 @@ from reliamq.outbox.due import Due, cancellation, checked_id, due_of, explain_mi
 from reliamq.outbox.duplicates import describe_duplicate, insert_or_skip, is_duplicate, may_have_skipped
 from reliamq.outbox.key_locks import check_locked, key_locks, lock_number, locked_position
 from reliamq.outbox.messages import create_message, may_be_pending
+from reliamq.outbox.placement import Producer, is_settled, place, place_async
 from reliamq.outbox.skipped import compare_with_pending, select_pending
 from reliamq.outbox.table import NEW_ROW, columns_of
 from reliamq.outbox.target import Target, settings_of, target_of
@@ -93,8 +94,9 @@ def insert(
     due = due_of(topic.name, at, delay)
     message = create_message(connection, topic, model, id=id, headers=headers, correlation_id=correlation_id, due=due)
     ignore_duplicate = ignore_duplicate or may_be_pending(connection, message)
-    target = target_of(topic)
-    _check_environment(driver_connection, dialect, topic)
+    selected = target_of(topic)
+    target = _place(connection, driver_connection, dialect, topic, selected)
+    _check_environment(driver_connection, dialect, topic, target)
 
     if due is not None:
         with (
@@ -123,9 +125,9 @@ def insert(
         cursor.close()
 
     if driver_connection is connection:
-        _wake_on_commit(connection, topic, target, dialect)
+        _wake_on_commit(connection, topic, selected, dialect)
     else:  # Django
-        connection.on_commit(destination_of(topic, target, dialect.name).wake)
+        connection.on_commit(destination_of(topic, selected, dialect.name).wake)
     return message.id
 
 
@@ -146,11 +148,12 @@ async def insert_async(
     If the call is cancelled, the message may already be in the transaction, so roll the transaction back.
     """
     dialect = _check_async_connection(connection, "insert", "add")
-    target = target_of(topic)
+    selected = target_of(topic)
     due = due_of(topic.name, at, delay)
     message = create_message(connection, topic, model, id=id, headers=headers, correlation_id=correlation_id, due=due)
     ignore_duplicate = ignore_duplicate or may_be_pending(connection, message)
-    await _check_environment_async(connection, dialect, topic)
+    target = await _place_async(connection, dialect, topic, selected)
+    await _check_environment_async(connection, dialect, topic, target)
 
     if due is not None:
         text, parameters = _delayed_statement(target.tables.later, message, due, dialect, ignore_duplicate)
@@ -166,18 +169,25 @@ async def insert_async(
         is_added = await _execute(connection, dialect, text, parameters)
     if ignore_duplicate and not is_added:
         await _check_skipped_async(connection, dialect, (text, parameters), target.tables.message, topic, message)
-    _wake_on_commit(connection, topic, target, dialect)
+    _wake_on_commit(connection, topic, selected, dialect)
     return message.id
 
 
 def cancel_inserted(connection: Any, topic: Topic[Any], id: str) -> bool:
     """Cancel a delayed message like `reliamq.outbox.cancel`, on a connection that `insert` accepts."""
     driver_connection, dialect = _check_sync_connection(connection, "cancel_inserted")
-    table = target_of(topic).tables.later
+    selected = target_of(topic)
     names = {"topic": topic.name, "id": checked_id(topic.name, id)}
-    _check_environment(driver_connection, dialect, topic)
+    target = _place(connection, driver_connection, dialect, topic, selected)
+    _check_environment(driver_connection, dialect, topic, target)
 
-    with explain_missing_table(table), closing(driver_connection.cursor()) as cursor:
+    # An earlier version may have added the message to the selected copy
+    outboxes = dict.fromkeys([target, selected])
+    return any(_delete(driver_connection, dialect, outbox.tables.later, names) for outbox in outboxes)
+
+
+def _delete(connection: Any, dialect: Dialect, table: Table, names: Mapping[str, str]) -> bool:
+    with explain_missing_table(table), closing(connection.cursor()) as cursor:
         missed = None
         while True:
             cursor.execute(*_compile(cancellation(table), names, dialect))
@@ -194,10 +204,17 @@ def cancel_inserted(connection: Any, topic: Topic[Any], id: str) -> bool:
 async def cancel_inserted_async(connection: Any, topic: Topic[Any], id: str) -> bool:
     """Cancel a delayed message like `reliamq.outbox.cancel`, on a connection that `insert_async` accepts."""
     dialect = _check_async_connection(connection, "cancel_inserted", "cancel")
-    table = target_of(topic).tables.later
+    selected = target_of(topic)
     names = {"topic": topic.name, "id": checked_id(topic.name, id)}
-    await _check_environment_async(connection, dialect, topic)
+    target = await _place_async(connection, dialect, topic, selected)
+    await _check_environment_async(connection, dialect, topic, target)
 
+    if await _delete_async(connection, dialect, target.tables.later, names):
+        return True
+    return target is not selected and await _delete_async(connection, dialect, selected.tables.later, names)
+
+
+async def _delete_async(connection: Any, dialect: Dialect, table: Table, names: Mapping[str, str]) -> bool:
     with explain_missing_table(table):
         missed = None
         while not await _execute(connection, dialect, *_compile(cancellation(table), names, dialect)):
@@ -208,25 +225,46 @@ async def cancel_inserted_async(connection: Any, topic: Topic[Any], id: str) -> 
     return True
 
 
-def _check_environment(connection: Any, dialect: Dialect, topic: Topic[Any]) -> None:
-    if (query := _pending_check(connection, dialect, topic)) is not None:
+def _place(connection: Any, driver_connection: Any, dialect: Dialect, topic: Topic[Any], target: Target) -> Target:
+    owner = topic.home or topic
+    if is_settled(topic, target, owner, dialect):
+        return target
+
+    is_django = connection is not driver_connection
+    database = connection.settings_dict["NAME"] if is_django else getattr(connection, "db", None)  # as in PyMySQL
+    name = database.decode() if isinstance(database, bytes) else database
+    producer = Producer(owner, dialect, name, is_django=is_django)
+    return place(topic, target, producer, partial(_first_row, driver_connection, dialect))
+
+
+async def _place_async(connection: Any, dialect: Dialect, topic: Topic[Any], target: Target) -> Target:
+    owner = topic.home or topic
+    if is_settled(topic, target, owner, dialect):
+        return target
+
+    fetch = partial(_fetch_one, connection, dialect, parameters=())
+    return await place_async(topic, target, Producer(owner, dialect, None), fetch)
+
+
+def _check_environment(connection: Any, dialect: Dialect, topic: Topic[Any], target: Target) -> None:
+    if (query := _pending_check(connection, dialect, topic, target)) is not None:
         _finish_check(topic, query.run(partial(_scalar, connection, dialect), will_write=True))
 
 
-async def _check_environment_async(connection: Any, dialect: Dialect, topic: Topic[Any]) -> None:
-    if (query := _pending_check(connection, dialect, topic)) is not None:
+async def _check_environment_async(connection: Any, dialect: Dialect, topic: Topic[Any], target: Target) -> None:
+    if (query := _pending_check(connection, dialect, topic, target)) is not None:
         (privilege,) = await _fetch_one(connection, dialect, query.privilege, ())
         row = await _fetch_one(connection, dialect, query.select, ()) if query.may_select(privilege) else None
         _finish_check(topic, row[0] if row else None)
 
 
-def _pending_check(connection: Any, dialect: Dialect, topic: Topic[Any]) -> MarkQuery | None:
+def _pending_check(connection: Any, dialect: Dialect, topic: Topic[Any], target: Target) -> MarkQuery | None:
     """Return the query for the database's environment, unless this topic or the connection's lender has checked it."""
     if (topic.home or topic) in _checked or loan_of(connection) is not None:
         return None
 
-    settings = settings_of(topic)
-    return MarkQuery(dialect, settings.tables.prefix, settings.tables.schema, settings.environment, DATABASE)
+    names = target.tables.settings
+    return MarkQuery(dialect, names.prefix, names.schema, target.environment, DATABASE)
 
 
 def _finish_check(topic: Topic[Any], mark: str | None) -> None:
@@ -235,6 +273,11 @@ def _finish_check(topic: Topic[Any], mark: str | None) -> None:
 
 
 def _scalar(connection: Any, dialect: Dialect, text: str) -> Any:
+    row = _first_row(connection, dialect, text)
+    return None if row is None else row[0]
+
+
+def _first_row(connection: Any, dialect: Dialect, text: str) -> Sequence[Any] | None:
     with closing(connection.cursor()) as cursor:
         _reset_row_factory(cursor, dialect)
         cursor.execute(text)
@@ -242,7 +285,7 @@ def _scalar(connection: Any, dialect: Dialect, text: str) -> Any:
 
     if not rows:
         return None
-    return next(iter(rows[0].values())) if isinstance(rows[0], Mapping) else rows[0][0]
+    return tuple(rows[0].values() if isinstance(rows[0], Mapping) else rows[0])
 
 
 def _wake_on_commit(connection: Any, topic: Topic[Any], target: Target, dialect: Dialect) -> None:

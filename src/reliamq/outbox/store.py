@@ -172,6 +172,8 @@ class SqlOutboxStore:
             async with self._engine.begin() as connection:
                 for probe in _permission_probes(self._tables):
                     await connection.execute(probe.where(false()))
+            async with self._engine.connect() as connection:  # producers avoid an outbox without these rows
+                await self._check_leases(connection)
         self._permissions_checked = True
 
     async def _claim(

@@ -10,7 +10,7 @@ from reliamq.outbox.table import OutboxTables, outbox_tables
 from reliamq.settings import DEFAULT_TABLES, Settings, TableSettings
 from reliamq.topics import Topic
 
-__all__ = ["Target", "settings_of", "target_for", "target_of"]
+__all__ = ["Target", "in_schema", "settings_of", "target_for", "target_of"]
 
 
 @dataclass(frozen=True, eq=False)
@@ -51,6 +51,11 @@ def target_for(tables: TableSettings, has_own_locks: bool, environment: str | No
     has_chosen_schema = tables.schema is not None and "schema" in tables.model_fields_set
     has_own_locks = has_own_locks or has_chosen_schema or tables.prefix != DEFAULT_TABLES.prefix
     return _cached_target(tables.prefix, tables.schema, has_own_locks, environment)
+
+
+def in_schema(target: Target, schema: str) -> Target:
+    """Return an outbox with qualified table names. It takes the key locks of the producers that do not qualify them."""
+    return _cached_target(target.tables.settings.prefix, schema, target.has_own_locks, target.environment)
 
 
 @cache  # keyed by strings, because comparing settings objects would cost a third as much as an INSERT
