@@ -13,7 +13,9 @@ import asyncpg
 
 from reliamq.parts.closing import start_whole
 from reliamq.parts.credentials import Credentials, reporting_login
+from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.log_throttle import LogThrottle
+from reliamq.runtime.pool_growth import PoolGrowth, TaskQueue
 from reliamq.spi import BrokerUnavailable, ConfigurationError, NotPermitted
 from reliamq_postgresql.settings import PostgresqlSettings
 
@@ -211,6 +213,8 @@ class Pool:
         self._kept = 1
         self._background_slots = asyncio.Semaphore(self._kept)
         self._idle: list[Session] = []  # the most recently used is last, and is used next
+        self._in_use = 0
+        self._growth = PoolGrowth(self, TaskQueue(), seconds=CONNECT_SECONDS, report=self._log_wait)
         self._shrink_timer: asyncio.TimerHandle | None = None
         self._closing: set[asyncio.Task[None]] = set()
         self._replication = replication
@@ -223,6 +227,16 @@ class Pool:
         while self._kept < count:
             self._kept += 1
             self._background_slots.release()
+
+    def has_open(self) -> bool:
+        return bool(self._in_use) or self.has_idle()
+
+    def has_idle(self) -> bool:
+        return any(not session.connection.is_closed() for session in self._idle)
+
+    def _log_wait(self, error: Exception) -> None:
+        if self._warning_throttle.admit("wait"):
+            logger.warning("cannot open another connection, so the open ones are shared: %s", summarize_error(error))
 
     def _log_warning(self, message: str) -> None:
         """Log a warning of the server. Some come with every transaction, so they are rate limited."""
@@ -293,8 +307,8 @@ class Pool:
             ConfigurationError: The statement had no effect.
         """
         async with self._urgent_slots if urgent else self._background_slot(), self._slots:
-            self._idle = [session for session in self._idle if not session.connection.is_closed()]
-            session = self._idle.pop() if self._idle else await self.connect()
+            session = await self._growth.acquire(self._take_or_connect)
+            self._in_use += 1
 
             try:
                 with self._translate_errors(CommitInDoubt):
@@ -308,12 +322,18 @@ class Pool:
                 if isinstance(error.__cause__, TimeoutError):
                     self._discard_unused()
                 raise
+            finally:
+                self._in_use -= 1
 
             session.used_at = time.monotonic()
             self._idle.append(session)
             if self._shrink_timer is None:
                 self._shrink()
             return rows
+
+    async def _take_or_connect(self) -> Session:
+        self._idle = [session for session in self._idle if not session.connection.is_closed()]
+        return self._idle.pop() if self._idle else await self.connect()
 
     @asynccontextmanager
     async def _background_slot(self) -> AsyncIterator[None]:

@@ -15,14 +15,16 @@ from typing import Any, cast
 
 import anyio
 from sqlalchemy import Engine, QueuePool, event
+from sqlalchemy.exc import TimeoutError as PoolTimeout
 from sqlalchemy.pool import ConnectionPoolEntry, PoolProxiedConnection
 
 from reliamq.database.dialect_hooks import wrap_method
 from reliamq.database.native.blocking import run_blocking, sleep_blocking
-from reliamq.database.server_limit import retry_while_full
+from reliamq.database.server_limit import WAIT_SECONDS, log_wait, retry_while_full
 from reliamq.database.sqlalchemy_internals import await_in_listener, empty_entry, prefer_open_entries, run_in_greenlet
 from reliamq.parts.closing import close_in_time
 from reliamq.runtime.client_cache import in_maintenance_job
+from reliamq.runtime.pool_growth import PoolGrowth, TaskQueue, ThreadQueue
 from reliamq.runtime.priority import is_low_priority
 
 __all__ = ["ElasticPool"]
@@ -34,6 +36,13 @@ GROWTH_DELAY_SECONDS = 2.0
 
 def _waits_for_jobs() -> bool:
     return in_maintenance_job() or is_low_priority()
+
+
+class _GreenletQueue(TaskQueue):
+    """Waits in the synchronous checkout of an async engine."""
+
+    async def wait_until(self, is_ready: Callable[[], bool]) -> None:
+        await_in_listener(super().wait_until(is_ready))
 
 
 class ElasticPool:
@@ -63,6 +72,9 @@ class ElasticPool:
         self._job_queue = asyncio.Lock()
         self._next_change: asyncio.Event | None = None
 
+        queue = _GreenletQueue() if engine.dialect.is_async else ThreadQueue()
+        self._growth = PoolGrowth(self, queue, seconds=WAIT_SECONDS, report=log_wait, unrelated=(PoolTimeout,))
+
         self._engine = engine
         self._attach()
         event.listen(engine, "checkout", self._note_checkout)
@@ -75,6 +87,12 @@ class ElasticPool:
         # The first event of a checkout comes after the pool has decided to grow. A pool subclass would have to be
         # chosen in `open_engine`, where it would either be a public option or slow down every engine's checkouts
         wrap_method(self._pool, "connect", self._check_out_or_wait)
+
+    def has_open(self) -> bool:
+        return bool(self._returned_at)
+
+    def has_idle(self) -> bool:
+        return any(not entry.in_use for entry in self._returned_at.copy())
 
     async def close_idle(self, seconds: float, *, keep: int = 0) -> None:
         """Close the connections that have been unused for this long, until `keep` are left. Errors are only logged."""
@@ -116,9 +134,9 @@ class ElasticPool:
             else:
                 await sleep_blocking(seconds)
 
-        if not self._waits_for_server and not self._returned_at:
-            return self._check_out(connect)
-        return run_blocking(retry_while_full(check_out, sleep))
+        if not self._waits_for_server:
+            return run_blocking(self._growth.acquire(check_out))
+        return run_blocking(retry_while_full(lambda: self._growth.acquire(check_out), sleep))
 
     def _check_out(self, connect: Callable[[], PoolProxiedConnection]) -> PoolProxiedConnection:
         queue = self._job_queue if _waits_for_jobs() else self._queue

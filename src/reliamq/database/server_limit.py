@@ -14,7 +14,7 @@ from reliamq.runtime.backoff import RetryDelay
 from reliamq.runtime.errors import summarize_database_error
 from reliamq.runtime.log_throttle import LogThrottle
 
-__all__ = ["ADVICE", "SPARE_CONNECTIONS", "is_server_full", "retry_while_full"]
+__all__ = ["ADVICE", "SPARE_CONNECTIONS", "is_server_full", "log_wait", "retry_while_full"]
 
 logger = logging.getLogger("reliamq.database")
 T = TypeVar("T")
@@ -22,6 +22,7 @@ T = TypeVar("T")
 WAIT_SECONDS = 30.0
 """As long as a transaction waits for a full pool. Other processes close their idle connections sooner."""
 ADVICE = "Raise max_connections or the user's connection limit, run fewer processes, or use a connection pooler"
+OTHER_ADVICE = "The pool cannot open another, and shares those that it has; fix the cause before they are lost too"
 
 FULL_CODES = ("53300", 1040, 1203)  # PostgreSQL's too_many_connections, and MySQL's for the server and for a user
 FULL_MESSAGES = re.compile(
@@ -84,6 +85,13 @@ def is_server_full(error: BaseException) -> bool:
     return has_code(error, *FULL_CODES) or FULL_MESSAGES.search(str(error)) is not None
 
 
+def log_wait(error: Exception) -> None:
+    """Warn, at most once a minute, that a failure to connect delays a transaction."""
+    advice = ADVICE if is_server_full(error) else OTHER_ADVICE
+    if _throttle.admit(advice):
+        logger.warning("waiting for a database connection (%s). %s", summarize_database_error(error), advice)
+
+
 async def retry_while_full(
     connect: Callable[[], Awaitable[T]], sleep: Callable[[float], Awaitable[None]] = asyncio.sleep
 ) -> T:
@@ -97,7 +105,6 @@ async def retry_while_full(
         except Exception as error:  # driver errors have no common base class
             if not is_server_full(error) or time.monotonic() >= deadline:
                 raise
-            if _throttle.admit():
-                logger.warning("waiting for a database connection (%s). %s", summarize_database_error(error), ADVICE)
+            log_wait(error)
 
         await sleep(delay.longer())

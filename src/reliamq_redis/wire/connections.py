@@ -8,20 +8,27 @@ confirmation. These connections never reconnect.
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
+from weakref import WeakSet
 
 from hiredis import pack_command
 from redis.asyncio import Redis
 from redis.exceptions import NoScriptError, ResponseError
 
+from reliamq.runtime.errors import summarize_error
+from reliamq.runtime.log_throttle import LogThrottle
+from reliamq.runtime.pool_growth import PoolGrowth, TaskQueue
 from reliamq_redis.scripts import Script
 from reliamq_redis.wire.errors import CLIENT_ERRORS, is_replica_error
 
 __all__ = ["Connection", "ConnectionPool", "RequestInDoubt", "describe_replication", "single_reply"]
+
+logger = logging.getLogger("reliamq.redis")
 
 WAIT_GRACE_SECONDS = 2.0
 """How much longer than the timeout of a `WAIT` the client waits for its reply."""
@@ -223,10 +230,26 @@ class ConnectionPool:
         self._client = client
         self._timeout = timeout
         self._unused = deque[tuple[Connection, float]]()  # with the time of their return
+        self._connections = WeakSet[Connection]()
+        self._growth = PoolGrowth(self, TaskQueue(), seconds=timeout, report=self._log_wait)
+        self._throttle = LogThrottle()
         self._closed = False
+
+    def has_open(self) -> bool:
+        return any(not connection.lost for connection in self._connections)
+
+    def has_idle(self) -> bool:
+        return bool(self._unused)
+
+    def _log_wait(self, error: Exception) -> None:
+        if self._throttle.admit():
+            logger.warning("cannot open another connection, so the open ones are shared: %s", summarize_error(error))
 
     async def acquire(self) -> Connection:
         """Return an open connection, which the caller must release. Raises one of `CLIENT_ERRORS`."""
+        return await self._growth.acquire(self._take_or_connect)
+
+    async def _take_or_connect(self) -> Connection:
         unused = self._unused
         while len(unused) > SPARE_CONNECTIONS + 1 and unused[0][1] < time.monotonic() - MAX_UNUSED_SECONDS:
             await unused.popleft()[0].close()
@@ -243,7 +266,10 @@ class ConnectionPool:
         except BaseException:
             await raw.disconnect(nowait=True)
             raise
-        return Connection(raw, self._timeout)
+
+        connection = Connection(raw, self._timeout)
+        self._connections.add(connection)
+        return connection
 
     async def release(self, connection: Connection) -> None:
         """Take back a connection. It must have been closed if a reply is outstanding."""

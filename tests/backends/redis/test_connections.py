@@ -38,6 +38,24 @@ async def test_a_connection_that_the_server_closed_is_not_reused(
             assert await pool.call(key, "GET", key) == b"value"
 
 
+@pytest.mark.full
+async def test_a_pool_that_cannot_grow_shares_its_connection(servers: RedisServers, key: str) -> None:
+    url = f"redis://{key}:old@127.0.0.1:{servers.ports[servers.primary].plain}"
+    settings = read_settings(url, {"request_timeout_seconds": 30})
+    with servers.client(servers.primary) as primary:
+        primary.execute_command("ACL", "SETUSER", key, "on", ">old", "~*", "+@all")
+        try:
+            async with open_servers(settings) as opened:
+                pool = opened.connections(await opened.primary_for(key))
+                await pool.execute(("PING",))
+                primary.execute_command("ACL", "SETUSER", key, "resetpass", ">new")
+
+                reads = [pool.execute(("BLPOP", key, "0.05")) for _ in range(6)]
+                assert await asyncio.gather(*reads, return_exceptions=True) == [None] * 6
+        finally:
+            primary.execute_command("ACL", "DELUSER", key)
+
+
 @pytest.mark.parametrize("database", [0, 3])
 @pytest.mark.full
 async def test_the_reply_to_an_interrupted_handshake_is_discarded(

@@ -2,16 +2,20 @@
 
 import asyncio
 import uuid
+from contextlib import aclosing
 
 import psycopg
 import pytest
-from sqlalchemy import text
+from sqlalchemy import make_url, text
 from sqlalchemy.exc import OperationalError
 from sqlalchemy.ext.asyncio import AsyncSession
 
 from reliamq import Reliamq, Settings, Tenant, sync
+from reliamq.backends import open_backend
 from reliamq.database.shrinking import open_shrinking_engine
+from reliamq.logkit import Record
 from reliamq.runtime.log_throttle import LogThrottle
+from reliamq.runtime.tasks import gather_all
 from tests.core.native.conftest import CLASSES, value_of
 from tests.support.outbox import running
 from tests.support.tenants import Order, sql
@@ -132,6 +136,57 @@ async def test_transactions_share_the_last_connection(kind, limited_url, set_lim
         results = await asyncio.gather(*(transact(app, kind, f"SELECT {number}") for number in range(5)))
 
     assert results == list(range(5))
+
+
+async def forbid_logins(admin_url, url):
+    await sql(admin_url, f"ALTER ROLE {make_url(url).username} NOLOGIN")
+
+
+@each_kind
+@pytest.mark.parametrize("tenant", [None, *full("acme")])
+async def test_a_pool_that_cannot_grow_shares_its_connection(kind, tenant, postgresql_url, limited_url):
+    async def send_requests():
+        return [await transact(app, kind, f"{PROCESS_ID}, pg_sleep(0.01)", tenant) for _ in range(3)]
+
+    async def has_grown():
+        return len({pid for pids in await asyncio.gather(send_requests(), send_requests()) for pid in pids}) > 1
+
+    async with new_app(limited_url, tenant and (lambda: [Tenant(tenant)])) as app:
+        pid = await transact(app, kind, tenant=tenant)
+        await forbid_logins(postgresql_url, limited_url)
+
+        assert await asyncio.gather(*(send_requests() for _ in range(4)), return_exceptions=True) == [[pid] * 3] * 4
+
+        await sql(postgresql_url, f"ALTER ROLE {make_url(limited_url).username} LOGIN")
+        await eventually(has_grown)
+
+
+@pytest.mark.full
+@each_kind
+async def test_the_wait_ends_with_the_last_open_connection(kind, postgresql_url, limited_url, monkeypatch):
+    monkeypatch.setattr("reliamq.database.elastic_pool.WAIT_SECONDS", 3600)
+    monkeypatch.setattr("reliamq.database.native.pool.WAIT_SECONDS", 3600)
+    query = "SELECT pg_sleep(0.3), pg_terminate_backend(pg_backend_pid()), pg_sleep(10)"
+
+    async with new_app(limited_url) as app:
+        await transact(app, kind)
+        await forbid_logins(postgresql_url, limited_url)
+
+        errors = await asyncio.gather(*(transact(app, kind, query) for _ in range(3)), return_exceptions=True)
+
+    assert sum("not permitted to log in" in str(error) for error in errors) == 2
+
+
+@pytest.mark.full
+async def test_postgresql_as_the_broker_shares_its_connections(postgresql_url, limited_url):
+    url = make_url(limited_url)
+    await sql(postgresql_url, f'GRANT CREATE ON DATABASE "{url.database}" TO {url.username}')
+
+    async with aclosing(open_backend(limited_url).make_log()) as log:
+        await log.create([])
+        await forbid_logins(postgresql_url, limited_url)
+
+        await gather_all(log.append(f"topic-{number}", [Record(0, None, {}, b"")]) for number in range(8))
 
 
 async def test_a_refused_connection_does_not_hide_an_open_one(limited_url, set_limit):

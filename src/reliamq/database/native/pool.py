@@ -25,11 +25,12 @@ from reliamq.database.credentials import has_provider
 from reliamq.database.engines import open_engine, open_sync_engine
 from reliamq.database.native.blocking import run_blocking, sleep_blocking
 from reliamq.database.native.link import Link
-from reliamq.database.server_limit import retry_while_full
+from reliamq.database.server_limit import log_wait, retry_while_full
 from reliamq.database.session_state.hooks import Hooks, run_hooks
 from reliamq.database.session_state.tracking import ChangeLog, SessionState
 from reliamq.database.stale_plans import PoolExpiry
 from reliamq.database.urls import parse_url, read_url, shown
+from reliamq.runtime.pool_growth import PoolGrowth, TaskQueue, ThreadQueue
 from reliamq.spi import ConfigurationError
 
 __all__ = ["NativePool", "require_postgresql"]
@@ -78,8 +79,12 @@ class NativePool:
         self._expiry = PoolExpiry()
         self._change_log = ChangeLog()
         self._idle: list[Link] = []
+        self._open: set[Link] = set()
         self._is_closed = False
         self._slots = threading.Semaphore(size) if isinstance(engine, Engine) else asyncio.Semaphore(size)
+
+        queue = ThreadQueue() if isinstance(engine, Engine) else TaskQueue()
+        self._growth = PoolGrowth(self, queue, seconds=WAIT_SECONDS, report=log_wait)
 
     @classmethod
     @asynccontextmanager
@@ -148,10 +153,20 @@ class NativePool:
             )
 
         try:
-            return self._take_idle() or await self._connect_or_wait()
+            if not self._waits_for_server:
+                return await self._growth.acquire(self._take_or_connect)
+
+            sleep = sleep_blocking if isinstance(self._engine, Engine) else asyncio.sleep
+            return await retry_while_full(lambda: self._growth.acquire(self._take_or_connect), sleep)
         except BaseException:
             self._slots.release()
             raise
+
+    def has_open(self) -> bool:
+        return bool(self._open)
+
+    def has_idle(self) -> bool:
+        return bool(self._idle)
 
     def release(self, link: Link, error: BaseException | None = None) -> None:
         """Take a connection back, or close it if it is not reusable. `error` has ended its use."""
@@ -163,7 +178,7 @@ class NativePool:
             link.released_at = time.monotonic()
             self._idle.append(link)
         else:
-            link.close()
+            self._discard(link)
 
         self._slots.release()
         if self._is_closed:
@@ -186,7 +201,11 @@ class NativePool:
                 self._idle.remove(link)
             except ValueError:  # another thread has taken it
                 continue
-            link.close()
+            self._discard(link)
+
+    def _discard(self, link: Link) -> None:
+        self._open.discard(link)
+        link.close()
 
     def _close(self) -> None:
         self._is_closed = True
@@ -198,13 +217,8 @@ class NativePool:
         except IndexError:
             return None
 
-    async def _connect_or_wait(self) -> Link:
-        async def connect() -> Link:
-            return self._take_idle() or await self._connect()
-
-        if not self._waits_for_server:
-            return await self._connect()
-        return await retry_while_full(connect, sleep_blocking if isinstance(self._engine, Engine) else asyncio.sleep)
+    async def _take_or_connect(self) -> Link:
+        return self._take_idle() or await self._connect()
 
     async def _connect(self) -> Link:
         link, is_behind_pooler = await self._open_link()
@@ -220,6 +234,8 @@ class NativePool:
         except BaseException:
             link.close()
             raise
+
+        self._open.add(link)
         return link
 
     async def _open_link(self) -> tuple[Link, bool]:
