@@ -9,7 +9,9 @@ from typing import Any
 from sqlalchemy import Connection, Dialect
 from sqlalchemy.dialects import mysql, postgresql, sqlite
 from sqlalchemy.dialects.postgresql.asyncpg import dialect as asyncpg_dialect
+from sqlalchemy.exc import DBAPIError
 
+from reliamq.database.faults import codes_of
 from reliamq.database.sqlalchemy_internals import engine_isolation_level
 from reliamq.spi import ConfigurationError, TransactionRequired
 
@@ -28,6 +30,14 @@ DIALECTS: Mapping[str, Dialect] = {
     "pymysql": MYSQL,
     "MySQLdb": MYSQL,
 }
+TRANSPARENT_DRIVERS = frozenset({"psycopg", "psycopg2", "pymysql", "MySQLdb", "aiomysql"})
+"""The drivers for servers that show whether SQLAlchemy's next statement will be in a transaction."""
+OUTSIDE_TRANSACTION_CODES = ("25P01", 1305)  # PostgreSQL refuses the savepoint, and MySQL has forgotten it
+HAS_TRANSACTIONS = "reliamq_has_transactions"  # the key in `Connection.info` for the server's answer
+NO_TRANSACTION = (
+    "the connection is in autocommit mode and no transaction is open, so the message would not be atomic with the "
+    "business change; begin a transaction first"
+)
 
 
 def refuse_autocommit(options: Mapping[str, Any], dialect: Dialect) -> None:
@@ -57,28 +67,44 @@ def dialect_of(connection: Any) -> Dialect:
     )
 
 
-def require_transaction(connection: Any, *, of_sqlalchemy: bool = False) -> None:
-    """Raise TransactionRequired if a driver connection would autocommit its next statement.
-
-    Args:
-        connection: The driver connection. Connections of unknown drivers are not checked.
-        of_sqlalchemy: Whether SQLAlchemy manages the connection.
-    """
-    # With asyncpg, SQLAlchemy begins the transaction only with the first statement. Other drivers may still be in
-    # autocommit mode, where a rollback would undo nothing
-    if of_sqlalchemy and "asyncpg" in drivers_of(connection):
-        return
+def require_transaction(connection: Any) -> None:
+    """Raise TransactionRequired if a connection of a known driver would autocommit its next statement."""
     if _would_autocommit(connection):
-        raise TransactionRequired(
-            "the connection is in autocommit mode and no transaction is open, so the message would not be atomic with "
-            "the business change; begin a transaction first"
-        )
+        raise TransactionRequired(NO_TRANSACTION)
 
 
 def require_transactional_connection(connection: Connection) -> None:
     """Raise TransactionRequired if a SQLAlchemy connection or its driver is in autocommit mode."""
     refuse_autocommit(connection.get_execution_options(), connection.dialect)
-    require_transaction(connection.connection.driver_connection, of_sqlalchemy=True)
+
+    pooled = connection.connection
+    driver = pooled.driver_connection
+    drivers = drivers_of(driver)
+    if connection.dialect.name == "sqlite" or drivers & TRANSPARENT_DRIVERS:
+        require_transaction(driver)
+    elif _claims_autocommit(pooled.dbapi_connection, driver):  # a listener may have sent BEGIN
+        _ask_server(connection)
+    elif "asyncpg" not in drivers and HAS_TRANSACTIONS not in pooled.info:  # for asyncpg, SQLAlchemy sends BEGIN
+        _ask_server(connection)
+        pooled.info[HAS_TRANSACTIONS] = True
+
+
+def _claims_autocommit(adapter: Any, driver: Any) -> bool:
+    """Return whether a customary attribute shows autocommit, which code may have left on in a pooled connection."""
+    if hasattr(driver, "get_autocommit"):
+        return bool(driver.get_autocommit())
+    return getattr(adapter, "autocommit", False) is True
+
+
+def _ask_server(connection: Connection) -> None:
+    """Raise TransactionRequired unless the server runs two consecutive statements in one transaction."""
+    try:
+        connection.exec_driver_sql("SAVEPOINT reliamq_probe")
+        connection.exec_driver_sql("RELEASE SAVEPOINT reliamq_probe")
+    except DBAPIError as error:
+        if codes_of(error.orig).isdisjoint(OUTSIDE_TRANSACTION_CODES):
+            raise
+        raise TransactionRequired(NO_TRANSACTION) from None
 
 
 def _would_autocommit(connection: Any) -> bool:

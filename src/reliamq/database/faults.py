@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from sqlalchemy import URL, Connection
-from sqlalchemy.exc import DataError, DBAPIError
+from sqlalchemy.exc import DataError, DBAPIError, IntegrityError
 
 from reliamq.database.asyncpg_commits import defer_abort_check
 from reliamq.database.urls import shown
@@ -25,6 +25,7 @@ __all__ = [
     "has_failed",
     "is_about_values",
     "is_busy",
+    "is_integrity_error",
     "is_rejected_login",
     "is_retriable",
     "lacks_table",
@@ -35,6 +36,7 @@ RETRIABLE_STATES = {"40001", "40P01"}  # serialization failure, deadlock (Postgr
 RETRIABLE_MYSQL = {1020, 1205, 1213}  # changed since it was read (MariaDB 11.6), lock wait timeout, deadlock
 LOCK_TIMEOUT_CODES = ("55P03", 1205)  # PostgreSQL, and MySQL and MariaDB
 DATA_STATES = "22"  # data exceptions (PostgreSQL, appendix A)
+DUPLICATE_KEY_CODES = ("23505", 1062)  # PostgreSQL, and MySQL and MariaDB
 UNDEFINED_TABLE = "42P01"  # PostgreSQL, appendix A
 IN_FAILED_TRANSACTION = "25P02"  # PostgreSQL, appendix A
 IDLE = 0  # libpq's PQTRANS_IDLE
@@ -94,6 +96,13 @@ def is_about_values(error: BaseException) -> bool:
         return False
     codes = codes_of(error.orig)
     return isinstance(error, DataError) or any(str(code).startswith(DATA_STATES) for code in codes if code)
+
+
+def is_integrity_error(error: BaseException | None) -> bool:
+    """Return whether an error is an IntegrityError, or a duplicate key for which the driver has no such class."""
+    if not isinstance(error, DBAPIError):
+        return False
+    return isinstance(error, IntegrityError) or not codes_of(error.orig).isdisjoint(DUPLICATE_KEY_CODES)
 
 
 def lacks_table(error: BaseException, table: str) -> bool:
@@ -174,7 +183,10 @@ def has_code(error: BaseException, *codes: object) -> bool:
 def codes_of(original: Any) -> set[object]:
     """Return the codes in a driver's error, such as PostgreSQL's SQLSTATE or MySQL's number."""
     first = next(iter(getattr(original, "args", ())), None)
-    number = first if isinstance(first, int) else None
+    if isinstance(first, dict) and isinstance(first.get("C"), str):  # the fields of PostgreSQL's ErrorResponse
+        return {first["C"]}
+
+    number = next((code for code in (first, getattr(original, "errno", None)) if isinstance(code, int)), None)
     return {getattr(original, "sqlstate", None), getattr(original, "pgcode", None), number}
 
 

@@ -8,12 +8,13 @@ from functools import partial
 from typing import Self
 
 from sqlalchemy import Connection, Engine, Table
-from sqlalchemy.exc import DBAPIError, IntegrityError, TimeoutError as PoolTimeout
+from sqlalchemy.exc import DBAPIError, TimeoutError as PoolTimeout
+from sqlalchemy.ext.asyncio import async_session
 from sqlalchemy.orm import Session
 
 from reliamq.database import MYSQL, is_about_values
 from reliamq.database.direct import insert_directly
-from reliamq.database.faults import InvalidCredentials
+from reliamq.database.faults import InvalidCredentials, is_integrity_error
 from reliamq.database.fence.sessions import SessionFence, fence_of
 from reliamq.database.planner import SET_INDEX_SCANS
 from reliamq.database.replication import UnreplicatedCommit, checks_every_commit, replicated_commit
@@ -101,7 +102,7 @@ class SqlAlchemyDriver(TransactionDriver):
         return is_conflict(error)
 
     def add_to_batch(self, session: Session, identities: Sequence[ProcessedId]) -> None:
-        """Insert more processed ids in a transaction that has begun. Raises IntegrityError if one already exists."""
+        """Insert more processed ids in a transaction that has begun. Raises DBAPIError if one already exists."""
         if not identities:
             return
 
@@ -165,9 +166,7 @@ class SessionTransaction(Transaction):
             raise EffectBusy(OUTAGE_PAUSE, f"the database takes no processed ids: {reason}") from error
 
         if provided := session_request.get().provided:
-            self._fence.make_exclusive(
-                lambda other: isinstance(other, provided) and is_on_same_database(other, connection)
-            )
+            self._fence.make_exclusive(partial(_is_provided, provided, connection))
         return True
 
     def _insert_id(self, connection: Connection) -> bool:
@@ -180,8 +179,10 @@ class SessionTransaction(Transaction):
             try:
                 if not (self._driver.is_direct and insert_directly(connection, statement, row)):
                     connection.execute(statement, row).close()
-            except IntegrityError:  # only this statement has run, so no constraint of the user's raised it
-                return False
+            except DBAPIError as error:
+                if not is_integrity_error(error):
+                    raise
+                return False  # only this statement has run, so no constraint of the user's raised it
         return True
 
     def _check_duplicate(self) -> None:
@@ -219,7 +220,9 @@ class SessionTransaction(Transaction):
         try:
             # This insert waits while the database is still busy with the commit, and is never committed itself
             connection.execute(insert_id(self._driver.table), row_of(self._identity, self._driver.keep))
-        except IntegrityError:
+        except DBAPIError as error:
+            if not is_integrity_error(error):
+                raise
             return True
         return False
 
@@ -263,6 +266,15 @@ def _lock_timeouts(connection: Connection, waits: LockWaits) -> AbstractContextM
             connection.connection.invalidate(soft=True)
 
     return mysql_lock_timeouts(waits.timeouts(), connection.exec_driver_sql, close_later)
+
+
+def _is_provided(
+    classes: tuple[type, ...], own: Connection, session: Session, bind: Engine | Connection | None
+) -> bool:
+    """Return whether a session has one of the provided classes, and its bind leads to the handler's database."""
+    # Events receive the synchronous session inside an AsyncSession
+    has_class = isinstance(session, classes) or isinstance(async_session(session), classes)
+    return has_class and is_on_same_database(bind, own)
 
 
 def _has_id(connection: Connection, table: Table, identity: ProcessedId) -> bool:

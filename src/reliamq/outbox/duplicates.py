@@ -13,6 +13,7 @@ from sqlalchemy.engine import ExceptionContext
 from sqlalchemy.exc import IntegrityError
 
 from reliamq.database import MYSQL
+from reliamq.database.faults import DUPLICATE_KEY_CODES, codes_of, is_integrity_error
 from reliamq.outbox.due import Due
 from reliamq.outbox.skipped import compare_with_pending, select_pending
 from reliamq.spi import Message
@@ -58,8 +59,9 @@ def may_have_skipped(cursor: Any, dialect: str) -> bool:
 def is_duplicate(error: BaseException) -> bool:
     """Return whether a driver's error for an INSERT into the outbox reports a duplicate message id."""
     # Drivers share no base class, and each database names either the column or the index
-    is_integrity_error = any(base.__name__.startswith("Integrity") for base in type(error).__mro__)
-    return is_integrity_error and any(name in str(error) for name in ("message_id", "outbox_later_id"))
+    has_class = any(base.__name__.startswith("Integrity") for base in type(error).__mro__)
+    is_violation = has_class or not codes_of(error).isdisjoint(DUPLICATE_KEY_CODES)
+    return is_violation and any(name in str(error) for name in ("message_id", "outbox_later_id"))
 
 
 def describe_duplicate(rows: Sequence[Row]) -> str:
@@ -85,7 +87,7 @@ def duplicate_error(original: BaseException, rows: Sequence[Row]) -> IntegrityEr
 def _explain_duplicate(context: ExceptionContext) -> IntegrityError | None:
     """Replace SQLAlchemy's error for a duplicate id, which quotes the statement and the message body."""
     execution: Any = context.execution_context
-    if not isinstance(context.sqlalchemy_exception, IntegrityError) or getattr(execution, "compiled", None) is None:
+    if not is_integrity_error(context.sqlalchemy_exception) or getattr(execution, "compiled", None) is None:
         return None
     if not inserts_messages(execution.compiled.statement) or not is_duplicate(context.original_exception):
         return None

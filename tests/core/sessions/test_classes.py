@@ -2,14 +2,16 @@
 
 import pytest
 import sqlmodel
+from sqlalchemy import insert
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session, sessionmaker
 from sqlmodel.ext.asyncio.session import AsyncSession as AsyncModelSession
 
-from reliamq import Backoff, ConfigurationError, outbox
+from reliamq import Backoff, ConfigurationError, Delivery, outbox
 from reliamq.spi import HandlerSignatureError, TransactionRequired
 from tests.core.sessions.conftest import Item, Shop, save
-from tests.support.local_app import Order, working
+from tests.support.local_app import QUICK, Order, working
+from tests.support.tiers import full
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
@@ -87,6 +89,34 @@ async def test_a_provided_session_in_place_of_the_transactions_own_cannot_write_
 
     assert "second connection" in record.reason
     assert shop.names() == []
+
+
+@pytest.mark.parametrize(("driver", "kind"), [("asyncpg", "async")])
+@pytest.mark.parametrize("variant", ["new", *full("shared", "binds")])
+async def test_a_provided_async_session_cannot_repeat_an_effect(shop, variant):
+    options = {"binds": {Item: shop.engine}} if variant == "binds" else {"bind": shop.engine}
+    sessions = [AsyncModelSession(**options)]
+
+    def open_session(order: Order):
+        sessions.append(AsyncModelSession(**options))
+        return sessions[-1]
+
+    shop.app.provide(AsyncModelSession, sessions[0] if variant == "shared" else open_session)
+
+    @shop.app.handler(shop.orders, group="g", effects="transaction", retry=QUICK)
+    async def handle(order: Order, delivery: Delivery, session: AsyncModelSession):
+        await session.exec(insert(Item).values(name=f"attempt {delivery.attempt}"))
+        await session.commit()
+        raise RuntimeError("fails after its commit")
+
+    async with working(shop.app), shop.app.dead_letters() as dead_letters:
+        await shop.orders.publish(Order(number=1))
+        (record,) = await eventually(dead_letters.list)
+    for session in sessions:
+        await session.close()
+
+    assert shop.names() == []
+    assert "second connection" in record.reason
 
 
 async def test_a_class_cannot_be_provided_after_a_handler_has_taken_it(shop):

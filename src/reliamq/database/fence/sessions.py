@@ -13,8 +13,9 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session, SessionTransaction, object_mapper
 from sqlalchemy.pool import ConnectionPoolEntry, Pool, PoolProxiedConnection
 
+from reliamq.database.connecting import POSTGRESQL_DRIVERS
 from reliamq.database.dialect_hooks import commit_hooks
-from reliamq.database.faults import has_failed
+from reliamq.database.faults import IN_FAILED_TRANSACTION, codes_of, has_failed
 from reliamq.database.fence.dbapi import GONE, MUST_NOT_END, CommitFence, allow_driver_commit, refuse_driver_commit
 from reliamq.database.fence.second_sessions import (
     CLOSED_WITH_CHANGES,
@@ -35,10 +36,15 @@ MUST_NOT_COMMIT = (
     f"{MUST_NOT_END}. For existing code that calls session.commit(), pass commit_as_savepoint=True to app.use_sessions"
 )
 
+Selector = Callable[[Session, Engine | Connection | None], bool]
+"""Takes a session, and the bind that it uses."""
+
 _fenced: WeakKeyDictionary[Session | Connection, ref[SessionFence]] = WeakKeyDictionary()
 """The sessions and connections that must not commit. Those of a failed handler stay here for as long as they exist."""
 _owners: WeakKeyDictionary[PoolProxiedConnection, ref[Connection]] = WeakKeyDictionary()
 """The fenced connections by their checkouts, because a dialect's `do_commit` receives only the latter."""
+_sessions: WeakKeyDictionary[Connection, ref[Session]] = WeakKeyDictionary()
+"""The session of each connection. A provided session may have begun its transaction before the attempt."""
 _exclusive: ContextVar[ref[SessionFence] | None] = ContextVar("reliamq.exclusive_fence", default=None)
 
 
@@ -56,8 +62,10 @@ class SessionFence(CommitFence):
         self.connection = connection
         self._second_sessions: dict[Session, SecondSession] = {}
         self.has_savepoints = False  # whether the session has `commit_as_savepoint`
-        self._selectors: list[Callable[[Session], bool]] = []
+        self._selectors: list[Selector] = []
         self._refusal: str | None = None
+        # Other drivers do not show that a transaction has ended, so the processed id is looked up instead
+        self._asks_server = self._dialect == "postgresql" and connection.dialect.driver not in POSTGRESQL_DRIVERS
 
         # With a listener for `commit`, or any other event of connections, each checkout would build a dispatcher
         commit_hooks(connection.dialect).fence = _check_connection
@@ -66,7 +74,7 @@ class SessionFence(CommitFence):
         _fenced[connection] = ref(self)
         refuse_driver_commit(driver)
 
-    def make_exclusive(self, selects: Callable[[Session], bool]) -> None:
+    def make_exclusive(self, selects: Selector) -> None:
         """Become the `exclusive_fence` of this context, and also watch the selected sessions that begin in it."""
         self._selectors.append(selects)
         _exclusive.set(ref(self))
@@ -87,9 +95,16 @@ class SessionFence(CommitFence):
                 self._second_sessions[session].share_savepoint()
         self._second_sessions[session].has_written = False
 
-    def watches(self, engine: Engine) -> bool:
-        """Return whether one of those sessions is bound to this engine."""
-        return any(session.bind is engine for session in self._second_sessions)
+    def watches(self, connection: Connection) -> bool:
+        """Return whether a connection belongs to a selected session, or to the engine of a watched one."""
+        engine = connection.engine
+        if any(session.bind is engine for session in self._second_sessions):
+            return True
+
+        session = None if (reference := _sessions.get(connection)) is None else reference()
+        if session is None or connection is self.connection:
+            return False
+        return any(selects(session, engine) for selects in self._selectors)
 
     def check_statement(self, text: str) -> None:
         super().check_statement(text)
@@ -134,13 +149,25 @@ class SessionFence(CommitFence):
                 savepoint.commit()
 
         self.check_success()
-        if self._dialect == "postgresql" and has_failed(connection):  # COMMIT would silently roll back
+        if self._dialect == "postgresql" and self._is_lost(connection):
             raise TransactionRequired(GONE)
 
         del _fenced[session], _fenced[connection]
         allow_driver_commit(driver)
         self.release()
         return connection
+
+    def _is_lost(self, connection: Connection) -> bool:
+        """Return whether PostgreSQL would accept a COMMIT without storing the processed id."""
+        if not self._asks_server:
+            return has_failed(connection)
+
+        try:
+            return not self._has_id()
+        except DBAPIError as error:
+            if IN_FAILED_TRANSACTION not in codes_of(error.orig):
+                raise
+            return True
 
     def inspect_failure(self) -> None:
         session = self._session
@@ -151,7 +178,17 @@ class SessionFence(CommitFence):
             _roll_back_savepoints(session)
         elif not session.is_active:  # a flush has failed and rolled back, and the fence has seen its statements
             return
+        elif self._asks_server and isinstance(session.bind, Engine):  # a test's connection must keep its transaction
+            self._find_early_commit()
         super().inspect_failure()
+
+    def _find_early_commit(self) -> None:
+        try:
+            _roll_back_savepoints(self._session)
+            self.connection.connection.rollback()
+            self._note_end()
+        except Exception as error:  # probably a lost connection. It must not replace the handler's error
+            logger.info("cannot inspect the transaction of a failed handler: %s", type(error).__name__)
 
 
 def fence_of(target: Session | Connection) -> SessionFence | None:
@@ -189,7 +226,7 @@ def _note_second_session(session: Session, transaction: SessionTransaction) -> N
             fence.watch(session)
 
     fence = exclusive_fence()
-    if fence is not None and any(selects(session) for selects in fence._selectors):
+    if fence is not None and any(selects(session, session.bind) for selects in fence._selectors):
         fence.watch(session)
 
 
@@ -209,6 +246,8 @@ def _note_added_object(session: Session, instance: object) -> None:
 
 @event.listens_for(Session, "after_begin")
 def _note_chosen_connection(session: Session, _transaction: object, connection: Connection) -> None:
+    _sessions[connection] = ref(session)
+
     fence = fence_of(connection)
     if fence is not None and session not in _fenced and connection not in connections_of(session):
         note_connection(session, connection)

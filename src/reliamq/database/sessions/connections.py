@@ -8,8 +8,7 @@ from __future__ import annotations
 from typing import Any
 from weakref import WeakSet
 
-from sqlalchemy import Connection, Dialect, Engine, event
-from sqlalchemy.orm import Session
+from sqlalchemy import URL, Connection, Dialect, Engine, event
 from sqlalchemy.pool import ConnectionPoolEntry, Pool
 
 from reliamq.database.connecting import POSTGRESQL_DRIVERS, announced_process, enable_keepalive, info_of
@@ -38,6 +37,8 @@ SECOND_BIND = (
     'to the outbox, and write to that database in a handler with effects="lease". If it is the same database, make its '
     "engine the bind= of the sessionmaker in app.use_sessions"
 )
+
+DEFAULT_PORTS = {"postgresql": 5432, "mysql": 3306, "mariadb": 3306}
 
 # Keys in `ConnectionPoolEntry.info`
 HAS_KEEPALIVE = "reliamq_has_keepalive"
@@ -99,13 +100,15 @@ def prepare_for_handler(connection: Connection) -> None:
     handler_connection.set(connection)
 
 
-def is_on_same_database(session: Session, connection: Connection) -> bool:
-    """Return whether a session has an engine whose URL names the database of a connection."""
-    if not isinstance(session.bind, Engine):
-        return False
+def is_on_same_database(bind: Engine | Connection | None, connection: Connection) -> bool:
+    """Return whether a bind is an engine whose URL names the database of a connection."""
+    return isinstance(bind, Engine) and _address_of(bind.url) == _address_of(connection.engine.url)
 
-    urls = (session.bind.url, connection.engine.url)
-    return len({(url.get_backend_name(), url.host, url.port, url.database, url.query.get("host")) for url in urls}) == 1
+
+def _address_of(url: URL) -> tuple[object, ...]:
+    backend = url.get_backend_name()
+    host = "localhost" if url.host in ("127.0.0.1", "::1") else url.host
+    return backend, host, url.port or DEFAULT_PORTS.get(backend), url.database, url.query.get("host")
 
 
 def allow_only_reads(connection: Connection) -> None:
@@ -125,7 +128,7 @@ def _check_statement(_cursor: object, statement: str, parameters: object, contex
         if fence is not None:
             fence.refuse(SECOND_BIND)
         raise TransactionRequired(SECOND_BIND)
-    if connection.dialect not in _dialects and (fence is None or not fence.watches(connection.engine)):
+    if connection.dialect not in _dialects and (fence is None or not fence.watches(connection)):
         return
 
     if (state := info_of(connection, STATE)) is not None:

@@ -152,9 +152,11 @@ class SessionFactory:
         sync_session._application_bind = self._find_bind()
         return session
 
-    def _has_created(self, session: Session) -> bool:
+    def _has_created(self, session: Session, bind: Engine | Connection | None) -> bool:
         """Return whether a session is one of the application's own, on the same engine."""
-        return is_application_engine(session.bind) or (self._routes_itself and isinstance(session, self._sync_class))
+        if bind is not session.bind:  # a second bind leads to another database
+            return False
+        return is_application_engine(bind) or (self._routes_itself and isinstance(session, self._sync_class))
 
     @contextmanager
     def in_scope(self, session: Session | AsyncSession, *, is_handler: bool) -> Iterator[None]:
