@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import Any
 
 from reliamq.handlers.connections import ASYNC_CONNECTIONS, CONNECTIONS, connection_name
+from reliamq.runtime.signatures import signature_of
 from reliamq.spi import ConfigurationError
 from reliamq.spi.arguments import need
 from reliamq.stores.setup import SESSION_CONNECTION
@@ -26,7 +27,7 @@ def connection_class_of_hook(function: Callable[..., Any]) -> str:
     except NameError as error:
         raise ConfigurationError(f"{subject} has an unknown type ({error}); import it at module level") from error
 
-    parameters = list(inspect.signature(function).parameters.values())
+    parameters = list(signature_of(function).parameters.values())
     has_one = len(parameters) == 1 and parameters[0].kind <= inspect.Parameter.POSITIONAL_OR_KEYWORD
     hint = hints.get(parameters[0].name) if has_one else None
     name = SESSION_CONNECTION if hint is DBAPIConnection else connection_name(hint)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 from typing import Any
 
+from reliamq.runtime.signatures import signature_of
 from reliamq.spi import ConfigurationError
 from reliamq.spi.arguments import need
 
@@ -29,7 +30,7 @@ def check_callback(function: Any, decorator: str, argument: str) -> str:
         raise ConfigurationError(f"{decorator}: {name} is a generator, so calling it runs nothing; remove the yield")
 
     try:
-        signature = inspect.signature(function)
+        signature = signature_of(function)
     except ValueError:  # some built-in functions have no signature
         return name
 

@@ -11,6 +11,7 @@ from typing import Annotated, Any, get_args, get_origin
 from fastapi.params import Depends
 
 from reliamq.handlers.sessions import session_base
+from reliamq.runtime.signatures import signature_of
 
 __all__ = ["find_depends", "find_other_session", "type_and_metadata"]
 
@@ -48,7 +49,7 @@ def _walk(call: Call) -> Iterator[tuple[object, Call]]:
     try:
         parameters = inspect.signature(call, eval_str=True).parameters
     except NameError:  # a name is imported only for type checkers, which FastAPI tolerates
-        parameters = inspect.signature(call).parameters
+        parameters = signature_of(call).parameters
 
     for parameter in parameters.values():
         if (depends := find_depends(parameter)) is not None and depends.dependency is not None:

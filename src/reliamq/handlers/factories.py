@@ -12,6 +12,7 @@ from types import MappingProxyType, SimpleNamespace
 from typing import Any, TypeGuard
 
 from reliamq.handlers.functions import is_generator
+from reliamq.runtime.signatures import signature_of
 
 __all__ = ["NO_FACTORIES", "Factories", "Factory", "factory_of", "must_be_called", "required_parameters"]
 
@@ -120,6 +121,6 @@ def _target_of(function: Any) -> Any:
 def _parameters_of(function: Callable[..., Any]) -> Iterable[inspect.Parameter]:
     try:
         # `Repository[Order]` hides the signature of its class
-        return inspect.signature(typing.get_origin(function) or function).parameters.values()
+        return signature_of(typing.get_origin(function) or function).parameters.values()
     except (ValueError, TypeError):  # it is not written in Python, like `dict`
         return ()

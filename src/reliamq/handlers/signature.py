@@ -22,6 +22,7 @@ from reliamq.handlers.parameters import (
     with_builtins,
 )
 from reliamq.handlers.sessions import session_base
+from reliamq.runtime.signatures import signature_of
 from reliamq.spi import HandlerSignatureError
 from reliamq.topics import Topic, type_name
 
@@ -155,7 +156,7 @@ class SignatureReader:
 
     def _declared_parameters(self) -> Sequence[inspect.Parameter]:
         try:
-            return list(inspect.signature(self._function).parameters.values())
+            return list(signature_of(self._function).parameters.values())
         except (ValueError, TypeError) as error:  # the function is not written in Python
             raise self._error(None, f"has a signature that cannot be read: {error}") from error
 

@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from reliamq.handlers.functions import check_runs, label_of
+from reliamq.runtime.signatures import signature_of
 from reliamq.spi import HandlerSignatureError
 
 __all__ = ["message_models_of"]
@@ -35,7 +36,7 @@ def message_models_of(function: Callable[..., Any], others: Mapping[str, type]) 
         raise HandlerSignatureError(label, None, NO_ASYNC)
 
     expected = ", ".join(["message", *(f"{name}: {kind.__name__}" for name, kind in others.items())])
-    parameters = list(inspect.signature(function).parameters.values())
+    parameters = list(signature_of(function).parameters.values())
     is_positional = all(parameter.kind <= parameter.POSITIONAL_OR_KEYWORD for parameter in parameters)
     if len(parameters) != 1 + len(others) or not is_positional:
         raise HandlerSignatureError(label, None, f"must take exactly these positional parameters: ({expected})")

@@ -16,6 +16,7 @@ from reliamq.handlers.factories import NO_FACTORIES, Factories, Factory
 from reliamq.handlers.functions import label_of
 from reliamq.handlers.hints import without_aliases
 from reliamq.handlers.sessions import session_base
+from reliamq.runtime.signatures import signature_of
 from reliamq.schedules.schedule import ON_TIME_SECONDS, Schedule, ScheduledRun
 from reliamq.spi import Delivery, HandlerSignatureError
 from reliamq.topics.tenant import TENANT_HEADER
@@ -40,7 +41,7 @@ def effects_for(
 ) -> Effects:
     """Return the safest `effects`: a transaction if a function or its factories take a session or connection."""
     try:
-        parameters = inspect.signature(function).parameters.values()
+        parameters = signature_of(function).parameters.values()
         taken = list(_types_taken(parameters, typing.get_type_hints(function), dict(factories)))
     except Exception as error:  # string annotations are evaluated here, and may raise anything
         raise _annotation_error(function, error) from error
@@ -55,7 +56,7 @@ def effects_for(
 def taking_the_run(function: Callable[..., Any], schedule: Schedule | None = None) -> Callable[..., Any]:
     """Return a handler that calls a scheduled function, except for the queued runs that `missed=` skips."""
     hints = _hints(function)
-    parameters = list(inspect.signature(function).parameters.values())
+    parameters = list(signature_of(function).parameters.values())
     run_name = next((parameter.name for parameter in parameters if hints.get(parameter.name) is ScheduledRun), RUN)
     added = {DELIVERY: Delivery, RUN: ScheduledRun} if run_name == RUN else {DELIVERY: Delivery}
 

@@ -22,6 +22,7 @@ PACKAGES = {
     "postgresql-15": ("postgresql==15.18",),
     "postgresql-17": ("postgresql==17.10",),
     "python": ("python=3.13",),
+    "python-3.14": ("python=3.14",),
     "rabbitmq-3.10": ("rabbitmq-server==3.10.8", "erlang==25.3.2.21"),
     "redis-6": ("redis-server==6.2.6",),
     "redis-7": ("redis-server==7.0.12",),

@@ -9,6 +9,7 @@ from typing import Any
 
 from reliamq.handlers import Handler
 from reliamq.history.recording.events import operator_event_retention
+from reliamq.runtime.signatures import signature_of
 from reliamq.settings import Settings
 from reliamq.stores.group_table.recording import Description, GroupDescription
 from reliamq.stores.history_tables import Evidence
@@ -81,5 +82,8 @@ def _with_upcasts(topic: Topic[Any], by_type: Mapping[str, Evidence]) -> Mapping
 
 def _keeps_type(upcast: object) -> bool:
     """Return whether an upcast declares that it returns a dict, and therefore never another type."""
-    annotation = inspect.get_annotations(upcast).get("return") if inspect.isroutine(upcast) else None
+    try:
+        annotation = signature_of(upcast).return_annotation if inspect.isroutine(upcast) else None
+    except ValueError:  # some built-in functions have no signature
+        return False
     return _DICT_ANNOTATION.fullmatch(str(annotation)) is not None

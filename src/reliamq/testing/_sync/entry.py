@@ -17,6 +17,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.app import Internals, Reliamq
 from reliamq.backends import open_backend
+from reliamq.runtime.signatures import signature_of
 from reliamq.spi import ConfigurationError
 from reliamq.spi.arguments import need
 from reliamq.testing._sync.database import OwnDatabase, open_database
@@ -176,7 +177,7 @@ def _resolve(bind: object, request: pytest.FixtureRequest) -> object:
         return value
 
     if inspect.isfunction(bind):
-        return bind(*map(request.getfixturevalue, inspect.signature(bind).parameters))
+        return bind(*map(request.getfixturevalue, signature_of(bind).parameters))
     return bind
 
 
