@@ -1,8 +1,9 @@
 """Reports providers whose lifetime or cleanup is not what their signature suggests.
 
 `def unit_of_work(session: AsyncSession | None = None)` looks as if it got the session of each attempt. But it needs no
-arguments, so a worker calls it once. Startup fails if its exit code, which is meant for each message, would run only at
-shutdown. Other such providers may only read, or be a shared client, so they cause a warning.
+arguments, so a worker calls it once. It may only read, or be a shared client, so it causes a warning, and
+`reliamq.app.deferred_writes` stops it if it leaves writes to its exit code. Writes on a native connection cannot be
+observed, so startup fails if a provider with exit code has an optional one.
 """
 
 from __future__ import annotations
@@ -44,22 +45,29 @@ NOT_ENTERED = (
 )
 
 
-def check_lifetimes(providers: Mapping[type, object], handlers: Sequence[Handler]) -> None:
-    """Check the providers that these handlers use. Raises ConfigurationError."""
+def check_lifetimes(providers: Mapping[type, object], handlers: Sequence[Handler]) -> Mapping[type, str]:
+    """Check the providers that these handlers use. Raises ConfigurationError.
+
+    Returns:
+        For each provider whose exit code may be meant for each message but runs at shutdown, the problem and its fix.
+    """
+    late_exits = {}
     for kind, provider in providers.items():
         users = [handler for handler in handlers if kind in provided_types_of(handler)]
         if users and isinstance(provider, Factory):
             _check_parameters(provider, users, providers, is_shared=False)
         elif users and must_be_called(provider, kind):
             factory = Factory(kind, provider)
-            _check_parameters(factory, users, providers, is_shared=True)
+            if problem := _check_parameters(factory, users, providers, is_shared=True):
+                late_exits[kind] = problem
             if factory.is_own_context_manager:
                 logger.warning(NOT_ENTERED, kind.__name__)
+    return late_exits
 
 
 def _check_parameters(
     factory: Factory, users: Sequence[Handler], providers: Mapping[type, object], *, is_shared: bool
-) -> None:
+) -> str | None:
     builtins = with_builtins({})
     connections = [kind for kind in connection_classes() if kind not in providers]
     transactional = [*connections, *(kind for kind, entry in builtins.items() if entry.effects == "transaction")]
@@ -67,6 +75,7 @@ def _check_parameters(
     models = [model for handler in users for model in handler.topic.models if model is not bytes]
     per_attempt = [*connections, *builtins, IdempotencyKey, Tenant, *factories, *models]
 
+    late_exit = None
     for parameter in factory.parameters():
         wanted, is_certain = _find_type(factory, parameter, per_attempt, providers)
         if wanted is None or (not is_shared and _is_filled(factory, parameter, wanted)):
@@ -82,9 +91,12 @@ def _check_parameters(
 
         template = CALLED_ONCE if is_shared else NOT_FILLED
         problem = template.format(kind=factory.kind.__name__, name=parameter.name, wanted=wanted.__name__, risk=risk)
-        if exits_at_shutdown and wanted is not Tenant:
+        if exits_at_shutdown and wanted in connections:
             raise ConfigurationError(problem)
+        if exits_at_shutdown and wanted is not Tenant:
+            late_exit = problem
         logger.warning("%s", problem)
+    return late_exit
 
 
 def _find_type(

@@ -13,14 +13,16 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from datetime import timedelta
 from typing import Any
 
+from reliamq.app.deferred_writes import DeferredWrites
 from reliamq.app.provider_lifetimes import check_lifetimes
-from reliamq.app.providers import check_provided, open_provided
+from reliamq.app.providers import check_provided
 from reliamq.consuming import Middleware
 from reliamq.consuming.dead_letter_hooks import DeadLetterHook
 from reliamq.handlers import Handler
 from reliamq.handlers.factories import Factories, Factory, factory_of
 from reliamq.handlers.handler import models_of, session_class_of, with_factories, with_topic
 from reliamq.handlers.sessions import session_base
+from reliamq.runtime.signatures import signature_of
 from reliamq.schedules import Schedule
 from reliamq.spi import ConfigurationError, DuplicateHandler, GroupSpec
 from reliamq.spi.arguments import need
@@ -113,7 +115,7 @@ class Registry:
         need(is_async, "middleware", "an async def with the parameters (delivery, call_next)", middleware)
 
         try:
-            inspect.signature(middleware).bind(None, None)
+            signature_of(middleware).bind(None, None)
         except TypeError as error:
             name = getattr(middleware, "__qualname__", repr(middleware))
             raise ConfigurationError(f"middleware {name} must take two arguments, (delivery, call_next)") from error
@@ -153,11 +155,13 @@ class Registry:
 
     @asynccontextmanager
     async def open_providers(self) -> AsyncIterator[Mapping[type, object]]:
-        """Create the provided values, and yield them by type."""
-        check_lifetimes(self.providers, [handler for handlers in self.handlers.values() for handler in handlers])
+        """Create the provided values, and yield them by type, together with their `DeferredWrites`."""
+        handlers = [handler for handlers in self.handlers.values() for handler in handlers]
+        writes = DeferredWrites(check_lifetimes(self.providers, handlers))
 
         async with AsyncExitStack() as stack:
-            yield {kind: await open_provided(kind, provider, stack) for kind, provider in self.providers.items()}
+            values = {kind: await writes.open(kind, provider, stack) for kind, provider in self.providers.items()}
+            yield {**values, DeferredWrites: writes}
 
 
 def _check_names(kind: str, names: Collection[str], known: Collection[str]) -> None:

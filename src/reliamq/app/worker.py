@@ -7,9 +7,11 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
+from typing import cast
 
 import anyio
 
+from reliamq.app.deferred_writes import DeferredWrites
 from reliamq.app.environment import Environment
 from reliamq.app.features import Features
 from reliamq.app.guards import Guards
@@ -284,10 +286,11 @@ class Worker:
             on_attempt=attempt_callback(self._listeners),
         )
 
+        writes = cast(DeferredWrites, providers[DeferredWrites])
         pipeline = Pipeline(
             topic,
             group,
-            self._registry.handlers[key],
+            [writes.watch(handler) for handler in self._registry.handlers[key]],
             guards=guards,
             slots_of=partial(self._limiters.slots_of, record_wait=observer.waited),
             providers=providers,

@@ -43,6 +43,7 @@ __all__ = [
     "session_class_of",
     "session_request_of",
     "with_factories",
+    "with_wrapper",
 ]
 
 logger = logging.getLogger("reliamq")
@@ -226,6 +227,16 @@ def with_factories(handler: Handler, changed: type, types: Sequence[type], facto
     if handler._recreate is None or changed not in provided_types_of(handler):
         return handler
     return replace(handler._recreate(provided=types, factories=factories), model=handler.model)
+
+
+def with_wrapper(handler: Handler, kind: type, wrap: Callable[[Callable[..., Any]], Callable[..., Any]]) -> Handler:
+    """Return a handler whose function and call are wrapped if they take a provided type."""
+    if kind not in provided_types_of(handler):
+        return handler
+
+    if (call := handler._call) is not None:
+        handler = replace(handler, _call=replace(call, handler=with_wrapper(call.handler, kind, wrap)))
+    return replace(handler, function=wrap(handler.function)) if kind in dict(handler.provided).values() else handler
 
 
 def with_topic(handler: Handler, topic: Topic[Any], types: Sequence[type], factories: Factories) -> Handler:

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import re
 import uuid
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AbstractContextManager, asynccontextmanager, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial, wraps
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -16,8 +17,9 @@ from pydantic import BaseModel
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
-from reliamq import ConfigurationError, Delivery, Reliamq, Settings, Tenant
+from reliamq import Backoff, ConfigurationError, Delivery, Reliamq, Settings, Tenant
 from reliamq.testing import run
+from tests.core.sessions.conftest import Item
 from tests.support.timeouts import TIMEOUT_SECONDS
 
 if TYPE_CHECKING:
@@ -36,6 +38,7 @@ class Order(BaseModel):
 @dataclass
 class Work:
     session: AsyncSession | None = None
+    pending: list[Item] = field(default_factory=list, init=False)
 
 
 @dataclass
@@ -105,11 +108,27 @@ def with_unresolved_session(session: orm.Session | None = None) -> Iterator[Work
 
 
 async def handle(order: Order, work: Work) -> None: ...
-def handle_sync(order: Order, work: Work) -> None: ...
-async def handle_batch(orders: list[Order], work: Work) -> None: ...
-async def handle_nested(order: Order, service: Service) -> None: ...
 async def handle_without(order: Order) -> None: ...
-async def use(work: Work) -> None: ...
+
+
+async def use(work: Work) -> None:
+    work.pending.append(Item())
+
+
+async def write(order: Order, work: Work) -> None:
+    await use(work)
+
+
+def write_sync(order: Order, work: Work) -> None:
+    work.pending.append(Item())
+
+
+async def write_batch(orders: list[Order], work: Work) -> None:
+    await use(work)
+
+
+async def write_nested(order: Order, service: Service) -> None:
+    await use(service.work)
 
 
 def app_with(provider: Any, handler: Any = handle, **options: Any) -> Reliamq:
@@ -128,6 +147,15 @@ async def deliver(app: Reliamq) -> None:
         assert not stage.dead_letters
 
 
+async def failure_of(provider: Any, handler: Any = write, **options: Any) -> str:
+    app = app_with(provider, handler, retry=Backoff(attempts=1), **options)
+    async with run(app) as stage:
+        await stage.publish(app.topics["orders"], Order(number=1))
+        await stage.settled()
+        (record,) = stage.dead_letters
+        return record.reason
+
+
 @pytest.mark.parametrize(
     ("provider", "problem"),
     [
@@ -139,39 +167,41 @@ async def deliver(app: Reliamq) -> None:
         (exiting(list[Delivery] | None), AT_SHUTDOWN),
         (exiting(Order | None), AT_SHUTDOWN),
         (exiting(Audit | None), AT_SHUTDOWN),
-        (bare_generator, "decorate it with @contextlib.contextmanager"),
     ],
 )
 async def test_a_provider_whose_exit_code_would_miss_its_message_is_refused(provider: Any, problem: str) -> None:
-    with pytest.raises(ConfigurationError, match=problem):
-        await deliver(app_with(provider))
+    assert re.search(problem, await failure_of(provider))
+
+
+async def test_a_generator_without_a_decorator_is_refused() -> None:
+    with pytest.raises(ConfigurationError, match=r"decorate it with @contextlib\.contextmanager"):
+        await deliver(app_with(bare_generator))
 
 
 @pytest.mark.parametrize(
     ("handler", "options"),
     [
-        (handle, {"effects": "lease"}),
-        (handle_sync, {}),
-        (handle_batch, {}),
-        (handle_nested, {}),
+        (write, {"effects": "lease"}),
+        (write_sync, {}),
+        (write_batch, {}),
+        (write_nested, {}),
         (handle_without, {"call": use}),
     ],
 )
 async def test_the_providers_of_every_kind_of_handler_are_checked(handler: Any, options: dict[str, Any]) -> None:
-    with pytest.raises(ConfigurationError, match=AT_SHUTDOWN):
-        await deliver(app_with(optional_session, handler, **options))
+    assert AT_SHUTDOWN in await failure_of(optional_session, handler, **options)
 
 
 async def test_the_providers_of_a_schedule_are_checked() -> None:
-    app = app_with(optional_session, handle_without)
+    app = app_with(exiting(asyncpg.Connection | None), handle_without)
     app.every("0 * * * *")(use)
 
     with pytest.raises(ConfigurationError, match=AT_SHUTDOWN):
         await deliver(app)
 
 
-async def test_a_worker_refuses_to_start() -> None:
-    async with app_with(optional_session, effects="repeatable") as app:
+async def test_a_worker_refuses_to_start_if_it_could_not_observe_the_writes() -> None:
+    async with app_with(exiting(asyncpg.Connection | None), effects="repeatable") as app:
         with pytest.raises(ConfigurationError, match=AT_SHUTDOWN), anyio.fail_after(TIMEOUT_SECONDS):
             await app.run_worker(anyio.Event())
 
@@ -199,6 +229,7 @@ async def test_a_provider_that_may_be_intended_causes_a_warning(
         (Work, OUTSIDE),
         (per_attempt, OUTSIDE),
         (with_connection, OUTSIDE),
+        (optional_session, AT_SHUTDOWN),
         (exiting(Tenant | None), AT_SHUTDOWN),
     ],
 )
