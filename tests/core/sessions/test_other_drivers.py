@@ -53,8 +53,8 @@ async def test_a_duplicate_is_skipped(shop, batch):
     async with working(shop.app), shop.app.dead_letters() as dead_letters:
         await keyed.publish(Order(number=1), id="1")
         await eventually(shop.names)
-        for number in (2, 1, 3):
-            await keyed.publish(Order(number=number), id=str(number))
+        for number, message_id in [(2, "2"), (9, "1"), (3, "3")]:  # the broker would drop an identical copy
+            await keyed.publish(Order(number=number), id=message_id)
 
         await eventually(lambda: shop.names() == ["1", "2", "3"])
         assert not await dead_letters.list()

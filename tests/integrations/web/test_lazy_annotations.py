@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Annotated
 import httpx
 from fastapi import Depends, FastAPI
 from pydantic import BaseModel
-from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker
 
 from reliamq import ConfigurationError, Reliamq, Settings, outbox
 from reliamq.fastapi import attach, session_of
@@ -32,6 +32,7 @@ class Client:
     pass
 
 app = Reliamq(Settings(broker="memory://", database="sqlite:///app.db"))
+app.use_sessions(async_sessionmaker())
 orders = app.topic("orders", Order)
 api = FastAPI()
 attach(api, app, worker="here")
