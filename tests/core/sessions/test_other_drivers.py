@@ -46,18 +46,20 @@ def create_maker(shop, *, autocommit=False):
 @on_both
 @pytest.mark.parametrize("batch", [None, *full(Batch(size=5))])
 async def test_a_duplicate_is_skipped(shop, batch):
-    shop.app.use_sessions(create_maker(shop))
-    keyed = shop.app.topic("keyed", Order, key=lambda order: order.account)
-    shop.add_handler(lambda order, session: session.add(Item(name=str(order.number))), keyed, batch=batch)
+    async def deliver(*ids):
+        shop.create_app()  # with a new broker, because the previous one would drop the duplicate
+        shop.app.use_sessions(create_maker(shop))
+        keyed = shop.app.topic("keyed", Order, key=lambda order: order.account)
+        shop.add_handler(lambda order, session: session.add(Item(name=str(order.number))), keyed, batch=batch)
 
-    async with working(shop.app), shop.app.dead_letters() as dead_letters:
-        await keyed.publish(Order(number=1), id="1")
-        await eventually(shop.names)
-        for number, message_id in [(2, "2"), (9, "1"), (3, "3")]:  # the broker would drop an identical copy
-            await keyed.publish(Order(number=number), id=message_id)
+        async with working(shop.app), shop.app.dead_letters() as dead_letters:
+            for message_id in ids:
+                await keyed.publish(Order(number=int(message_id)), id=message_id)
+            await eventually(lambda: shop.names() == sorted(ids))
+            assert not await dead_letters.list()
 
-        await eventually(lambda: shop.names() == ["1", "2", "3"])
-        assert not await dead_letters.list()
+    await deliver("1")
+    await deliver("2", "1", "3")
 
 
 @on_both
@@ -123,6 +125,9 @@ async def test_a_pending_id_is_an_integrity_error(shop):
 async def test_a_transaction_that_has_ended_is_noticed(shop):
     shop.app.use_sessions(create_maker(shop))
 
+    def select_schema(session):
+        session.execute(text("SET LOCAL search_path = other"))
+
     def abort(session):
         with suppress(DBAPIError):
             session.execute(text("SELECT 1 / 0"))
@@ -136,6 +141,7 @@ async def test_a_transaction_that_has_ended_is_noticed(shop):
         raise RuntimeError("after the commit")
 
     async with shop.running() as handle:
+        assert await handle(select_schema) is None
         assert "is gone" in str(await handle(lambda session: session.connection().connection.rollback()))
         assert "is gone" in str(await handle(abort))
         assert "division by zero" in str(await handle(fail_in_savepoint))

@@ -36,6 +36,9 @@ MUST_NOT_COMMIT = (
     f"{MUST_NOT_END}. For existing code that calls session.commit(), pass commit_as_savepoint=True to app.use_sessions"
 )
 
+HAS_INSERTED_ID = "SELECT current_setting('reliamq.lock_timeout', true) <> ''"
+"""The insert of a processed id sets this for its transaction. Unlike the table, every role and search path sees it."""
+
 Selector = Callable[[Session, Engine | Connection | None], bool]
 """Takes a session, and the bind that it uses."""
 
@@ -64,7 +67,7 @@ class SessionFence(CommitFence):
         self.has_savepoints = False  # whether the session has `commit_as_savepoint`
         self._selectors: list[Selector] = []
         self._refusal: str | None = None
-        # Other drivers do not show that a transaction has ended, so the processed id is looked up instead
+        # Other drivers do not show that a transaction has ended, so the server is asked instead
         self._asks_server = self._dialect == "postgresql" and connection.dialect.driver not in POSTGRESQL_DRIVERS
 
         # With a listener for `commit`, or any other event of connections, each checkout would build a dispatcher
@@ -163,7 +166,7 @@ class SessionFence(CommitFence):
             return has_failed(connection)
 
         try:
-            return not self._has_id()
+            return not (connection.exec_driver_sql(HAS_INSERTED_ID).scalar() or self._has_id())
         except DBAPIError as error:
             if IN_FAILED_TRANSACTION not in codes_of(error.orig):
                 raise
