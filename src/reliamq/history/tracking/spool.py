@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import json
+import logging
 import sqlite3
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import closing
 from datetime import datetime
 from itertools import count
-from typing import NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from reliamq.parts.paging import pages_of
-from reliamq.spi import CLAIM_BYTES, DeadLetterRecord, Message
+from reliamq.spi import CLAIM_BYTES, DeadLetterRecord, Message, ReliamqError
 
 __all__ = [
     "DeadLetterIndex",
@@ -23,11 +25,18 @@ __all__ = [
     "split_by_size",
 ]
 
+logger = logging.getLogger("reliamq.history")
 T = TypeVar("T")
 
 PAGE = 500
+FILE_PROBE = """
+    PRAGMA journal_mode = OFF;
+    PRAGMA cache_size = 1;
+    CREATE TABLE probe AS SELECT zeroblob(50000);
+"""
+"""Overflows the cache, so that SQLite creates its file."""
+FILE_FAILED = "cannot use the temporary file for a long list of messages: {}; set TMPDIR to a folder with free space"
 SCHEMA = """
-    PRAGMA temp_store = FILE;
     PRAGMA journal_mode = OFF;
     CREATE TABLE member (list, id, PRIMARY KEY (list, id)) WITHOUT ROWID;
     CREATE TABLE dead (list, id, type, died_at, PRIMARY KEY (list, id, type)) WITHOUT ROWID;
@@ -45,24 +54,58 @@ Reference = tuple[int, str]
 class Spool:
     """A private SQLite database, which opens for its first entry, and creates a file only beyond 2 MB.
 
-    Reading or writing a page takes at most milliseconds, so it runs in the event loop.
+    If no file can be written, the database is in memory. Reading or writing a page takes at most milliseconds, so it
+    runs in the event loop.
     """
 
     def __init__(self) -> None:
         self.list_numbers = count()
         self._connection: sqlite3.Connection | None = None
+        self._failure: sqlite3.OperationalError | None = None
 
-    @property
-    def connection(self) -> sqlite3.Connection:
+    def write(self, statement: str, rows: Iterable[Sequence[object]]) -> int:
+        """Run a statement for each row, and return the number of changes. Raises ReliamqError if the file fails."""
+        try:
+            return self._connect().executemany(statement, rows).rowcount
+        except sqlite3.OperationalError as error:
+            raise self._fail(error) from error
+
+    def read(self, query: str, parameters: Sequence[object]) -> Iterator[Any]:
+        """Yield the rows of a query. Raises ReliamqError if the file fails."""
+        try:
+            cursor = self._connect().execute(query, parameters)
+            yield from iter(cursor.fetchone, None)
+        except sqlite3.OperationalError as error:
+            raise self._fail(error) from error
+
+    def _connect(self) -> sqlite3.Connection:
+        if self._failure is not None:  # without a journal, a failed write may have lost earlier entries
+            raise self._failure
+
         if self._connection is None:
-            self._connection = sqlite3.connect("")
-            self._connection.executescript(SCHEMA)
+            name, temp_store = ("", "FILE") if _can_write_file() else (":memory:", "MEMORY")
+            self._connection = sqlite3.connect(name)
+            self._connection.executescript(f"PRAGMA temp_store = {temp_store}; {SCHEMA}")
         return self._connection
+
+    def _fail(self, error: sqlite3.OperationalError) -> ReliamqError:
+        self._failure = error
+        return ReliamqError(FILE_FAILED.format(error))
 
     def close(self) -> None:
         """Delete all collections, and the file."""
         if self._connection is not None:
             self._connection.close()
+
+
+def _can_write_file() -> bool:
+    try:
+        with closing(sqlite3.connect("")) as connection:
+            connection.executescript(FILE_PROBE)
+    except sqlite3.OperationalError as error:
+        logger.debug("cannot write a temporary file, so lists of messages stay in memory: %s", error)
+        return False
+    return True
 
 
 class _Collection:
@@ -76,13 +119,9 @@ class _Collection:
     def __len__(self) -> int:
         return self._length
 
-    @property
-    def _connection(self) -> sqlite3.Connection:
-        return self._spool.connection
-
     def _insert(self, statement: str, rows: Sequence[tuple[object, ...]]) -> None:
         if rows:
-            self._length += self._connection.executemany(statement, rows).rowcount
+            self._length += self._spool.write(statement, rows)
 
 
 class IdSet(_Collection):
@@ -96,33 +135,33 @@ class IdSet(_Collection):
         if not self:
             return difference
 
-        difference._length = self._connection.execute(
+        difference._length = self._spool.write(
             "INSERT INTO member SELECT ?, id FROM member AS own WHERE list = ? "
             "AND NOT EXISTS (SELECT 1 FROM member WHERE list = ? AND id = own.id)",
-            (difference._list, self._list, other._list),
-        ).rowcount
+            [(difference._list, self._list, other._list)],
+        )
         return difference
 
     def add(self, message_id: str) -> None:
         row = (self._list, _encode(message_id))
-        self._length += self._connection.execute("INSERT OR IGNORE INTO member VALUES (?, ?)", row).rowcount
+        self._length += self._spool.write("INSERT OR IGNORE INTO member VALUES (?, ?)", [row])
 
     def discard(self, message_id: str) -> None:
         row = (self._list, _encode(message_id))
-        self._length -= self._connection.execute("DELETE FROM member WHERE list = ? AND id = ?", row).rowcount
+        self._length -= self._spool.write("DELETE FROM member WHERE list = ? AND id = ?", [row])
 
     def intersection(self, ids: Sequence[str]) -> set[str]:
         if not self:
             return set()
 
         query = f"SELECT id FROM member WHERE list = ? AND id IN ({_placeholders(ids)})"  # noqa: S608
-        found = self._connection.execute(query, (self._list, *map(_encode, ids)))
+        found = self._spool.read(query, (self._list, *map(_encode, ids)))
         return {_decode(message_id) for (message_id,) in found}
 
     def pages(self) -> Iterator[Sequence[str]]:
         query = "SELECT id FROM member WHERE list = ? AND id > ? ORDER BY id LIMIT ?"
         after = b""
-        while self and (rows := self._connection.execute(query, (self._list, after, PAGE)).fetchall()):
+        while self and (rows := list(self._spool.read(query, (self._list, after, PAGE)))):
             yield [_decode(message_id) for (message_id,) in rows]
             (after,) = rows[-1]
 
@@ -143,7 +182,7 @@ class DeadLetterIndex(_Collection):
             return {}
 
         query = f"SELECT id, died_at FROM dead WHERE list = ? AND type IN (?, x'') AND id IN ({_placeholders(ids)})"  # noqa: S608
-        found = self._connection.execute(query, (self._list, _encode(message_type), *map(_encode, ids)))
+        found = self._spool.read(query, (self._list, _encode(message_type), *map(_encode, ids)))
         return {_decode(message_id): died_at for message_id, died_at in found}
 
 
@@ -157,7 +196,7 @@ class ReferenceList(_Collection):
     def pages(self) -> Iterator[Sequence[Reference]]:
         query = "SELECT position, id FROM reference WHERE list = ? AND position > ? ORDER BY position LIMIT ?"
         after = -1
-        while self and (rows := self._connection.execute(query, (self._list, after, PAGE)).fetchall()):
+        while self and (rows := list(self._spool.read(query, (self._list, after, PAGE)))):
             yield [(position, _decode(message_id)) for position, message_id in rows]
             after, _ = rows[-1]
 
@@ -178,7 +217,7 @@ class MessageList(_Collection):
     def add(self, message: Message, at: float) -> None:
         row = (self._list, _encode(message.type), _encode(message.id), len(self), at, *_encode_message(message))
         statement = "INSERT OR IGNORE INTO message VALUES (?, ?, ?, ?, ?, ?, ?, ?)"
-        self._length += self._connection.execute(statement, row).rowcount
+        self._length += self._spool.write(statement, [row])
 
     def pages(self) -> Iterator[Sequence[SpooledMessage]]:
         for positions in pages_of(range(len(self)), PAGE):
@@ -190,7 +229,7 @@ class MessageList(_Collection):
             yield {entry.position: entry.message for entry in batch}
 
     def _read(self, positions: Sequence[int]) -> Iterator[Sequence[SpooledMessage]]:
-        rows = self._connection.execute(
+        rows = self._spool.read(
             "SELECT position, at, attributes, key, body FROM message "  # noqa: S608
             f"WHERE list = ? AND position IN ({_placeholders(positions)}) ORDER BY position",
             (self._list, *positions),
