@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import sys
 
+from reliamq.cli.process_one import exit_on_sigterm
+
 __all__ = ["main"]
 
 
 def main() -> None:
     """Run the command in `sys.argv`."""
+    exit_on_sigterm()
     try:
         _run(*sys.argv[1:])
     except KeyboardInterrupt:  # during an import

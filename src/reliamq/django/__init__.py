@@ -5,14 +5,20 @@
 
 from __future__ import annotations
 
+import sys
 from importlib import import_module
 from typing import TYPE_CHECKING
+
+from reliamq.cli import process_one
 
 if TYPE_CHECKING:
     from reliamq.django import outbox
     from reliamq.django.project import app
 
 __all__ = ["app", "outbox"]
+
+if sys.argv[1:2] == ["reliamq"]:  # Django imports the whole project before it loads that command
+    process_one.exit_on_sigterm()
 
 
 def __getattr__(name: str) -> object:
