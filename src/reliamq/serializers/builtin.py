@@ -134,7 +134,8 @@ class Protobuf:
     classes from several files needs `Plain(type=…)`.
 
     The writer's schema is not fetched with `registry=False`, or if its id is in the header `__value_schema_id`. The
-    worker then logs a warning, and looks up the message index in your own file, which must have the producer's order.
+    worker then logs a warning. A topic's only class reads the messages whose fields fit it. With several classes and no
+    `Plain(type=…)`, the message index is looked up in your own file, which must have the producer's order.
 
     Args:
         subject: The subject naming strategy; see `Avro`. Imported files are references, with their path as subject.

@@ -9,8 +9,8 @@ __all__ = [
     "HEADER_BYTES",
     "encode_header",
     "encode_indexes",
-    "indexes_in_header",
     "is_framed",
+    "read_id_header",
     "read_indexes",
     "read_long",
     "schema_id_of",
@@ -101,8 +101,8 @@ def read_indexes(body: bytes, start: int = HEADER_BYTES) -> tuple[tuple[int, ...
     return tuple(indexes) or (0,), position
 
 
-def indexes_in_header(value: str) -> tuple[int, ...]:
-    """Return the message indexes that follow a schema's id or GUID in a record's header.
+def read_id_header(value: str) -> tuple[bytes, tuple[int, ...]]:
+    """Return the schema's id or GUID in a record's header, and the message indexes that follow it.
 
     The header is binary, and backends escape the bytes that are not UTF-8.
 
@@ -113,5 +113,5 @@ def indexes_in_header(value: str) -> tuple[int, ...]:
     if data[:1] in ID_BYTES and "\N{REPLACEMENT CHARACTER}" not in value:
         indexes, end = read_indexes(data, ID_BYTES[data[:1]])
         if end == len(data):
-            return indexes
+            return data[: ID_BYTES[data[:1]]], indexes
     raise ValueError("it is not a schema id followed by message indexes")

@@ -7,8 +7,9 @@ from typing import Any
 import pytest
 from confluent_kafka.schema_registry.common.serde import SchemaId
 
-from reliamq import InBody, Plain
+from reliamq import InBody, InHeader, Plain
 from reliamq.serializers import Protobuf
+from reliamq.topics import type_name
 from reliamq_kafka.wire.records import readable
 from tests.core.schema_registry.support import Consumer
 from tests.core.serializers.protos import PAYMENT, REFUND, Proto
@@ -100,3 +101,62 @@ async def test_an_unreadable_header_is_not_taken_for_the_first_message(header: s
 
     assert not consumer.handled
     assert "has no readable message index" in consumer.reasons[0]
+
+
+TRIMMED = Proto(PAYMENT)["Payment"]
+REORDERED = Proto("message Note { string account = 1; string text = 2; }" + PAYMENT)
+NOTED = REORDERED["Note"](account="ada", text="late")
+
+
+@pytest.mark.parametrize("model", [TRIMMED, REORDERED["Payment"]], ids=["trimmed", "reordered"])
+@pytest.mark.parametrize(
+    ("framing", "registry", "external"),
+    [
+        ("body", False, Plain()),
+        pytest.param("id in a header", False, Plain(), marks=pytest.mark.full),
+        pytest.param("GUID in a header", True, Plain(id=InBody("cents")), marks=pytest.mark.full),
+        pytest.param("body", True, Plain(type=lambda _: Payment), marks=pytest.mark.full),
+        pytest.param("id in a header", True, Plain(type=lambda _: Payment), marks=pytest.mark.full),
+    ],
+)
+async def test_a_class_from_a_trimmed_or_reordered_file_reads_its_messages(
+    model: Any, framing: str, registry: bool, external: Plain
+) -> None:
+    consumer = Consumer(None, model, serializer=Protobuf(registry=registry), external=external)
+
+    await deliver(consumer, framing, 2 if model is TRIMMED else 0, PAID)
+
+    assert (consumer.handled, consumer.reasons) == ([model(account="ada", cents=50)], [])
+
+
+@pytest.mark.full
+async def test_a_trimmed_class_may_lack_fields() -> None:
+    consumer = Consumer(None, Proto("message Payment { int64 cents = 2; }")["Payment"], serializer=Protobuf())
+
+    await deliver(consumer, "id in a header", 2, PAID)
+
+    assert [payment.cents for payment in consumer.handled] == [50]
+
+
+@pytest.mark.full
+@every_framing
+async def test_a_trimmed_class_reads_neither_other_encodings_nor_a_second_message_of_one_schema(framing: str) -> None:
+    consumer = Consumer(None, TRIMMED, serializer=Protobuf(registry=False), external=Plain(id=InBody("cents")))
+
+    await deliver(consumer, framing, 1, NOTED)
+    assert "its fields do not fit bank.Payment" in consumer.reasons[0]
+
+    await deliver(consumer, framing, 2, PAID)
+    await deliver(consumer, framing, 3, REFUNDED)
+    assert [payment.cents for payment in consumer.handled] == [50]
+    assert "several messages of its schema" in consumer.reasons[-1]
+
+
+@pytest.mark.full
+async def test_the_producers_type_outweighs_the_order_of_the_file() -> None:
+    consumer = Consumer(None, Payment, serializer=Protobuf(), external=Plain(type=InHeader("type")))
+    body = SchemaId("PROTOBUF", 200, GUID, [1]).id_to_bytes() + PAID.SerializeToString()
+
+    await consumer.consume(body, headers=[("type", type_name(Payment))])
+
+    assert consumer.handled == [PAID]

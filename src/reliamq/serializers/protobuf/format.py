@@ -8,7 +8,15 @@ from typing import Any
 from google.protobuf import json_format
 from google.protobuf.message import DecodeError, EncodeError, Message
 
-from reliamq.serializers.framing import encode_indexes, indexes_in_header, is_framed, read_indexes, schema_id_of
+from reliamq.serializers.framing import (
+    HEADER_BYTES,
+    encode_indexes,
+    is_framed,
+    read_id_header,
+    read_indexes,
+    schema_id_of,
+)
+from reliamq.serializers.protobuf.matching import UNKNOWN_INDEX, UNREADABLE_HEADER, Matcher
 from reliamq.serializers.protobuf.resolution import Writer, describe_indexes
 from reliamq.serializers.protobuf.schemas import Definitions, Indexes, definitions_of, schema_of
 from reliamq.serializers.schema_registry import Schema
@@ -23,18 +31,6 @@ __all__ = ["ProtobufFormat"]
 CONTENT_TYPE = "application/protobuf"
 IGNORED_ID = UNCHECKED + "it has a schema id, but the serializer has registry=False"
 EMPTY_BODY = "an empty body, which may be a tombstone, is read as a message with default values"
-UNKNOWN_INDEX = (
-    "it has {}, which this application's .proto file lacks; generate the classes from the producer's file, "
-    "or select the class with Plain(type=…)"
-)
-OTHER_INDEX = (
-    "it has {}, which is {} in this application's .proto file; generate the classes from the producer's file, "
-    "or add that class to the topic"
-)
-UNREADABLE_HEADER = (
-    f"its header '{ID_HEADER}' has no readable message index; configure the producer to put the schema id in the "
-    "body, or select the class with Plain(type=…)"
-)
 WRONG_GUESS = (
     "schema {} has {} at another index than this application's file, and the broker cannot wait for a schema, so "
     "the first messages may be handled out of order; take the key from a header, or update the generated classes"
@@ -62,6 +58,7 @@ class ProtobufFormat(FetchingFormat[Writer]):
 
         self._records = _records_in(topic.models[0].DESCRIPTOR.file)
         self._types = {model.DESCRIPTOR.full_name: type_name(model) for model in topic.models}
+        self._matcher = Matcher(topic.models[0], self._records)
         self._own_writers = {
             model: self._create_writer(model.DESCRIPTOR.file.name, definitions_of(model.DESCRIPTOR.file))
             for model in topic.models
@@ -76,6 +73,10 @@ class ProtobufFormat(FetchingFormat[Writer]):
     def own_writer(self, model: type) -> Writer:
         return self._own_writers[model]
 
+    def forget_writers(self) -> None:
+        super().forget_writers()
+        self._matcher = Matcher(self.topic.models[0], self._records)
+
     def parse_writer(self, schema_id: int, schema: Schema) -> Writer:
         return self._create_writer(f"schema {schema_id}", Definitions(schema))
 
@@ -88,40 +89,43 @@ class ProtobufFormat(FetchingFormat[Writer]):
             record = self._find_record(schema_id_of(body), read_indexes(body)[0])
         elif ID_HEADER in message.headers and self.needs_registry:
             raise ValueError(ID_IN_HEADER)
-        elif (named := self._find_in_own_file(message)) is not None:
-            record = named
         elif len(self._types) == 1:
+            self._check_only_class(message)
             (record,) = self._types
+        elif ID_HEADER in message.headers:
+            record = self._find_in_own_file(message.headers[ID_HEADER])
         else:
             raise ValueError("it has no type: its body does not start with a schema id and message indexes")
         return FoundType(self._types.get(record, record), record)
 
     def assume_type(self, message: Received, only_type: str) -> str:
-        record = self._find_in_own_file(message)
-        return only_type if record is None else self._types.get(record, record)
+        self._check_only_class(message)
+        return only_type
 
-    def _find_in_own_file(self, message: Received) -> str | None:
-        """Return the full name that the message indexes have in the generated file, or None if there are none."""
-        if is_framed(message.body):
-            indexes = read_indexes(message.body)[0]
-        elif ID_HEADER not in message.headers:
-            return None
-        else:
+    def _check_only_class(self, message: Received) -> None:
+        """Raise ValueError if a message seems to be another one. That is uncertain, so it must not be skipped."""
+        body = message.body
+        if is_framed(body):
+            indexes, start = read_indexes(body)
+            self._matcher.check(body[:HEADER_BYTES], indexes, body[start:])
+        elif ID_HEADER in message.headers:
             try:
-                indexes = indexes_in_header(message.headers[ID_HEADER])
-            except ValueError as error:
-                if len(self._records) == 1:
-                    return None
-                raise ValueError(UNREADABLE_HEADER) from error
+                schema_id, indexes = read_id_header(message.headers[ID_HEADER])
+            except ValueError:
+                self._matcher.check_without_index(body)
+            else:
+                self._matcher.check(schema_id, indexes, body)
+
+    def _find_in_own_file(self, header: str) -> str:
+        """Return the full name that the message indexes of a header have in the generated file."""
+        try:
+            _, indexes = read_id_header(header)
+        except ValueError as error:
+            raise ValueError(UNREADABLE_HEADER) from error
 
         if indexes not in self._records:  # it may be a class that has moved, so it must not be skipped as unknown
             raise ValueError(UNKNOWN_INDEX.format(describe_indexes(indexes)))
-
-        record = self._records[indexes]
-        # Version 0.3 read this as the only class. That was right if the producer's file has another order
-        if len(self._types) == 1 and record not in self._types:
-            raise ValueError(OTHER_INDEX.format(describe_indexes(indexes), record))
-        return record
+        return self._records[indexes]
 
     def _find_record(self, schema_id: int, indexes: Indexes) -> str:
         if not self.needs_registry and self.known_writer(schema_id) is None:
@@ -143,7 +147,7 @@ class ProtobufFormat(FetchingFormat[Writer]):
         record = self._records.get(indexes, "")
         return record if record in self._types else next(iter(self._types))
 
-    def check_writer(self, schema_id: int, indexes: Indexes, model: type) -> None:
+    def check_writer(self, schema_id: int, indexes: Indexes, data: bytes, model: type) -> None:
         """Raise ValueError if the schema of an external message shows that a class would misread it."""
         if not self.has_header:
             self.warn_once(IGNORED_ID)
@@ -151,7 +155,7 @@ class ProtobufFormat(FetchingFormat[Writer]):
         if (writer := self.known_writer(schema_id)) is not None:
             writer.check(indexes, model)
         elif self.registry is None or self._is_looked_up(schema_id):  # otherwise the schema is yet to be fetched
-            self._check_in_own_file(indexes, model)
+            self._check_selected_class(indexes, data, model)
 
     def check_headers(self, message: Received, model: type) -> None:
         if ID_HEADER not in message.headers or is_framed(message.body):
@@ -160,14 +164,19 @@ class ProtobufFormat(FetchingFormat[Writer]):
             self.warn_once(IGNORED_ID)
 
         try:
-            indexes = indexes_in_header(message.headers[ID_HEADER])
+            _, indexes = read_id_header(message.headers[ID_HEADER])
         except ValueError:  # nothing contradicts the type of the message
             return
-        self._check_in_own_file(indexes, model)
+        self._check_selected_class(indexes, message.body, model)
 
-    def _check_in_own_file(self, indexes: Indexes, model: Any) -> None:
-        """Check the type of a plain message. The producer's type in a CloudEvent outweighs this file."""
-        if isinstance(self.topic.foreign, Plain) and indexes in definitions_of(model.DESCRIPTOR.file).records:
+    def _check_selected_class(self, indexes: Indexes, data: bytes, model: Any) -> None:
+        """Check a type function with only one choice. Any other type comes from the message, and outweighs the file."""
+        external = self.topic.foreign
+        if not isinstance(external, Plain) or not callable(external.type) or len(self._types) > 1:
+            return
+
+        record = self._records.get(indexes)
+        if record is not None and record not in self._types and not self._matcher.fits_better(data, [record]):
             self.own_writer(model).check(indexes, model)
 
     def can_read(self, message_type: str) -> bool:
@@ -224,7 +233,7 @@ class _ProtobufSerializer:
         if is_framed(body):
             indexes, start = read_indexes(body)
             if self._is_external:
-                self._format.check_writer(schema_id_of(body), indexes, self._model)
+                self._format.check_writer(schema_id_of(body), indexes, body[start:], self._model)
 
         try:
             message = self._model.FromString(body[start:])
