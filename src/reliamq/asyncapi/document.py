@@ -32,6 +32,8 @@ def document_of(app: Reliamq, *, title: str, version: str = "1") -> Json:
     so every topic also gets a send operation, except external topics that the application consumes. The topics of
     schedules and sagas are internal, and are omitted.
 
+    Key functions are called on generated messages, so that `breaking_changes` can recognize a changed key.
+
     Args:
         app: The application.
         title: The application's title, for the `info` section.

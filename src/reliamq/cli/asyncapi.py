@@ -27,6 +27,8 @@ def asyncapi(
 ) -> None:
     """Print the application's topics and messages as an AsyncAPI 3 document in JSON. No broker is contacted.
 
+    Key functions are called on generated messages, so that a changed key can be recognized.
+
     With --diff, print each change that breaks consumers instead. Exit code 1: there is a breaking change.
     """
     document = document_of(load_app(target), title=title or target.partition(":")[0], version=api_version)

@@ -1,69 +1,74 @@
-"""Compares the keys of some received messages with the keys that this process would give them."""
+"""Compares the keys of received messages with the declared key, without calling the key function."""
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
-from functools import partial
 from typing import Any
+from uuid import UUID
 
 from reliamq.spi import Message
 from reliamq.topics import Topic
-from reliamq.topics.external import encode_key
-from reliamq.topics.key_samples import field_values, is_stable
+from reliamq.topics.key_fields import read_key_fields, wire_names
 from reliamq.topics.tenant import TENANT_HEADER
 
 __all__ = ["KeyCheck"]
-
-logger = logging.getLogger("reliamq.consuming")
 
 Decode = Callable[[Message], Any]
 
 
 class KeyCheck:
-    """Replaces each decoder for a single message, so that the other messages cost nothing.
+    """Checks every message without a key, and a sample of the others.
 
     Args:
-        topic: The topic. Nothing is checked if it has no key function, or is external.
-        decoders: The pipeline's decoders by message type, which are changed in place.
-        on_mismatch: Called with a message that has another key.
+        topic: The topic. Nothing is checked if it is external, or if its key function is not understood.
+        on_mismatch: Called with a message that has another key, or none.
     """
 
-    def __init__(self, topic: Topic[Any], decoders: dict[str, Decode], on_mismatch: Callable[[Message], None]) -> None:
+    def __init__(self, topic: Topic[Any], on_mismatch: Callable[[Message], None]) -> None:
         self._key = topic.key if topic.foreign is None else None
-        self._decoders = decoders
         self._on_mismatch = on_mismatch
-        self._unchecked = {} if self._key is None else dict(decoders)
-        self.check_next()
+        self._sampled_models: set[type] = set()
 
     def check_next(self) -> None:
         """Check the next message of each type."""
-        while self._unchecked:
-            message_type, decode = self._unchecked.popitem()
-            self._decoders[message_type] = partial(self._decode_and_check, message_type, decode)
+        self._sampled_models.clear()
 
-    def _decode_and_check(self, message_type: str, decode: Decode, message: Message) -> Any:
-        self._decoders[message_type] = decode
-        self._unchecked[message_type] = decode
+    def wrap(self, model: type, decode: Decode) -> Decode:
+        """Return a decoder of a model that also checks keys."""
+        fields = read_key_fields(self._key, model)
+        attribute = fields.only_attribute
+        sampled_models = self._sampled_models
+        if attribute is None and not fields.is_never_empty:
+            return decode
 
-        model = decode(message)
-        if message.only_group is None and self._has_other_key(message, model):  # a replay is out of order anyway
-            self._on_mismatch(message)
-        return model
+        def decode_and_check(message: Message) -> Any:
+            if message.key is not None and model in sampled_models:
+                return decode(message)
 
-    def _has_other_key(self, message: Message, model: object) -> bool:
-        """Return whether the keys are two different fields. Any other difference may come from a process's context."""
+            sampled_models.add(model)
+            decoded = decode(message)
+            is_mismatch = message.key is None if attribute is None else _has_other_key(message, decoded, attribute)
+            if is_mismatch and message.only_group is None:  # a replay is out of order anyway
+                self._on_mismatch(message)
+            return decoded
 
-        def compute_key() -> bytes | None:
-            return encode_key(self._key and self._key(model))
+        return decode_and_check
 
-        if message.key is None:  # its publisher declares no key
-            return False
 
-        try:
-            received = message.key.removeprefix(f"{message.headers.get(TENANT_HEADER)}/".encode())
-            own = compute_key()
-            return own != received and {own, received} <= field_values(model) and is_stable(compute_key)
-        except Exception as error:  # the function may need what only a publisher has
-            logger.debug("cannot compute the key of message %s: %r", message.id, error)
-            return False
+def _has_other_key(message: Message, decoded: object, attribute: str) -> bool:
+    """Return whether the key is missing, or is another field. Any other difference may come from a validator."""
+    expected = _key_from(decoded, attribute)
+    if not expected:
+        return False
+    if message.key is None:
+        return True
+
+    received = message.key.removeprefix(f"{message.headers.get(TENANT_HEADER)}/".encode())
+    return received != expected and any(_key_from(decoded, name) == received for name in wire_names(type(decoded)))
+
+
+def _key_from(decoded: object, attribute: str) -> bytes | None:
+    value = getattr(decoded, attribute, None)
+    if type(value) in (str, int, UUID):  # not subclasses, whose conversion is the user's code
+        return str(value).encode(errors="surrogatepass")
+    return value if type(value) is bytes else None

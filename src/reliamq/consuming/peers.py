@@ -30,7 +30,7 @@ class Peers:
         return False
 
     def report_other_key(self, message: Message) -> None:
-        """Tell all processes that a message has another key than this worker's topic would give it."""
+        """Tell all processes that a message has another key than this worker's topic would give it, or none."""
 
     def should_take_over(self) -> bool:
         """Return whether this worker should leave its partitions to workers that handle more types."""

@@ -124,8 +124,11 @@ class Pipeline:
         self._unknown_formats = UnknownTypes(unknown_timeout, self._clock, keep_order=True)
         self._unwrapper = Unwrapper(topic, group) if topic.codec.needs_unwrap else None
         self._last_upcast_types: dict[str, str] = {}  # by stored type; predicts the handler of a wrapped message
-        self._decoders = {handler.message_type: _decoder_for(topic, handler.model) for handler in handlers}
-        self.key_check = KeyCheck(topic, self._decoders, self.peers.report_other_key)
+        self.key_check = KeyCheck(topic, self.peers.report_other_key)
+        self._decoders = {
+            handler.message_type: self.key_check.wrap(handler.model, _decoder_for(topic, handler.model))
+            for handler in handlers
+        }
 
         self._invokers: dict[str, HandlerInvoker] = {}
         self._batches: dict[str, Batch] = {}

@@ -1,7 +1,7 @@
-"""Describes a key function by its result for a generated message, so that two programs can compare their keys.
+"""Describes a key function by its result for a generated message, so that AsyncAPI documents can compare keys.
 
-Each field's value is derived from its name on the wire. Stored documents and other versions have samples too, so the
-derivation must not change.
+This runs the user's code, so a worker, a publisher or a status must never use it. Each field's value is derived from
+its name on the wire. Stored documents have samples too, so the derivation must not change.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from pydantic import BaseModel
 
 from reliamq.topics.external import encode_key
 
-__all__ = ["NO_KEY", "KeySample", "field_names", "field_values", "is_stable", "sample_key"]
+__all__ = ["NO_KEY", "KeySample", "sample_key"]
 
 logger = logging.getLogger("reliamq")
 
@@ -94,7 +94,7 @@ def sample_key(key: Callable[[Any], object] | None, model: type[Any]) -> KeySamp
         fields = _fields_of(model)
         values = {attribute: _generate(hint, (name,), 0) for attribute, name, hint in fields}
         result = key_of(values)
-        if not is_stable(lambda: key_of(values)):
+        if not _is_stable(lambda: key_of(values)):
             return None
 
         used = [
@@ -108,18 +108,7 @@ def sample_key(key: Callable[[Any], object] | None, model: type[Any]) -> KeySamp
     return KeySample("" if result is None else _checksum(result), tuple(sorted(used)))
 
 
-def field_names(model: type[Any]) -> set[str]:
-    """Return the names that the samples of a model can have in `KeySample.fields`."""
-    return {name for _, name, _ in _fields_of(model)}
-
-
-def field_values(message: object) -> set[bytes | None]:
-    """Return the keys that the top-level fields of a message would make. Raises an error for a Protobuf message."""
-    values = [getattr(message, attribute) for attribute, _, _ in _fields_of(type(message))]
-    return {encode_key(each) for each in values if type(each) in (str, bytes, int, UUID)}
-
-
-def is_stable(compute_key: Callable[[], bytes | None]) -> bool:
+def _is_stable(compute_key: Callable[[], bytes | None]) -> bool:
     """Return whether repeated calls give the same key."""
     first = compute_key()
     return all(compute_key() == first for _ in range(REPEATS))

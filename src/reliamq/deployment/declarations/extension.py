@@ -12,7 +12,7 @@ from typing import cast
 from reliamq.brokers import TopicPublisher, brokers_of
 from reliamq.brokers.composite import members_of
 from reliamq.deployment.declarations.handled_types import RegisteredPeers, find_mixed_groups, types_of
-from reliamq.deployment.declarations.keys import find_different_keys, samples_of
+from reliamq.deployment.declarations.keys import find_different_keys, key_fields_of
 from reliamq.deployment.declarations.schedule_owners import DeclaredSchedule, find_shared_schedules
 from reliamq.deployment.registry.entries import Registration
 from reliamq.deployment.registry.sessions import Sessions, has_metadata, read_current_snapshot
@@ -54,14 +54,16 @@ class DeclarationsExtension(Extension):
     @asynccontextmanager
     async def wrap_publisher(self, publisher: TopicPublisher) -> AsyncIterator[TopicPublisher]:
         brokers = brokers_of(self._app.get_backend())
-        keyed = [topic for topic in self._app.topics.values() if topic.key is not None and topic.foreign is None]
+        own = [topic for topic in self._app.topics.values() if topic.foreign is None]
 
         async with AsyncExitStack() as stack:
-            for topic in keyed:
+            for topic in own:
                 if has_metadata(backend := brokers.backend_for(topic.name)):
                     session = await stack.enter_async_context(self._sessions.use(backend))
-                    for message_type, sample in samples_of(topic).items():
-                        session.usage.key_samples[topic.name, message_type] = sample
+                    if topic.key is None:
+                        session.usage.declared_without_key.add(topic.name)
+                    else:
+                        session.usage.key_fields[topic.name] = key_fields_of(topic)
             yield publisher
 
     @asynccontextmanager

@@ -16,7 +16,7 @@ import anyio
 
 from reliamq.consuming.peers import Peers
 from reliamq.consuming.postponed import Postponed
-from reliamq.deployment.declarations.keys import describe_different_keys
+from reliamq.deployment.declarations.keys import describe_different_keys, describe_unkeyed_publisher
 from reliamq.deployment.registry.entries import Registration
 from reliamq.deployment.registry.sessions import Session
 from reliamq.deployment.registry.snapshot import Snapshot
@@ -44,6 +44,8 @@ DEPLOY_SECONDS = 600.0
 ANNOUNCING = "the other workers are still learning which types it handles"
 SHARED_SCHEDULE = "another worker takes runs of this schedule for {}; give each schedule its own name= in app.every"
 UNREADABLE = "cannot read from the broker whether another worker of the group handles this type"
+OTHER_KEY = "Message {} has another key than this worker declares."
+MISSING_KEY = "Message {} has no key, although this worker declares one."
 LEFT_TO_OTHERS = "topic '%s', group '%s': only workers of another version handle %s, so they get these messages"
 NO_LONGER_HANDLED = (
     "topic '%s', group '%s': the last worker that handled %s has stopped, so these messages no longer wait for it"
@@ -139,11 +141,13 @@ class RegisteredPeers(Peers):
             raise Postponed(RETRY_SECONDS, UNREADABLE)
 
     def report_other_key(self, message: Message) -> None:
+        self._report_keys((MISSING_KEY if message.key is None else OTHER_KEY).format(message.id))
+
+    def _report_keys(self, evidence: str) -> None:
         topic = self._group[0]
         now = time.monotonic()
         reported_until = self._session.usage.key_mismatches
         if now >= reported_until.get(topic, -inf):
-            evidence = f"Message {message.id} has another key than this worker declares."
             logger.warning("%s", describe_different_keys(topic, evidence))
         reported_until[topic] = now + KEY_REPORT_SECONDS
 
@@ -170,6 +174,11 @@ class RegisteredPeers(Peers):
         if abandoned := self._awaited_types - self._missing_types:
             logger.warning(NO_LONGER_HANDLED, *self._group, sorted(abandoned))
             self._awaited_types -= abandoned
+
+        for snapshot in filter(None, snapshots):
+            for registration in snapshot.live_registrations():
+                if self._group[0] in registration.unkeyed_topics:
+                    self._report_keys(describe_unkeyed_publisher(registration))
 
         if (own := self._session.usage.schedules.get(self._group)) is not None:
             self._rivals_since = {

@@ -93,7 +93,7 @@ class Gate:
     async def send(self, batch: Sequence[Message], *, deadline: float, chained: bool = False) -> Sequence[Outcome]:
         """See `reliamq.spi.Publisher.send`."""
         topics = set(map(TOPIC, batch))
-        self._session.usage.topics |= topics
+        self._session.usage.record_batch(topics, batch)
 
         errors: Mapping[str, Exception] = {}
         if outdated := [topic for topic in topics if not self._is_current(topic)]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterator
 from dataclasses import asdict, dataclass, field, fields, replace
 from enum import StrEnum
 from hashlib import blake2b
@@ -78,10 +79,12 @@ class Registration(_Stored):
         groups: The topic and name of each group whose handlers they run.
         handled_types: The topic, the name and the message types of each of those groups.
         schedules: The topic and the function of each schedule that they run.
-        key_samples: The topic, the message type and the `KeySample` of each type that has a key.
+        key_samples: The topic, the message type and the `KeySample` of each type with a key. Only 0.4 writes them.
         key_mismatches: The topics on which they have recently received a message with another key than they declare.
         environment: Their setting `environment`, or empty. It is None for version 0.3, which ignores marks.
         processes: The lines of their `Roster`. It is no part of the configuration, so the key and `==` ignore it.
+        key_fields: The topic, the message type and the key's fields, if known, of each type with a key. 0.4 omits it.
+        unkeyed_topics: The topics that they publish without a key, although others declare one. 0.4 omits it.
     """
 
     _PREFIX = "presence/"
@@ -98,6 +101,8 @@ class Registration(_Stored):
     key_mismatches: tuple[str, ...] = ()
     environment: str | None = None
     processes: tuple[tuple[Any, ...], ...] = field(default=(), compare=False)
+    key_fields: tuple[tuple[str, str, tuple[str, ...]], ...] = ()
+    unkeyed_topics: tuple[str, ...] = ()
 
     @property
     def key(self) -> str:
@@ -107,6 +112,12 @@ class Registration(_Stored):
     @property
     def owner(self) -> Service:
         return Service(self.service, self.database_id)
+
+    def declared_keys(self) -> Iterator[tuple[str, str, tuple[str, ...]]]:
+        """Yield the entries of `key_fields`, or their equivalents from version 0.4."""
+        yield from self.key_fields
+        for topic, message_type, (_, fields_and_checksums) in self.key_samples:
+            yield topic, message_type, tuple(name for name, _ in fields_and_checksums)
 
 
 class Phase(StrEnum):

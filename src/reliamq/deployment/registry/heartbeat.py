@@ -6,7 +6,7 @@ import asyncio
 import logging
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from reliamq.deployment.registry.entries import Leader, Registration, Service
@@ -15,8 +15,7 @@ from reliamq.deployment.registry.snapshot import HEARTBEAT_SECONDS, Snapshot
 from reliamq.deployment.registry.watcher import Watcher
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.polling import poll
-from reliamq.spi import BrokerUnavailable, ConfigurationError
-from reliamq.topics.key_samples import KeySample
+from reliamq.spi import BrokerUnavailable, ConfigurationError, Message
 
 __all__ = ["Heartbeat", "Usage"]
 
@@ -42,7 +41,9 @@ class Usage:
         held_groups: A live view of the groups that must not start yet.
         handled_types: The message types of each group.
         schedules: The function of each schedule, by topic and group.
-        key_samples: The samples of its keys, by topic and message type.
+        key_fields: The fields that its keys use, by topic and message type.
+        declared_without_key: The topics for which it declares no key.
+        published_without_key: Those of them to which it has published.
         key_mismatches: Until when it reports a message with another key, by topic, on the monotonic clock.
     """
 
@@ -53,8 +54,17 @@ class Usage:
         self.held_groups: Collection[tuple[str, str]] = ()
         self.handled_types: dict[tuple[str, str], frozenset[str]] = {}
         self.schedules: dict[tuple[str, str], str] = {}
-        self.key_samples: dict[tuple[str, str], KeySample] = {}
+        self.key_fields: dict[str, Mapping[str, tuple[str, ...]]] = {}
+        self.declared_without_key: set[str] = set()
+        self.published_without_key: set[str] = set()
         self.key_mismatches: dict[str, float] = {}
+
+    def record_batch(self, topics: set[str], batch: Sequence[Message]) -> None:
+        """Record that the process publishes a batch with these topics."""
+        self.topics |= topics
+        if unseen := (topics & self.declared_without_key) - self.published_without_key:
+            unkeyed = {message.topic for message in batch if message.key is None and message.only_group is None}
+            self.published_without_key |= unseen & unkeyed
 
 
 class Heartbeat:
@@ -108,7 +118,7 @@ class Heartbeat:
         if state == self._done:
             return
 
-        registration = await self._describe()
+        registration = await self._describe(snapshot)
         stored = snapshot.registrations.get(registration.key)
         process = current_process(+self._usage.roles)
         roster = Roster() if stored is None else Roster.of(stored.value, time.monotonic() - stored.written_at)
@@ -122,7 +132,7 @@ class Heartbeat:
 
         self._done = state
 
-    async def _describe(self) -> Registration:
+    async def _describe(self, snapshot: Snapshot) -> Registration:
         service = await self._identify()
         topics = tuple(sorted(self._usage.topics))
         groups = tuple(sorted(group for group in +self._usage.groups if group not in self._usage.held_groups))
@@ -140,7 +150,10 @@ class Heartbeat:
             groups,
             handled_types=tuple((*group, tuple(sorted(types[group]))) for group in groups if group in types),
             schedules=tuple((group[0], usage.schedules[group]) for group in groups if group in usage.schedules),
-            key_samples=tuple((*names, sample) for names, sample in sorted(usage.key_samples.items())),
+            key_fields=tuple(
+                sorted((topic, *entry) for topic, fields in usage.key_fields.items() for entry in fields.items())
+            ),
+            unkeyed_topics=_keyed_by_others(snapshot, usage.published_without_key),
             key_mismatches=tuple(sorted(topic for topic, until in usage.key_mismatches.items() if now < until)),
             environment=self._watcher.environment,
         )
@@ -152,6 +165,12 @@ class Heartbeat:
             self._has_warned = True
             logger.warning(UNWRITABLE, self._watcher.backend.url, summarize_error(error))
         return DENIED_SECONDS if isinstance(error, ConfigurationError) else None
+
+
+def _keyed_by_others(snapshot: Snapshot, topics: set[str]) -> tuple[str, ...]:
+    """Leave out the topics that have no key anywhere, so that publishing them does not change the registration."""
+    others = snapshot.live_registrations() if topics else ()
+    return tuple(sorted(topics & {topic for other in others for topic, _, _ in other.declared_keys()}))
 
 
 def _obsolete(snapshot: Snapshot, own: Registration, possibly_live: Collection[Registration]) -> Iterator[str]:

@@ -8,6 +8,7 @@ import uuid
 from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass
+from functools import wraps
 from typing import Any
 
 import anyio
@@ -15,7 +16,7 @@ import msgspec
 import pytest
 from pydantic import BaseModel, Field
 
-from reliamq import Reliamq, message
+from reliamq import Batch, Reliamq, message
 from reliamq.asyncapi import breaking_changes, changes, document_of
 from tests.core.deployment.declarations.support import Order, Version, events
 from tests.support.waiting import eventually
@@ -162,13 +163,102 @@ async def test_a_key_that_depends_on_more_than_the_body_is_not_reported(new_app:
             assert not await consumer.findings("the key")
 
 
-@pytest.mark.full
-async def test_a_publisher_without_a_key_is_not_reported(new_app: NewApp) -> None:
-    publisher = Version(new_app(), Order, [], key=None)
-    consumer = Version(new_app(), Order, [])
+async def test_a_key_function_runs_only_once_for_each_published_message(new_app: NewApp) -> None:
+    calls: list[Order] = []
+    handled: list[Order] = []
+
+    def look_up(order: Order) -> str:
+        calls.append(order)
+        return order.account
+
+    publisher = Version(new_app(), Order, [], key=look_up)
+    consumer = Version(new_app(), Order, handled, key=look_up)
 
     async with publisher.app, consumer.working():
-        await publisher.publish(events(Order, 1))
+        await publisher.publish(events(Order, 3))
+        await eventually(lambda: len(handled) == 3)
+
+        assert not await consumer.findings("the key")
+        assert calls == events(Order, 3)
+
+
+def look_up_account(event: Any) -> str:
+    return str(vars(event)["account"])
+
+
+def account_as_text(event: Any) -> str:
+    """A docstring does not hide the field."""
+    return str(event.account)
+
+
+@pytest.mark.parametrize("consumer_key", [None, pytest.param(look_up_account, marks=pytest.mark.full)])
+async def test_a_second_publisher_without_a_key_is_reported(
+    new_app: NewApp, consumer_key: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    first = Version(new_app(), Order, [], key=look_up_account)
+    second = Version(new_app(), Order, [], key=None)
+    consumer = Version(new_app(), Order, [], key=consumer_key)
+
+    async with first.app, second.app, consumer.working():
+        await first.publish(events(Order, 1))
+        await second.publish(events(Order, 1))
+        await anyio.sleep(20)
+
+        assert "the key is different between processes" in caplog.text
+        for process in (first, second, consumer):
+            assert await process.findings("publishes it without key=")
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    "key",
+    [
+        by_account,
+        account_as_text,
+        lambda event: event.account,
+        lambda event: f"{event.account}/{event.number}",
+    ],
+)
+@pytest.mark.parametrize(("handles", "batch", "tenant"), [(Order, None, None), (list[Order], Batch(size=5), "acme")])
+async def test_one_message_without_a_key_is_reported_after_its_publisher_has_stopped(
+    new_app: NewApp, key: Any, handles: Any, batch: Batch | None, tenant: str | None
+) -> None:
+    script = Version(new_app(), Order, [], key=None)
+    consumer = Version(new_app(), handles, [], key=key, batch=batch)
+    async with consumer.app:
+        await consumer.publish(events(Order))
+    await anyio.sleep(60)
+    async with script.app:
+        await script.topic.publish(Order(number=1, account="a"), tenant=tenant)
+    await anyio.sleep(60)
+
+    async with consumer.working():
         await anyio.sleep(15)
+
+        assert await consumer.findings("has received messages with another key")
+
+
+SAME_LINE = (lambda event: event.account, lambda event: event.number)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    "key",
+    [
+        None,
+        lambda event: event.account if event.number % 2 else None,
+        lambda event: event.account if event.number % 2 else event.number,
+        wraps(account_as_text)(lambda event: event.number),
+        eval("lambda event: event.number"),  # noqa: S307  # a function without source code
+        *SAME_LINE,
+    ],
+)
+async def test_processes_with_the_same_key_are_not_reported(new_app: NewApp, key: Any) -> None:
+    publisher = Version(new_app(), Order, [], key=key)
+    consumer = Version(new_app(), Order, [], key=key)
+
+    async with publisher.app, consumer.working():
+        await publisher.publish([*events(Order), Order(number=1, account="")])
+        await anyio.sleep(20)
 
         assert not await consumer.findings("the key")
