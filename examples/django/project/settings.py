@@ -1,5 +1,6 @@
 """Settings for local development only: the secret key is public, and DEBUG is on."""
 
+import os
 from pathlib import Path
 
 import django
@@ -16,7 +17,7 @@ INSTALLED_APPS = [
     "reliamq.django",
     "shop",
 ]
-RELIAMQ = {"broker": f"embedded:///{BASE_DIR}/broker.db"}
+RELIAMQ = {"broker": os.environ.get("RELIAMQ_BROKER") or f"embedded:///{BASE_DIR}/broker.db"}
 DATABASES = {
     "default": {
         "ENGINE": "django.db.backends.sqlite3",

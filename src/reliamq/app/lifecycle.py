@@ -7,6 +7,7 @@ without the required durability is rejected before it receives a message (S3). L
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import (
     AbstractAsyncContextManager,
@@ -34,9 +35,10 @@ from reliamq.handlers import Handler
 from reliamq.handlers.handler import HandlerFactory
 from reliamq.maintenance import MaintenanceRunner
 from reliamq.monitoring import metrics_listener, observe_publisher
-from reliamq.parts._acceptance import apply_acceptance
+from reliamq.parts._acceptance import apply_acceptance, log_finding
 from reliamq.runtime.threads import executor_of_test
 from reliamq.settings import Settings
+from reliamq.settings.audit import audit_variables
 from reliamq.settings.brokers import DEFAULT_BROKER
 from reliamq.settings.model import with_derived_values
 from reliamq.spi import (
@@ -67,6 +69,8 @@ if TYPE_CHECKING:
     from reliamq.database.sessions.factory import SessionFactory
 
 __all__ = ["Lifecycle", "broker_optional", "databases_of", "sessions_of"]
+
+logger = logging.getLogger("reliamq")
 
 
 class Lifecycle(Declarations):
@@ -268,6 +272,8 @@ class Lifecycle(Declarations):
             # After the lifespan, which may configure logging and the OpenTelemetry SDK
             enable_loggers()
             otel.find_metrics()
+            for finding in audit_variables(self.settings):
+                log_finding(logger, logging.WARNING, finding, self.settings.accepted_findings)
 
             # Not `self.topics`: the Django admin's application lists another one's topics, and must not open them
             for topic in list(self._registry.topics.values()):

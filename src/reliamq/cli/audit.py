@@ -19,7 +19,7 @@ from reliamq.cli.terminal import escape_controls, fail
 from reliamq.operations.audit import audit_all, audit_databases
 from reliamq.operations.production.processes import audit_processes
 from reliamq.parts._acceptance import apply_acceptance, find_unused_names
-from reliamq.settings import load_settings
+from reliamq.settings.model import load_command_settings
 from reliamq.spi import Finding, Severity
 
 __all__ = ["audit"]
@@ -92,7 +92,7 @@ def _format_finding(finding: Finding) -> Iterator[str]:
 
 async def _run_audit(loaded: Reliamq | None, broker: str | None, database: str | None) -> Sequence[Finding]:
     overrides = {name: value for name, value in (("broker", broker), ("database", database)) if value is not None}
-    app = loaded or Reliamq(load_settings(**overrides))
+    app = loaded or Reliamq(load_command_settings(**overrides))
     if broker is not None:  # audit only this broker, not those in the `brokers` setting
         # Findings were accepted for the configured broker, and their names do not include its address
         app.settings = app.settings.model_copy(update={"brokers": {}, "previous_broker": None, "accepted_findings": ()})

@@ -16,7 +16,9 @@ from reliamq.django.project import app
 from reliamq.django.tables import missing_tables, recreate_tables_hint
 from reliamq.durability.audit import audit_database, audit_durability
 from reliamq.durability.audit.proxy import audit_proxy
+from reliamq.operations.production.settings import audit_embedded_brokers
 from reliamq.parts._acceptance import apply_acceptance
+from reliamq.settings.audit import audit_variables
 from reliamq.spi import Finding, ReliamqError, Severity
 
 __all__ = ["register_checks"]
@@ -101,6 +103,9 @@ def _check_tables(databases: Sequence[str] | None = None, **_: object) -> Iterat
 
 @_returns_list
 def _check_deployment(**_: object) -> Iterator[Any]:
+    findings = [*audit_variables(app.settings), *audit_embedded_brokers(app.settings)]
+    yield from map(_to_check_message, apply_acceptance(findings, app.settings.accepted_findings))
+
     if app.settings.broker_urls:
         yield from _run_audit("broker", _audit_broker)
     if app.settings.database is not None:

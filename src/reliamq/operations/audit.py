@@ -12,10 +12,11 @@ from reliamq.database import open_engine
 from reliamq.durability.audit import audit_database, audit_durability
 from reliamq.durability.audit.proxy import audit_proxy
 from reliamq.operations.production.database import audit_server
-from reliamq.operations.production.settings import audit_settings
+from reliamq.operations.production.settings import audit_embedded_brokers, audit_settings
 from reliamq.parts._acceptance import apply_acceptance
 from reliamq.parts.rules import Audit
 from reliamq.settings import masked
+from reliamq.settings.audit import audit_variables
 from reliamq.spi import Durability, Finding, ReliamqError
 from reliamq.stores.leases import lease_statements
 
@@ -31,7 +32,10 @@ async def audit_all(app: Reliamq) -> Sequence[Finding]:
     findings += await app.audit()
     if app.settings.profile == "production":
         findings += audit_settings(app, findings)
+    if "production" in (app.settings.profile, app.settings.environment):
+        findings += audit_embedded_brokers(app.settings)
 
+    findings += audit_variables(app.settings)
     findings += lease_statements(app.settings)
     findings += await audit_databases(app)
     for extension in Internals(app).extensions:

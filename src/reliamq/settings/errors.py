@@ -16,7 +16,7 @@ from pydantic import BaseModel, ValidationError
 
 from reliamq.settings.durations import FORMS
 from reliamq.settings.entry_names import as_in_variable
-from reliamq.settings.sources import decoding_error, is_model, suggest_name, variable_name
+from reliamq.settings.sources import decoding_error, is_model, suggest_name, suggest_option, variable_name
 from reliamq.spi import ConfigurationError
 
 __all__ = ["ENVIRONMENT", "ENV_FILE", "PYPROJECT", "SETTINGS_FILE", "Origins", "translate_errors"]
@@ -83,7 +83,7 @@ def _format_error(model: type[BaseModel], detail: Any, origins: Origins) -> str:
     message = detail["msg"] if template is None else template.format(**detail.get("ctx", {}))
     message = re.sub(r"\b(\d+)000 microseconds", r"\1 ms", message)  # pydantic writes 100 ms in microseconds
     if kind == "extra_forbidden":
-        message += suggest_name(path[-1], _fields(model, path[:-1]))
+        message += suggest_option(".".join(path)) or suggest_name(path[-1], _fields(model, path[:-1]))
 
     return f"setting {_locate(path, origins)} {message}" if path else message
 

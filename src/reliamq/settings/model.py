@@ -38,10 +38,11 @@ from reliamq.settings.derived import DEFAULT_WINDOW, derive_sections
 from reliamq.settings.durations import DAY, TEN_YEARS, Duration
 from reliamq.settings.errors import ENV_FILE, ENVIRONMENT, PYPROJECT, SETTINGS_FILE, translate_errors
 from reliamq.settings.object_store import ObjectStoreSettings
+from reliamq.settings.overrides import find_overridden, recording_variables
 from reliamq.settings.registry import RegistrySettings
 from reliamq.settings.section import Section
 from reliamq.settings.services import check_dashboard_token, check_dashboard_url
-from reliamq.settings.sources import DELIMITER, PREFIX, PyprojectFile, SettingsFile, VariableSource
+from reliamq.settings.sources import DELIMITER, PREFIX, PyprojectFile, SettingsFile, VariableSource, variable_name
 from reliamq.settings.tables import DEFAULT_PREFIX, PREFIX_FORM, SCHEMA_FORM, is_prefix, is_schema
 from reliamq.spi import CLAIM_BYTES, ConfigurationError, Durability
 
@@ -58,7 +59,9 @@ __all__ = [
     "TableSettings",
     "UiSettings",
     "WorkerSettings",
+    "load_command_settings",
     "load_settings",
+    "overridden_variables",
     "with_derived_values",
 ]
 
@@ -410,11 +413,14 @@ class Settings(BaseSettings):
     services: dict[str, ServiceSettings] = Field(default_factory=dict)
     backends: dict[str, dict[str, Any]] = Field(default_factory=dict, repr=False)
 
+    _overridden_variables: tuple[tuple[tuple[str, ...], str], ...] = ()
+
     if not TYPE_CHECKING:  # type checkers derive a better signature from the fields
 
         def __init__(self, **values):
-            with translate_errors(type(self), lambda: self._origins(values)):
+            with translate_errors(type(self), lambda: self._origins(values)), recording_variables() as variables:
                 super().__init__(**values)
+            self._overridden_variables = tuple(find_overridden(self, values, variables))
 
     @property
     def broker_urls(self) -> Mapping[str, str]:
@@ -544,6 +550,18 @@ class Settings(BaseSettings):
 def load_settings(**arguments: object) -> Settings:
     """Create `Settings` from arguments whose names are only known at run time."""
     return Settings(**cast("dict[str, Any]", arguments))
+
+
+def load_command_settings(**options: object) -> Settings:
+    """Create `Settings` from the options of a command, which override variables on purpose."""
+    settings = load_settings(**options)
+    settings._overridden_variables = ()
+    return settings
+
+
+def overridden_variables(settings: Settings) -> Mapping[str, str]:
+    """Return the source of each variable that code has overridden with another value, by the variable's name."""
+    return {variable_name(*path): source for path, source in settings._overridden_variables}
 
 
 def with_derived_values(settings: Settings, retry_period: timedelta) -> Settings:

@@ -29,6 +29,7 @@ from pydantic_settings import (
 from reliamq.parts._partitions import without_overridden_spelling
 from reliamq.settings.entry_names import with_defined_names
 from reliamq.settings.env_file import check_env_file
+from reliamq.settings.overrides import record_variables
 from reliamq.spi import WORKER_NUMBER, ConfigurationError
 
 __all__ = [
@@ -40,6 +41,7 @@ __all__ = [
     "decoding_error",
     "is_model",
     "suggest_name",
+    "suggest_option",
     "variable_name",
 ]
 
@@ -47,6 +49,17 @@ PREFIX = "RELIAMQ_"
 DELIMITER = "__"
 OTHER_VARIABLES = {"RELIAMQ_TRACEBACK", WORKER_NUMBER, "RELIAMQ_TEST_BROKER", "RELIAMQ_TEST_DATABASE"}
 """Variables that are not settings. The CLI reads the first two, and `reliamq.testing.run` reads the others."""
+OPTIONS_ELSEWHERE = {
+    **{
+        name: f"pass {name}= to @app.handler, because each handler has its own"
+        for name in ("batch", "concurrency", "effects", "outage", "rate", "retry", "timeout")
+    },
+    **dict.fromkeys(("attempts", "retries", "max_retries"), "pass retry=Backoff(attempts=…) to @app.handler"),
+    **dict.fromkeys(("workers", "processes"), "pass --workers to 'reliamq run'"),
+    "log_level": "pass --log-level to the command",
+    "log_format": "pass --log-format to the command",
+}
+"""The advice for options that users look for among the general settings, or in the section `worker`."""
 
 # Kubernetes and Docker set these variables for a service named reliamq
 _SERVICE_VARIABLE = re.compile(r"RELIAMQ_(?:\w+_)?(?:SERVICE_HOST|SERVICE_PORT(?:_\w+)?|PORT(?:_\d+_(?:TCP|UDP)\w*)?)")
@@ -94,7 +107,9 @@ class VariableSource(PydanticBaseSettingsSource):
             self._check(self._source.env_vars)
 
         values = {name: value for name, value in self._source().items() if name in self.settings_cls.model_fields}
-        return _without_overridden(with_defined_names(values, self._defined), self.current_state)
+        values = with_defined_names(values, self._defined)
+        record_variables(self._label, values)
+        return _without_overridden(values, self.current_state)
 
     def _check(self, variables: Mapping[str, str | None]) -> None:
         sections = _sections(self.settings_cls, variables)
@@ -112,7 +127,8 @@ class VariableSource(PydanticBaseSettingsSource):
                 continue
 
             if name not in known:
-                raise ConfigurationError(f"{name} in {self._label} is not a setting{suggest_name(name, known)}")
+                advice = suggest_option(name.removeprefix(PREFIX)) or suggest_name(name, known)
+                raise ConfigurationError(f"{name} in {self._label} is not a setting{advice}")
             if name in sections and not _is_json_object(value or ""):
                 advice = f"set its fields individually, such as {sections[name][0]}"
                 raise ConfigurationError(f"{name} in {self._label} is a section; {advice}")
@@ -229,14 +245,24 @@ def variable_name(*path: str) -> str:
     return PREFIX + DELIMITER.join(path).upper()
 
 
+def suggest_option(name: str) -> str:
+    """Return the suffix of an error about an unknown name that is an option elsewhere, or else an empty string."""
+    advice = OPTIONS_ELSEWHERE.get(re.sub(r"^worker[._]+", "", name.lower()))
+    return "" if advice is None else f"; {advice}"
+
+
 def suggest_name(name: str, known: Collection[str]) -> str:
-    """Return the suffix of an error about an unknown name: the closest known name, or else all known names."""
+    """Return the suffix of an error about an unknown name: the closest known name, or else those of its section."""
     # With their common prefix, all names would look similar
     by_suffix = {candidate.removeprefix(PREFIX): candidate for candidate in known}
     matches = get_close_matches(name.removeprefix(PREFIX), sorted(by_suffix), n=1, cutoff=0.75)
     if matches:
         return f"; did you mean {by_suffix[matches[0]]}?"
-    return f"; valid names are {', '.join(sorted(known))}"
+
+    section = name.rpartition(DELIMITER)[0]
+    siblings = [candidate for candidate in known if candidate.rpartition(DELIMITER)[0] == section]
+    listed = siblings or [candidate for candidate in known if DELIMITER not in candidate]
+    return f"; valid names are {', '.join(sorted(listed))}"
 
 
 def is_model(annotation: object) -> TypeGuard[type[BaseModel]]:

@@ -55,6 +55,14 @@ async def test_secrets_in_files_are_named_but_not_shown(tmp_path, monkeypatch):
     assert "horse" not in str(findings)
 
 
+@pytest.mark.parametrize("settings", [{"profile": "production"}, {"environment": "production"}, {}])
+async def test_an_embedded_broker_is_questioned_in_production(tmp_path, settings):
+    findings = await audit_all(Service(tmp_path, **settings).app)
+
+    names = [finding.name for finding in findings if finding.found == "embedded"]
+    assert names == (["risks:setting-broker:backend"] if settings else [])
+
+
 def test_a_remote_broker_without_tls_is_reported():
     def settings_reported(url):  # `audit_all` would connect
         return [finding.setting for finding in audit_settings(Reliamq(Settings(broker=url)), [])]

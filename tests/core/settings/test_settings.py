@@ -137,6 +137,9 @@ def test_a_wrong_setting_names_its_field_or_file(folder: Path, text: str, error:
             "x",
             "is a section; set its fields individually, such as RELIAMQ_BACKENDS__EMBEDDED__MAX_BYTES",
         ),
+        ("RELIAMQ_WORKER__CONCURRENCY", "4", "in {} is not a setting; pass concurrency= to @app.handler"),
+        ("RELIAMQ_WORKERS", "4", "in {} is not a setting; pass --workers to 'reliamq run'"),
+        ("RELIAMQ_TABLES__XYZ", "9", "valid names are RELIAMQ_TABLES__PREFIX, RELIAMQ_TABLES__SCHEMA"),
         ("RELIAMQ_BACKENDS__EMBEDDED", "x", "setting RELIAMQ_BACKENDS__EMBEDDED in {} is a section"),
         ("RELIAMQ_WORKER__PREFETCH", "x", "setting RELIAMQ_WORKER__PREFETCH in {} must be a whole number"),
         ("RELIAMQ_DURABILITY", "1", "setting RELIAMQ_DURABILITY in {} must be one of development, fsynced, replicated"),
@@ -327,3 +330,10 @@ def test_secrets_are_masked_wherever_settings_are_shown() -> None:
 
     assert "hunter2" not in repr(settings) + str(settings)
     assert "user" in repr(settings)
+
+
+def test_a_handler_option_in_a_file_is_named_as_such(folder: Path) -> None:
+    (folder / "reliamq.toml").write_text("[worker]\nconcurrency = 4\n")
+
+    with pytest.raises(ConfigurationError, match=r"is unknown; pass concurrency= to @app\.handler"):
+        Settings()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import runpy
 import shlex
 import shutil
 import subprocess
@@ -18,7 +19,7 @@ import pytest
 
 from tests import ROOT
 from tests.integrations.django_project.environments import newest_python
-from tests.integrations.django_project.project import EXAMPLE, GENERATED_FILES, running
+from tests.integrations.django_project.project import EXAMPLE, GENERATED_FILES, Project, running
 from tests.support.installing import system_program
 from tests.support.servers.cluster import free_ports, is_listening
 from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
@@ -72,6 +73,23 @@ def test_each_line_of_code_in_the_manual_is_in_the_example_or_in_the_test_app() 
 
     assert len(lines) > 15
     assert [line for line in lines if normalized(line) not in code] == []
+
+
+def test_the_settings_of_the_guide_take_the_broker_from_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("RELIAMQ_BROKER", "redis://broker.invalid")
+
+    assert runpy.run_path(str(EXAMPLE / "project/settings.py"))["RELIAMQ"] == {"broker": "redis://broker.invalid"}
+
+
+@pytest.mark.full
+def test_a_development_broker_that_overrides_the_variable_is_reported(project: Project) -> None:
+    project.configure("RELIAMQ['broker'] = f'embedded:///{BASE_DIR}/broker.db'")
+    project.environment["RELIAMQ_BROKER"] = f"embedded:///{project.folder}/other.db"
+
+    checks = project.manage("check", "--deploy", "--tag", "reliamq", "--fail-level", "CRITICAL")
+
+    assert "RELIAMQ_BROKER in the environment has no effect" in checks
+    assert "production uses the embedded broker" in checks
 
 
 @pytest.mark.soak

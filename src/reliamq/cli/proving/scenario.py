@@ -25,7 +25,8 @@ from reliamq.database import BY_BYTES, now_seconds
 from reliamq.deployment.migration.backend import MigratingBackend
 from reliamq.handlers import Backoff
 from reliamq.outbox import OutboxMessage
-from reliamq.settings import OutboxSettings, ReconcileSettings, RelaySettings, WorkerSettings, load_settings
+from reliamq.settings import OutboxSettings, ReconcileSettings, RelaySettings, WorkerSettings
+from reliamq.settings.model import load_command_settings
 from reliamq.spi import Backend, ConfigurationError, Delivery, GroupSpec, TopicSpec
 from reliamq.topics import Topic
 from reliamq.topics.exact_json import ExactFloat
@@ -217,7 +218,7 @@ def make_app(
 ) -> tuple[Reliamq, Topic[Order]]:
     """Return the application and the topic of a run. `open_broker` replaces how it gets the backend for a URL."""
     broker, previous_broker = plan.brokers_of(release)
-    settings = load_settings(
+    settings = load_command_settings(
         profile="default",
         broker=broker,
         previous_broker=previous_broker,

@@ -12,10 +12,11 @@ from reliamq.parts.rules import Audit, Rule, names_of
 from reliamq.parts.settings import NetworkSettings
 from reliamq.runtime.addresses import is_loopback
 from reliamq.settings import Settings, masked
+from reliamq.settings.brokers import DEFAULT_BROKER
 from reliamq.settings.sources import PyprojectFile, SettingsFile
 from reliamq.spi import Durability, Finding, Severity
 
-__all__ = ["audit_settings"]
+__all__ = ["audit_embedded_brokers", "audit_settings"]
 
 SECRET_SUFFIXES = ("password", "token", "secret", "secret_access_key", "account_key")
 
@@ -25,6 +26,14 @@ DEVELOPMENT = Rule(
     "The application starts even on a broker that loses messages.",
     "Remove the setting durability.",
     Severity.RISKS,
+)
+EMBEDDED = Rule(
+    "backend",
+    "a networked broker",
+    "The embedded broker is a local file, so workers on other machines get no messages, and a lost disk loses them.",
+    "Set the URL of production's broker. If all processes share one persistent disk, accept this finding.",
+    Severity.RISKS,
+    problem="production uses the embedded broker",
 )
 UNENCRYPTED = Rule(
     "tls",
@@ -58,6 +67,15 @@ def audit_settings(app: Reliamq, reported: Sequence[Finding]) -> Sequence[Findin
         if names := list(_names_of_secrets(source(Settings)())):
             audit.say(SECRETS_IN_FILE, file, names_of(names))
 
+    return audit.findings
+
+
+def audit_embedded_brokers(settings: Settings) -> Sequence[Finding]:
+    """Question each embedded broker, which is often left over from development. `previous_broker` may be one."""
+    audit = Audit(Durability.REPLICATED)
+    for name, url in settings.broker_urls.items():
+        if url.lower().startswith("embedded:"):
+            audit.say(EMBEDDED, "setting broker" if name == DEFAULT_BROKER else f"setting brokers.{name}", "embedded")
     return audit.findings
 
 
