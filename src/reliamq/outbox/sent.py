@@ -215,14 +215,14 @@ def _move(connection: AsyncConnection, tables: OutboxTables, chosen: ColumnEleme
     outbox = tables.message
     # Lock each row, because a relay whose lease has expired may be moving the same row
     locked = by_position(select(*_message_columns(outbox), now_seconds()).where(chosen).with_for_update(), outbox)
-    return [_insert_new(connection.dialect.name, tables.sent, SENT, locked), Removal(outbox).where(chosen)]
+    return [insert(tables.sent).from_select(SENT, locked), Removal(outbox).where(chosen)]
 
 
 def move_on_postgresql(tables: OutboxTables, chosen: ColumnElement[bool]) -> Insert:
     """Return one statement that moves the chosen rows to the table of sent rows. It takes half the time of two."""
     outbox = tables.message
     deleted = delete(outbox).where(chosen).returning(*_message_columns(outbox)).cte("gone")
-    return _insert_new("postgresql", tables.sent, SENT, select(*deleted.c, now_seconds()))
+    return insert(tables.sent).from_select(SENT, select(*deleted.c, now_seconds()))
 
 
 def _message_columns(table: Table) -> list[Any]:
@@ -262,8 +262,7 @@ def _date_or_none(seconds: float | None) -> datetime | None:
 
 def _insert_new(dialect: str, into: Table, names: list[str], rows: Select[Any]) -> Insert:
     """Return a statement that copies `rows` into a table, skipping rows that violate a unique constraint."""
-    # The application may have reused an id, and a standby that lost commits may have reused a position. Such a row
-    # must not prevent the other rows from being copied
+    # The application may have reused an id. Such a row must not prevent the other rows from being copied
     if dialect == "postgresql":
         return postgresql.insert(into).from_select(names, rows).on_conflict_do_nothing()
     if dialect == "sqlite":

@@ -16,6 +16,7 @@ from math import inf
 from typing import Any
 
 from sqlalchemy import Delete, Update, case, delete, false, func, select, update
+from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from reliamq.database import READING, REPEATED, now_seconds, permanent_errors
@@ -32,10 +33,11 @@ from reliamq.outbox.delayed import LaterRows
 from reliamq.outbox.positions import CHUNK, remove, without_reused_positions
 from reliamq.outbox.rejections import report_parked
 from reliamq.outbox.sent import ReplayRequest, SentRows
+from reliamq.outbox.sequence import SequenceGuard
 from reliamq.outbox.settlement import release_leases, settle_unchanged
 from reliamq.outbox.table import BUCKETS, OutboxTables, add_missing_leases, describe_missing_retention, outbox_tables
 from reliamq.outbox.transaction_settings import set_idle_timeout
-from reliamq.outbox.wakeup import is_woken, was_woken
+from reliamq.outbox.wakeup import is_woken, wake_relays, was_woken
 from reliamq.parts.replays import as_replayed
 from reliamq.settings import DEFAULT_TABLES, TableSettings
 from reliamq.spi import CLAIM_BYTES, ConfigurationError, KeptWindow, OutboxRow, OutboxStatus, ParkedRow, Rejection
@@ -92,6 +94,7 @@ class SqlOutboxStore:
         self._linger = Linger(engine.dialect.name, tables)
         self._later = LaterRows(engine, tables, has_own_locks=has_tenants)
         self._clock_steps = ClockSteps(engine, self._tables)
+        self._sequence = SequenceGuard(engine, self._tables)
 
         self._idle = True
         self._has_peeked = False
@@ -187,7 +190,11 @@ class SqlOutboxStore:
         else:
             rows = await self._claim_in_transactions(claims, relay, limit, seconds, max_bytes, excluded)
 
-        if rows is not None and not rows:  # another relay has just sent them, so release the empty buckets
+        if rows and not await self._sequence.admit(rows, keeps=self._sent is not None):
+            wake_relays(self._tables.settings)
+            rows = []
+
+        if rows is not None and not rows:  # they were just sent or renumbered, so release their buckets
             await self.settle(relay, confirmed=(), rejected=())
         return rows or []
 
@@ -197,6 +204,7 @@ class SqlOutboxStore:
         """Claim on PostgreSQL. Return None if no bucket was leased."""
         async with claims.autocommit.connect() as connection:
             lease = await claims.lease(connection, relay, seconds, excluded, take_half=not self._linger.is_active)
+            self._sequence.record_server(lease.server_started_at)
             if lease.buckets:
                 # A separate statement, whose snapshot lacks the rows that the previous owner of a bucket has settled
                 rows = await self._first_rows(connection, lease.buckets, limit, max_bytes, excluded)
@@ -292,6 +300,24 @@ class SqlOutboxStore:
         else:  # lingering may have used up the relay's deadline, and would do so on every claim
             self._linger.reset()
 
+        try:
+            await self._settle(relay, confirmed, rejected)
+        except DBAPIError as error:
+            if error.connection_invalidated or not await self._resolve_collisions(confirmed):
+                raise
+            await self._settle(relay, confirmed, rejected)
+
+    async def _resolve_collisions(self, confirmed: Sequence[OutboxRow]) -> bool:
+        """Return whether a kept row has the position of a confirmed one, which is then renumbered and sent again."""
+        if self._sent is None or not confirmed:
+            return False
+
+        positions = [row.position for row in confirmed]
+        return await self._sequence.correct(keeps=True, suspects=range(min(positions), max(positions) + 1))
+
+    async def _settle(
+        self, relay: str, confirmed: Sequence[OutboxRow], rejected: Sequence[tuple[OutboxRow, Rejection]]
+    ) -> None:
         if isinstance(self._claims, PostgresqlClaims) and not rejected:
             async with self._claims.autocommit.connect() as single:
                 if await settle_unchanged(single, self._tables, relay, confirmed, keeps=self._sent is not None):
@@ -460,6 +486,8 @@ class SqlOutboxStore:
             if not allow_repeats:
                 logger.warning(UNCHECKED_REPLAY)
 
+        await sent_rows.check()
+        await self._sequence.correct(keeps=True)  # a new row must not occupy the position of a replayed one
         replayed = await sent_rows.replay(since, until, topic)
         self._claims.reset()
         return replayed
