@@ -36,6 +36,7 @@ from reliamq.idempotency.inbox import limit_late_threads
 from reliamq.idempotency.late_threads import OUTAGE_PAUSE
 from reliamq.idempotency.lock_timeouts import mysql_lock_timeouts
 from reliamq.idempotency.lock_waits import LockTimeouts, LockWaits
+from reliamq.idempotency.renewals import renew_id
 from reliamq.idempotency.statements import BuildInsert, fingerprint_row, select_id, select_other_fingerprint, touch_id
 from reliamq.settings import Settings
 from reliamq.spi import ConfigurationError, EffectBusy, ProcessedId, TransactionRequired
@@ -178,16 +179,17 @@ class _AtomicTransaction(Transaction):
 
     def confirm_replication(self) -> None:
         connection = self.connection
-        if connection.vendor == "sqlite":
-            return
+        table = cast(Table, self.insert.table)
+        statement, key = touch_id(table, self.identity, connection.vendor)
+        renewal, parameters = renew_id(table, self.identity, connection.vendor, cast(float, self.values["keep"]))
 
-        statement, key = touch_id(cast(Table, self.insert.table), self.identity, connection.vendor)
         with _translate_errors(connection):
             connection.ensure_connection()
             with watch_for_cancelled_wait(connection.connection) as was_cancelled:
                 with transaction.atomic(using=connection.alias, durable=True):
                     # A later query could see a row that the update has missed, and this commit would not wait for it
                     is_stored = count_changed_rows(connection, statement, **key) > 0
+                    execute(connection, renewal, **parameters)
                 if was_cancelled():
                     raise EffectBusy(OUTAGE_PAUSE, str(UnreplicatedCommit()))
 

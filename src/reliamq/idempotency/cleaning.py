@@ -10,16 +10,31 @@ import logging
 from collections.abc import Sequence
 from datetime import timedelta
 from functools import partial
-from typing import Protocol
+from typing import Any, Protocol
 
 import anyio
 import anyio.lowlevel
-from sqlalchemy import String, Table, any_, bindparam, delete, false, func, insert, literal_column, select, tuple_
+from sqlalchemy import (
+    Select,
+    String,
+    Table,
+    any_,
+    bindparam,
+    delete,
+    false,
+    func,
+    insert,
+    literal_column,
+    select,
+    tuple_,
+    update,
+)
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.database import MYSQL, now_seconds, permanent_errors
 from reliamq.database.planner import unindexed, use_indexes
+from reliamq.idempotency.renewals import renewed_expiry
 from reliamq.runtime.polling import poll
 from reliamq.runtime.text import describe_duration
 from reliamq.settings.durations import as_setting
@@ -96,8 +111,12 @@ class TableCleaner:
         newest = select(expires_at).where(is_past_grace).order_by(expires_at.desc()).limit(1).correlate(None)
         last_activity = newest.scalar_subquery() - self._keep
         is_expired = (expires_at <= now_seconds()) & (expires_at <= last_activity)
+        oldest = select(*key).where(is_expired).order_by(expires_at).limit(limit)
+        while await self._apply_renewals(oldest):
+            await anyio.lowlevel.checkpoint()
+
         # Skipping locked rows lets several workers clean at once. The lock keeps a lease from being renewed.
-        expired = select(*key).where(is_expired).order_by(expires_at).limit(limit).with_for_update(skip_locked=True)
+        expired = oldest.where(renewed_expiry(table, table) <= expires_at).with_for_update(skip_locked=True)
 
         async with self._engine.begin() as connection:
             if connection.dialect.name == "postgresql":  # which may read a group's whole inbox for a list of keys
@@ -117,6 +136,22 @@ class TableCleaner:
             elif rows:
                 await connection.execute(delete(table).where(tuple_(*key).in_([tuple(row) for row in rows])))
         return len(rows)
+
+    async def _apply_renewals(self, candidates: Select[Any]) -> bool:
+        """Postpone the expiry of those of the rows that have a renewal, and return whether there were any."""
+        table = self._table
+        rows = candidates.add_columns(table.c.expires_at).subquery()
+        renewed = renewed_expiry(table, rows)
+        key = [rows.c[column.name].label(f"the_{column.name}") for column in table.primary_key]
+        query = select(*key, renewed.label("renewed")).where(renewed > rows.c.expires_at).order_by(*key)
+        change = update(table).where(*(column == bindparam(f"the_{column.name}") for column in table.primary_key))
+
+        async with self._engine.begin() as connection:
+            await use_indexes(connection)
+            found = [row._asdict() for row in await connection.execute(query)]
+            if found:
+                await connection.execute(change.values(expires_at=bindparam("renewed")), found)
+        return bool(found)
 
 
 def check_window(keep: timedelta, longest_retry: timedelta, replay_horizon: timedelta) -> None:

@@ -79,6 +79,8 @@ class Transaction(ABC):
     def confirm_replication(self) -> None:
         """Wait until a synchronous standby, if there is one, has the processed id that is visible on the primary.
 
+        The commit that waits also stores the id's renewal; see `reliamq.idempotency.renewals`.
+
         Raises:
             EffectBusy: That could not be confirmed, or the processed id is gone, for example after a failover.
         """

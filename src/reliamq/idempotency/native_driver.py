@@ -26,6 +26,7 @@ from reliamq.idempotency.drivers import ID_DISAPPEARED, POOL_EXHAUSTED
 from reliamq.idempotency.late_threads import OUTAGE_PAUSE
 from reliamq.idempotency.lock_timeouts import postgresql_lock_timeouts
 from reliamq.idempotency.lock_waits import LockTimeouts, LockWaits
+from reliamq.idempotency.renewals import MIN_AGE_SECONDS, RENEWAL_TYPE
 from reliamq.idempotency.tables import key_of, processed
 from reliamq.spi import EffectBusy, ProcessedId, TransactionRequired
 from reliamq.telemetry.errors import mark_safe
@@ -110,6 +111,16 @@ class NativeDriver:
         change = f"expires_at = expires_at + 0.001 + {SHOW_WARNINGS.name}"
         return f"UPDATE {self._table} SET {change} WHERE {_has_key(identity)}"  # noqa: S608  # quoted
 
+    def renew(self, identity: ProcessedId) -> str:
+        """Return the statement of `reliamq.idempotency.renewals.renew_id`."""
+        key = ", ".join(KEY_COLUMNS)
+        return (
+            f"INSERT INTO {self._table} ({key}, expires_at) "  # noqa: S608  # quoted
+            f"SELECT topic, group_name, {literal(RENEWAL_TYPE)}, message_id, {self._expires_at} FROM {self._table} "
+            f"WHERE {_has_key(identity)} AND expires_at < {self._expires_at} - {MIN_AGE_SECONDS} "
+            f"ON CONFLICT ({key}) DO UPDATE SET expires_at = excluded.expires_at"
+        )
+
     def select_other_fingerprint(self, identity: ProcessedId) -> str:
         """Return a query that finds a processed id if it is stored with another fingerprint."""
         differs = f"fingerprint <> {fingerprint_in(identity):d}"
@@ -162,7 +173,7 @@ class NativeInboxTransaction:
             await transaction.begin()
             if await transaction.execute(self._driver.touch(self._identity)) == "UPDATE 0":
                 raise EffectBusy(OUTAGE_PAUSE, ID_DISAPPEARED)
-            await transaction.commit()
+            await transaction.commit(self._driver.renew(self._identity))
         except Exception as error:
             if isinstance(error, EffectBusy) or not _is_outage(error):
                 raise

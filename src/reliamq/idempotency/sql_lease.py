@@ -17,6 +17,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 from reliamq.database import now_seconds
 from reliamq.database.replication import touched
 from reliamq.idempotency.cleaning import TableCleaner
+from reliamq.idempotency.renewals import renew_id
 from reliamq.idempotency.tables import key_of, lease as leases, next_token, placed
 from reliamq.idempotency.versions import retry_on_conflict
 from reliamq.settings import DEFAULT_TABLES, TableSettings
@@ -64,6 +65,7 @@ class SqlLeaseStore:
                     await connection.execute(insert(table).values(**key, token=token, done=False, **deadlines))
                 elif row.done:
                     await self._touch_if_done(connection, identity, row.token)
+                    await connection.execute(*renew_id(table, identity, connection.dialect.name, self._remember))
                     return LeaseState(done=True, result=row.result)
                 elif row.left > seconds + CLOCK_STEP_SECONDS:  # a live holder renews the shortened lease in time
                     await connection.execute(update(table).filter_by(**key).values(**deadlines))

@@ -28,6 +28,7 @@ from reliamq.idempotency.drivers import ID_DISAPPEARED, POOL_EXHAUSTED, Transact
 from reliamq.idempotency.late_threads import OUTAGE_PAUSE
 from reliamq.idempotency.lock_timeouts import mysql_lock_timeouts
 from reliamq.idempotency.lock_waits import LockWaits
+from reliamq.idempotency.renewals import renew_id
 from reliamq.idempotency.statements import (
     BuildInsert,
     fingerprint_row,
@@ -229,13 +230,12 @@ class SessionTransaction(Transaction):
     def confirm_replication(self) -> None:
         session = self._session
         dialect = session.get_bind().dialect.name
-        if dialect == "sqlite":
-            return
 
         try:
             session.rollback()
             connection = _connect_for_lookup(session)
             is_stored = connection.execute(*touch_id(self._driver.table, self._identity, dialect)).rowcount
+            connection.execute(*renew_id(self._driver.table, self._identity, dialect, self._driver.keep))
             _commit_replicated(connection.commit, connection)  # the session's listeners would repeat their effects
         except DBAPIError as error:
             if not _is_outage(error):

@@ -10,6 +10,10 @@ DROP_COLUMN = """
 from django.db import connection
 connection.cursor().execute("ALTER TABLE reliamq_processed DROP COLUMN fingerprint")
 """
+AGE_INBOX = """
+from django.db import connection
+connection.cursor().execute("UPDATE reliamq_processed SET expires_at = expires_at - 86400")
+"""
 PLACE = """
 from django.db import transaction
 from reliamq.django import outbox
@@ -37,3 +41,15 @@ def test_a_reused_id_is_reported_after_the_migration(project: Project) -> None:
         place("new", 3, "message_id = 'new' AND fingerprint IS NULL")
 
     assert "message new was not applied, because its id is reused" in worker.log.read_text()
+
+
+@matrix(full=["installed-sqlite", "installed-mysql"])
+def test_a_late_duplicate_renews_its_id(project: Project) -> None:
+    project.manage("migrate")
+    with project.running("reliamq", "run", "--relay"):
+        project.manage("shell", "-c", PLACE.format(id="webhook", number=1))
+        wait_until(lambda: project.rows("SELECT 1 FROM reliamq_processed"))
+
+        project.manage("shell", "-c", AGE_INBOX + PLACE.format(id="webhook", number=2))
+        query = "SELECT message_id FROM reliamq_processed WHERE message_type = 'reliamq.renewed-id'"
+        assert {row[0] for row in wait_until(lambda: project.rows(query))} == {"webhook"}

@@ -13,6 +13,7 @@ from sqlalchemy import ColumnElement, Connection, Subquery, Table, case, literal
 
 from reliamq.database import has_table
 from reliamq.history.storage.sources import RemoteSource, Source, Sources
+from reliamq.idempotency.renewals import RENEWAL_TYPE
 from reliamq.idempotency.tables import lease, placed, processed
 from reliamq.outbox.table import outbox_tables
 from reliamq.stores.group_table.rows import GroupRow
@@ -162,10 +163,11 @@ def _failure_tables(source: Source, handlers: list[GroupRow]) -> Iterator[Record
 def _table_of(evidence: str, source: Source) -> tuple[Table, ColumnElement[bool]]:
     """Return the table that has this kind of evidence, and the condition for its rows of handled messages."""
     if evidence == Evidence.INBOX:
-        return placed(processed, source.tables), true()
+        inbox = placed(processed, source.tables)
+        return inbox, inbox.c.message_type != RENEWAL_TYPE
     if evidence == Evidence.LEASE:
         leases = placed(lease, source.tables)
-        return leases, leases.c.done
+        return leases, leases.c.done & (leases.c.message_type != RENEWAL_TYPE)
 
     events = history_tables(source.tables).event
     return events, events.c.event == Event.HANDLED.value
