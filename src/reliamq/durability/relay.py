@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Collection, Sequence
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from math import inf
@@ -19,6 +19,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 from reliamq.brokers import Brokers
 from reliamq.brokers.composite import members_of
 from reliamq.durability.checkpoints import CheckpointMonitor
+from reliamq.durability.checkpoints.former import compare_once
 from reliamq.durability.checkpoints.monitor import BUSY_INTERVAL_SECONDS, IDLE_WRITE_SECONDS, SHUTDOWN_SECONDS
 from reliamq.durability.checkpoints.outboxes import OutboxCheckpoints
 from reliamq.durability.recent_losses import checkpoints_in
@@ -28,10 +29,13 @@ from reliamq.runtime.polling import poll
 from reliamq.runtime.tasks import background_tasks, gather_all
 from reliamq.spi import KeepsCheckpoints, Message
 from reliamq.stores import Databases
+from reliamq.stores.history_access import unless_unusable
 from reliamq.stores.lock_table.checkpoint_state import outbox_group
 from reliamq.stores.lock_table.checkpoints import DatabaseCheckpoints
 from reliamq.stores.lock_table.environment import DatabaseMark
+from reliamq.stores.progress_table.deployment import DeploymentRows
 from reliamq.telemetry.health import ComponentHealth
+from reliamq.topics.groups import GroupKey
 
 __all__ = ["RelayCheckpoints"]
 
@@ -48,7 +52,8 @@ class RelayCheckpoints:
     Args:
         brokers: The application's brokers.
         databases: Its databases.
-        topics: Its topics, except external ones. On each broker, the first by name holds the checkpoint.
+        topics: Its topics, except external ones. On each broker, the checkpoint stays with the topic that has it, and
+            starts with the first by name.
         reporters: Log a loss of a database.
     """
 
@@ -107,27 +112,47 @@ class RelayCheckpoints:
 
     async def _run_monitors(self, engine: AsyncEngine) -> None:
         tables = self._databases.settings.tables
-        name = outbox_group(f"{await self._wait_for_outbox_id(DatabaseCheckpoints(engine, tables)):x}")
+        name, reserved = await self._wait_for_reserved(DatabaseCheckpoints(engine, tables))
 
         members = [(backend, member) for backend in self._brokers.backends() for member in members_of(backend)]
+        work = []
         for backend, broker in members:
-            topic = next((topic for topic in self._topics if self._brokers.backend_for(topic) is backend), None)
-            if topic is not None and broker.capabilities.survives_restart and isinstance(broker, KeepsCheckpoints):
-                groups = {(topic, name): self._activity}
+            own = [(topic, name) for topic in self._topics if self._brokers.backend_for(topic) is backend]
+            if own and broker.capabilities.survives_restart and isinstance(broker, KeepsCheckpoints):
+                group = max(own, key=lambda group: reserved.get(group, 0))
+                groups = {group: self._activity}
                 database = DatabaseCheckpoints(engine, tables, broker.url)
-                self._monitors.append(CheckpointMonitor(broker, groups, database, groups, self._reporters.of(None)))
+                monitor = CheckpointMonitor(broker, groups, database, groups, self._reporters.of(None))
+                self._monitors.append(monitor)
+                work.append(monitor.run())
+                if group not in reserved:
+                    work.append(self._check_former_topics(broker, database, engine, name))
 
-        async with background_tasks(*(monitor.run() for monitor in self._monitors), name="reliamq checkpoints"):
+        async with background_tasks(*work, name="reliamq checkpoints"):
             await anyio.sleep_forever()
 
-    async def _wait_for_outbox_id(self, database: DatabaseCheckpoints) -> int:
+    async def _wait_for_reserved(self, database: DatabaseCheckpoints) -> tuple[str, Mapping[GroupKey, int]]:
+        """Return the name of the outbox's checkpoints, and those that the database has for the present topics."""
         delay = RetryDelay(first=0.5, ceiling=5.0)
         while True:
             try:
-                return await database.outbox_id()
+                name = outbox_group(f"{await database.outbox_id():x}")
+                return name, (await database.read([(topic, name) for topic in self._topics])).reserved
             except Exception as error:
                 self._failures.add(_action(None), error)
                 await asyncio.sleep(IDLE_WRITE_SECONDS if database.is_permanent(error) else delay.longer())
+
+    async def _check_former_topics(
+        self, broker: KeepsCheckpoints, database: DatabaseCheckpoints, engine: AsyncEngine, name: str
+    ) -> None:
+        """Compare the checkpoint of a removed topic once, because its successor knows nothing of an earlier restore."""
+        tables = self._databases.settings.tables
+        try:
+            with unless_unusable():
+                former = (await DeploymentRows(engine, tables).read()).state.topics.keys() - self._topics
+                await compare_once(broker, database, [(topic, name) for topic in former], self._reporters.of(None))
+        except Exception as error:
+            self._failures.add("compare the checkpoint of a former topic", error)
 
     async def _run_round(self, outboxes: OutboxCheckpoints) -> None:
         await self._advance(outboxes)

@@ -71,6 +71,31 @@ async def test_a_restarted_relay_reports_a_restored_database(tmp_path, caplog):
     assert not reports(caplog, "broker")
 
 
+@pytest.mark.usefixtures("virtual_time")
+@pytest.mark.parametrize("change", ["added", pytest.param("removed", marks=pytest.mark.full)])
+async def test_a_restore_is_reported_although_the_first_topic_has_changed(change, tmp_path, caplog):
+    database = restorable_database(tmp_path)
+
+    async def run(*, is_changed):
+        shop = publisher(tmp_path, database=database.url)
+        if is_changed == (change == "added"):
+            shop.app.topic("accounts", Order, groups=["billing"])
+        async with shop.running(shop.app.run_relay):
+            await place(shop)
+            await anyio.sleep(3)
+
+    await run(is_changed=False)
+    database.snapshot()
+    await run(is_changed=False)
+    assert not reports(caplog, "database")
+
+    database.restore()
+    for is_changed in (True, True, False):
+        await run(is_changed=is_changed)
+        assert len(reports(caplog, "database")) == 1
+    assert not reports(caplog, "broker")
+
+
 @pytest.mark.full
 @pytest.mark.parametrize("is_permitted", [True, False])
 async def test_a_running_relay_reports_a_restored_database(is_permitted, tmp_path, caplog, monkeypatch):

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from reliamq.durability.reporting import DatabaseLossReporter
 from reliamq.parts.data_loss import DatabaseLoss
 from reliamq.stores.lock_table.checkpoint_state import DatabaseState, is_outbox
 from reliamq.topics.groups import GroupKey
 
-__all__ = ["describe_gap", "find_database_loss", "subject_of"]
+__all__ = ["describe_gap", "find_database_loss", "report_database_loss", "subject_of"]
 
 OUTBOX_ADVICE = (
     ". Consumers may have applied messages of lost transactions, so advance the database's sequences past the lost "
@@ -27,6 +28,16 @@ def find_database_loss(group: GroupKey, expected: int, state: DatabaseState, lea
         age_seconds=state.now - expected / 1000,
         noticed_at=state.now,
     )
+
+
+def report_database_loss(
+    reporter: DatabaseLossReporter, group: GroupKey, expected: int, state: DatabaseState
+) -> DatabaseLoss | None:
+    """Log and return the result of `find_database_loss`."""
+    loss = find_database_loss(group, expected, state, state.lead)
+    if loss is not None:
+        reporter.report(loss)
+    return loss
 
 
 def subject_of(group: GroupKey) -> str:

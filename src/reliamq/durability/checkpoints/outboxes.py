@@ -8,11 +8,11 @@ queue for each tenant.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from functools import partial
 
-from reliamq.durability.checkpoints.losses import find_database_loss
+from reliamq.durability.checkpoints.losses import report_database_loss
 from reliamq.durability.reporting import LossReporters
-from reliamq.parts.data_loss import DatabaseLoss
-from reliamq.stores.lock_table.checkpoint_state import DatabaseState, outbox_group
+from reliamq.stores.lock_table.checkpoint_state import outbox_group
 from reliamq.stores.lock_table.checkpoints import DatabaseCheckpoints
 from reliamq.topics.groups import GroupKey
 
@@ -45,12 +45,7 @@ class OutboxCheckpoints:
         copy = await self._read_copy(group)
         expected = max(copy, self._reserved.get(tenant, 0))
 
-        def compare(state: DatabaseState) -> DatabaseLoss | None:
-            loss = find_database_loss(group, expected, state, state.lead)
-            if loss is not None:
-                self._reporters.of(tenant).report(loss)
-            return loss
-
+        compare = partial(report_database_loss, self._reporters.of(tenant), group, expected)
         database = await self._database_of(tenant)
         value = await database.reserve([group], expected, compare)
         self._reserved[tenant] = value
