@@ -19,8 +19,7 @@ from reliamq.deployment.migration.gate import open_gate, open_migrating_gate
 from reliamq.deployment.migration.progress import read_progress
 from reliamq.deployment.migration.routing import require_distinct
 from reliamq.deployment.migration.supervision import Supervisor
-from reliamq.deployment.registry.entries import Service
-from reliamq.deployment.registry.service import identify_service
+from reliamq.deployment.registry.identity import ServiceIdentity
 from reliamq.deployment.registry.sessions import Session, Sessions, has_metadata
 from reliamq.extensions import AppContext, Extension, WorkerContext
 from reliamq.monitoring import Status
@@ -43,19 +42,9 @@ class MigrationExtension(Extension):
 
     def __init__(self, app: AppContext) -> None:
         self._app = app
-        self.sessions = Sessions(self._identify, lambda: app.get_settings().environment or "")
-        self._service: Service | None = None
+        self._identity = ServiceIdentity(app.get_settings, app.create_databases)
+        self.sessions = Sessions(self._identity, lambda: app.get_settings().environment or "")
         self._supervisors: list[Supervisor] = []
-
-    async def _identify(self) -> Service:
-        if self._service is not None:
-            return self._service
-
-        async with self._app.create_databases() as databases:  # routes do not use the engine of maintenance jobs
-            service = await identify_service(databases)
-        if service.database_id or self._app.get_settings().database is None:  # otherwise the database was down
-            self._service = service
-        return service
 
     def _topics_on(self, backend: Backend) -> list[str]:
         """Return the names of the application's own topics on a broker."""
@@ -72,7 +61,7 @@ class MigrationExtension(Extension):
     # --- hooks -----------------------------------------------------------------------------------------------------
 
     def check_settings(self, settings: Settings) -> None:
-        self._service = None
+        self._identity.reset()
         if settings.previous_broker is not None and (migration := self._find_migration()) is not None:
             for broker in migration.brokers:
                 broker.durability_check.reset()

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from dataclasses import asdict, dataclass, field, fields, replace
 from enum import StrEnum
 from hashlib import blake2b
+from math import inf
 from typing import Any, ClassVar, Self
 
 __all__ = ["Leader", "Phase", "Registration", "Role", "Route", "ScheduleOwner", "Service"]
@@ -47,10 +48,12 @@ class Service:
     Attributes:
         name: The name for operators.
         database_id: Distinguishes its database from all others, or is empty if it has none or that is unknown.
+        moved_at: When that id replaced the one from a former server, on the monotonic clock. `==` ignores it.
     """
 
     name: str
     database_id: str = ""
+    moved_at: float = field(default=-inf, compare=False)
 
 
 class Role(StrEnum):

@@ -6,11 +6,13 @@ import asyncio
 import logging
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 
-from reliamq.deployment.registry.entries import Leader, Registration, Service
+from reliamq.deployment.registry.entries import Leader, Registration
+from reliamq.deployment.registry.identity import ServiceIdentity
 from reliamq.deployment.registry.roster import Roster, current_process
+from reliamq.deployment.registry.service import share_origin
 from reliamq.deployment.registry.snapshot import HEARTBEAT_SECONDS, Snapshot
 from reliamq.deployment.registry.watcher import Watcher
 from reliamq.runtime.errors import summarize_error
@@ -76,16 +78,14 @@ class Heartbeat:
         watcher: The broker.
         partner: The other broker of a migration, or None.
         usage: A live view of what the process uses.
-        identify: Returns the service.
+        service: The service.
     """
 
-    def __init__(
-        self, watcher: Watcher, partner: Watcher | None, usage: Usage, identify: Callable[[], Awaitable[Service]]
-    ) -> None:
+    def __init__(self, watcher: Watcher, partner: Watcher | None, usage: Usage, service: ServiceIdentity) -> None:
         self._watcher = watcher
         self._partner = partner
         self._usage = usage
-        self._identify = identify
+        self._service = service
         self._done: tuple[Snapshot, int, int] | None = None
         self._has_warned = False
         self._lock = asyncio.Lock()
@@ -125,6 +125,10 @@ class Heartbeat:
         registration = replace(registration, processes=roster.renewed_by(process))
 
         is_due = stored is None or snapshot.age_of(stored) >= HEARTBEAT_SECONDS or roster.is_due(process)
+        if is_due and self._should_refresh(registration, snapshot) and await self._service.refresh():
+            await self._write_if_due()
+            return
+
         revision = 0 if stored is None else stored.revision
         if is_due and await watcher.write(Registration.name_for(registration.key), registration, revision):
             for name in _obsolete(snapshot, registration, watcher.possibly_live()):
@@ -132,8 +136,13 @@ class Heartbeat:
 
         self._done = state
 
+    def _should_refresh(self, own: Registration, snapshot: Snapshot) -> bool:
+        """A process that only publishes keeps no background connection, so it waits for a sign of a move."""
+        other_ids = {other.database_id for other in snapshot.live_registrations()} - {own.database_id}
+        return bool(+self._usage.roles) or any(share_origin(own.database_id, other_id) for other_id in other_ids)
+
     async def _describe(self, snapshot: Snapshot) -> Registration:
-        service = await self._identify()
+        service = await self._service.get()
         topics = tuple(sorted(self._usage.topics))
         groups = tuple(sorted(group for group in +self._usage.groups if group not in self._usage.held_groups))
         partner = "" if self._partner is None else self._partner.identity

@@ -16,18 +16,12 @@ from reliamq.stores import Databases
 if TYPE_CHECKING:  # an application without a database starts faster without SQLAlchemy
     from sqlalchemy.ext.asyncio import AsyncEngine
 
-__all__ = ["identify_service", "read_database_id", "service_name", "share_origin"]
+__all__ = ["identify_service", "read_database_id", "read_service", "read_service_from", "service_name", "share_origin"]
 
 logger = logging.getLogger("reliamq.deployment")
 
 TIMEOUT_SECONDS = 3.0
 DEFAULT_SOURCE = Settings.model_fields["source"].default
-LOCATION_QUERIES = {
-    # Physical replicas share the system identifier, and a cluster that was loaded from a dump has its own
-    "postgresql": "SELECT current_database() || '/' || system_identifier FROM pg_control_system()",
-    "mysql": "SELECT DATABASE()",
-    "mariadb": "SELECT DATABASE()",
-}
 
 
 async def identify_service(databases: Databases, *, may_write: bool = True) -> Service:
@@ -47,7 +41,7 @@ async def identify_service(databases: Databases, *, may_write: bool = True) -> S
 
     try:
         async with asyncio.timeout(TIMEOUT_SECONDS):
-            return Service(name, await read_database_id(databases, may_write=may_write))
+            return await read_service(databases, may_write=may_write)
     except Exception as error:  # whatever needs the database reports its outage
         logger.debug("cannot identify the database: %s", summarize_error(error))
         return Service(name)
@@ -80,38 +74,39 @@ def _database_name(settings: Settings) -> str:
 
 
 async def read_database_id(databases: Databases, *, may_write: bool = True) -> str:
+    """Return `Service.database_id`, or raise the database's errors."""
+    return (await read_service(databases, may_write=may_write)).database_id
+
+
+async def read_service(databases: Databases, *, may_write: bool = True) -> Service:
+    """Do what `identify_service` does for an application with a database, but raise its errors."""
+    return await read_service_from(await databases.main_engine("the id of a service"), databases.settings, may_write)
+
+
+async def read_service_from(engine: AsyncEngine, settings: Settings, may_write: bool) -> Service:
     """Combine a random number, which a copy of the database shares, with the location, which it rarely does."""
     from reliamq.database.sqlite import missing_file
     from reliamq.stores.lock_table.checkpoints import DatabaseCheckpoints
+    from reliamq.stores.lock_table.location import DatabaseLocation
 
-    engine = await databases.main_engine("the id of a service")
+    name = service_name(settings)
     if missing_file(engine):  # a connection would create it
-        return ""
+        return Service(name)
 
-    checkpoints = DatabaseCheckpoints(engine, databases.settings.tables)
+    checkpoints = DatabaseCheckpoints(engine, settings.tables)
     number = await checkpoints.read_outbox_id()
     if number is None:
         if not may_write:
-            return ""
+            return Service(name)
         number = await checkpoints.outbox_id()
 
-    location = await _read_location(engine)
+    if engine.dialect.name == "sqlite":  # containers may mount one file in different folders
+        return Service(name, _database_id(number, PurePath(engine.url.database or "").name))
+
+    location = DatabaseLocation(engine, settings.tables)
+    server = await location.identify_server()
+    return Service(name, _database_id(number, server), await location.moved_at(server, may_write=may_write))
+
+
+def _database_id(number: int, location: str) -> str:
     return f"{number:x}-{blake2b(location.encode(), digest_size=4).hexdigest()}"
-
-
-async def _read_location(engine: AsyncEngine) -> str:
-    from sqlalchemy import text
-    from sqlalchemy.exc import DBAPIError
-
-    if (query := LOCATION_QUERIES.get(engine.dialect.name)) is None:
-        return PurePath(engine.url.database or "").name  # containers may mount one file in different folders
-
-    try:
-        async with engine.connect() as connection:
-            return str(await connection.scalar(text(query)))
-    except DBAPIError as error:
-        if error.connection_invalidated or engine.dialect.name != "postgresql":
-            raise
-
-    async with engine.connect() as connection:  # some hosted databases withhold the system identifier
-        return str(await connection.scalar(text("SELECT current_database()")))

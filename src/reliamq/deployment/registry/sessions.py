@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from contextvars import copy_context
 from functools import partial
@@ -13,8 +13,9 @@ from typing import Any
 import anyio
 
 from reliamq.brokers.composite import members_of
-from reliamq.deployment.registry.entries import Role, Service
+from reliamq.deployment.registry.entries import Role
 from reliamq.deployment.registry.heartbeat import Heartbeat, Usage
+from reliamq.deployment.registry.identity import ServiceIdentity
 from reliamq.deployment.registry.snapshot import Snapshot, read_snapshot
 from reliamq.deployment.registry.watcher import Watcher
 from reliamq.runtime.client_cache import in_maintenance_job
@@ -25,8 +26,6 @@ from reliamq.spi import Backend, KeepsMetadata
 __all__ = ["Session", "Sessions", "has_metadata", "open_session", "read_current_snapshot"]
 
 logger = logging.getLogger("reliamq.deployment")
-
-Identify = Callable[[], Awaitable[Service]]
 
 IDENTITY_SECONDS = 60.0
 IDENTITY_RETRY_SECONDS = 2.0
@@ -59,7 +58,7 @@ class Session:
 
     Args:
         backend: The broker.
-        identify: Returns the service. Without it, the process has no registration.
+        service: The service. Without it, the process has no registration.
         environment: See `Watcher`.
 
     Attributes:
@@ -67,14 +66,14 @@ class Session:
         usage: What the registration says.
     """
 
-    def __init__(self, backend: Backend, identify: Identify | None, environment: str | None = None) -> None:
+    def __init__(self, backend: Backend, service: ServiceIdentity | None, environment: str | None = None) -> None:
         members = members_of(backend)
         roles = [Role.ONLY] if len(members) == 1 else [Role.TARGET, Role.SOURCE]
         self.watchers: Sequence[Watcher] = [
             Watcher(member, role, environment) for member, role in zip(members, roles, strict=True)
         ]
         self.usage = Usage()
-        self._identify = identify
+        self._service = service
         self._context = copy_context()  # the first publish may come from a handler or a request
         self._heartbeats: list[Heartbeat] = []
         self._has_heartbeats = asyncio.Event()
@@ -99,8 +98,8 @@ class Session:
             self._start(watcher.poll())
             if partner is not None:
                 self._start(poll(partial(_read_identity, watcher), IDENTITY_SECONDS, _retry_identity))
-            if self._identify is not None:
-                self._start(self._send_heartbeats(watcher, partner, self._identify))
+            if self._service is not None:
+                self._start(self._send_heartbeats(watcher, partner, self._service))
 
     async def register(self) -> None:
         """Write the registration of a started session now, instead of with the next heartbeat. Errors are logged."""
@@ -124,13 +123,13 @@ class Session:
         keep_until_it_ends(task)
         self._tasks.append(task)
 
-    async def _send_heartbeats(self, watcher: Watcher, partner: Watcher | None, identify: Identify) -> None:
+    async def _send_heartbeats(self, watcher: Watcher, partner: Watcher | None, service: ServiceIdentity) -> None:
         if partner is not None:
             with anyio.move_on_after(FIRST_IDENTITY_SECONDS):
                 while not partner.identity:  # noqa: ASYNC110  # once for each process
                     await asyncio.sleep(0.1)
 
-        heartbeat = Heartbeat(watcher, partner, self.usage, identify)
+        heartbeat = Heartbeat(watcher, partner, self.usage, service)
         self._heartbeats.append(heartbeat)
         if len(self._heartbeats) == len(self.watchers):
             self._has_heartbeats.set()
@@ -172,12 +171,12 @@ class Sessions:
     """The sessions of one application.
 
     Args:
-        identify: Returns the application's service.
+        service: The application's service.
         get_environment: Returns its setting `environment`, or an empty string.
     """
 
-    def __init__(self, identify: Identify, get_environment: Callable[[], str]) -> None:
-        self._identify = identify
+    def __init__(self, service: ServiceIdentity, get_environment: Callable[[], str]) -> None:
+        self._service = service
         self._get_environment = get_environment
         self._open: dict[tuple[asyncio.AbstractEventLoop, str], tuple[Session, int]] = {}  # with the number of users
 
@@ -185,7 +184,7 @@ class Sessions:
     async def use(self, backend: Backend) -> AsyncIterator[Session]:
         """Yield the session for a broker. It connects when `Session.start` is called."""
         key = (asyncio.get_running_loop(), backend.url)
-        session, users = self._open.get(key) or (Session(backend, self._identify, self._get_environment()), 0)
+        session, users = self._open.get(key) or (Session(backend, self._service, self._get_environment()), 0)
         self._open[key] = (session, users + 1)
         try:
             yield session

@@ -76,7 +76,11 @@ class Snapshot:
 
     def live_registrations(self) -> Iterator[Registration]:
         """Yield the registrations of running processes."""
-        return (entry.value for entry in self.registrations.values() if self.age_of(entry) < LIVE_SECONDS)
+        return (entry.value for entry in self.live_entries())
+
+    def live_entries(self) -> Iterator[Observed[Registration]]:
+        """Yield the same registrations with the times of their heartbeats."""
+        return (entry for entry in self.registrations.values() if self.age_of(entry) < LIVE_SECONDS)
 
     def route_of(self, topic: str) -> Route | None:
         entry = self.routes.get(topic)

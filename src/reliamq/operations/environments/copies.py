@@ -62,22 +62,21 @@ async def reset_copy(
 
 async def _refuse_original(mark: DatabaseMark, environment: str, is_snapshot: bool) -> None:
     name = await mark.read()
-    if name == environment:
+    recorded = None if name is None else await mark.recorded_location()
+    current = await mark.locate()
+    if name == environment and (recorded is None or recorded.address == current.address):
         raise ConfigurationError(
             f"nothing was deleted, because {mark.label} already belongs to this process's environment, {name!r}"
         )
-
-    recorded = None if name is None else await mark.recorded_location()
-    current = await mark.locate()
-    if recorded is None or recorded.server != current.server:
+    if recorded is None:
         return
 
-    if recorded.address == current.address:
+    if recorded.address == current.address:  # whatever its server is now, because an upgrade changes the identifier
         raise ConfigurationError(
             f"nothing was deleted, because {mark.label} is the database that was marked as {name!r}; "
             "use the URL of the copy"
         )
-    if not is_snapshot:
+    if not is_snapshot and current.server in (recorded.server, await mark.last_used()):
         raise ConfigurationError(
             f"nothing was deleted, because {mark.label} cannot be told from the database that was marked as {name!r}: "
             "it is the original at another address, a standby, or a snapshot; use the URL of the copy, and see "

@@ -14,8 +14,11 @@ Released versions read each kind of row from this table, so the meaning of a col
 | | `reliamq-checkpoint/last-broker-loss` | when a broker's loss was noticed | | 0 |
 | `environment` | `reliamq-environment` | 0 | the name of the environment | when it was marked |
 | | `reliamq-environment/location` | 0 | digests of the server and the address | the same |
+| `location` | `reliamq-location` | 0 | the digest of the server in use | when that changed, or 0 |
+| | `reliamq-sequence` | the outbox's high watermark | | 0 |
 
-The exception is `reliamq.database.environment_mark`, through which producers in a lower layer read the environment.
+Two modules in lower layers are exceptions: `reliamq.database.environment_mark` reads the environment for producers, and
+`reliamq.outbox.sequence.high_watermark` keeps the last row.
 
 All of them go through `access`. Every module except `checkpoint_state` loads SQLAlchemy.
 """

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import os
-from hashlib import blake2b
 from typing import NamedTuple
 
 from sqlalchemy import URL, delete, select
-from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from reliamq.database import now_seconds, permanent_errors
@@ -16,7 +14,7 @@ from reliamq.database.sqlite import missing_file
 from reliamq.database.urls import shown
 from reliamq.runtime.environment import require_environment
 from reliamq.settings import Settings
-from reliamq.stores.lock_table.access import LockTable
+from reliamq.stores.lock_table.location import DatabaseLocation, digest_of
 
 __all__ = ["DatabaseMark", "Location", "address_of"]
 
@@ -35,7 +33,7 @@ class Location(NamedTuple):
     address: str
 
 
-class DatabaseMark(LockTable):
+class DatabaseMark(DatabaseLocation):
     """The mark of a database, or of one tenant's tables. Outages raise SQLAlchemy's errors, or OSError.
 
     Attributes:
@@ -103,25 +101,9 @@ class DatabaseMark(LockTable):
 
     async def locate(self) -> Location:
         """Return where the database is now."""
-        parts = (await self._identify_server(), address_of(self._engine.url))
-        return Location(*(blake2b(part.encode(), digest_size=8).hexdigest() for part in parts))
-
-    async def _identify_server(self) -> str:
-        if self._engine.dialect.name == "sqlite":
-            return address_of(self._engine.url)
-        if self._engine.dialect.name != "postgresql":  # no identifier of MySQL survives a failover
-            return await self._scalar("SELECT DATABASE()")
-
-        try:
-            return await self._scalar("SELECT current_database() || '/' || system_identifier FROM pg_control_system()")
-        except DBAPIError as error:  # some hosted databases withhold the identifier
-            if error.connection_invalidated:
-                raise
-            return await self._scalar("SELECT current_database()")
-
-    async def _scalar(self, text: str) -> str:
-        async with self._reading.connect() as connection:
-            return str((await connection.exec_driver_sql(text)).scalar())
+        address = address_of(self._engine.url)
+        server = address if self._engine.dialect.name == "sqlite" else await self.identify_server()
+        return Location(digest_of(server), digest_of(address))
 
 
 def address_of(url: URL) -> str:

@@ -67,6 +67,41 @@ async def test_a_reset_copy_has_nothing_of_production(tmp_path, is_marked) -> No
     assert [finding.subject for finding in (await staging.app.status()).findings] == [f"broker {staging.broker}"]
 
 
+@pytest.mark.usefixtures("virtual_time")
+async def test_a_copy_that_keeps_the_name_of_its_environment_is_reset(tmp_path) -> None:
+    staging = Shop(tmp_path, "staging")
+    await mark_servers(staging.app)
+    async with staging.app:
+        await staging.add(1, delay=timedelta(hours=1))
+    copy_file(tmp_path, "staging.db", "preview.db")
+    preview = Shop(tmp_path, "staging", database=f"sqlite:///{tmp_path}/preview.db")
+
+    await reset(preview)
+
+    assert not contents(preview.database)["reliamq_outbox_later"]
+    for shop in (staging, preview):
+        with kept("already belongs"):
+            await reset(shop)
+
+
+@pytest.mark.full
+async def test_a_copy_on_postgresql_is_reset_after_it_has_refused_a_process(postgresql_url, tmp_path, monkeypatch):
+    monkeypatch.setattr(activity, "QUIET_SECONDS", 0)
+    production = Shop(tmp_path, "production", database=postgresql_url)
+    await mark_servers(production.app)
+    await production.process(1)
+
+    name = make_url(postgresql_url).database
+    with psycopg.connect(postgresql_url, dbname="postgres", autocommit=True) as connection:
+        connection.execute(f"CREATE DATABASE {name}_copy TEMPLATE {name}")
+    staging = Shop(tmp_path, "staging", database=postgresql_url.replace(f"/{name}?", f"/{name}_copy?"))
+    with refused():
+        await staging.open()
+
+    await reset(staging)
+    await staging.process(1)
+
+
 @pytest.mark.full
 async def test_the_marked_original_is_never_reset(database, tmp_path) -> None:
     production = Shop(tmp_path, "production", database=database)

@@ -9,9 +9,9 @@ from dataclasses import dataclass, field, replace
 from reliamq.brokers import open_group_reader
 from reliamq.brokers.verification import required_durability
 from reliamq.deployment.registry.entries import Registration
-from reliamq.deployment.registry.service import identify_service
+from reliamq.deployment.registry.snapshot import Observed
 from reliamq.deployment.state.checks.former_brokers import read_routes
-from reliamq.deployment.state.checks.registrations import read_registrations
+from reliamq.deployment.state.checks.registrations import identify_among, read_registrations
 from reliamq.deployment.state.layout import ConfiguredBroker, Layout
 from reliamq.group_catalog.queries import own_groups, services_running
 from reliamq.group_catalog.retirements import retirements_in
@@ -56,19 +56,19 @@ async def find_former_names(layout: Layout, state: DeploymentState, databases: D
         return FormerNames()
 
     statuses: dict[GroupKey, list[GroupStatus]] = {}
-    registrations: list[Registration] = []
+    entries: list[Observed[Registration]] = []
     successors: dict[GroupKey, str] = {}
     for broker in layout.brokers:
         names = {name for name in topics | {topic for topic, _ in groups} if _is_on(broker, name, layout, state)}
         if names:
             statuses |= await _read_statuses(layout, broker, state, [key for key in groups if key[0] in names])
-            registrations += await read_registrations(broker)
+            entries += await read_registrations(broker)
             successors |= await _read_successors(broker, names)
 
     # After a rollback, the group that has the backlog is only waiting for its old name
     groups -= {(key[0], successor) for key, successor in successors.items() if key in layout.declared}
 
-    own_id = (await identify_service(databases, may_write=False)).database_id if registrations else ""
+    own_id, registrations = await identify_among(entries, databases)
     moved = {key for other in registrations if own_id and other.database_id != own_id for key in other.groups} & groups
     is_networked = layout.app.get_backend().capabilities.networked
     live = {key for key in groups - moved if _has_consumers(key, statuses.get(key, []), registrations, is_networked)}

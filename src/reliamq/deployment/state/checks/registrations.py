@@ -6,13 +6,16 @@ import logging
 from collections.abc import Sequence
 
 from reliamq.deployment.registry.entries import Registration
+from reliamq.deployment.registry.identity import with_current_id
+from reliamq.deployment.registry.service import identify_service
 from reliamq.deployment.registry.sessions import read_current_snapshot
-from reliamq.deployment.registry.snapshot import Snapshot
+from reliamq.deployment.registry.snapshot import Observed, Snapshot
 from reliamq.deployment.state.layout import ConfiguredBroker
 from reliamq.runtime.errors import summarize_error
 from reliamq.spi import BrokerUnavailable, KeepsMetadata, ReliamqError
+from reliamq.stores import Databases
 
-__all__ = ["read_registrations", "read_snapshots"]
+__all__ = ["identify_among", "read_registrations", "read_snapshots"]
 
 logger = logging.getLogger("reliamq.deployment")
 
@@ -35,6 +38,17 @@ async def read_snapshots(broker: ConfiguredBroker, *, raises_outage: bool = Fals
     return snapshots
 
 
-async def read_registrations(broker: ConfiguredBroker) -> Sequence[Registration]:
+async def read_registrations(broker: ConfiguredBroker) -> Sequence[Observed[Registration]]:
     """Return the registrations of the processes that run now, or did so a few seconds ago."""
-    return [registration for snapshot in await read_snapshots(broker) for registration in snapshot.live_registrations()]
+    return [entry for snapshot in await read_snapshots(broker) for entry in snapshot.live_entries()]
+
+
+async def identify_among(
+    entries: Sequence[Observed[Registration]], databases: Databases
+) -> tuple[str, Sequence[Registration]]:
+    """Return the id of the application's database, and the registrations with ids that can be compared with it."""
+    if not entries:
+        return "", []
+
+    own = await identify_service(databases, may_write=False)
+    return own.database_id, [with_current_id(entry, own) for entry in entries]

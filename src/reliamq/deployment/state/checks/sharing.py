@@ -10,10 +10,11 @@ from dataclasses import replace
 from math import inf
 
 from reliamq.brokers import open_group_reader
-from reliamq.deployment.registry.entries import Registration
-from reliamq.deployment.registry.service import identify_service, read_database_id, share_origin
+from reliamq.deployment.registry.entries import Registration, Service
+from reliamq.deployment.registry.identity import STALE_SECONDS, with_current_id
+from reliamq.deployment.registry.service import identify_service, read_service, share_origin
 from reliamq.deployment.registry.snapshot import HEARTBEAT_SECONDS, Observed
-from reliamq.deployment.state.checks.registrations import read_registrations, read_snapshots
+from reliamq.deployment.state.checks.registrations import identify_among, read_registrations, read_snapshots
 from reliamq.deployment.state.layout import ConfiguredBroker, Layout
 from reliamq.maintenance import JobRun
 from reliamq.runtime.errors import summarize_error
@@ -46,11 +47,10 @@ async def find_shared_groups(layout: Layout, databases: Databases) -> Sequence[F
     findings: list[Finding] = []
     for broker in layout.brokers:
         groups = {key for key in layout.handled if any(spec.name == key[0] for spec in broker.specs)}
-        registrations = await read_registrations(broker) if groups else []
-        if registrations := [
-            found for found in registrations if found.database_id and not groups.isdisjoint(found.groups)
-        ]:
-            own_id = (await identify_service(databases, may_write=False)).database_id
+        entries = await read_registrations(broker) if groups else []
+        entries = [entry for entry in entries if entry.value.database_id and not groups.isdisjoint(entry.value.groups)]
+        if entries:
+            own_id, registrations = await identify_among(entries, databases)
             findings += await _confirm_with_members(layout, broker, groups, registrations, own_id)
     return findings
 
@@ -111,16 +111,16 @@ class SharingDetector:
         self._layout = layout
         self._groups = groups
         self._started_at = time.monotonic()
-        self._database_id = ""
+        self._own_ids: set[str] = set()  # several, if the database was upgraded or replaced under this process
         self._shared_at: dict[GroupKey, float] = {}
         self._logged_at: dict[GroupKey, float] = {}
 
     async def check(self, run: JobRun) -> None:
         """Log the shared groups. This takes a few seconds if another database's worker has just stopped."""
-        own_id = await read_database_id(run.databases)
+        own = await read_service(run.databases)
         for broker in self._layout.brokers:
             try:
-                await self._find_shared(broker, self._groups, own_id)
+                await self._find_shared(broker, self._groups, own)
             except BrokerUnavailable as error:  # the other brokers are still checked
                 run.record_error(error)
 
@@ -134,25 +134,23 @@ class SharingDetector:
         try:
             async with self._layout.app.create_databases() as databases:  # a checkpoint must not wait for a job
                 service = await identify_service(databases)
-            return any([await self._find_shared(broker, [key], service.database_id) for broker in self._layout.brokers])
+            return any([await self._find_shared(broker, [key], service) for broker in self._layout.brokers])
         except Exception as error:  # in doubt, a loss is reported
             logger.warning("cannot check whether a group is shared: %s", summarize_error(error))
             return False
 
     async def _find_shared(
-        self, broker: ConfiguredBroker, groups: Collection[GroupKey], own_id: str
+        self, broker: ConfiguredBroker, groups: Collection[GroupKey], own: Service
     ) -> Collection[GroupKey]:
-        self._database_id = self._database_id or own_id
-        if not own_id or own_id != self._database_id:  # the database was replaced while this process was running
+        if not own.database_id:
             return ()
 
-        deadline = time.monotonic() + RENEWAL_SECONDS
+        self._own_ids.add(own.database_id)
+        deadline = max(time.monotonic(), own.moved_at + STALE_SECONDS) + RENEWAL_SECONDS
         while True:
-            conflicts = await self._read_conflicts(broker, groups)
+            conflicts = await self._read_conflicts(broker, groups, own)
             shared = {
-                group
-                for group, entries in conflicts.items()
-                if any(entry.written_at > max(self._started_at, time.monotonic() - RECENT_SECONDS) for entry in entries)
+                group for group, entries in conflicts.items() if any(self._is_evidence(entry, own) for entry in entries)
             }
             for group in shared:
                 self._record(group, [entry.value for entry in conflicts[group]])
@@ -163,8 +161,13 @@ class SharingDetector:
                 return shared
             await asyncio.sleep(POLL_SECONDS)
 
+    def _is_evidence(self, entry: Observed[Registration], own: Service) -> bool:
+        """Return whether a heartbeat shows that another database was in use at the same time as this one."""
+        is_recent = entry.written_at > max(self._started_at, time.monotonic() - RECENT_SECONDS)
+        return is_recent and with_current_id(entry, own).database_id != own.database_id
+
     async def _read_conflicts(
-        self, broker: ConfiguredBroker, groups: Collection[GroupKey]
+        self, broker: ConfiguredBroker, groups: Collection[GroupKey], own: Service
     ) -> Mapping[GroupKey, Sequence[Observed[Registration]]]:
         """Return the registrations with another database for each group, however old they are."""
         topics = {spec.name for spec in broker.specs}
@@ -172,13 +175,15 @@ class SharingDetector:
         snapshots = await read_snapshots(broker, raises_outage=True) if groups else ()
 
         entries = [entry for snapshot in snapshots for entry in snapshot.registrations.values()]
-        return {group: [entry for entry in entries if self._is_conflicting(entry.value, group)] for group in groups}
+        return {
+            group: [entry for entry in entries if self._is_conflicting(entry.value, group, own)] for group in groups
+        }
 
-    def _is_conflicting(self, registration: Registration, group: GroupKey) -> bool:
-        if registration.database_id in ("", self._database_id):
+    def _is_conflicting(self, registration: Registration, group: GroupKey, own: Service) -> bool:
+        if not registration.database_id or registration.database_id in self._own_ids:
             return False
         if is_outbox(group):  # the relay of a copy of the database writes the same checkpoint
-            return share_origin(registration.database_id, self._database_id)
+            return share_origin(registration.database_id, own.database_id)
         return group in registration.groups
 
     def _record(self, group: GroupKey, others: Sequence[Registration]) -> None:
