@@ -12,7 +12,8 @@ export PYTHONDONTWRITEBYTECODE =
 # `make test ORDER=7` shuffles the tests with that seed.
 PYTEST := pytest -q -n auto --dist loadgroup $(if $(ORDER),--order $(ORDER))
 
-.PHONY: demo check test test-full tests-check tests-test lint types imports install-servers system-packages \
+.PHONY: demo check test test-full test-affected test-status tests-check tests-test lint types imports \
+	install-servers system-packages \
 	coverage constraints docs reference chaos chaos-page chaos-regressions release-check soak oldest newest interpreter servers \
 	servers-stop format bench bench-short clean
 
@@ -33,7 +34,15 @@ tests-check tests-test: tests-%: $(VENV)/.installed-dev
 # Clusters, further servers and slow variations. Selected parts: make test-full PARTS="kafka mysql"
 # `types` fills the cache of mypy for the tests that check the examples.
 test-full: install-servers types
-	$(BIN)/python -m tests.support.parts $@ $(if $(PARTS),--parts $(PARTS))
+	$(BIN)/python -m tests.support.parts $@ $(if $(PARTS),--parts $(PARTS)) $(if $(RESUME),--resume)
+
+# Runs or resumes the parts of test-full that a change affects. Since another commit: make test-affected BASE=main
+test-affected: install-servers types
+	$(BIN)/python -m tests.support.parts $@ $(if $(BASE),--base $(BASE))
+
+# Shows which parts of test-full have passed on this source.
+test-status: $(VENV)/.installed-dev
+	@$(BIN)/python -m tests.support.parts $@
 
 lint: $(VENV)/.installed-dev
 	$(BIN)/ruff format --check $(CODE)

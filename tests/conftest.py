@@ -20,6 +20,7 @@ from tests.support.run import run_folder, supervised_run
 
 pytest_plugins = [
     "reliamq.testing.plugin",
+    "tests.support.affected.plugin",
     "tests.support.collection",
     "tests.support.fixtures.databases",
     "tests.support.fixtures.kafka",
