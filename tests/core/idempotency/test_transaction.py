@@ -661,6 +661,7 @@ async def test_ids_do_not_expire_while_the_system_is_switched_off(
     guard = TransactionGuard(engine, keep=timedelta(days=14))
     identity = new_id()
     assert await guard.apply(identity, record(identity))
+    assert await guard.apply(acknowledged := new_id(), record(acknowledged))
     async with engine.begin() as connection:
         await connection.execute(update(processed).values(expires_at=processed.c.expires_at - 30 * 86400))
 
@@ -670,6 +671,7 @@ async def test_ids_do_not_expire_while_the_system_is_switched_off(
     assert await guard.clean(limit=10) == 0
     monkeypatch.setattr("reliamq.idempotency.cleaning.GRACE_SECONDS", 0)  # an hour later
     assert await guard.clean(limit=10) == 1
+    assert not await guard.apply(identity, record(identity))  # its redelivery has renewed it
 
 
 @servers_in_full

@@ -236,7 +236,13 @@ def test_a_probe_imports_few_modules_and_reports_why_it_fails(tmp_path: Path) ->
         done, ["No such file", r"last written 6\d\d\d", "is not a health file", "is not a health file"], strict=True
     ):
         assert re.search(reason, result.stdout)
-    assert done[0].stderr.split() == ["reliamq", "reliamq.cli", "reliamq.cli.main", "reliamq.cli.probe"]
+    assert done[0].stderr.split() == [
+        "reliamq",
+        "reliamq.cli",
+        "reliamq.cli.main",
+        "reliamq.cli.probe",
+        "reliamq.cli.process_one",
+    ]
 
 
 @pytest.mark.full

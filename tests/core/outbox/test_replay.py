@@ -367,7 +367,7 @@ async def _kept(store: SqlOutboxStore, expected: int) -> bool:
 
 
 @servers_in_full
-async def test_a_row_whose_position_was_reused_stays_retained_during_a_replay(
+async def test_a_row_whose_position_was_reused_is_replayed_before_the_newer_one(
     engine: AsyncEngine, retaining_store: SqlOutboxStore
 ) -> None:
     await add(engine, ("a", 1))
@@ -378,10 +378,11 @@ async def test_a_row_whose_position_was_reused_stays_retained_during_a_replay(
     async with engine.begin() as connection:
         await connection.execute(update(OutboxMessage).values(position=taken))
 
-    assert await retaining_store.replay(since=HOUR) == 0
-
-    status = await retaining_store.status()
-    assert (status.waiting, status.kept) == (1, 1)
+    assert await retaining_store.replay(since=HOUR) == 1
+    recorder = Recorder()
+    await drain(retaining_store, recorder)
+    assert recorder.numbers("a") == [1, 2]
+    assert (await retaining_store.status()).kept == 2
 
 
 # --- replaying while relays run ---------------------------------------------------------------------------------------
