@@ -53,7 +53,11 @@ OVERWRITE_OLDER_PROGRESS = [
     ),
 ]
 IGNORE_TRUNCATION = Patch("reliamq_nats/truncation.py", "if sequence <= 0:", "if True:")
-TRUST_VISIBLE_COMMITS = Patch("reliamq/idempotency/sqlalchemy_driver.py", 'if dialect == "sqlite":', "if True:")
+TRUST_VISIBLE_COMMITS = Patch(
+    "reliamq/idempotency/sqlalchemy_driver.py",
+    "def confirm_replication(self) -> None:",
+    "def confirm_replication(self) -> None:\n        return",
+)
 
 REGRESSIONS = {
     "reused-positions": Regression(
