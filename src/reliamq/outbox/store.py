@@ -37,7 +37,7 @@ from reliamq.outbox.sequence import SequenceGuard
 from reliamq.outbox.settlement import release_leases, settle_unchanged
 from reliamq.outbox.table import BUCKETS, OutboxTables, add_missing_leases, describe_missing_retention, outbox_tables
 from reliamq.outbox.transaction_settings import set_idle_timeout
-from reliamq.outbox.wakeup import is_woken, wake_relays, was_woken
+from reliamq.outbox.wakeup import is_woken, was_woken
 from reliamq.parts.replays import as_replayed
 from reliamq.settings import DEFAULT_TABLES, TableSettings
 from reliamq.spi import CLAIM_BYTES, ConfigurationError, KeptWindow, OutboxRow, OutboxStatus, ParkedRow, Rejection
@@ -185,16 +185,18 @@ class SqlOutboxStore:
         """Lease buckets to a relay, and return their first sendable rows, except those of `excluded` topics."""
         claims = self._claims
         seconds = lease.total_seconds()
-        if isinstance(claims, PostgresqlClaims):
-            rows = await self._claim_in_statements(claims, relay, limit, seconds, max_bytes, excluded)
-        else:
-            rows = await self._claim_in_transactions(claims, relay, limit, seconds, max_bytes, excluded)
+        for _ in range(2):  # again if the rows were renumbered
+            if isinstance(claims, PostgresqlClaims):
+                rows = await self._claim_in_statements(claims, relay, limit, seconds, max_bytes, excluded)
+            else:
+                rows = await self._claim_in_transactions(claims, relay, limit, seconds, max_bytes, excluded)
 
-        if rows and not await self._sequence.admit(rows, keeps=self._sent is not None):
-            wake_relays(self._tables.settings)
-            rows = []
+            if not rows or await self._sequence.admit(rows, keeps=self._sent is not None):
+                break
+            await self.settle(relay, confirmed=(), rejected=())
+            rows = None
 
-        if rows is not None and not rows:  # they were just sent or renumbered, so release their buckets
+        if rows is not None and not rows:  # another relay has just sent them, so release the empty buckets
             await self.settle(relay, confirmed=(), rejected=())
         return rows or []
 
