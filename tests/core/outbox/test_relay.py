@@ -642,8 +642,8 @@ async def test_an_outage_uses_no_attempt_and_causes_no_busy_loop(
     async with relaying(store, recorder):
         await eventually(lambda: recorder.calls >= 4)
 
-        # Rounds are 0.1, 0.2, 0.4 s apart. Each has a few statements, and at most one log record.
-        assert time.monotonic() - started >= 0.5
+        # Rounds are at least 0.05, 0.1, 0.2 s apart. Each has a few statements, and at most one log record.
+        assert time.monotonic() - started >= 0.35
         rounds = recorder.calls
         begun = rounds + 1  # the next round may have claimed its rows without having sent them yet
         assert statements["SELECT"] <= STARTUP_SELECTS + 12 * begun
