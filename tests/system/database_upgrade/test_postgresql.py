@@ -21,6 +21,7 @@ from tests.support.outbox import Order, running
 from tests.support.servers import postgresql_upgrades as upgrades
 from tests.support.servers.cluster import free_ports
 from tests.support.servers.postgresql import PORTS, postgresql_17, run_postgresql
+from tests.support.servers.proxy import Proxy
 from tests.support.servers.restorable_redis import run_restorable_redis
 from tests.support.waiting import eventually
 
@@ -29,6 +30,8 @@ pytestmark = [pytest.mark.anyio, pytest.mark.full("postgresql")]
 ACCOUNTS = 5
 OBSERVED_SECONDS = 25
 """Longer than a registration with the former server counts as live."""
+SLOW_SECONDS = 2.0
+"""With this delay in each direction, a process cannot read the id of its database in time."""
 CREATE_DATABASE = ("CREATE ROLE shop LOGIN", "CREATE DATABASE shop OWNER shop")
 CREATE_TABLES = (
     "CREATE TABLE orders (position serial PRIMARY KEY, number int)",
@@ -66,8 +69,8 @@ class MainJob:
         return app
 
     @asynccontextmanager
-    async def instance(self):
-        app = self.create_app()
+    async def instance(self, **overrides):
+        app = self.create_app(**overrides)
         async with app, running(app.run_worker, app.run_relay):
             await eventually(lambda: app.health().ready)
             yield app
@@ -191,6 +194,28 @@ async def test_running_processes_continue_on_the_new_server(upgrade, job, old, n
     await send_without_workers(job)
     await run_sync(broker.restore)
     await repair(job, lost=10)
+
+
+async def test_a_worker_with_a_slow_connection_is_not_another_environment(job, old, new, caplog, monkeypatch):
+    with Proxy(free_ports(1, PORTS)[0], old.port) as proxy:
+        slow_url = job.database.replace(f":{old.port}/", f":{proxy.listen}/")
+        async with job.instance(database=slow_url) as slow:
+            await job.place(slow, 20)
+            await job.verify_effects()
+
+            await run_sync(upgrades.run_pg_upgrade, old, new)
+            proxy.delay(SLOW_SECONDS)
+            await run_sync(upgrades.take_over_port, old, new)
+            async with job.instance() as fast:
+                await assert_no_findings(job, [fast], caplog)
+
+                with monkeypatch.context() as patch:  # the status command cannot read the id in time either
+                    patch.setattr("reliamq.deployment.registry.service.TIMEOUT_SECONDS", 0)
+                    assert list((await job.create_app().status()).findings) == []
+
+                proxy.heal()
+                await job.place(fast, 20)
+                await job.verify_effects()
 
 
 async def test_a_restart_with_the_new_url_and_a_restarted_sequence(job, old, new, caplog):

@@ -88,6 +88,8 @@ class Registration(_Stored):
         processes: The lines of their `Roster`. It is no part of the configuration, so the key and `==` ignore it.
         key_fields: The topic, the message type and the key's fields, if known, of each type with a key. 0.4 omits it.
         unkeyed_topics: The topics that they publish without a key, although others declare one. 0.4 omits it.
+        is_id_unverified: Whether their server has not confirmed `database_id`, which an upgrade may have changed. The
+            key and `==` ignore it. 0.4 omits it.
     """
 
     _PREFIX = "presence/"
@@ -106,11 +108,12 @@ class Registration(_Stored):
     processes: tuple[tuple[Any, ...], ...] = field(default=(), compare=False)
     key_fields: tuple[tuple[str, str, tuple[str, ...]], ...] = ()
     unkeyed_topics: tuple[str, ...] = ()
+    is_id_unverified: bool = field(default=False, compare=False)
 
     @property
     def key(self) -> str:
         """The key of the entry. Processes with the same configuration share it."""
-        return blake2b(replace(self, processes=()).encode(0), digest_size=12).hexdigest()
+        return blake2b(replace(self, processes=(), is_id_unverified=False).encode(0), digest_size=12).hexdigest()
 
     @property
     def owner(self) -> Service:

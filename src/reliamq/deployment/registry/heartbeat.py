@@ -129,6 +129,7 @@ class Heartbeat:
             await self._write_if_due()
             return
 
+        registration = replace(registration, is_id_unverified=self._service.is_unverified)
         revision = 0 if stored is None else stored.revision
         if is_due and await watcher.write(Registration.name_for(registration.key), registration, revision):
             for name in _obsolete(snapshot, registration, watcher.possibly_live()):

@@ -26,7 +26,11 @@ STALE_SECONDS = FRESH_SECONDS + TIMEOUT_SECONDS + 1.0
 
 
 class ServiceIdentity:
-    """Caches the service of an application for its heartbeats. Its methods raise no database error."""
+    """Caches the service of an application for its heartbeats. Its methods raise no database error.
+
+    Attributes:
+        is_unverified: Whether the latest `refresh` has failed or is still running, so that the id may be outdated.
+    """
 
     def __init__(self, get_settings: Callable[[], Settings], create_databases: Callable[[], Databases]) -> None:
         self._get_settings = get_settings
@@ -34,11 +38,13 @@ class ServiceIdentity:
         self._service: Service | None = None
         self._server_started_at: object = None
         self._read_at = -inf
+        self.is_unverified = False
 
     def reset(self) -> None:
         """Forget the service, because the settings may have changed."""
         self._service = None
         self._server_started_at = None
+        self.is_unverified = False
 
     async def get(self) -> Service:
         """Return the service. Its database's id is empty until that has been reachable."""
@@ -60,11 +66,14 @@ class ServiceIdentity:
             return False
 
         self._read_at = time.monotonic()
+        self.is_unverified = True
         try:
             async with asyncio.timeout(TIMEOUT_SECONDS):
                 await self._read_after_restart(url)
         except Exception as error:  # whatever needs the database reports its outage
             logger.debug("cannot identify the database again: %s", summarize_error(error))
+        else:
+            self.is_unverified = False
         return self._service != known
 
     async def _read_after_restart(self, url: str) -> None:
@@ -75,15 +84,14 @@ class ServiceIdentity:
                 started_at = (await connection.exec_driver_sql("SELECT pg_postmaster_start_time()")).scalar()
 
             if started_at != self._server_started_at:
-                if self._server_started_at is not None:  # after a timeout, the id is unknown instead of outdated
-                    self._service = None
                 self._service = await read_service_from(shared.engine, self._get_settings(), may_write=True)
                 self._server_started_at = started_at
 
 
 def with_current_id(entry: Observed[Registration], own: Service) -> Registration:
-    """Return a registration, with the id of `own` if it was written before that database moved to its server."""
+    """Return a registration, with the id of `own` if its id may date from before that database moved to its server."""
     registration = entry.value
-    if entry.written_at < own.moved_at + STALE_SECONDS and share_origin(registration.database_id, own.database_id):
+    seconds = inf if registration.is_id_unverified else STALE_SECONDS
+    if entry.written_at - own.moved_at < seconds and share_origin(registration.database_id, own.database_id):
         return replace(registration, database_id=own.database_id)
     return registration

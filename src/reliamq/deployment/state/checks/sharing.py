@@ -63,8 +63,13 @@ async def _confirm_with_members(
     own_id: str,
 ) -> Sequence[Finding]:
     """A registration outlasts its process, so each database must also have a consumer."""
-    if not own_id:  # the application has never started, or its database is down
+    if not own_id:  # the application has never started, or its database is down or slow
         own_id = registrations[0].database_id
+        # Only the database knows whether it has moved, so a related id is no evidence
+        registrations = [
+            replace(each, database_id=own_id) if share_origin(each.database_id, own_id) else each
+            for each in registrations
+        ]
     if all(registration.database_id == own_id for registration in registrations):
         return []
 
