@@ -2,7 +2,8 @@
 
 Without `tables.schema`, a transaction finds the outbox in the schema that it has selected, and migrations often create
 the tables in every schema. A copy is *unused* while its lease table is empty, because `create_tables`, an application
-and a relay all fill that table. Messages for an unused copy go to the outbox in the connection's default schema.
+and a relay all fill that table. Messages for an unused copy go to the outbox in the connection's default schema, if
+that is in use. While no copy is in use yet, they go there if the setting `database` says that its relay will read it.
 
 A *survey* looks for unused copies at most once a minute. Only if there are any is each transaction's schema queried.
 The queries run in the user's transaction, which a missing table or permission must not abort. They are yielded as plain
@@ -87,7 +88,7 @@ class Producer:
 class _Survey:
     expires_at: float = 0.0
     has_unused_copies: bool = False
-    has_several_in_use: bool = False
+    copies_in_use: int = 0
     served_schemas: set[str] = field(default_factory=set)
 
 
@@ -151,7 +152,7 @@ def _renew_survey(target: Target, producer: Producer, table: str) -> Queries[_Su
     if not is_renewal or (yield from _unknown_database(producer, survey)):
         total, used = yield (MYSQL_SURVEY if is_mysql else POSTGRESQL_SURVEY).format(table=table)
         survey.has_unused_copies = total > max(used, 1)
-        survey.has_several_in_use = used > 1
+        survey.copies_in_use = used
 
     survey.expires_at = time.monotonic() + SURVEY_SECONDS
     surveys[target] = survey
@@ -184,15 +185,21 @@ def _place_on_postgresql(
 
     default, is_used, may_read = row
     relay_path = () if url is None else _search_path_of(url)
-    if not is_used or not is_schema(default) or (relay_path and relay_path[0] != quoted(default)):
+    if not is_schema(default) or (relay_path and relay_path[0] != quoted(default)):
+        return None
+    if not is_used and not _is_before_first_start(survey, url):
         return None
 
     # Where each schema has its own relay, that of a new schema may start later, and the default schema may have none
-    if survey.has_several_in_use and default not in survey.served_schemas:
+    if survey.copies_in_use > 1 and default not in survey.served_schemas:
         if not may_read or not (yield _select_any(producer, default, lease, "until > 0")):
             return None
         survey.served_schemas.add(default)
     return str(default)
+
+
+def _is_before_first_start(survey: _Survey, url: URL | None) -> bool:
+    return url is not None and not survey.copies_in_use and not survey.served_schemas
 
 
 def _search_path_of(url: URL) -> Sequence[str]:
@@ -215,7 +222,7 @@ def _place_on_mysql(producer: Producer, table: str, survey: _Survey, url: URL | 
     if (yield _select_any(producer, selected, table)):
         survey.served_schemas.add(selected)
         return None
-    return default if (yield _select_any(producer, default, table)) else None
+    return default if _is_before_first_start(survey, url) or (yield _select_any(producer, default, table)) else None
 
 
 def _unknown_database(producer: Producer, survey: _Survey) -> Queries[str | None]:

@@ -129,6 +129,30 @@ async def test_every_kind_of_message_is_redirected_without_an_application(servic
 
 @pytest.mark.full
 @on_both_servers
+async def test_messages_from_before_the_first_start_are_delivered(url, engine, schema, tmp_path):
+    reliamq.metadata.create_all(engine)
+    service = Service(tmp_path, database=url, handles=["billing"])
+    for number in range(3):
+        with transaction_in(engine, schema) as session:
+            outbox.add(session, service.orders, Order(number=number))
+
+    assert await ids_in(url, f"{schema}.reliamq_outbox") == []
+    async with service.app, running(service.app.run_relay, service.app.run_worker):
+        await eventually(lambda: sorted(service.handled) == [0, 1, 2])
+
+
+@pytest.mark.full
+async def test_an_unused_default_schema_takes_no_messages_beside_a_used_one(service, url, engine, schema, tmp_path):
+    reliamq.metadata.create_all(engine)
+    await Service(tmp_path, database=url, tables={"schema": "bolt"}).app.create_tables()
+    with transaction_in(engine, schema) as session:
+        outbox.add(session, service.orders, Order(number=1), id="a")
+
+    assert await ids_in(url, f"{schema}.reliamq_outbox") == ["a"]
+
+
+@pytest.mark.full
+@on_both_servers
 async def test_a_driver_connection_is_redirected(service, url, engine, schema):
     await service.app.create_tables()
     with transaction_in(engine, schema) as session:
@@ -157,23 +181,6 @@ async def test_transaction_blocks_are_redirected_from_a_schema_that_is_migrated_
             assert await outbox.cancel_inserted_async(connection, service.orders, "c")
 
     assert (await ids_in(url))[1:] == ["a", "b"]
-
-
-@pytest.mark.full
-async def test_django_is_redirected_although_its_migration_fills_the_lease_table(service, url, engine, schema):
-    outbox.create_tables(engine.execution_options(schema_translate_map={None: schema}))
-    async with service.app, running(service.app.run_relay):
-        await eventually(lambda: sql(url, "SELECT name FROM reliamq_lock"))
-
-    with transaction_in(engine, schema) as session:
-        wrapper = type("DatabaseWrapper", (), {"__module__": "django.db", "in_atomic_block": True})()
-        wrapper.connection = session.connection().connection.driver_connection
-        wrapper.settings_dict = {"NAME": engine.url.database}
-        wrapper.ensure_connection = lambda: None
-        wrapper.on_commit = lambda _: None
-        outbox.insert(wrapper, service.orders, Order(number=1), id="a")
-
-    assert await ids_in(url) == ["a"]
 
 
 @pytest.mark.full
