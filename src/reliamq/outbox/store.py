@@ -315,7 +315,7 @@ class SqlOutboxStore:
             return False
 
         positions = [row.position for row in confirmed]
-        return await self._sequence.correct(keeps=True, suspects=range(min(positions), max(positions) + 1))
+        return await self._sequence.correct(keeps=True, compared=range(min(positions), max(positions) + 1))
 
     async def _settle(
         self, relay: str, confirmed: Sequence[OutboxRow], rejected: Sequence[tuple[OutboxRow, Rejection]]

@@ -78,14 +78,14 @@ class SequenceGuard:
             self._watermark = last
         return True
 
-    async def correct(self, *, keeps: bool, suspects: range | None = None) -> bool:
-        """Advance the sequence if it has gone back, and return whether it had. See `read_state` for `suspects`."""
+    async def correct(self, *, keeps: bool, compared: range | None = None) -> bool:
+        """Advance the sequence if it has gone back, and return whether it had. See `read_state` for `compared`."""
         self._is_checked = False
         watermark = await self._stored.read()
 
         async with self._engine.begin() as connection:
             await use_indexes(connection)
-            read = partial(read_state, connection, self._tables, keeps=keeps, suspects=suspects)
+            read = partial(read_state, connection, self._tables, keeps=keeps, compared=compared)
             if not (await read()).has_gone_back(watermark):
                 return False
 

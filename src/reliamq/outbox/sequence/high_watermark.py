@@ -28,6 +28,7 @@ logger = logging.getLogger("reliamq.outbox")
 
 ROW = "reliamq-sequence"
 MAX_LAG = 10_000
+NOT_PERMITTED = "only the kept rows can show that the outbox's sequence has gone back: %s"
 
 
 def allowed_lag(watermark: int) -> int:
@@ -67,8 +68,10 @@ class HighWatermark:
         try:
             with permanent_errors(self._engine.url):
                 yield
-        except (NotPermitted, RestoreInProgress, IntegrityError) as error:  # the last if another relay was first
-            logger.debug("cannot use the high watermark of the outbox: %s", summarize_error(error))
+        except NotPermitted as error:
+            logger.info(NOT_PERMITTED, summarize_error(error))
+        except (RestoreInProgress, IntegrityError) as error:  # the latter if another relay was first
+            logger.debug("the high watermark of the outbox was not stored: %s", summarize_error(error))
         except DBAPIError as error:
             if not lacks_table(error, self._table.name):
                 raise

@@ -45,7 +45,7 @@ class SequenceState(NamedTuple):
 
 
 async def read_state(
-    connection: Executor, tables: OutboxTables, *, keeps: bool, claimed: int = 0, suspects: range | None = None
+    connection: Executor, tables: OutboxTables, *, keeps: bool, claimed: int = 0, compared: range | None = None
 ) -> SequenceState:
     """Read the state of an outbox.
 
@@ -54,12 +54,12 @@ async def read_state(
         tables: The outbox.
         keeps: Whether the table of sent rows is in use.
         claimed: The position for `has_claimed_row`.
-        suspects: The positions at which to look for a collision, instead of the highest kept ones.
+        compared: The positions at which to look for a collision, instead of the highest kept ones.
     """
     parameters = {
         "claimed": claimed,
-        "last_suspect": MAX_POSITION if suspects is None else suspects[-1],
-        "suspects": SAMPLE_ROWS if suspects is None else len(suspects),
+        "last_compared": MAX_POSITION if compared is None else compared[-1],
+        "compared_rows": SAMPLE_ROWS if compared is None else len(compared),
     }
 
     if isinstance(connection, AsyncConnection) and connection.dialect.name != "postgresql":
@@ -87,8 +87,8 @@ def _highest_position(table: Table) -> ColumnElement[Any]:
 
 def _has_collision(tables: OutboxTables) -> ColumnElement[bool]:
     position = tables.sent.c.position
-    candidates = select(position).where(position <= bindparam("last_suspect", type_=BigInteger))
-    kept = candidates.order_by(position.desc()).limit(bindparam("suspects", type_=BigInteger)).subquery()
+    candidates = select(position).where(position <= bindparam("last_compared", type_=BigInteger))
+    kept = candidates.order_by(position.desc()).limit(bindparam("compared_rows", type_=BigInteger)).subquery()
 
     # As a condition, `parked_at IS NULL` would let the planner choose the index of pending rows
     row = tables.message.c
