@@ -91,13 +91,16 @@ class Inbox(Relay):
 
     async def drain(self, count):
         guard = TransactionGuard(self.engine)
-        for number in range(min(count, LOOKUPS)):
+        duplicates = min(count, LOOKUPS)
+        for number in range(duplicates):
             assert not await guard.apply(ProcessedId("orders", "billing", "Order", str(count - number)), pytest.fail)
 
         self.admin.execute("INSERT INTO reliamq_processed VALUES ('', '', '', 'recent', 1e9)")
         while await guard.clean(limit=100):
             pass
-        assert self.admin.execute("DELETE FROM reliamq_processed").rowcount == 1
+
+        # Each duplicate keeps its id, and a row for the renewal
+        assert self.admin.execute("DELETE FROM reliamq_processed").rowcount == 1 + 2 * duplicates
 
 
 class Leases(Relay):
