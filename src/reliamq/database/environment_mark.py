@@ -13,7 +13,7 @@ from weakref import WeakKeyDictionary
 
 from sqlalchemy import Connection, Dialect, Engine
 
-from reliamq.database.faults import NO_SUCH_TABLE, PERMISSION_DENIED_CODES, codes_of
+from reliamq.database.faults import NO_SUCH_TABLE, PERMISSION_DENIED_CODES, UNKNOWN_DATABASE, codes_of
 from reliamq.database.urls import shown
 from reliamq.runtime.environment import require_environment
 from reliamq.spi import NotPermitted
@@ -21,6 +21,8 @@ from reliamq.spi import NotPermitted
 __all__ = ["MARK_ROW", "MarkQuery", "check_engine_once", "has_passed", "read_mark"]
 
 MARK_ROW = "reliamq-environment"
+MISSING_CODES = (NO_SUCH_TABLE, UNKNOWN_DATABASE)
+"""MySQL's errors before the first start. The unknown database is `tables.schema`, because the connection is open."""
 
 _passed = WeakKeyDictionary[Dialect, set[tuple[str | None, ...]]]()
 """The checks that each engine has passed. An engine shares its dialect only with its `execution_options` copies."""
@@ -85,7 +87,7 @@ class MarkQuery:
             mark: str | None = scalar(self.select)
         except Exception as error:  # driver errors have no common base class
             original = getattr(error, "orig", error)
-            if NO_SUCH_TABLE in codes_of(original) or str(original).startswith("no such table"):
+            if not codes_of(original).isdisjoint(MISSING_CODES) or str(original).startswith("no such table"):
                 return None
             if self._dialect == "postgresql" or codes_of(original).isdisjoint(PERMISSION_DENIED_CODES):
                 raise

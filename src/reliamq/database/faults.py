@@ -42,9 +42,10 @@ IN_FAILED_TRANSACTION = "25P02"  # PostgreSQL, appendix A
 IDLE = 0  # libpq's PQTRANS_IDLE
 IN_TRANSACTION = 2  # libpq's PQTRANS_INTRANS; 3 is a failed transaction
 NO_SUCH_TABLE = 1146  # MySQL and MariaDB
+UNKNOWN_DATABASE = 1049  # MySQL and MariaDB
 PERMISSION_DENIED_CODES = {"42501", 1044, 1142, 1143}
 """PostgreSQL's insufficient_privilege, and MySQL's access errors for a database, a table and a column."""
-INVALID_URL_CODES = {"28000", "28P01", "3D000", "3F000", 1045, 1049, 3159}
+INVALID_URL_CODES = {"28000", "28P01", "3D000", "3F000", 1045, UNKNOWN_DATABASE, 3159}
 """PostgreSQL's codes for a wrong user, password, database and schema, and MySQL's for password, database and TLS."""
 INVALID_FILE_ERRORS = ("SQLITE_CANTOPEN", "SQLITE_NOTADB", "SQLITE_PERM", "SQLITE_READONLY")
 INVALID_TLS_ERRORS = (ssl.SSLError, ssl.SSLCertVerificationError)  # other subclasses indicate a broken connection
