@@ -18,6 +18,8 @@ from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.anyio
 
+IS_CHECKPOINT = f"name LIKE 'reliamq-checkpoint/%' AND token < {2**53}"
+
 
 def restorable_database(folder):
     (folder / "database").mkdir()
@@ -46,7 +48,7 @@ async def keep_busy(shop, tenant=None, rounds=3):
     async def has_changed():
         await place(shop, tenant)
         await anyio.sleep(0.1)  # limits the rate of messages
-        seen.update(await sql(shop.database, f"SELECT max(token) FROM reliamq_lock WHERE token < {2**53}"))
+        seen.update(await sql(shop.database, f"SELECT max(token) FROM reliamq_lock WHERE {IS_CHECKPOINT}"))
         return len(seen) >= rounds
 
     await eventually(has_changed)
@@ -146,7 +148,7 @@ async def test_a_broker_that_is_restored_while_the_consumer_is_stopped_is_report
     await shop.start()
     await anyio.to_thread.run_sync(broker.snapshot)
     async with shop.running(shop.app.run_relay):
-        await eventually(lambda: sql(shop.database, f"SELECT 1 FROM reliamq_lock WHERE token < {2**53}"))
+        await eventually(lambda: sql(shop.database, f"SELECT 1 FROM reliamq_lock WHERE {IS_CHECKPOINT}"))
         await keep_busy(shop)
     assert not reports(caplog, "broker")
 

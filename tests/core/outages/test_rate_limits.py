@@ -130,7 +130,9 @@ async def test_a_new_worker_continues_the_rate_limit_of_its_predecessor(
         await run_worker_for(0)
         await run_worker_for(1)
     assert done == [0]
-    assert await sql(database, "SELECT count(*) FROM shop_lock WHERE name NOT LIKE 'reliamq-checkpoint/%'") == [1]
+
+    is_rate_limit = "name NOT LIKE 'reliamq-checkpoint/%' AND name <> 'reliamq-location'"
+    assert await sql(database, f"SELECT count(*) FROM shop_lock WHERE {is_rate_limit}") == [1]
 
 
 @pytest.mark.usefixtures("virtual_time")

@@ -8,7 +8,7 @@ from pydantic import BaseModel
 
 from reliamq import Saga, SagaContext
 from reliamq.durability.checkpoints import CheckpointMonitor
-from tests.core.checkpoints.test_relays import restorable_database
+from tests.core.checkpoints.test_relays import IS_CHECKPOINT, restorable_database
 from tests.core.history.reconciling import Order, Refund, Service
 from tests.support.tenants import sql
 from tests.support.waiting import eventually
@@ -16,7 +16,7 @@ from tests.support.waiting import eventually
 pytestmark = [pytest.mark.anyio, pytest.mark.full]
 
 MAKE_DUE = "UPDATE reliamq_outbox_later SET due_at = 0"
-CHECKPOINT = f"SELECT max(token) FROM reliamq_lock WHERE token < {2**53}"
+CHECKPOINT = f"SELECT max(token) FROM reliamq_lock WHERE {IS_CHECKPOINT}"
 
 
 class Expired(BaseModel):
