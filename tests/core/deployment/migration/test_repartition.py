@@ -10,7 +10,7 @@ import pytest
 
 from reliamq import ConfigurationError
 from reliamq.deployment.migration.repartition import check_repartition, resize_topic
-from reliamq.logkit import LogBackend
+from reliamq.deployment.state import relaying
 from tests.core.deployment.migration.system import NEW, OLD
 from tests.support.waiting import eventually
 
@@ -126,7 +126,7 @@ async def test_a_relay_does_not_take_a_hold_for_a_restart_of_the_broker(system):
     await kill_command_at(system, "holding")
     await anyio.sleep(2)
 
-    with patch.object(LogBackend, "read_identity", autospec=True, side_effect=LogBackend.read_identity) as reads:
+    with patch.object(relaying, "identify", wraps=relaying.identify) as reads:  # periodic jobs read the identity too
         await system.place()
         await anyio.sleep(5)
 
