@@ -13,6 +13,7 @@ from reliamq.deployment.registry.entries import Registration, Service
 from reliamq.deployment.registry.service import TIMEOUT_SECONDS, identify_service, read_service_from, share_origin
 from reliamq.deployment.registry.snapshot import Observed
 from reliamq.runtime.errors import summarize_error
+from reliamq.runtime.priority import low_priority
 from reliamq.settings import Settings
 from reliamq.stores import Databases
 
@@ -69,7 +70,8 @@ class ServiceIdentity:
         self.is_unverified = True
         try:
             async with asyncio.timeout(TIMEOUT_SECONDS):
-                await self._read_after_restart(url)
+                with low_priority():
+                    await self._read_after_restart(url)
         except Exception as error:  # whatever needs the database reports its outage
             logger.debug("cannot identify the database again: %s", summarize_error(error))
         else:
