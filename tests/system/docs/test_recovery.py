@@ -39,7 +39,10 @@ from testapp.tests.case import TABLES, sql, work_until
 with transaction.atomic():
     for number in {orders}:
         outbox.add(orders, OrderPlaced(order=number, account="ada", amount=5))
-work_until(lambda: len(sql(TABLES["processed"].select().filter_by(group_name="ledger"))) == {ledger_rows})
+
+inbox = TABLES["processed"]
+handled_or_diverged = inbox.select().filter_by(group_name="ledger").where(inbox.c.message_type != "reliamq.renewed-id")
+work_until(lambda: len(sql(handled_or_diverged)) == {ledger_rows})
 """
 LOSE_BILLING = (
     "DELETE FROM shop_order",
