@@ -18,6 +18,7 @@ from reliamq import DeadLetter, Reliamq, Settings, outbox
 from reliamq.ui import Page
 from tests.integrations.ui.conftest import PASSWORD, client_of, poll_page
 from tests.support.dashboards import serving
+from tests.support.timeouts import TIMEOUT_SECONDS
 from tests.support.waiting import eventually
 
 Route = tuple[str, str, str]
@@ -120,7 +121,7 @@ class System:
             for topic in topics:
                 outbox.add(session, self._topics[app][topic], Event(note=note))
 
-    async def settle(self, name: str) -> None:
+    async def settle(self, name: str, seconds: float = TIMEOUT_SECONDS) -> None:
         """Run a service until its outbox and its groups are empty, and it has checked what it has sent."""
         app = self.apps[name]
 
@@ -135,9 +136,9 @@ class System:
             return status is not None and status.checked_at > idle_at and sent <= set(status.topics)
 
         async with self.running(name):
-            await eventually(is_idle)
+            await eventually(is_idle, seconds)
             idle_at = datetime.now(UTC)
-            await eventually(is_checked)
+            await eventually(is_checked, seconds)
 
     def copy_database(self, source: str, target: str) -> None:
         paths = (self.folder / f"{source}.db", self.folder / f"{target}.db")

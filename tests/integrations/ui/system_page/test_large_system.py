@@ -12,6 +12,9 @@ from tests.integrations.ui.system_page.services import EVENTS, large_system, ope
 
 pytestmark = [pytest.mark.anyio, pytest.mark.full("browser")]
 
+SETTLE_SECONDS = 300
+"""One event loop does the work of all 20 services, which takes up to 45 s of CPU time for each call of `settle`."""
+
 OVERLAPS = """() => {
   const boxes = [...document.querySelectorAll("#flow .body")].map((box) => box.getBoundingClientRect());
   const overlap = (a, b) => a !== b && a.left < b.right && b.left < a.right && a.top < b.bottom && b.top < a.bottom;
@@ -28,7 +31,7 @@ async def test_the_page_stays_readable(browser: Browser, tmp_path: Path) -> None
         await system.add("billing", ["billing.changed"] * 7, note="declined")
         for name in ("catalog", "billing", "invoicing"):
             await system.add(name, [f"{name}.{event}" for event in EVENTS])
-            await system.settle(name)
+            await system.settle(name, SETTLE_SECONDS)
 
         view = await system.view(
             "storefront", lambda view: len(readable(view)) == 20 and "7 dead" in str(view["problems"])
