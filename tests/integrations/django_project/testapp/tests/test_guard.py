@@ -147,8 +147,8 @@ class GuardTests(Case):
 
         assert apply()
 
-        if connections[app.alias].vendor == "sqlite":  # it has no standby, so nothing is updated
-            assert not anyio.run(run)
+        if connections[app.alias].vendor == "sqlite":  # it has no standby, and the update blocks all other writers
+            assert not apply()
         else:
             with pytest.raises(EffectBusy, match="the processed id has disappeared"):
                 anyio.run(run)
