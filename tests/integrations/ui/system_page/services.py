@@ -158,7 +158,8 @@ class System:
 async def open_system(folder: Path, routes: Sequence[Route] = CHAIN) -> AsyncIterator[System]:
     system = System(folder, routes)
     names = sorted({name for route in routes for name in (route[0], route[2])})
-    async with AsyncExitStack() as servers, AsyncExitStack() as pages:
+    # The servers stop first, because a request from a peer would restart a dashboard that is already closed
+    async with AsyncExitStack() as pages, AsyncExitStack() as servers:
         for name in names:
             system.urls[name] = await servers.enter_async_context(serving(partial(system.respond, name)))
         for name in names:
