@@ -26,6 +26,8 @@ SCHEMA = """
     UNION SELECT concat_ws(' ', relname, reloptions) FROM pg_class WHERE relname LIKE 'reliamq%'
     ORDER BY 1
 """
+CROSSED_CHANNEL_CLOSE = re.compile(r"aiormq\.connection: Got frame for closed channel \d+: <Channel\.CloseOk ")
+"""In both versions, a stopping process may close a channel just as RabbitMQ does. aiormq then logs the late reply."""
 
 
 class Production(Deployment):
@@ -117,7 +119,8 @@ def test_a_deploy_and_its_rollback_need_no_further_permission_or_table(productio
     assert {effect.version for effect in production.effects()} == {RELEASE_0_3, "today"}
     assert query(postgresql_url, SCHEMA) == schema
     assert production.lines("today-worker", "lacks a permission|permission denied") == []
-    assert production.lines("", r"\bERROR\b(?!.*not by this version)") == []
+    errors = production.lines("", r"\bERROR\b(?!.*not by this version)")
+    assert [line for line in errors if not CROSSED_CHANNEL_CLOSE.search(line)] == []
 
 
 def test_both_versions_create_the_same_tables(postgresql_url, tmp_path):
