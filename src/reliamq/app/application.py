@@ -550,7 +550,7 @@ class Reliamq(Lifecycle):
     async def _poll_gauges(self, health: ComponentHealth) -> None:
         extensions = self._features.extensions
         gauges = [gauge for extension in extensions for gauge in extension.gauges(self.settings)]
-        checks = [extension.status for extension in extensions if extension.has_findings]
+        checks = self._features.checks
 
         async with AsyncExitStack() as stack:
             for extension in extensions:
@@ -566,7 +566,8 @@ async def status_reader(app: Reliamq) -> AsyncIterator[Callable[[], Awaitable[St
     await app._features.schedule_owners.load()
 
     hooks = [extension.status for extension in app._features.extensions]
-    async with open_status_reader(brokers_of(app.backend), app.specs(), app.settings, databases_of(app), hooks) as read:
+    brokers = brokers_of(app.backend)
+    async with open_status_reader(brokers, app.specs(), databases_of(app), app._features.checks, hooks) as read:
         yield read
 
 

@@ -19,6 +19,7 @@ from reliamq.deployment.relays.extension import RelayExtension
 from reliamq.deployment.state.extension import DeploymentStateExtension
 from reliamq.extensions import AppContext, Extension, Listener
 from reliamq.history.extension import HistoryExtension
+from reliamq.monitoring import Check, CheckContext
 from reliamq.schedules import Schedule
 from reliamq.schedules.extension import ScheduleExtension
 from reliamq.settings import Settings, TableSettings
@@ -132,6 +133,10 @@ class Features:
     def internal_topics(self) -> set[str]:
         """Return the names of the features' own topics."""
         return {name for extension in self.extensions for name in extension.internal_topics()}
+
+    def checks(self, context: CheckContext) -> list[Check]:
+        """Return the read-only checks of all extensions."""
+        return [check for extension in self.extensions for check in extension.checks(context)]
 
     def listeners(self) -> list[Listener]:
         """Return the listeners of those extensions that have one now."""

@@ -15,6 +15,7 @@ from reliamq.app.environment import OnDemand
 from reliamq.deployment.environment.guard import EnvironmentGuard
 from reliamq.extensions import AppContext, Extension
 from reliamq.history.extension import HistoryExtension
+from reliamq.monitoring import Check, CheckContext
 from reliamq.settings import TableSettings
 from reliamq.spi import IdempotencyStore, Publisher
 
@@ -111,6 +112,10 @@ class Internals:
     def create_test_database(self) -> Any:
         """Return the `OwnDatabase` of the synchronous test harness, or None if the test has to name its database."""
         return self._app._create_test_database()
+
+    def checks(self, context: CheckContext) -> Sequence[Check]:
+        """Return the read-only checks of the features."""
+        return self._app._features.checks(context)
 
     def feature_tables(self, settings: TableSettings) -> Sequence[Table]:
         """Return the tables of the features that the application uses."""

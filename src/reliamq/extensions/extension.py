@@ -10,7 +10,7 @@ from reliamq.brokers import Brokers, TopicPublisher
 from reliamq.extensions.contexts import WorkerContext
 from reliamq.handlers.parameters import Parameter
 from reliamq.maintenance import Job
-from reliamq.monitoring import DatabaseGauges, Listener, Status
+from reliamq.monitoring import Check, CheckContext, DatabaseGauges, Listener, Status
 from reliamq.settings import Settings, TableSettings
 from reliamq.spi import Backend, Finding, Publisher
 from reliamq.stores import Databases
@@ -24,9 +24,6 @@ __all__ = ["Extension"]
 
 class Extension:
     """A feature that plugs into an application. Every hook is optional."""
-
-    has_findings = True
-    """Whether `status` may add findings. The gauges and the dashboard then call it too, without the backlog."""
 
     # --- declarations ----------------------------------------------------------------------------------------------
 
@@ -113,6 +110,10 @@ class Extension:
 
     def obstacles(self) -> Sequence[str]:
         """Return why the running worker or relay is not ready. Any thread may call this, and probes show the text."""
+        return ()
+
+    def checks(self, context: CheckContext) -> Iterable[Check]:
+        """Return the read-only checks whose findings the status, the audit, the gauges and the dashboard report."""
         return ()
 
     async def status(self, status: Status, databases: Databases) -> Status:

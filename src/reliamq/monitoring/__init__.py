@@ -1,6 +1,7 @@
 """Health checks, consumer lag and outbox backlog for a running application."""
 
 from reliamq.brokers import open_group_reader as open_group_reader
+from reliamq.monitoring.checks import Check as Check, CheckContext as CheckContext
 from reliamq.monitoring.gauges import (
     DatabaseGauges as DatabaseGauges,
     Gauge as Gauge,

@@ -17,7 +17,8 @@ import anyio
 
 from reliamq.brokers import Brokers, open_group_reader
 from reliamq.maintenance import Job, JobRun, MaintenanceRunner
-from reliamq.monitoring.findings import StatusHook, count_by_severity, known_lag, mark_cut_off, read_findings
+from reliamq.monitoring.checks import ListChecks, read_findings
+from reliamq.monitoring.findings import count_by_severity, known_lag, mark_cut_off
 from reliamq.monitoring.status import count_outbox
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.polling import poll
@@ -81,7 +82,7 @@ async def poll_gauges(
     maintenance: MaintenanceRunner,
     health: ComponentHealth,
     feature_gauges: Sequence[DatabaseGauges],
-    checks: Sequence[StatusHook],
+    list_checks: ListChecks,
 ) -> None:
     """Keep the gauges up to date until cancelled. Errors are logged.
 
@@ -92,7 +93,7 @@ async def poll_gauges(
         maintenance: Runs the jobs that read them. Brokers are polled separately, because readiness depends on them.
         health: Records whether any broker responds.
         feature_gauges: The gauges of its features.
-        checks: The hooks that add findings to its status.
+        list_checks: Lists the checks of its features.
     """
     has_gauges = metrics_registry.enabled and databases.has_outbox
     tables = [_outbox_gauges(databases.settings.tables), *feature_gauges] if has_gauges else []
@@ -101,7 +102,7 @@ async def poll_gauges(
     by_broker = brokers.split(specs)
     gauges = _BrokerGauges(by_broker, health)
     if metrics_registry.enabled:
-        jobs.append(Job("finding-gauges", partial(_count_findings, checks, specs, gauges), every=FINDINGS_SECONDS))
+        jobs.append(Job("finding-gauges", partial(_count_findings, list_checks, specs, gauges), every=FINDINGS_SECONDS))
 
     try:
         async with maintenance.sharing_connections(), maintenance.running(jobs), anyio.create_task_group() as tasks:
@@ -232,12 +233,12 @@ def _group_gauges(status: GroupStatus) -> list[Gauge]:
 
 
 async def _count_findings(
-    checks: Sequence[StatusHook], specs: Sequence[TopicSpec], broker_gauges: _BrokerGauges, run: JobRun
+    list_checks: ListChecks, specs: Sequence[TopicSpec], broker_gauges: _BrokerGauges, run: JobRun
 ) -> float:
     started_at = time.monotonic()
     findings = None  # for a run that fails or is cancelled
     try:
-        findings = (await read_findings(checks, specs, run.databases)).findings
+        findings = await read_findings(list_checks, specs, run.databases)
         broker_gauges.apply(findings)
     finally:
         counts = count_by_severity(findings).items()

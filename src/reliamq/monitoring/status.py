@@ -15,6 +15,8 @@ from typing import TYPE_CHECKING
 
 from reliamq.brokers import Brokers
 from reliamq.brokers.groups import UncheckedGroup, find_other_groups
+from reliamq.monitoring.checks import CheckContext, ListChecks, run_checks
+from reliamq.monitoring.findings import mark_cut_off
 from reliamq.monitoring.migration import MigrationStatus
 from reliamq.settings import Settings, TableSettings
 from reliamq.spi import (
@@ -46,6 +48,8 @@ __all__ = [
 COUNT_TIMEOUT_SECONDS = 60.0
 LISTING_SECONDS = 30.0
 """How long a reader reuses the list of other groups, for which it needs a new connection."""
+FINDINGS_SECONDS = 10.0
+"""How long a reader reuses the findings of the checks."""
 
 OutboxStatuses = Mapping[str | None, OutboxStatus | Exception]
 """The status of each outbox, as `reliamq.stores.Databases.for_each` returns it."""
@@ -109,8 +113,8 @@ class Status:
 async def open_status_reader(
     brokers: Brokers,
     specs: Sequence[TopicSpec],
-    settings: Settings,
     databases: Databases,
+    list_checks: ListChecks,
     hooks: Sequence[Callable[[Status, Databases], Awaitable[Status]]],
 ) -> AsyncIterator[Callable[[], Awaitable[Status]]]:
     """Yield a function that returns the status of an application, and close `databases` afterwards.
@@ -119,9 +123,11 @@ async def open_status_reader(
     """
     unchecked: Sequence[UncheckedGroup] = ()
     listed_at = -math.inf
+    findings: Sequence[Finding] = ()
+    checked_at = -math.inf
 
     async def read() -> Status:
-        nonlocal unchecked, listed_at
+        nonlocal unchecked, listed_at, findings, checked_at
         broker_status = await read_brokers()
         if time.monotonic() >= listed_at + LISTING_SECONDS:
             available = [its for name, (_, its) in brokers.split(specs).items() if name not in broker_status.errors]
@@ -130,6 +136,9 @@ async def open_status_reader(
 
         paused = await read_pauses()
         outboxes = await read_outboxes()
+        if time.monotonic() >= checked_at + FINDINGS_SECONDS:
+            findings = tuple(await run_checks(list_checks, CheckContext(databases, paused or {}, broker_status.errors)))
+            checked_at = time.monotonic()
 
         tenants = None
         if databases.has_tenants:
@@ -137,13 +146,14 @@ async def open_status_reader(
 
         outbox = total_status(outboxes) if databases.has_outbox else None
         status = Status(
-            broker_status.groups,
+            broker_status.groups and mark_cut_off(broker_status.groups, findings),
             broker_status.undeclared,
             outbox,
             tenants,
             broker_status.errors,
             paused,
             unchecked=unchecked,
+            findings=findings,
         )
 
         for hook in hooks:
@@ -153,7 +163,7 @@ async def open_status_reader(
     async with (
         brokers.open_status(specs) as read_brokers,
         open_outbox_reader(databases) as read_outboxes,
-        _open_pause_reader(settings, specs) as read_pauses,
+        _open_pause_reader(databases.settings, specs) as read_pauses,
     ):
         yield read
 

@@ -11,6 +11,7 @@ from reliamq.brokers import brokers_of
 from reliamq.database import open_engine
 from reliamq.durability.audit import audit_database, audit_durability
 from reliamq.durability.audit.proxy import audit_proxy
+from reliamq.monitoring.checks import CheckContext, run_checks
 from reliamq.operations.production.database import audit_server
 from reliamq.operations.production.settings import audit_embedded_brokers, audit_settings
 from reliamq.parts._acceptance import apply_acceptance
@@ -38,6 +39,8 @@ async def audit_all(app: Reliamq) -> Sequence[Finding]:
     findings += audit_variables(app.settings)
     findings += lease_statements(app.settings)
     findings += await audit_databases(app)
+    async with databases_of(app) as databases:
+        findings += await run_checks(Internals(app).checks, CheckContext(databases, is_audit=True))
     for extension in Internals(app).extensions:
         findings += await extension.audit(app.settings)
 

@@ -47,8 +47,6 @@ class SagaExtension(Extension):
         by_name: The application's sagas.
     """
 
-    has_findings = False
-
     def __init__(self, app: AppContext, current_transaction: CurrentTransaction | None) -> None:
         self._app = app
         self._current_transaction = current_transaction

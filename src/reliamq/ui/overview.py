@@ -30,7 +30,8 @@ from reliamq.monitoring import (
     poll_source,
     total_status,
 )
-from reliamq.monitoring.findings import known_lag, mark_cut_off, read_findings
+from reliamq.monitoring.checks import read_findings
+from reliamq.monitoring.findings import known_lag, mark_cut_off
 from reliamq.runtime.polling import poll
 from reliamq.spi import Finding, GroupStatus, OutboxStatus, Severity
 from reliamq.stores import Databases
@@ -405,11 +406,11 @@ class OverviewPoller:
 
 async def _read_deployment(app: Reliamq) -> Status:
     """Return a status that has only the fields `findings` and `migration`."""
-    extensions = [
-        each for each in Internals(app).extensions if each.has_findings or isinstance(each, MigrationExtension)
-    ]
+    internals = Internals(app)
+    migration = next(each for each in internals.extensions if isinstance(each, MigrationExtension))
     async with databases_of(app) as databases:
-        return await read_findings([extension.status for extension in extensions], app.specs(), databases)
+        findings = await read_findings(internals.checks, app.specs(), databases)
+        return await migration.status(Status(None, (), None, findings=findings), databases)
 
 
 @asynccontextmanager

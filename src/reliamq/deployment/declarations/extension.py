@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import AsyncIterator, Collection, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
-from dataclasses import replace
-from typing import cast
+from functools import partial
+from typing import Any, cast
 
 from reliamq.brokers import TopicPublisher, brokers_of
 from reliamq.brokers.composite import members_of
@@ -18,19 +18,15 @@ from reliamq.deployment.registry.entries import Registration
 from reliamq.deployment.registry.sessions import Sessions, has_metadata, read_current_snapshot
 from reliamq.extensions import AppContext, Extension, WorkerContext
 from reliamq.handlers import Handler
-from reliamq.monitoring import Status
-from reliamq.monitoring.findings import FindingsCache
-from reliamq.runtime.errors import summarize_error
-from reliamq.settings import Settings
+from reliamq.monitoring import Check, CheckContext
 from reliamq.settings.brokers import DEFAULT_BROKER
-from reliamq.spi import Backend, Finding, KeepsMetadata, Severity
-from reliamq.stores import Databases
+from reliamq.spi import Backend, Finding, KeepsMetadata
+from reliamq.topics import Topic
 from reliamq.topics.groups import GroupKey
 
 __all__ = ["DeclarationsExtension"]
 
 READ_TIMEOUT_SECONDS = 30.0
-FINDINGS_CACHE_SECONDS = 10.0
 
 
 class DeclarationsExtension(Extension):
@@ -43,7 +39,6 @@ class DeclarationsExtension(Extension):
         self._app = app
         self._sessions = sessions
         self._schedules = schedules
-        self._findings = FindingsCache(FINDINGS_CACHE_SECONDS)
 
     def _handlers_by_group(self) -> Mapping[GroupKey, Sequence[Handler]]:
         handlers = defaultdict[GroupKey, list[Handler]](list)
@@ -84,33 +79,26 @@ class DeclarationsExtension(Extension):
                         session.usage.held_groups = worker.held_groups
             yield
 
-    async def status(self, status: Status, databases: Databases) -> Status:
-        findings = await self._findings.read(databases, lambda: self._compare(unavailable=status.away))
-        return replace(status, findings=(*status.findings, *findings))
-
-    async def audit(self, settings: Settings) -> Sequence[Finding]:
-        return await self._compare()
-
-    async def _compare(self, unavailable: Collection[str] = ()) -> Sequence[Finding]:
-        topics = [topic for topic in self._app.topics.values() if (topic.broker or DEFAULT_BROKER) not in unavailable]
+    def checks(self, context: CheckContext) -> Iterable[Check]:
+        skipped = context.unavailable_brokers
+        topics = [topic for topic in self._app.topics.values() if (topic.broker or DEFAULT_BROKER) not in skipped]
         if not topics:
-            return ()
+            return
 
         brokers = brokers_of(self._app.get_backend())
-        findings: list[Finding] = []
         for backend in filter(has_metadata, brokers.backends()):
-            own = {topic.name: topic for topic in topics if brokers.backend_for(topic.name) is backend}
-            try:
-                registrations = await _read_registrations(backend) if own else ()
-            except Exception as error:  # the rest of the status does not depend on this check
-                findings.append(_describe_failure(error))
-                continue
+            if own := {topic.name: topic for topic in topics if brokers.backend_for(topic.name) is backend}:
+                yield Check("declarations of other processes", partial(self._compare, backend, own))
 
-            findings += find_mixed_groups([key for key in self._handlers_by_group() if key[0] in own], registrations)
-            for name, topic in own.items():
-                findings += find_different_keys(topic, registrations)
-                if name in self._schedules:
-                    findings += find_shared_schedules(self._schedules[name], registrations)
+    async def _compare(self, backend: Backend, topics: Mapping[str, Topic[Any]]) -> Sequence[Finding]:
+        registrations = await _read_registrations(backend)
+        groups = [key for key in self._handlers_by_group() if key[0] in topics]
+
+        findings = list(find_mixed_groups(groups, registrations))
+        for name, topic in topics.items():
+            findings += find_different_keys(topic, registrations)
+            if name in self._schedules:
+                findings += find_shared_schedules(self._schedules[name], registrations)
         return findings
 
 
@@ -118,19 +106,3 @@ async def _read_registrations(backend: Backend) -> Sequence[Registration]:
     async with asyncio.timeout(READ_TIMEOUT_SECONDS):
         snapshots = [await read_current_snapshot(cast("KeepsMetadata", member)) for member in members_of(backend)]
     return [registration for snapshot in snapshots for registration in snapshot.live_registrations()]
-
-
-def _describe_failure(error: Exception) -> Finding:
-    why = f"It failed: {summarize_error(error)}."
-    fix = "Check again when the broker's metadata can be read."
-    problem = "the check is incomplete"
-    return Finding(
-        Severity.UNSEEN,
-        "declarations of other processes",
-        "the check",
-        "incomplete",
-        "complete",
-        why,
-        fix,
-        problem=problem,
-    )

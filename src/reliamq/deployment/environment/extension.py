@@ -6,7 +6,6 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from dataclasses import replace
 from functools import partial
 from typing import cast
 
@@ -20,12 +19,10 @@ from reliamq.deployment.migration.backend import MigratingBackend
 from reliamq.deployment.registry.sessions import has_metadata, read_current_snapshot
 from reliamq.extensions import AppContext, Extension, WorkerContext
 from reliamq.maintenance import Job, JobRun
-from reliamq.monitoring import Status
-from reliamq.monitoring.findings import FindingsCache
+from reliamq.monitoring import Check, CheckContext
 from reliamq.runtime.environment import WrongEnvironment
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.tasks import gather_results
-from reliamq.settings import Settings
 from reliamq.spi import Backend, Finding, KeepsMetadata
 from reliamq.stores import Databases
 
@@ -34,7 +31,6 @@ __all__ = ["EnvironmentExtension"]
 logger = logging.getLogger("reliamq.deployment")
 
 RECHECK_SECONDS = 30.0
-FINDINGS_CACHE_SECONDS = 30.0
 
 
 class EnvironmentExtension(Extension):
@@ -49,7 +45,6 @@ class EnvironmentExtension(Extension):
         self._app = app
         self._refusal: WrongEnvironment | None = None
         self._scopes: dict[Databases, anyio.CancelScope] = {}  # one for each running worker and relay
-        self._findings = FindingsCache(FINDINGS_CACHE_SECONDS)
 
     # --- first use -------------------------------------------------------------------------------------------------
 
@@ -125,19 +120,9 @@ class EnvironmentExtension(Extension):
 
     # --- monitoring ------------------------------------------------------------------------------------------------
 
-    async def status(self, status: Status, databases: Databases) -> Status:
-        environment = databases.settings.environment
-        if environment is None:
-            return status
+    def checks(self, context: CheckContext) -> Iterable[Check]:
+        if (environment := context.databases.settings.environment) is not None:
+            yield Check("environment marks", partial(self._check_marks, context.databases, environment))
 
-        async def check() -> Sequence[Finding]:
-            return describe_marks(await read_marks(self._app, databases), environment)
-
-        return replace(status, findings=(*status.findings, *await self._findings.read(databases, check)))
-
-    async def audit(self, settings: Settings) -> Sequence[Finding]:
-        if settings.environment is None:
-            return ()
-
-        async with self._app.create_databases() as databases:
-            return describe_marks(await read_marks(self._app, databases), settings.environment)
+    async def _check_marks(self, databases: Databases, environment: str) -> Sequence[Finding]:
+        return describe_marks(await read_marks(self._app, databases), environment)

@@ -38,8 +38,6 @@ FIRST_READ_SECONDS = 5.0
 class MigrationExtension(Extension):
     """Makes every process follow the routes of its topics, and lets workers and relays advance a migration."""
 
-    has_findings = False
-
     def __init__(self, app: AppContext) -> None:
         self._app = app
         self._identity = ServiceIdentity(app.get_settings, app.create_databases)

@@ -5,9 +5,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager
-from dataclasses import replace
 
 from reliamq.brokers import TopicPublisher
 from reliamq.brokers.groups import list_groups
@@ -16,18 +15,17 @@ from reliamq.deployment.state.checks.partitions import PartitionCheck
 from reliamq.deployment.state.checks.renames import RenamedSaga, check_for_renames
 from reliamq.deployment.state.checks.sharing import SharingDetector
 from reliamq.deployment.state.checks.starts import describe_ignored_start, groups_from_latest, record_start_positions
-from reliamq.deployment.state.checks.suite import run_checks
+from reliamq.deployment.state.checks.suite import list_checks
 from reliamq.deployment.state.layout import ConfiguredBroker, Layout
 from reliamq.deployment.state.monitor import StateMonitor
 from reliamq.deployment.state.relaying import RestoringPublisher
 from reliamq.extensions import AppContext, Extension, WorkerContext
 from reliamq.maintenance import Job
-from reliamq.monitoring import Status
-from reliamq.monitoring.findings import FindingsCache, mark_cut_off
+from reliamq.monitoring import Check, CheckContext
 from reliamq.runtime.errors import summarize_error
 from reliamq.settings import Settings
 from reliamq.settings.brokers import DEFAULT_BROKER
-from reliamq.spi import BrokerUnavailable, Finding, GroupListing, Publisher
+from reliamq.spi import BrokerUnavailable, GroupListing, Publisher
 from reliamq.stores import Databases
 from reliamq.stores.progress_table.deployment_state import DeploymentState
 from reliamq.telemetry import otel
@@ -37,8 +35,6 @@ __all__ = ["DeploymentStateExtension"]
 logger = logging.getLogger("reliamq.deployment")
 
 CHECK_TIMEOUT_SECONDS = 15.0
-FINDINGS_CACHE_SECONDS = 10.0
-"""How long a reader of the status reuses its findings."""
 
 
 class DeploymentStateExtension(Extension):
@@ -48,7 +44,6 @@ class DeploymentStateExtension(Extension):
         self._app = app
         self._monitor: StateMonitor | None = None
         self._partitions = PartitionCheck()
-        self._findings = FindingsCache(FINDINGS_CACHE_SECONDS)
 
     # --- opening ---------------------------------------------------------------------------------------------------
 
@@ -178,20 +173,5 @@ class DeploymentStateExtension(Extension):
 
     # --- monitoring ------------------------------------------------------------------------------------------------
 
-    async def status(self, status: Status, databases: Databases) -> Status:
-        async def check() -> Sequence[Finding]:
-            layout = Layout(self._app)
-            layout.brokers = [broker for broker in layout.brokers if (broker.name or DEFAULT_BROKER) not in status.away]
-            return await run_checks(layout, databases, status.paused or {}, self._partitions) if layout.brokers else ()
-
-        findings = await self._findings.read(databases, check)
-        groups = status.groups and mark_cut_off(status.groups, findings)
-        return replace(status, groups=groups, findings=(*status.findings, *findings))
-
-    async def audit(self, settings: Settings) -> Sequence[Finding]:
-        layout = Layout(self._app)
-        if not layout.brokers or not layout.specs:  # without the application, every name would look like a former one
-            return ()
-
-        async with self._app.create_databases() as databases:
-            return await run_checks(layout, databases, {}, partitions=None)
+    def checks(self, context: CheckContext) -> Iterable[Check]:
+        return list_checks(Layout(self._app), context, self._partitions)

@@ -1,10 +1,9 @@
-"""Runs the read-only checks, for the status, the audit and the dashboard."""
+"""Lists the read-only checks of the deployment state."""
 
 from __future__ import annotations
 
-import asyncio
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 
 from reliamq.deployment.state.checks.former_brokers import describe_former_brokers, find_former_brokers
 from reliamq.deployment.state.checks.former_names import find_former_names
@@ -15,30 +14,23 @@ from reliamq.deployment.state.checks.retired_groups import find_retired_groups
 from reliamq.deployment.state.checks.sharing import find_shared_groups
 from reliamq.deployment.state.checks.starts import describe_ignored_start, find_ignored_starts
 from reliamq.deployment.state.layout import Layout
-from reliamq.runtime.errors import summarize_error
-from reliamq.spi import Finding, Severity
-from reliamq.stores import Databases
-from reliamq.stores.pauses import Paused
+from reliamq.monitoring import Check, CheckContext
+from reliamq.settings.brokers import DEFAULT_BROKER
+from reliamq.spi import Finding
 from reliamq.stores.progress_table.deployment_state import DeploymentState
 
-__all__ = ["run_checks"]
-
-TIMEOUT_SECONDS = 60.0
-
-Check = Callable[[], Awaitable[Sequence[Finding]]]
+__all__ = ["list_checks"]
 
 
-async def run_checks(
-    layout: Layout, databases: Databases, paused: Mapping[str, Paused], partitions: PartitionCheck | None
-) -> Sequence[Finding]:
-    """Return all findings. A check that fails becomes a finding too.
+def list_checks(layout: Layout, context: CheckContext, partitions: PartitionCheck) -> Iterator[Check]:
+    """Yield the checks, which must run in this order."""
+    skipped = context.unavailable_brokers
+    layout.brokers = [broker for broker in layout.brokers if (broker.name or DEFAULT_BROKER) not in skipped]
+    lacks_application = context.is_audit and not layout.specs  # every name would look like a former one
+    if not layout.brokers or lacks_application:
+        return
 
-    Args:
-        layout: The application.
-        databases: Its databases.
-        paused: Its paused groups, as far as they are known.
-        partitions: None to leave out the findings about partitions, which the audit of a broker has already.
-    """
+    databases = context.databases
     state = DeploymentState()
 
     async def read_state() -> Sequence[Finding]:
@@ -63,33 +55,16 @@ async def run_checks(
     async def check_starts() -> Sequence[Finding]:
         return [describe_ignored_start(group) for group in await find_ignored_starts(layout)]
 
-    checks: dict[str, Check] = {}
     if databases.has_outbox:
-        checks = {"earlier deployments": read_state, "former brokers": check_brokers, "former names": check_names}
-        checks["other tables"] = check_tables
-        checks["removed handlers"] = lambda: find_removed_handlers(layout, databases)
+        yield Check("earlier deployments", read_state)
+        yield Check("former brokers", check_brokers)
+        yield Check("former names", check_names)
+        yield Check("other tables", check_tables)
+        yield Check("removed handlers", lambda: find_removed_handlers(layout, databases))
     if databases.settings.database is not None:
-        checks["shared groups"] = lambda: find_shared_groups(layout, databases)
-    checks["moved topics"] = lambda: find_moved_topics(layout)
-    checks["retired groups"] = lambda: find_retired_groups(layout, paused)
-    checks["start positions"] = check_starts
-    if partitions is not None:
-        checks["partitions"] = lambda: partitions.run(layout)
-
-    return await _run_in_order(checks)
-
-
-async def _run_in_order(checks: Mapping[str, Check]) -> Sequence[Finding]:
-    findings: list[Finding] = []
-    for name, check in checks.items():
-        try:
-            async with asyncio.timeout(TIMEOUT_SECONDS):
-                findings += await check()
-        except Exception as error:  # the rest of the status does not depend on these checks
-            why = f"It failed: {summarize_error(error)}."
-            fix = "Check again when the server is available."
-            problem = "the check is incomplete"
-            findings.append(
-                Finding(Severity.UNSEEN, name, "the check", "incomplete", "complete", why, fix, problem=problem)
-            )
-    return findings
+        yield Check("shared groups", lambda: find_shared_groups(layout, databases))
+    yield Check("moved topics", lambda: find_moved_topics(layout))
+    yield Check("retired groups", lambda: find_retired_groups(layout, context.paused))
+    yield Check("start positions", check_starts)
+    if not context.is_audit:  # the audit of a broker has these findings already
+        yield Check("partitions", lambda: partitions.run(layout))
