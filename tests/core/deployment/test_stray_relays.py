@@ -14,11 +14,11 @@ import pytest
 from reliamq import ConfigurationError, Tenant, outbox
 from reliamq.app import Internals
 from reliamq.deployment.state import forget_former_brokers
-from tests.core.deployment.state.support import Order, Service, broker_in, logged
 from tests.support.brokers import broker
 from tests.support.databases import MYSQL, database_url
 from tests.support.memory_log import MemoryBroker
 from tests.support.outbox import running
+from tests.support.services import Order, Service, broker_in, logged
 from tests.support.waiting import eventually
 
 __all__ = ["broker"]

@@ -18,9 +18,9 @@ from sqlalchemy.orm import Session, sessionmaker
 import reliamq
 from reliamq import Topic, outbox
 from reliamq.spi import Severity
-from tests.core.deployment.state.support import Order, Service
 from tests.support.databases import MYSQL, database_url
 from tests.support.outbox import running
+from tests.support.services import Order, Service
 from tests.support.tenants import sql
 from tests.support.waiting import eventually
 

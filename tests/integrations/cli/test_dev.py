@@ -19,11 +19,11 @@ from pathlib import Path
 import httpx
 import pytest
 
-from tests.core.deployment.state.support import Service
 from tests.integrations.cli import RELIAMQ
 from tests.integrations.cli.conftest import Run
 from tests.support.dev_command import READY, WAITING, Dev, replace_in, running_dev
 from tests.support.run import is_running
+from tests.support.services import Service
 from tests.support.timeouts import TIMEOUT_SECONDS
 from tests.support.waiting import wait_until
 

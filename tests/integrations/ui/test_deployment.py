@@ -9,8 +9,8 @@ import pytest
 from typer.testing import CliRunner
 
 from reliamq.cli.commands import command
-from tests.core.deployment.state.support import Service, broker_in
 from tests.integrations.ui.conftest import operator_client, poll_page
+from tests.support.services import Service, broker_in
 
 HTML = {"accept": "text/html"}
 

@@ -15,12 +15,12 @@ from reliamq import BrokerUnavailable, Reliamq, Settings, Tenant
 from reliamq.app import Internals, broker_optional
 from reliamq.runtime.client_cache import borrow
 from tests.core.checkpoints.conftest import BROKERS, restorable_params
-from tests.core.deployment.state.support import Order, Service, broker_in, logged
 from tests.support.broker_app import Broker
 from tests.support.brokers import broker
 from tests.support.databases import MYSQL, database_url
 from tests.support.jobs import run_job, runner_of
 from tests.support.outbox import running
+from tests.support.services import Order, Service, broker_in, logged
 from tests.support.tenants import sql
 from tests.support.waiting import eventually
 

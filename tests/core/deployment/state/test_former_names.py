@@ -10,8 +10,8 @@ import pytest
 
 from reliamq import ConfigurationError, GroupSpec
 from reliamq.app import Internals
-from tests.core.deployment.state.support import POISON, Order, Service, broker_in, logged
 from tests.support.outbox import running
+from tests.support.services import POISON, Order, Service, broker_in, logged
 from tests.support.tenants import sql
 from tests.support.waiting import eventually
 

@@ -8,10 +8,10 @@ import shutil
 import pytest
 
 from reliamq import GroupSpec
-from tests.core.deployment.state.support import Order, Service, logged
 from tests.support.broker_app import Broker
 from tests.support.brokers import broker, only_on
 from tests.support.outbox import running
+from tests.support.services import Order, Service, logged
 from tests.support.waiting import eventually
 
 __all__ = ["broker"]

@@ -9,9 +9,9 @@ import pytest
 
 from reliamq import ConfigurationError, Tenant, outbox
 from reliamq.spi import Severity
-from tests.core.deployment.state.support import Order, Service, broker_in
 from tests.support.databases import MYSQL, database_url
 from tests.support.forked_cli import run_forked
+from tests.support.services import Order, Service, broker_in
 from tests.support.tiers import full
 
 pytestmark = pytest.mark.anyio

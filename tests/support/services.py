@@ -1,9 +1,10 @@
-"""Versions of small services, which share a broker and each have their own database."""
+"""Builds small services for tests. Those in one folder share a broker, and each name has its own database."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Sequence
+from collections.abc import AsyncIterator, Iterable, Sequence
+from contextlib import asynccontextmanager
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -34,7 +35,20 @@ def broker_in(folder: Path, name: str = "old") -> str:
 
 
 class Service:
-    """One version of a service. Each instance is a new application, like a new process."""
+    """One version of a service with one topic. Each instance is a new application, like a new process.
+
+    Args:
+        folder: Has the embedded broker and the SQLite database, unless the settings name other servers.
+        name: The name of the database.
+        topic: The name of the topic, which carries `Order`.
+        handles: The groups with a handler. It appends the order's number to `handled`, and dead-letters `POISON`.
+        effects: The handlers' `effects`.
+        sagas: The names of the sagas that an order starts. They append to `handled` too.
+        topic_options: Further arguments of the topic.
+        tenants: The application's tenant function.
+        app_options: Further arguments of the application, such as `backend` or `lifespan`.
+        **settings: Further settings.
+    """
 
     def __init__(
         self,
@@ -43,27 +57,34 @@ class Service:
         *,
         topic: str = "orders",
         handles: Iterable[str] = (),
+        effects: str = "transaction",
         sagas: Iterable[str] = (),
         topic_options: dict[str, Any] | None = None,
         tenants: Any = None,
+        app_options: dict[str, Any] | None = None,
         **settings: Any,
     ) -> None:
         defaults = {"broker": broker_in(folder), "database": f"sqlite:///{folder}/{name}.db", "relay": {"poll": 0.05}}
-        self.app = Reliamq(Settings(**{**defaults, **settings}), tenants=tenants)
+        self.app = Reliamq(Settings(**{**defaults, **settings}), tenants=tenants, **app_options or {})
         self.orders = self.app.topic(topic, Order, **topic_options or {})
         self.handled: list[int] = []
 
         for group in handles:
-            self._add_handler(group)
+            self._add_handler(group, effects)
         for saga in sagas:
             self._add_saga(saga)
 
-    def _add_handler(self, group: str) -> None:
-        @self.app.handler(self.orders, group=group, effects="transaction")
-        async def handle(order: Order, session: AsyncSession) -> None:
+    def _add_handler(self, group: str, effects: str) -> None:
+        async def handle(order: Order) -> None:
             if order.number == POISON:
                 raise DeadLetter("poison")
             self.handled.append(order.number)
+
+        async def handle_in_transaction(order: Order, session: AsyncSession) -> None:
+            await handle(order)
+
+        function = handle_in_transaction if effects == "transaction" else handle
+        self.app.handler(self.orders, group=group, effects=effects)(function)
 
     def _add_saga(self, name: str) -> None:
         saga = Saga(name, Checkout)
@@ -79,6 +100,12 @@ class Service:
         """Open and close the application."""
         async with self.app:
             pass
+
+    @asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        """Open the application, and run its worker and its relay during the block."""
+        async with self.app, running(self.app.run_worker, self.app.run_relay):
+            yield
 
     async def publish(self, numbers: Iterable[int]) -> None:
         async with self.app:
