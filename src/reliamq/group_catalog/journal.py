@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from hashlib import blake2b
 
 from reliamq.brokers.composite import members_of
+from reliamq.runtime.stored_json import decode_record, encode_record
 from reliamq.spi import Backend, ConfigurationError, KeepsMetadata, MetadataEntry
 
 __all__ = [
@@ -41,7 +41,7 @@ class Step(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class RenameProgress:
-    """The state of a rename on one topic.
+    """The state of a rename on one topic. Add no field: released versions fail on one that they do not know.
 
     Attributes:
         topic: The name of the topic.
@@ -76,7 +76,7 @@ async def read_progress(backend: KeepsMetadata) -> Mapping[str, RenameProgress]:
 def renames_in(entries: Mapping[str, MetadataEntry]) -> Mapping[str, RenameProgress]:
     """Return the unfinished renames in a broker's metadata, by `RenameProgress.name`."""
     return {
-        name: RenameProgress(**{**json.loads(entry.value), "revision": entry.revision})
+        name: replace(decode_record(RenameProgress, entry.value), revision=entry.revision)
         for name, entry in entries.items()
         if name.startswith(PREFIX)
     }
@@ -88,7 +88,7 @@ async def write_progress(backend: KeepsMetadata, progress: RenameProgress) -> Re
     Raises:
         ConfigurationError: Another process has changed the entry since it was read.
     """
-    value = json.dumps(asdict(progress)).encode()
+    value = encode_record(progress).encode()
     async with backend.metadata() as metadata:
         is_stored = await metadata.write(progress.name, value, revision=progress.revision)
         entry = (await metadata.read()).get(progress.name)

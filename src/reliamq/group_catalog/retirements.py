@@ -6,14 +6,13 @@ are separate from `tags`, in which version 0.3 erases unknown fields.
 
 from __future__ import annotations
 
-import json
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from hashlib import blake2b
-from typing import Any
 
 from reliamq.group_catalog.tags import BrokerTags
+from reliamq.runtime.stored_json import decode_record, encode_record
 from reliamq.spi import Backend, KeepsMetadata, MetadataEntry
 
 __all__ = [
@@ -53,20 +52,22 @@ Retirements = dict[str, Retirement]
 """The retired groups of a topic, by name."""
 
 
+@dataclass(frozen=True, slots=True)
+class _TopicEntry:
+    groups: Retirements
+    written_at: float
+
+
 def retirements_in(brokers: Sequence[Entries], topic: str) -> Retirements:
     """Return the retired groups of a topic. Of the two brokers of a migration, the newer entry counts."""
     stored = _newest(brokers, topic)
     outdated = {  # version 0.3 has deleted these since, probably to rename them back
         name
-        for tags in (BrokerTags(entries).of(topic) for entries in brokers if stored["groups"])
+        for tags in (BrokerTags(entries).of(topic) for entries in brokers if stored.groups)
         for name, removed_at in tags.removed.items()
-        if removed_at > stored["written_at"] and name not in tags.recorded
+        if removed_at > stored.written_at and name not in tags.recorded
     }
-    return {
-        name: Retirement(its["successor"], its["since"], its["has_moved"])
-        for name, its in stored["groups"].items()
-        if its["successor"] not in outdated
-    }
+    return {name: retirement for name, retirement in stored.groups.items() if retirement.successor not in outdated}
 
 
 def record_rename(old: str, new: str, retirements: Retirements) -> None:
@@ -112,19 +113,19 @@ async def change_retirements(members: Sequence[Backend], topic: str, change: Cal
                 if not retirements and name not in entries:
                     break
 
-                value = _encode(retirements, after=_newest([entries, *others], topic)["written_at"])
+                value = _encode(retirements, after=_newest([entries, *others], topic).written_at)
                 is_stored = await metadata.write(name, value, revision=entries[name].revision if name in entries else 0)
 
 
 def _encode(retirements: Retirements, after: float) -> bytes:
-    groups = {name: asdict(retirement) for name, retirement in list(retirements.items())[-MAX_GROUPS:]}
-    return json.dumps({"groups": groups, "written_at": max(time.time(), after + 0.001)}).encode()
+    groups = dict(list(retirements.items())[-MAX_GROUPS:])
+    return encode_record(_TopicEntry(groups, max(time.time(), after + 0.001))).encode()
 
 
-def _newest(brokers: Iterable[Entries], topic: str) -> Mapping[str, Any]:
+def _newest(brokers: Iterable[Entries], topic: str) -> _TopicEntry:
     name = _entry_name(topic)
-    stored: list[Mapping[str, Any]] = [json.loads(entries[name].value) for entries in brokers if name in entries]
-    return max(stored, key=lambda entry: entry["written_at"], default={"groups": {}, "written_at": 0.0})
+    stored = [decode_record(_TopicEntry, entries[name].value) for entries in brokers if name in entries]
+    return max(stored, key=lambda entry: entry.written_at, default=_TopicEntry({}, 0.0))
 
 
 def _entry_name(topic: str) -> str:

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Mapping
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 from hashlib import blake2b
 
+from reliamq.runtime.stored_json import decode_record, encode_record
 from reliamq.spi import Backend, KeepsMetadata, MetadataEntry
 
 __all__ = ["BrokerTags", "GroupTags", "change_tags", "read_tags"]
@@ -44,8 +44,7 @@ class BrokerTags:
 
     def of(self, topic: str) -> GroupTags:
         entry = self.entries.get(_entry_name(topic))
-        stored = {} if entry is None else json.loads(entry.value)
-        return GroupTags(stored.get("removed", {}), stored.get("started_latest", {}), stored.get("recorded", []))
+        return GroupTags() if entry is None else decode_record(GroupTags, entry.value)
 
 
 async def read_tags(backend: Backend) -> BrokerTags:
@@ -70,7 +69,7 @@ async def change_tags(backend: Backend, topic: str, change: Callable[[GroupTags]
             change(tags)
 
             revision = entries[name].revision if name in entries else 0
-            if await metadata.write(name, json.dumps(asdict(tags)).encode(), revision=revision):
+            if await metadata.write(name, encode_record(tags).encode(), revision=revision):
                 return
 
 

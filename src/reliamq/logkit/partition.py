@@ -7,7 +7,7 @@ import json
 import time
 from collections import deque
 from collections.abc import Sequence
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import dataclass, field, replace
 from itertools import takewhile
 from typing import Any
 from zlib import crc32
@@ -19,6 +19,7 @@ from reliamq.logkit.contract import Note, Record
 from reliamq.logkit.tombstones import Tombstone
 from reliamq.parts.window import Entry, Room, Window
 from reliamq.runtime.read_ahead import buffer_account
+from reliamq.runtime.stored_json import decode_record
 from reliamq.spi import Message, Retry
 
 MAX_UNCOMMITTED = 1_000
@@ -64,9 +65,7 @@ class CommittedState:
 
     @classmethod
     def read(cls, note: Note) -> CommittedState:
-        values = from_json(note.content)
-        # An earlier version stores fewer fields, and a later one may store more
-        return cls(**{spec.name: values[spec.name] for spec in fields(cls) if spec.name in values})
+        return decode_record(cls, from_json(note.content))
 
     def packed(self) -> bytes:
         return to_json(self)

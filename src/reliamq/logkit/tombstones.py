@@ -10,6 +10,7 @@ from dataclasses import asdict, dataclass
 from reliamq.logkit.codec import pack, place_of, unpack_values
 from reliamq.logkit.contract import Log, Note, Record
 from reliamq.parts.shares import LONG
+from reliamq.runtime.stored_json import decode_record
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,8 +35,7 @@ class Tombstone:
 async def read_tombstone(log: Log, topic: str, group: str) -> Tombstone | None:
     """Return None if no group of this name was ever deleted."""
     for note in await log.notes(place_of("deleted", topic, group), 1):
-        values = unpack_values(note)
-        return Tombstone(values["deleted_at"], values["ends"])
+        return decode_record(Tombstone, unpack_values(note))
 
     return None
 

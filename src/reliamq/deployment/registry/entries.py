@@ -1,14 +1,15 @@
-"""The entries in a broker's metadata, and their stored form. Readers ignore the fields that they do not know."""
+"""The entries in a broker's metadata, and their stored form."""
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator
-from dataclasses import asdict, dataclass, field, fields, replace
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from hashlib import blake2b
 from math import inf
-from typing import Any, ClassVar, Self
+from typing import Any, ClassVar
+
+from reliamq.runtime.stored_json import encode_record
 
 __all__ = ["Leader", "Phase", "Registration", "Role", "Route", "ScheduleOwner", "Service"]
 
@@ -29,16 +30,7 @@ class _Stored:
 
     def encode(self, written_at: float) -> bytes:
         """Return the stored form, with the Unix time of the write."""
-        return json.dumps({**asdict(self), "written_at": written_at}, separators=(",", ":")).encode()
-
-    @classmethod
-    def decode(cls, stored: dict[str, Any]) -> Self:
-        """Return the entry in a parsed value. Raises TypeError if a field is missing."""
-        return cls(**{field.name: _frozen(stored[field.name]) for field in fields(cls) if field.name in stored})
-
-
-def _frozen(value: Any) -> Any:
-    return tuple(map(_frozen, value)) if isinstance(value, list) else value
+        return encode_record(self, compact=True, written_at=written_at).encode()
 
 
 @dataclass(frozen=True, slots=True)

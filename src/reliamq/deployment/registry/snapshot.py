@@ -12,6 +12,7 @@ from typing import Generic, TypeVar
 
 from reliamq.deployment.registry.entries import Leader, Registration, Route, ScheduleOwner
 from reliamq.deployment.registry.marks import mark_in
+from reliamq.runtime.stored_json import decode_record
 from reliamq.spi import KeepsMetadata, MetadataEntry
 
 __all__ = ["HEARTBEAT_SECONDS", "LIVE_SECONDS", "Observed", "Snapshot", "parse", "read_snapshot"]
@@ -129,7 +130,7 @@ def _parse_kind(
         try:
             fields = json.loads(stored.value)
             age = max(0.0, time.time() - fields["written_at"])
-            parsed[key] = Observed(kind.decode(fields), stored, now, max(now - age, earlier_read_at))
+            parsed[key] = Observed(decode_record(kind, fields), stored, now, max(now - age, earlier_read_at))
         except (ValueError, TypeError, KeyError) as error:
             logger.warning("ignoring the malformed entry %r in the broker's metadata: %r", name, error)
 

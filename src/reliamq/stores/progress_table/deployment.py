@@ -5,18 +5,16 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Mapping
 from copy import deepcopy
-from dataclasses import asdict, dataclass, fields
-from typing import Any, TypeVar
+from dataclasses import asdict, dataclass
 
 from sqlalchemy import select
 from sqlalchemy.ext.asyncio import AsyncConnection
 
+from reliamq.runtime.stored_json import decode_record
 from reliamq.stores.progress_table.access import ProgressTable
-from reliamq.stores.progress_table.deployment_state import AppRecord, DeploymentState, GroupRecord, TopicRecord
+from reliamq.stores.progress_table.deployment_state import AppRecord, DeploymentState, TopicRecord
 
 __all__ = ["DeploymentRows", "Revision"]
-
-T = TypeVar("T", GroupRecord, TopicRecord, AppRecord)
 
 ROW_PREFIX = "deployment/"
 TOPIC_ROW_PREFIX = f"{ROW_PREFIX}topic/"
@@ -84,20 +82,14 @@ def _encode(revision: Revision) -> Mapping[str, str]:
 
 def _decode(rows: Mapping[str, str]) -> Revision:
     """Parse the rows. Unknown rows and fields are ignored."""
-    state = DeploymentState(apps=[_load(AppRecord, stored) for stored in json.loads(rows.get(APPS_ROW, "[]"))])
+    state = DeploymentState(apps=[decode_record(AppRecord, stored) for stored in json.loads(rows.get(APPS_ROW, "[]"))])
 
     for name, text in rows.items():
         if name.startswith(TOPIC_ROW_PREFIX):
-            stored = json.loads(text)
-            groups = {group: _load(GroupRecord, values) for group, values in stored["groups"].items()}
-            state.topics[name.removeprefix(TOPIC_ROW_PREFIX)] = _load(TopicRecord, {**stored, "groups": groups})
+            state.topics[name.removeprefix(TOPIC_ROW_PREFIX)] = decode_record(TopicRecord, text)
 
     return Revision(int(rows.get(REVISION_ROW, 0)), state)
 
 
 def _dump(value: object) -> str:
     return json.dumps(value, separators=(",", ":"), sort_keys=True)
-
-
-def _load(kind: type[T], stored: Mapping[str, Any]) -> T:
-    return kind(**{known.name: stored[known.name] for known in fields(kind) if known.name in stored})

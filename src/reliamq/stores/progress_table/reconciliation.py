@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import astuple, dataclass, field, replace
 from typing import Any, Generic, TypeVar
 
 from sqlalchemy import insert, select, update
@@ -12,6 +12,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection
 
 from reliamq.database import now_seconds
 from reliamq.outbox.table import outbox_tables
+from reliamq.runtime.stored_json import decode_record, encode_record
 from reliamq.stores.history_access import unless_missing, unless_unusable
 from reliamq.stores.progress_table.access import ProgressTable
 
@@ -132,7 +133,7 @@ class ReconciliationRows(ProgressTable):
         async def put_all(connection: AsyncConnection) -> None:
             await self._put_many(connection, {PROGRESS_ROW: progress, DETAILS_ROW: details})
             if status is not None:
-                await self._put_status(connection, json.dumps(asdict(status)), checked_at)
+                await self._put_status(connection, encode_record(status), checked_at)
 
             states = [(TOPIC_PREFIX + name, _encode_topic(topic)) for name, topic in topics.items()]
             for start in range(0, len(states), TOPICS_PER_STATEMENT):
@@ -149,30 +150,23 @@ class ReconciliationRows(ProgressTable):
 
 def _decode_status(text: str) -> StoredStatus:
     state = json.loads(text)
-    is_overstated = state["unknown"] and "is_complete" not in state  # version 0.2 counts unknown messages as verified
-    return StoredStatus(
-        verified_until=None if is_overstated else state["verified_until"],
-        missing=state["missing"],
-        unknown=state["unknown"],
-        is_complete=state.get("is_complete", False),
-        topics=state.get("topics", ()),
-        unchecked=state.get("unchecked", ()),
-        diverged=state.get("diverged", 0),
-        affected=state.get("affected", []),
-    )
+    if state["unknown"] and "is_complete" not in state:  # version 0.2 counts unknown messages as verified
+        state["verified_until"] = None
+    return decode_record(StoredStatus, {"is_complete": False, "topics": (), "unchecked": (), **state})
 
 
 def _encode_topic(topic: ObservedTopic) -> str:
-    groups = {name: _with_group_key(asdict(group), "") for name, group in topic.groups.items()}
-    return json.dumps({"listed_at": topic.listed_at, "sent_at": topic.sent_at, "groups": groups})
+    return encode_record(_with_group_key(topic, ""))
 
 
 def _decode_topic(text: str) -> ObservedTopic:
-    state = json.loads(text)
-    groups = {name: ObservedGroup(**_with_group_key(fields, None)) for name, fields in state["groups"].items()}
-    return ObservedTopic(state["listed_at"], state["sent_at"], groups)
+    return _with_group_key(decode_record(ObservedTopic, text), None)
 
 
-def _with_group_key(fields: Mapping[str, Any], group_key: str | None) -> dict[str, Any]:
+def _with_group_key(topic: ObservedTopic, group_key: str | None) -> ObservedTopic:
     """Replace the key for the group itself, which is None in an `ObservedGroup`, and empty in its JSON."""
-    return {name: {key or group_key: at for key, at in times.items()} for name, times in fields.items()}
+    groups = {
+        name: ObservedGroup(*({key or group_key: at for key, at in times.items()} for times in astuple(group)))
+        for name, group in topic.groups.items()
+    }
+    return replace(topic, groups=groups)

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import asdict, dataclass, fields
+from dataclasses import dataclass
 
 from sqlalchemy import delete, select
 from sqlalchemy.ext.asyncio import AsyncConnection
 
 from reliamq.database import now_seconds
+from reliamq.runtime.stored_json import decode_record, encode_record
 from reliamq.stores.progress_table.access import ProgressTable
 
 __all__ = ["RelayRecord", "RelayRows", "StoredRelay"]
@@ -55,7 +55,9 @@ class RelayRows(ProgressTable):
         query = select(row.name, row.state, row.checked_at, now_seconds()).where(row.name.startswith(ROW_PREFIX))
         async with self._reading() as connection:
             return [
-                StoredRelay(name.removeprefix(ROW_PREFIX), _decode(state), written_at, abs(now - written_at))
+                StoredRelay(
+                    name.removeprefix(ROW_PREFIX), decode_record(RelayRecord, state), written_at, abs(now - written_at)
+                )
                 for name, state, written_at, now in await connection.execute(query)
             ]
 
@@ -65,13 +67,8 @@ class RelayRows(ProgressTable):
 
         async def apply(connection: AsyncConnection) -> None:
             for name, record in written.items():
-                await self._put(connection, ROW_PREFIX + name, json.dumps(asdict(record)))
+                await self._put(connection, ROW_PREFIX + name, encode_record(record))
             if removed:
                 await connection.execute(delete(table).where(table.c.name.in_([ROW_PREFIX + name for name in removed])))
 
         await self._write(apply)
-
-
-def _decode(state: str) -> RelayRecord:
-    stored = json.loads(state)
-    return RelayRecord(**{known.name: stored[known.name] for known in fields(RelayRecord)})

@@ -16,6 +16,7 @@ from typing import Any, Literal
 
 from reliamq.history.reconciliation.continuous.affected import difference_of, maximum_of, sum_of
 from reliamq.history.results import AffectedGroup
+from reliamq.runtime.stored_json import decode_record
 
 __all__ = ["ReconciliationProgress", "Segment", "SegmentState"]
 
@@ -127,7 +128,8 @@ class ReconciliationProgress:
             return None
 
         values["canaries"] = values.pop(CANARIES_FIELD, {})
-        progress = cls(**{**values, "segments": [Segment(*fields) for fields in values["segments"]]})
+        values["segments"] = [Segment(*fields) for fields in values["segments"]]
+        progress = decode_record(cls, values)
         for name in [name for name in progress.debts if name.startswith(DIVERGED_PREFIX)]:
             progress._add_diverged(float(name.removeprefix(DIVERGED_PREFIX)), int(progress.debts.pop(name)))
         return progress

@@ -9,6 +9,7 @@ from reliamq.history.reconciliation.continuous.coverage import Coverage
 from reliamq.history.reconciliation.continuous.details import MAX_ROW_BYTES, decode_details, encode_details
 from reliamq.history.reconciliation.continuous.progress import ReconciliationProgress
 from reliamq.history.storage.sources import Source
+from reliamq.runtime.stored_json import encode_record
 from reliamq.stores.progress_table.reconciliation import (
     ReconciliationRows,
     StoredProgress,
@@ -70,7 +71,7 @@ def status_of(progress: ReconciliationProgress, coverage: Coverage, *, is_comple
     )
 
     affected = []
-    room = MAX_ROW_BYTES - len(json.dumps(asdict(status)))
+    room = MAX_ROW_BYTES - len(encode_record(status))
     for entry in map(asdict, progress.affected):
         room -= len(json.dumps(entry)) + len(", ")
         if room < 0:
