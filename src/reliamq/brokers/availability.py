@@ -13,18 +13,14 @@ from typing import TypeVar
 
 import anyio
 
+from reliamq.outages import is_broker_outage
 from reliamq.runtime.retrying import retry
-from reliamq.spi import Backend, BrokerUnavailable, DurabilityError
+from reliamq.spi import Backend
 
-__all__ = ["is_transient", "open_when_available", "retry_until_available"]
+__all__ = ["open_when_available", "retry_until_available"]
 
 logger = logging.getLogger("reliamq.app")
 T = TypeVar("T")
-
-
-def is_transient(error: Exception | None) -> bool:
-    """Return whether the error means that a broker is unreachable or still catching up."""
-    return isinstance(error, BrokerUnavailable) or (isinstance(error, DurabilityError) and error.passing)
 
 
 async def retry_until_available(
@@ -48,7 +44,7 @@ async def retry_until_available(
     """
     return await retry(
         operation,
-        when=is_transient,
+        when=is_broker_outage,
         on_retry=lambda error: logger.warning("waiting for the broker, trying again: %s", error),
         max_wait=max_wait if backend.capabilities.networked else 0,
         stop=stop,

@@ -11,7 +11,7 @@ from typing import Any, Generic, TypeVar
 
 import anyio
 
-from reliamq.brokers.availability import is_transient
+from reliamq.outages import is_broker_outage
 from reliamq.runtime.retrying import retry
 from reliamq.runtime.tasks import end_tasks, gather_all, run_shielded
 from reliamq.spi import Backend, BrokerUnavailable
@@ -92,7 +92,7 @@ class BackgroundConnection(Generic[T]):
 
     def permanent_error(self) -> Exception | None:
         """Return the last error if a retry is unlikely to fix it."""
-        return None if is_transient(self.error) and self._backend.capabilities.networked else self.error
+        return None if is_broker_outage(self.error) and self._backend.capabilities.networked else self.error
 
     async def close(self) -> None:
         """Close the client, or stop connecting."""

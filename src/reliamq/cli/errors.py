@@ -4,16 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from sqlalchemy.exc import DBAPIError, SQLAlchemyError, TimeoutError as PoolTimeout
+from sqlalchemy.exc import SQLAlchemyError
 
 from reliamq.database import lacks_table
-from reliamq.spi import BrokerUnavailable, DurabilityError, ReliamqError, StoreUnavailable
+from reliamq.outages import may_be_transient
+from reliamq.spi import ReliamqError
 
 __all__ = ["describe_error", "describe_transient_error"]
 
 OUTBOX_TABLE = "outbox"  # without the configured prefix
-# Other errors of SQLAlchemy mean an invalid URL
-TRANSIENT_ERRORS = (BrokerUnavailable, StoreUnavailable, DBAPIError, PoolTimeout, OSError)
 
 
 def describe_error(error: Exception) -> str | None:
@@ -26,13 +25,7 @@ def describe_error(error: Exception) -> str | None:
 
 def describe_transient_error(error: Exception) -> str | None:
     """Describe a transient error, such as an unavailable broker, in one line. Return None for other errors."""
-    return describe_error(error) if all(map(_is_transient, _flatten(error))) else None
-
-
-def _is_transient(error: BaseException) -> bool:
-    if isinstance(error, DurabilityError):
-        return error.passing
-    return isinstance(error, TRANSIENT_ERRORS)
+    return describe_error(error) if all(map(may_be_transient, _flatten(error))) else None
 
 
 def _describe_leaf(error: BaseException) -> str:

@@ -7,6 +7,7 @@ that a group has handled a message. It is deleted once the message can no longer
 from importlib import import_module
 from typing import TYPE_CHECKING
 
+from reliamq.database.conflicts import is_conflict
 from reliamq.handlers.repeatable import RepeatableGuard
 from reliamq.idempotency.cleaning import check_window, run_cleaning
 from reliamq.idempotency.inbox import TransactionGuard
@@ -14,7 +15,7 @@ from reliamq.idempotency.lease import LeaseGuard
 from reliamq.idempotency.memory import MemoryLeaseStore
 from reliamq.idempotency.sql_lease import SqlLeaseStore
 from reliamq.idempotency.tables import create_tables, create_tables_async, metadata
-from reliamq.idempotency.versions import is_conflict, retry_on_conflict
+from reliamq.idempotency.versions import retry_on_conflict
 
 __all__ = [
     "LeaseGuard",

@@ -13,7 +13,7 @@ from sqlalchemy.dialects import postgresql
 from sqlalchemy.exc import TimeoutError as PoolTimeout
 
 from reliamq.database import now_seconds
-from reliamq.database.faults import DATA_STATES, RETRIABLE_STATES
+from reliamq.database.faults import RETRIABLE_STATES
 from reliamq.database.fence.loan import ENDED_EARLY, LIFT_FENCE, SET_FENCE, Loan, loan_of
 from reliamq.database.native import NativeSource, NativeTransaction
 from reliamq.database.native.sql import literal, quoted
@@ -28,6 +28,7 @@ from reliamq.idempotency.lock_timeouts import postgresql_lock_timeouts
 from reliamq.idempotency.lock_waits import LockTimeouts, LockWaits
 from reliamq.idempotency.renewals import MIN_AGE_SECONDS, RENEWAL_TYPE
 from reliamq.idempotency.tables import key_of, processed
+from reliamq.outages import may_be_outage
 from reliamq.spi import EffectBusy, ProcessedId, TransactionRequired
 from reliamq.telemetry.errors import mark_safe
 
@@ -175,7 +176,7 @@ class NativeInboxTransaction:
                 raise EffectBusy(OUTAGE_PAUSE, ID_DISAPPEARED)
             await transaction.commit(self._driver.renew(self._identity))
         except Exception as error:
-            if isinstance(error, EffectBusy) or not _is_outage(error):
+            if isinstance(error, EffectBusy) or not may_be_outage(error):
                 raise
             reason = f"cannot confirm that the processed id is replicated: {_summarize(error)}"
             raise EffectBusy(OUTAGE_PAUSE, reason) from error
@@ -199,7 +200,7 @@ class NativeInboxTransaction:
         except Exception as error:  # driver errors have no common base class
             if _state_of(error) == UNIQUE_VIOLATION:  # no statement of the user's has run
                 return False
-            if not _is_outage(error):
+            if not may_be_outage(error):
                 raise
             # EffectBusy uses up no attempt. Otherwise a ten-minute outage would dead-letter every message.
             raise EffectBusy(OUTAGE_PAUSE, f"the database takes no processed ids: {_summarize(error)}") from error
@@ -242,12 +243,6 @@ def _has_key(identity: ProcessedId) -> str:
 
 def _state_of(error: Exception) -> str:
     return str(getattr(error, "sqlstate", None) or "")
-
-
-def _is_outage(error: Exception) -> bool:
-    """Return whether the database itself failed, as opposed to one transaction or one value."""
-    state = _state_of(error)
-    return state not in RETRIABLE_STATES and not state.startswith(DATA_STATES) and not isinstance(error, UnicodeError)
 
 
 def _summarize(error: Exception) -> str:

@@ -12,7 +12,8 @@ from sqlalchemy.exc import DBAPIError, TimeoutError as PoolTimeout
 from sqlalchemy.ext.asyncio import async_session
 from sqlalchemy.orm import Session
 
-from reliamq.database import MYSQL, is_about_values
+from reliamq.database import MYSQL
+from reliamq.database.conflicts import is_conflict
 from reliamq.database.direct import insert_directly
 from reliamq.database.faults import InvalidCredentials, is_integrity_error
 from reliamq.database.fence.sessions import SessionFence, fence_of
@@ -39,7 +40,7 @@ from reliamq.idempotency.statements import (
     touch_id,
 )
 from reliamq.idempotency.tables import key_of
-from reliamq.idempotency.versions import is_conflict
+from reliamq.outages import may_be_outage
 from reliamq.parts.credentials import CredentialsUnavailable
 from reliamq.runtime.errors import summarize_database_error, summarize_error
 from reliamq.spi import ConfigurationError, EffectBusy, ProcessedId
@@ -159,7 +160,7 @@ class SessionTransaction(Transaction):
             if self._factory is not None:
                 self._factory.begin_handler(self._session, self._fence)
         except DBAPIError as error:
-            if not _is_outage(error):
+            if not may_be_outage(error):
                 raise
             if is_application_engine(self._session.bind):  # its pool would keep a connection to a former primary
                 connection.invalidate()
@@ -238,7 +239,7 @@ class SessionTransaction(Transaction):
             connection.execute(*renew_id(self._driver.table, self._identity, dialect, self._driver.keep))
             _commit_replicated(connection.commit, connection)  # the session's listeners would repeat their effects
         except DBAPIError as error:
-            if not _is_outage(error):
+            if not may_be_outage(error):
                 raise
             reason = str(error.orig).partition("\n")[0]
             raise EffectBusy(OUTAGE_PAUSE, f"cannot confirm that the processed id is replicated: {reason}") from error
@@ -286,7 +287,7 @@ def _connect(session: Session) -> Connection:
     try:
         return session.connection()
     except (DBAPIError, PoolTimeout, OSError) as error:
-        if not _is_outage(error):
+        if not may_be_outage(error):
             raise
 
         # EffectBusy uses up no attempt. Otherwise a ten-minute outage would dead-letter every message.
@@ -309,11 +310,6 @@ def _connect_for_lookup(session: Session) -> Connection:
     if connection.dialect.driver == "asyncpg":  # psycopg drops its cached plans when it rolls a duplicate back
         connection.exec_driver_sql(SET_INDEX_SCANS)
     return connection
-
-
-def _is_outage(error: Exception) -> bool:
-    """Return whether the database itself failed, as opposed to one transaction or one value."""
-    return not is_conflict(error) and not is_about_values(error)
 
 
 def _commit_replicated(commit: Callable[[], None], connection: Connection) -> None:

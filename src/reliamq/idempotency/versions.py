@@ -1,8 +1,4 @@
-"""Retries a transaction that failed because of a conflict with a concurrent transaction (I4).
-
-A conflict is SQLAlchemy's `StaleDataError`, a serialization failure, a deadlock, a busy SQLite file, or a statement
-that a migration has outdated. Any other error is a failure of the handler.
-"""
+"""Retries a transaction that failed because of a conflict with a concurrent transaction (I4)."""
 
 from __future__ import annotations
 
@@ -10,26 +6,14 @@ from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 import anyio
-from sqlalchemy.orm.exc import StaleDataError
 
-from reliamq.database import is_retriable
-from reliamq.database.faults import has_code
-from reliamq.database.fence.dbapi import NO_SUCH_SAVEPOINT
-from reliamq.database.stale_plans import is_stale_plan
+from reliamq.database.conflicts import is_conflict
 from reliamq.runtime.backoff import exponential_delay, with_jitter
 
-__all__ = ["MAX_ATTEMPTS", "backoff_seconds", "is_conflict", "retry_if", "retry_on_conflict"]
+__all__ = ["MAX_ATTEMPTS", "backoff_seconds", "retry_if", "retry_on_conflict"]
 
 T = TypeVar("T")
 MAX_ATTEMPTS = 10
-
-
-def is_conflict(error: BaseException) -> bool:
-    """Return whether a transaction failed only because of a concurrent transaction."""
-    # MySQL's deadlock also removes the savepoints, and the failed rollback to one replaces the original error
-    while has_code(error, NO_SUCH_SAVEPOINT) and error.__context__ is not None:
-        error = error.__context__
-    return isinstance(error, StaleDataError) or is_retriable(error) or is_stale_plan(error)
 
 
 def backoff_seconds(attempt: int) -> float:

@@ -11,8 +11,9 @@ from sqlalchemy.exc import DBAPIError, IntegrityError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from reliamq.database import READING, lacks_table, permanent_errors
+from reliamq.database.conflicts import is_conflict
 from reliamq.database.restores import require_restored
-from reliamq.idempotency.versions import is_conflict, retry_if
+from reliamq.idempotency.versions import retry_if
 from reliamq.outbox.transaction_settings import set_idle_timeout
 from reliamq.settings import TableSettings
 from reliamq.stores.history_tables import history_tables, is_unusable

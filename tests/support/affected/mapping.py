@@ -37,6 +37,7 @@ PARTS_BY_PATH = {
     "src/reliamq/maintenance": ("core", "system", "scale"),
     "src/reliamq/monitoring": ("core", "integrations", "browser"),
     "src/reliamq/operations": (*STORED_STATE, *BROKERS),
+    "src/reliamq/outages.py": (*STORED_STATE, *BROKERS),
     "src/reliamq/outbox": (*STORED_STATE, "scale", "tracing"),
     "src/reliamq/parts": ("core", *BROKERS, *EVERY_BACKEND),
     "src/reliamq/publishing": ("core", *BROKERS, *EVERY_BACKEND),

@@ -14,6 +14,7 @@ from reliamq.brokers.first_contact import run_check
 from reliamq.deployment.environment.servers import READ_SECONDS, all_brokers, broker_mark, database_mark, lease_mark
 from reliamq.deployment.registry.marks import ServerMark
 from reliamq.extensions import AppContext
+from reliamq.outages import may_be_transient
 from reliamq.runtime.environment import WrongEnvironment, require_environment
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.retrying import retry
@@ -118,7 +119,7 @@ class EnvironmentGuard:
         def report(error: Exception) -> None:
             logger.warning("waiting for a server, trying again: %s", summarize_error(error))
 
-        return await retry(check, when=_is_outage, on_retry=report, stop=stop)
+        return await retry(check, when=may_be_transient, on_retry=report, stop=stop)
 
     async def _check_brokers(self) -> None:
         brokers = all_brokers(self._app)
@@ -153,15 +154,6 @@ async def _unless_down(check: Awaitable[None]) -> None:
     try:
         await check
     except Exception as error:
-        if isinstance(error, MarkUnavailable) or not _is_outage(error):
+        if isinstance(error, MarkUnavailable) or not may_be_transient(error):
             raise
         logger.debug("cannot read the mark of a server that is down: %s", summarize_error(error))
-
-
-def _is_outage(error: Exception) -> bool:
-    if isinstance(error, BrokerUnavailable | OSError):
-        return True
-
-    from sqlalchemy.exc import SQLAlchemyError
-
-    return isinstance(error, SQLAlchemyError)

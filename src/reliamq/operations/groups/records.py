@@ -14,8 +14,9 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.app import Internals, Reliamq, databases_of
 from reliamq.database import READING, has_table, now_seconds, open_engine, permanent_errors
+from reliamq.database.conflicts import is_conflict
 from reliamq.idempotency.tables import lease, placed, processed
-from reliamq.idempotency.versions import is_conflict, retry_if
+from reliamq.idempotency.versions import retry_if
 from reliamq.outbox.table import outbox_tables
 from reliamq.settings import TableSettings
 from reliamq.spi import IdempotencyStore, LeaseGrant, ProcessedId, StoreUnavailable

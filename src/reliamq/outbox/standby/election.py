@@ -15,10 +15,10 @@ from math import inf
 from typing import Any
 
 import anyio
-from sqlalchemy.exc import SQLAlchemyError
 
 from reliamq.database import open_engine
 from reliamq.database.shared_engines import share_engine
+from reliamq.outages import is_outage
 from reliamq.outbox.standby.slots import SLOTS, BehindPooler, Slots
 from reliamq.outbox.wakeup.forwarder import Forwarder
 from reliamq.runtime.backoff import with_jitter
@@ -43,8 +43,6 @@ FAILING_SECONDS = 15.0
 HANDICAP_SECONDS = 60.0
 HANDICAP_ROUNDS = 2
 """For `HANDICAP_SECONDS` after a failure, a standby relay leaves a free slot to the others for this many rounds."""
-OUTAGE_STATES = ("08", "28", "3D", "53", "55", "57")
-"""The SQLSTATE classes of a refused or lost connection, and of a timeout."""
 
 RunRelay = Callable[[anyio.Event, bool], Awaitable[None]]
 
@@ -153,18 +151,13 @@ class _Election:
                 yield
         except Exception as error:
             await self._slots.release()
-            if _is_outage(error):
+            if is_outage(error):
                 self._outage_log.warning("the election of relays waits for the database: %s", summarize_error(error))
                 return
 
             self.is_possible = False
             level = logging.INFO if isinstance(error, BehindPooler) else logging.WARNING
             logger.log(level, "cannot elect relays, so this one never stands by: %s", summarize_error(error))
-
-
-def _is_outage(error: Exception) -> bool:
-    state = getattr(getattr(error, "orig", None), "sqlstate", None)
-    return isinstance(error, SQLAlchemyError | OSError) and (state is None or state.startswith(OUTAGE_STATES))
 
 
 async def _until(stop: anyio.Event, work: Coroutine[Any, Any, None]) -> None:

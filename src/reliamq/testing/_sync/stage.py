@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from datetime import datetime, timedelta
 from typing import TypeVar, Unpack
 
+from reliamq.outages import is_outage
 from reliamq.spi import ConfigurationError, Confirmation, DeadLetterRecord, EffectBusy, Message, Retry
 from reliamq.spi.messages import NO_HEADERS
 from reliamq.testing._sync.database import OwnDatabase
@@ -92,7 +93,8 @@ class SyncStage:
         failures = [(retry.delivery.message, retry.delivery.group, retry.reason) for retry in retries]
         failures += [(letter.message, letter.group, letter.reason) for letter in letters]
         # An unusable database uses no attempt
-        failures += [(failed.message, failed.group, str(error)) for failed, error in errors if _is_outage(error)]
+        outages = [(failed, error) for failed, error in errors if isinstance(error, EffectBusy) and is_outage(error)]
+        failures += [(failed.message, failed.group, str(error)) for failed, error in outages]
         if not failures:
             return
 
@@ -158,7 +160,3 @@ class SyncStage:
 
 async def _unwrap(topic: Topic[M], messages: Sequence[Message]) -> list[Message]:
     return [await topic.codec.unwrap(message) for message in messages]
-
-
-def _is_outage(error: Exception) -> bool:
-    return isinstance(error, EffectBusy) and error.__cause__ is not None
