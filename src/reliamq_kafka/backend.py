@@ -10,6 +10,8 @@ from typing import TypeVar
 
 from reliamq.parts.backend import NetworkBackend
 from reliamq.parts.pending import Listing, NewListing, TopicGroup
+from reliamq.runtime.sharing import Shared
+from reliamq.runtime.tasks import background_tasks
 from reliamq.spi import (
     Capabilities,
     Durability,
@@ -26,14 +28,14 @@ from reliamq_kafka.catalog.identity import read_identity
 from reliamq_kafka.catalog.metadata import MetadataView, open_metadata
 from reliamq_kafka.consuming.assignor import Workload
 from reliamq_kafka.consuming.subscription import open_subscription
-from reliamq_kafka.delays.queue import SharedDelayQueue
+from reliamq_kafka.delays.queue import open_delay_queue
 from reliamq_kafka.pending import list_pending
 from reliamq_kafka.publisher import open_publisher
 from reliamq_kafka.settings import KafkaSettings, read_settings
 from reliamq_kafka.status import open_status
 from reliamq_kafka.storage.groups import delete_group, list_groups
 from reliamq_kafka.storage.partitions import add_partitions, count_partitions
-from reliamq_kafka.storage.recovery import SharedRecovery
+from reliamq_kafka.storage.recovery import run_recovery
 from reliamq_kafka.storage.storage import open_storage
 from reliamq_kafka.wire.client_log import limit_client_log
 
@@ -53,19 +55,18 @@ class KafkaBackend(NetworkBackend[KafkaSettings]):
         checked = read_settings(url, settings or {})
         declarations = Declarations()
         self._declarations = declarations
-        self._recovery = SharedRecovery(checked, declarations)
+        self._recovery = Shared(lambda: background_tasks(run_recovery(checked, declarations), name="Kafka recovery"))
         self._workload = Workload(checked, declarations)
         self._interrupted_checkpoints = list[CheckpointView]()
         self._interrupted_metadata = list[MetadataView]()
+        delays = Shared(partial(open_delay_queue, checked))
         limit_client_log()
 
         super().__init__(
             checked,
             partial(open_storage, declarations=declarations),
             partial(open_publisher, declarations=declarations),
-            partial(
-                open_subscription, shared=SharedDelayQueue(checked), declarations=declarations, workload=self._workload
-            ),
+            partial(open_subscription, shared=delays, declarations=declarations, workload=self._workload),
             open_dead_letters,
             open_status,
         )
@@ -125,5 +126,5 @@ class KafkaBackend(NetworkBackend[KafkaSettings]):
 
     @asynccontextmanager
     async def _with_recovery(self, opening: AbstractAsyncContextManager[T]) -> AsyncIterator[T]:
-        async with self._recovery.running(), opening as opened:
+        async with self._recovery.use(), opening as opened:
             yield opened

@@ -48,7 +48,7 @@ class RabbitmqBackend(NetworkBackend[RabbitmqSettings]):
         checked = read_settings(url, settings or {})
         declarations = Declarations(checked, self.storage)
         self._declarations = declarations
-        workers = Shared(partial(open_worker, checked), replace_after_error=False)
+        workers = Shared(partial(open_worker, checked))
         super().__init__(
             checked,
             partial(open_storage, declarations=declarations),

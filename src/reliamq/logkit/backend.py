@@ -1,7 +1,5 @@
 """Builds a `reliamq.spi.Backend` on a `reliamq.logkit.Log`."""
 
-import asyncio
-from collections import Counter
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager
 from copy import copy
@@ -33,6 +31,7 @@ from reliamq.parts.closing import close_in_time
 from reliamq.parts.pending import Listing, NewListing, TopicGroup
 from reliamq.parts.rules import Rule
 from reliamq.parts.shares import present
+from reliamq.runtime.sharing import Shared
 from reliamq.spi import (
     Capabilities,
     DeadLetters,
@@ -70,26 +69,23 @@ class LogBackend:
     settings: LogSettings = field(default_factory=LogSettings, repr=False)
 
     def __post_init__(self) -> None:
-        self._logs = dict[asyncio.AbstractEventLoop, Log]()
-        self._users = Counter[asyncio.AbstractEventLoop]()
-        self._shared_by_members = dict[asyncio.AbstractEventLoop, tuple[Ticker, Balance]]()
+        self._shared = Shared(self._open_shared)
         self._declarations = Declarations()
 
     @asynccontextmanager
     async def _log(self) -> AsyncIterator[Log]:
         """Yield the log that is shared within this event loop, once the broker has responded."""
-        loop = asyncio.get_running_loop()
-        log = self._logs[loop] = self._logs.get(loop) or self.make_log()
-        self._users[loop] += 1
-        try:
+        async with self._shared.use() as (log, _, _):
             await log.notes("topic.-", 1)
             yield log
+
+    @asynccontextmanager
+    async def _open_shared(self) -> AsyncIterator[tuple[Log, Ticker, Balance]]:
+        log = self.make_log()
+        try:
+            yield log, Ticker(), Balance()
         finally:
-            self._users[loop] -= 1
-            if not self._users[loop]:
-                del self._users[loop], self._logs[loop]
-                self._shared_by_members.pop(loop, None)
-                await close_in_time(log.aclose(), self.url)
+            await close_in_time(log.aclose(), self.url)
 
     def _log_of(self, log: Log, topic: str) -> Log:
         """Return the log from which the consumers of a topic read their messages and notes."""
@@ -126,9 +122,8 @@ class LogBackend:
     @asynccontextmanager
     async def subscription(self, topic: str, group: str, *, lease: timedelta) -> AsyncIterator[Subscription]:
         check_lease(topic, group, lease)
-        async with self._log() as log:
+        async with self._log() as log, self._shared.use() as (_, ticker, balance):
             redeclare = partial(self._redeclaring(log).redeclare, topic, group)
-            ticker, balance = self._shared_by_members.setdefault(asyncio.get_running_loop(), (Ticker(), Balance()))
             member = Member(self._log_of(log, topic), self.url, topic, group, self.settings, redeclare, ticker, balance)
             subscription = LogSubscription(member, group, lease, self.settings.member_timeout_seconds)
             async with present(member, subscription.watch(), name=member.label):

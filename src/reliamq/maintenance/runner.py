@@ -41,8 +41,8 @@ class MaintenanceRunner:
 
     def __init__(self, create_databases: Callable[[EngineCache], Databases]) -> None:
         self._create_databases = create_databases
-        self._engines = Shared(lambda: aclosing(EngineCache()), replace_after_error=False)
-        self._clients = Shared(lambda: aclosing(ClientCache()), replace_after_error=False)
+        self._engines = Shared(lambda: aclosing(EngineCache()))
+        self._clients = Shared(lambda: aclosing(ClientCache()))
         self._scheduled: set[_ScheduledJob] = set()
 
     @property

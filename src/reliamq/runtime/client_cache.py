@@ -96,7 +96,8 @@ class ClientCache:
                     self._evict(key, cached)
 
         instance = self._clients.get(key) or Instance(open_client)
-        if self.is_open:
+        if self.is_open and key not in self._clients:
+            instance.acquire()
             self._clients[key] = instance
 
         with self._using(key, instance):
@@ -104,8 +105,8 @@ class ClientCache:
 
     def clear(self) -> None:
         """Evict all clients."""
-        while self._clients:
-            self._close_if_unused(*self._clients.popitem())
+        for key, instance in list(self._clients.items()):
+            self._evict(key, instance)
 
     async def aclose(self) -> None:
         """Close all clients, even if the caller is cancelled."""
@@ -116,29 +117,26 @@ class ClientCache:
 
     @contextmanager
     def _using(self, key: Hashable, instance: Instance[Any]) -> Iterator[None]:
-        instance.users += 1
+        instance.acquire()
         try:
             yield
         except (Exception, asyncio.CancelledError):
             self._evict(key, instance)
             raise
         finally:
-            instance.users -= 1
-            self._close_if_unused(key, instance)
+            self._release(instance)
 
     def _evict(self, key: Hashable, instance: Instance[Any]) -> None:
         if self._clients.get(key) is instance:
             del self._clients[key]
+            self._release(instance)
 
-    def _close_if_unused(self, key: Hashable, instance: Instance[Any]) -> None:
-        if instance.users or self._clients.get(key) is instance:
-            return
-
-        # In the background, because closing a dead connection takes seconds
-        task = asyncio.create_task(instance.close(), name="closing a client")
-        keep_until_it_ends(task)
-        self._closing.add(task)
-        task.add_done_callback(self._closing.discard)
+    def _release(self, instance: Instance[Any]) -> None:
+        # Without waiting, because closing a dead connection takes seconds
+        if (closing := instance.release_nowait()) is not None:
+            keep_until_it_ends(closing)
+            self._closing.add(closing)
+            closing.add_done_callback(self._closing.discard)
 
 
 async def _passes(is_usable: Callable[[Client], Awaitable[bool]], client: Client) -> bool:

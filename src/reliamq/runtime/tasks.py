@@ -35,8 +35,8 @@ INSIST_SECONDS = 20.0
 _detached_tasks = set[asyncio.Task[Any]]()
 
 
-async def run_shielded(ending: Coroutine[Any, Any, object]) -> None:
-    """Run a short coroutine to completion. If the caller is cancelled meanwhile, raise CancelledError afterwards."""
+async def run_shielded(ending: Awaitable[object]) -> None:
+    """Run a short operation to completion. If the caller is cancelled meanwhile, raise CancelledError afterwards."""
     task = asyncio.ensure_future(ending)
     cancelled: asyncio.CancelledError | None = None
     with anyio.CancelScope(shield=True):  # a cancelled scope would cancel each wait again

@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from functools import partial
 from typing import TypeAlias
 
 from reliamq.runtime.clock import Clock
+from reliamq.runtime.sharing import Instance
 from reliamq.settings import Settings
 from reliamq.topics.binding import TopicBinding
 
@@ -29,8 +31,7 @@ class Resources:
 
     def __init__(self) -> None:
         self._resources: list[Resource] = []
-        self._stack: AsyncExitStack | None = None
-        self._users = 0
+        self._instance: Instance[None] | None = None
         self._lock = asyncio.Lock()
 
     def __bool__(self) -> bool:
@@ -43,31 +44,22 @@ class Resources:
     @asynccontextmanager
     async def opened(self, binding: TopicBinding) -> AsyncIterator[None]:
         """Keep the resources open during the block."""
-        if not self._users:
+        if self._instance is None:  # one for all event loops, because the resources store their clients in the topic
+            self._instance = Instance(partial(self._open, binding), on_retire=self._forget_instance)
+
+        async with self._instance:
+            yield
+
+    @asynccontextmanager
+    async def _open(self, binding: TopicBinding) -> AsyncIterator[None]:
+        if not self._lock.locked():
             self._lock = asyncio.Lock()  # the previous users may have run in another event loop
 
-        self._users += 1
-        try:
-            async with self._lock:
-                if self._stack is None:
-                    self._stack = await self._open(binding)
-            yield
-        finally:
-            try:
-                await self._close_if_last()
-            finally:
-                self._users -= 1
-
-    async def _open(self, binding: TopicBinding) -> AsyncExitStack:
-        settings = binding.read_settings()
-        async with AsyncExitStack() as stack:
+        async with self._lock, AsyncExitStack() as stack:  # waits until the previous instance is closed
+            settings = binding.read_settings()
             for resource in self._resources:
                 await stack.enter_async_context(resource(settings, binding.clock))
-            return stack.pop_all()
+            yield
 
-    async def _close_if_last(self) -> None:
-        if self._users == 1 and self._stack is not None:
-            stack = self._stack
-            self._stack = None
-            async with self._lock:  # a new user waits until the resources are closed
-                await stack.aclose()
+    def _forget_instance(self) -> None:
+        self._instance = None

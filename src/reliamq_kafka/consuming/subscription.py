@@ -20,6 +20,7 @@ from aiokafka.errors import KafkaError
 from reliamq.parts.attempts import Attempts
 from reliamq.parts.shares import PostponingSubscription, foreign_message, present
 from reliamq.parts.window import Entry
+from reliamq.runtime.sharing import Shared
 from reliamq.runtime.tasks import background_tasks
 from reliamq.spi import (
     NO_FOREIGN,
@@ -39,7 +40,7 @@ from reliamq_kafka.consuming.commits import MembershipLost
 from reliamq_kafka.consuming.external import ExternalMembership, ExternalRecord
 from reliamq_kafka.consuming.membership import Membership
 from reliamq_kafka.consuming.window import Fetched, PartitionWindow
-from reliamq_kafka.delays.queue import DelayedRetry, DelayQueue, SharedDelayQueue
+from reliamq_kafka.delays.queue import DelayedRetry, DelayQueue
 from reliamq_kafka.delays.state import group_of
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.storage.retention import trim_topic
@@ -239,7 +240,7 @@ async def open_subscription(
     group: str,
     lease: timedelta,
     *,
-    shared: SharedDelayQueue,
+    shared: Shared[[], DelayQueue],
     declarations: Declarations,
     workload: Workload,
     foreign: Mapping[str, Foreign] = NO_FOREIGN,
@@ -260,7 +261,7 @@ async def open_subscription(
         BrokerUnavailable: The cluster is unreachable.
         NotPermitted: The user lacks a required ACL.
     """
-    async with shared_admin(settings) as admin, shared.in_use() as delays:
+    async with shared_admin(settings) as admin, shared.use() as delays:
         await _check_acls(admin, settings, topic, group_id(topic, group), is_external=topic in foreign)
         if topic in foreign:  # never trimmed, even if reliamq once created or adopted it
             membership: Membership = ExternalMembership(admin, settings, topic, group, foreign[topic], workload)

@@ -31,7 +31,7 @@ from reliamq_kafka.wire.partition_queue import AddressedRecord, PendingRecord, R
 from reliamq_kafka.wire.records import Record
 from reliamq_kafka.wire.shared_admin import shared_admin
 
-__all__ = ["DelayQueue", "DelayedRetry", "SharedDelayQueue", "open_delay_queue"]
+__all__ = ["DelayQueue", "DelayedRetry", "open_delay_queue"]
 
 ADDED_BYTES = 1024
 """An upper bound on the bytes that the batch header and the delay headers add to a record."""
@@ -156,26 +156,3 @@ async def open_delay_queue(settings: KafkaSettings, name: str = DELAYS_TOPIC) ->
         AsyncExitStack() as stack,
     ):
         yield DelayQueue(settings, name, scheduler, writer, stack)
-
-
-class SharedDelayQueue:
-    """Shares one `DelayQueue` among all subscriptions of a process."""
-
-    def __init__(self, settings: KafkaSettings, name: str = DELAYS_TOPIC) -> None:
-        self._settings = settings
-        self._name = name
-        self._users = 0
-
-    @asynccontextmanager
-    async def in_use(self) -> AsyncIterator[DelayQueue]:
-        """Yield the shared queue. The first user opens it, and the last one closes it."""
-        if not self._users:
-            self._stack = AsyncExitStack()  # entering never suspends, so no other user can interleave
-            self._delays = await self._stack.enter_async_context(open_delay_queue(self._settings, self._name))
-        self._users += 1
-        try:
-            yield self._delays
-        finally:
-            self._users -= 1
-            if not self._users:
-                await self._stack.aclose()

@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import Counter
-from collections.abc import AsyncIterator, Collection, Mapping
-from contextlib import AsyncExitStack, asynccontextmanager
+from collections.abc import Collection, Mapping
 from dataclasses import replace
 
 from aiokafka.errors import KafkaError
 
 from reliamq.parts.data_loss import report_data_loss
-from reliamq.runtime.tasks import background_tasks
 from reliamq.spi import BrokerUnavailable, ConfigurationError, GroupSpec, NotPermitted, Severity
 from reliamq_kafka.catalog.declarations import Declarations, DeclaredTopic, TableVersion, read_table_version
 from reliamq_kafka.catalog.groups import GroupTable
@@ -24,7 +21,7 @@ from reliamq_kafka.wire.admin import METADATA_DELAY_SECONDS, Admin
 from reliamq_kafka.wire.divergence import has_lost
 from reliamq_kafka.wire.shared_admin import shared_admin
 
-__all__ = ["SharedRecovery"]
+__all__ = ["run_recovery"]
 
 logger = logging.getLogger("reliamq.kafka")
 
@@ -161,43 +158,19 @@ class Recovery:
         self._declarations.table = self._declarations.table or result.table
 
 
-class SharedRecovery:
-    """Runs one `Recovery` in each event loop in which a backend has an open publisher or subscription."""
-
-    def __init__(self, settings: KafkaSettings, declarations: Declarations) -> None:
-        self._settings = settings
-        self._declarations = declarations
-        self._users = Counter[asyncio.AbstractEventLoop]()
-        self._stacks: dict[asyncio.AbstractEventLoop, AsyncExitStack] = {}
-
-    @asynccontextmanager
-    async def running(self) -> AsyncIterator[None]:
-        """Keep the recovery running during the block."""
-        loop = asyncio.get_running_loop()
-        self._users[loop] += 1
+async def run_recovery(settings: KafkaSettings, declarations: Declarations) -> None:
+    """Check and repair the cluster until cancelled. It runs while a backend has a publisher or a subscription."""
+    last_failure = None
+    while True:
+        await asyncio.sleep(CHECK_SECONDS)
         try:
-            if loop not in self._stacks:
-                self._stacks[loop] = AsyncExitStack()
-                await self._stacks[loop].enter_async_context(background_tasks(self._run(), name="Kafka recovery"))
-            yield
-        finally:
-            self._users[loop] -= 1
-            if not self._users[loop]:
-                del self._users[loop]
-                await self._stacks.pop(loop).aclose()
-
-    async def _run(self) -> None:
-        last_failure = None
-        while True:
-            await asyncio.sleep(CHECK_SECONDS)
-            try:
-                async with shared_admin(self._settings) as admin:
-                    recovery = Recovery(admin, self._settings, self._declarations)
-                    while True:
-                        await recovery.check()
-                        last_failure = None
-                        await asyncio.sleep(CHECK_SECONDS)
-            except FAILURES as error:
-                if type(error) is not last_failure:
-                    logger.info("cannot check that the declared topics still exist; retrying: %s", error)
-                last_failure = type(error)
+            async with shared_admin(settings) as admin:
+                recovery = Recovery(admin, settings, declarations)
+                while True:
+                    await recovery.check()
+                    last_failure = None
+                    await asyncio.sleep(CHECK_SECONDS)
+        except FAILURES as error:
+            if type(error) is not last_failure:
+                logger.info("cannot check that the declared topics still exist; retrying: %s", error)
+            last_failure = type(error)

@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
-from threading import Lock
-from weakref import WeakValueDictionary
 
 from reliamq.runtime.sharing import Shared
 from reliamq_kafka.settings import KafkaSettings
@@ -14,21 +12,14 @@ from reliamq_kafka.wire.admin import Admin, open_admin
 
 __all__ = ["shared_admin"]
 
-_admins = WeakValueDictionary[int, Shared[Admin]]()
-"""By the `id` of a backend's settings. An entry keeps those settings alive, and lasts as long as it has users."""
-_admins_lock = Lock()
+_admins = Shared(partial(open_admin, is_shared=True), key=id)
 
 
 @asynccontextmanager
 async def shared_admin(settings: KafkaSettings) -> AsyncIterator[Admin]:
     """Provide the admin client for these settings in the running event loop. Raises as `open_admin`."""
-    with _admins_lock:
-        shared = _admins.setdefault(
-            id(settings), Shared(partial(open_admin, settings, is_shared=True), replace_after_error=False)
-        )
-
     async with AsyncExitStack() as separate:
-        async with shared.use() as admin:
+        async with _admins.use(settings) as admin:
             if await admin.is_connected():
                 yield admin
                 return

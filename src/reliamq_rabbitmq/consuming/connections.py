@@ -14,7 +14,7 @@ from functools import partial
 from math import inf
 
 from reliamq.runtime.sharing import Instance
-from reliamq.runtime.tasks import background_tasks, end_tasks, run_shielded
+from reliamq.runtime.tasks import background_tasks, end_tasks
 from reliamq_rabbitmq.consuming.heartbeats import Heartbeats
 from reliamq_rabbitmq.consuming.queue_monitor import QueueMonitor
 from reliamq_rabbitmq.settings import RabbitmqSettings
@@ -120,28 +120,20 @@ class ConnectionPool:
         tried: set[Instance[ConnectionPair]] = set()
         while True:
             existing = next((instance for instance in self._instances if instance not in tried), None)
-            instance = existing or Instance(self._open_pair)
-            if existing is None:
-                self._instances.append(instance)
+            instance = existing or self._add_instance()
             tried.add(instance)
 
-            async with self._holding(instance) as pair:
+            async with instance as pair:
                 if pair.has_room(channels) or (existing is None and not pair.reserved):
                     async with pair.reserve(channels) as writer:
                         if writer is not None:
                             yield pair, writer
                             return
 
-    @asynccontextmanager
-    async def _holding(self, instance: Instance[ConnectionPair]) -> AsyncIterator[ConnectionPair]:
-        instance.users += 1
-        try:
-            yield await instance.wait_until_open()
-        finally:
-            instance.users -= 1
-            if not instance.users:
-                self._instances.remove(instance)
-                await run_shielded(instance.close())
+    def _add_instance(self) -> Instance[ConnectionPair]:
+        instance: Instance[ConnectionPair] = Instance(self._open_pair, lambda: self._instances.remove(instance))
+        self._instances.append(instance)
+        return instance
 
 
 @asynccontextmanager

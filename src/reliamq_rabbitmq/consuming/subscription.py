@@ -131,7 +131,7 @@ async def open_subscription(
     *,
     foreign: Mapping[str, Foreign] = NO_FOREIGN,
     declarations: Declarations | None = None,
-    workers: Shared[Worker] | None = None,
+    workers: Shared[[], Worker] | None = None,
 ) -> AsyncIterator[RabbitmqSubscription]:
     """Open a subscription for the `with` block. Unsettled deliveries are requeued when it ends."""
     async with open_worker(settings) if workers is None else workers.use() as worker:

@@ -60,8 +60,8 @@ class SharedResources:
 
     def __init__(self, settings: RedisSettings) -> None:
         self.names = ConsumerNames()
-        self.client = Shared(partial(_open_client, settings))
-        self.write_pool = Shared(partial(open_write_pool, settings, PERMISSION_PROBES))
+        self.client = Shared(partial(_open_client, settings), replace_after_error=True)
+        self.write_pool = Shared(partial(open_write_pool, settings, PERMISSION_PROBES), replace_after_error=True)
 
 
 @asynccontextmanager

@@ -21,11 +21,12 @@ from aiokafka.errors import CommitFailedError, TopicAuthorizationFailedError
 from aiokafka.partitioner import murmur2
 
 from reliamq.parts.attempts import Attempts
+from reliamq.runtime.sharing import Shared
 from reliamq.spi import BrokerUnavailable, Confirmation, Rejection, RejectionReason
 from reliamq_kafka.catalog.internal_topics import DELAY_TIERS, create_delay_topic
 from reliamq_kafka.delays import scheduler
 from reliamq_kafka.delays.forwarder import Forwarder
-from reliamq_kafka.delays.queue import DelayedRetry, DelayQueue, SharedDelayQueue, open_delay_queue
+from reliamq_kafka.delays.queue import DelayedRetry, DelayQueue, open_delay_queue
 from reliamq_kafka.delays.scheduler import DelayOffsets, read_delay_offsets
 from reliamq_kafka.delays.state import attempts_of
 from reliamq_kafka.settings import KafkaSettings, read_settings
@@ -472,13 +473,13 @@ async def test_the_delay_topic_is_created_with_the_configured_durability(setting
 
 @pytest.mark.full
 async def test_subscriptions_share_one_scheduler(settings: KafkaSettings, topic: str, name: str) -> None:
-    shared = SharedDelayQueue(settings, name)
-    async with shared.in_use() as first, shared.in_use() as other:
+    shared = Shared(lambda: open_delay_queue(settings, name))
+    async with shared.use() as first, shared.use() as other:
         assert first is other
         await postpone(first, delayed_retry(topic, "an hour", 3600))
         await wait_for_members(settings, name, 1)
     assert await count_members(settings, name) == 0
-    async with shared.in_use() as later:
+    async with shared.use() as later:
         assert later is not first
         await wait_for_members(settings, name, 1)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, contextmanager
 from contextvars import copy_context
 from functools import partial
 from typing import Any
@@ -20,6 +20,7 @@ from reliamq.deployment.registry.snapshot import Snapshot, read_snapshot
 from reliamq.deployment.registry.watcher import Watcher
 from reliamq.runtime.client_cache import in_maintenance_job
 from reliamq.runtime.polling import poll
+from reliamq.runtime.sharing import Shared
 from reliamq.runtime.tasks import end_tasks, keep_until_it_ends
 from reliamq.spi import Backend, KeepsMetadata
 
@@ -135,7 +136,7 @@ class Session:
             self._has_heartbeats.set()
         await heartbeat.run()
 
-    async def close(self) -> None:
+    async def aclose(self) -> None:
         with anyio.CancelScope(shield=True):
             await end_tasks(self._tasks)
 
@@ -164,7 +165,7 @@ async def open_session(
             session.start()
         yield session
     finally:
-        await session.close()
+        await session.aclose()
 
 
 class Sessions:
@@ -178,19 +179,11 @@ class Sessions:
     def __init__(self, service: ServiceIdentity, get_environment: Callable[[], str]) -> None:
         self._service = service
         self._get_environment = get_environment
-        self._open: dict[tuple[asyncio.AbstractEventLoop, str], tuple[Session, int]] = {}  # with the number of users
+        self._sessions = Shared(self._open, key=lambda backend: backend.url)
 
-    @asynccontextmanager
-    async def use(self, backend: Backend) -> AsyncIterator[Session]:
-        """Yield the session for a broker. It connects when `Session.start` is called."""
-        key = (asyncio.get_running_loop(), backend.url)
-        session, users = self._open.get(key) or (Session(backend, self._service, self._get_environment()), 0)
-        self._open[key] = (session, users + 1)
-        try:
-            yield session
-        finally:
-            _, users = self._open.pop(key)
-            if users > 1:
-                self._open[key] = (session, users - 1)
-            else:
-                await session.close()
+    def use(self, backend: Backend) -> AbstractAsyncContextManager[Session]:
+        """Provide the session for a broker. It connects when `Session.start` is called."""
+        return self._sessions.use(backend)
+
+    def _open(self, backend: Backend) -> AbstractAsyncContextManager[Session]:
+        return aclosing(Session(backend, self._service, self._get_environment()))

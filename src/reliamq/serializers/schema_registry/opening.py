@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
-from dataclasses import dataclass
+from contextlib import aclosing, asynccontextmanager
 from typing import TYPE_CHECKING
 
+from reliamq.runtime.sharing import Shared
 from reliamq.serializers.schema_registry.contract import Registry
 from reliamq.serializers.schema_registry.memory import MemoryRegistrySettings
 from reliamq.settings import RegistrySettings, Settings
@@ -18,16 +17,6 @@ if TYPE_CHECKING:
     from reliamq.serializers.schema_registry.client import RegistryClient
 
 __all__ = ["open_registry"]
-
-
-@dataclass
-class _SharedClient:
-    client: RegistryClient
-    users: int = 0
-
-
-_clients: dict[tuple[asyncio.AbstractEventLoop, int], _SharedClient] = {}
-"""The open clients, by event loop and by the identity of their settings."""
 
 
 @asynccontextmanager
@@ -43,20 +32,9 @@ async def open_registry(settings: Settings) -> AsyncIterator[Registry]:
         yield settings.registry.registry
         return
 
-    key = (asyncio.get_running_loop(), id(settings.registry))
-    if key not in _clients:
-        _clients[key] = _SharedClient(_create_client(settings.registry))
-
-    shared = _clients[key]
-    shared.users += 1
-    try:
-        await shared.client.connect(settings.start_deadline.total_seconds())
-        yield shared.client
-    finally:
-        shared.users -= 1
-        if not shared.users:
-            del _clients[key]
-            await shared.client.aclose()
+    async with _clients.use(settings.registry) as client:
+        await client.connect(settings.start_deadline.total_seconds())
+        yield client
 
 
 def _create_client(settings: RegistrySettings) -> RegistryClient:
@@ -71,3 +49,6 @@ def _create_client(settings: RegistrySettings) -> RegistryClient:
     except ModuleNotFoundError as error:
         raise MissingExtra("registry", error.name or "", "pip install 'reliamq[registry]'") from error
     return RegistryClient(settings)
+
+
+_clients = Shared(lambda settings: aclosing(_create_client(settings)), key=id)
