@@ -20,12 +20,12 @@ from reliamq.deployment.state.extension import DeploymentStateExtension
 from reliamq.extensions import AppContext, Extension, Listener
 from reliamq.history.extension import HistoryExtension
 from reliamq.monitoring import Check, CheckContext
+from reliamq.runtime.sharing import KeepAlive
 from reliamq.schedules import Schedule
 from reliamq.schedules.extension import ScheduleExtension
 from reliamq.settings import Settings, TableSettings
 from reliamq.spi import Backend, Publisher, TopicSpec
 from reliamq.stores import Databases, SingleDatabase
-from reliamq.stores.engine_cache import EngineCache
 from reliamq.stores.setup import TransactionSetup
 from reliamq.tenancy import Tenants
 from reliamq.tenancy.extension import TenantExtension
@@ -111,7 +111,7 @@ class Features:
         return {} if self._sagas is None else self._sagas.by_name
 
     def create_databases(
-        self, settings: Settings, tenants: Tenants | None, setup: TransactionSetup, cache: EngineCache | None
+        self, settings: Settings, tenants: Tenants | None, setup: TransactionSetup, cache: KeepAlive | None
     ) -> Databases:
         """Return the application's databases, with the tables of its features. This does not connect."""
         if tenants is not None:

@@ -36,6 +36,7 @@ from reliamq.handlers.handler import HandlerFactory
 from reliamq.maintenance import MaintenanceRunner
 from reliamq.monitoring import metrics_listener, observe_publisher
 from reliamq.parts._acceptance import apply_acceptance, log_finding
+from reliamq.runtime.sharing import KeepAlive
 from reliamq.runtime.threads import executor_of_test
 from reliamq.settings import Settings
 from reliamq.settings.audit import audit_variables
@@ -56,7 +57,6 @@ from reliamq.spi import (
 )
 from reliamq.spi.arguments import check_time
 from reliamq.stores import Databases
-from reliamq.stores.engine_cache import EngineCache
 from reliamq.stores.leases import open_locks
 from reliamq.stores.setup import TransactionSetup
 from reliamq.telemetry import otel
@@ -459,7 +459,7 @@ class Lifecycle(Declarations):
             yield observe_publisher(publisher, backend.name, [metrics_listener(), *self._features.listeners()])
 
 
-def databases_of(app: Lifecycle, cache: EngineCache | None = None) -> Databases:
+def databases_of(app: Lifecycle, cache: KeepAlive | None = None) -> Databases:
     """Return a new `Databases` for an application, to use with `async with`. The application need not be open."""
     tenants = None if app.tenants is None else app._environment.tenants or app.tenants
     database = app.settings.database if app._environment.uses_application_engines else None

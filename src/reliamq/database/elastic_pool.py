@@ -23,19 +23,14 @@ from reliamq.database.native.blocking import run_blocking, sleep_blocking
 from reliamq.database.server_limit import WAIT_SECONDS, log_wait, retry_while_full
 from reliamq.database.sqlalchemy_internals import await_in_listener, empty_entry, prefer_open_entries, run_in_greenlet
 from reliamq.parts.closing import close_in_time
-from reliamq.runtime.client_cache import in_maintenance_job
 from reliamq.runtime.pool_growth import PoolGrowth, TaskQueue, ThreadQueue
-from reliamq.runtime.priority import is_low_priority
+from reliamq.runtime.priority import has_job_priority, may_wait_for_jobs
 
 __all__ = ["ElasticPool"]
 
 logger = logging.getLogger("reliamq.database")
 
 GROWTH_DELAY_SECONDS = 2.0
-
-
-def _waits_for_jobs() -> bool:
-    return in_maintenance_job() or is_low_priority()
 
 
 class _GreenletQueue(TaskQueue):
@@ -139,7 +134,7 @@ class ElasticPool:
         return run_blocking(retry_while_full(lambda: self._growth.acquire(check_out), sleep))
 
     def _check_out(self, connect: Callable[[], PoolProxiedConnection]) -> PoolProxiedConnection:
-        queue = self._job_queue if _waits_for_jobs() else self._queue
+        queue = self._job_queue if may_wait_for_jobs() else self._queue
         if queue.locked() or self._is_at_limit():
             await_in_listener(self._wait_for_return(queue))
 
@@ -160,7 +155,7 @@ class ElasticPool:
         if self.soft_limit is None:
             return False
 
-        limit = self.soft_limit if _waits_for_jobs() else self.soft_limit + len(self._held_by_jobs)
+        limit = self.soft_limit if may_wait_for_jobs() else self.soft_limit + len(self._held_by_jobs)
         return self._pool.checkedout() >= max(limit, len(self._returned_at))
 
     async def _wait_for_return(self, queue: asyncio.Lock) -> None:
@@ -172,7 +167,7 @@ class ElasticPool:
 
     def _note_checkout(self, _connection: object, entry: ConnectionPoolEntry, _proxy: object) -> None:
         self._returned_at[entry] = math.inf
-        if in_maintenance_job():
+        if has_job_priority():
             self._held_by_jobs.add(entry)
             self._wake_queues()
 

@@ -15,10 +15,10 @@ from reliamq.maintenance.job import Job, JobFunction, JobRun
 from reliamq.runtime.client_cache import ClientCache
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.log_throttle import LogThrottle
-from reliamq.runtime.sharing import Shared
+from reliamq.runtime.priority import job_priority
+from reliamq.runtime.sharing import KeepAlive, Shared
 from reliamq.runtime.tasks import background_tasks, end_tasks, gather_all, run_shielded
 from reliamq.stores import Databases
-from reliamq.stores.engine_cache import EngineCache
 from reliamq.telemetry import otel
 
 __all__ = ["MaintenanceRunner"]
@@ -36,12 +36,13 @@ class MaintenanceRunner:
     """Runs the jobs of one application.
 
     Args:
-        create_databases: Returns a new `Databases` of the application that takes its engines from a cache.
+        create_databases: Returns a new `Databases` of the application that uses the shared engines, and keeps them
+            open through its argument.
     """
 
-    def __init__(self, create_databases: Callable[[EngineCache], Databases]) -> None:
+    def __init__(self, create_databases: Callable[[KeepAlive], Databases]) -> None:
         self._create_databases = create_databases
-        self._engines = Shared(lambda: aclosing(EngineCache()))
+        self._engines = Shared(lambda: aclosing(KeepAlive()))
         self._clients = Shared(lambda: aclosing(ClientCache()))
         self._scheduled: set[_ScheduledJob] = set()
 
@@ -58,7 +59,7 @@ class MaintenanceRunner:
     async def sharing_connections(self) -> AsyncIterator[None]:
         """Keep the shared engines and broker clients open, and let the block read through those clients."""
         async with self._engines.use(), self._clients.use() as clients:
-            with clients.activated():
+            with clients.activated(), job_priority():
                 yield
 
     @asynccontextmanager
@@ -69,8 +70,7 @@ class MaintenanceRunner:
                 with otel.quiet(), clients.activated():
                     await stack.enter_async_context(background_tasks(connect_maintenance_clients(brokers)))
 
-            async with self.running([Job("idle-connections", lambda _: engines.close_idle(), every=60.0)]):
-                yield
+            yield
 
     @asynccontextmanager
     async def _open_run(self) -> AsyncIterator[JobRun]:

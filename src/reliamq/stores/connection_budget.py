@@ -18,8 +18,8 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.database.connecting import IS_BEHIND_POOLER
+from reliamq.database.pools import shared_engines
 from reliamq.database.server_limit import ADVICE, SPARE_CONNECTIONS, is_server_full
-from reliamq.database.shared_engines import share_engine
 from reliamq.database.urls import shown
 from reliamq.runtime.errors import summarize_database_error
 from reliamq.runtime.fair_limiter import FairLimiter
@@ -78,7 +78,7 @@ class ConnectionBudget:
     async def _run(self) -> None:
         with otel.quiet():
             while self._limiter.waiting:  # a wait can also begin while the engine closes
-                async with share_engine(self._url) as shared:
+                async with shared_engines.use(self._url) as shared:
                     await self._adjust_while_busy(shared.engine)
                     self._limiter.limit = MIN_CONNECTIONS
 

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any, ClassVar, Protocol, Self, TypeAlias, Type
 
 import anyio
 
+from reliamq.runtime.sharing import KeepAlive
 from reliamq.settings import Settings
 from reliamq.spi import ConfigurationError, EffectGuard, Message, OutboxClaims, Publisher
-from reliamq.stores.engine_cache import EngineCache
 from reliamq.stores.setup import TransactionSetup
 from reliamq.telemetry.health import ComponentHealth
 
@@ -81,7 +81,7 @@ class Databases(ABC):
         settings: The application's settings.
         extra_tables: Tables to create next to each outbox.
         setup: The connections and sessions for the user's transactions.
-        cache: Provides the engines for reliamq's own statements, which then outlive this instance.
+        cache: If given, reliamq's own statements use the shared engines, and this keeps them open afterwards.
 
     Attributes:
         settings: The application's settings.
@@ -95,7 +95,7 @@ class Databases(ABC):
         settings: Settings,
         extra_tables: Sequence[Table] = (),
         setup: TransactionSetup | None = None,
-        cache: EngineCache | None = None,
+        cache: KeepAlive | None = None,
     ) -> None:
         self.settings = settings
         self._extra_tables = extra_tables
@@ -122,10 +122,10 @@ class Databases(ABC):
 
     async def engine_at(self, url: str) -> AsyncEngine:
         """Return the engine of any database. Raises the errors of `reliamq.database.open_engine`."""
-        from reliamq.database.shrinking import open_shrinking_engine
+        from reliamq.database.pools import open_shrinking_engine, shared_engines
 
         if self._cache is not None:
-            return await self._cache.get(url)
+            return (await self._cache.get(shared_engines.instance(url))).engine
 
         if url not in self._engines:
             self._engines[url] = await self._stack.enter_async_context(open_shrinking_engine(url))
@@ -143,11 +143,11 @@ class Databases(ABC):
             if engine is None or engine in self._verified:
                 continue
 
+            from reliamq.database.pools import shared_engines
             from reliamq.database.sessions.verification import verify_engine
-            from reliamq.database.shared_engines import share_engine
             from reliamq.outbox.table import outbox_tables
 
-            async with share_engine(require_database(self.settings, "use_sessions")) as shared:
+            async with shared_engines.use(require_database(self.settings, "use_sessions")) as shared:
                 await verify_engine(engine, shared.engine, outbox_tables(self.settings.tables).message)
             self._verified.add(engine)
 
@@ -160,9 +160,9 @@ class Databases(ABC):
         if url is None or url.startswith("sqlite") or self.has_tenants:
             return
 
-        from reliamq.database.shared_engines import share_engine
+        from reliamq.database.pools import shared_engines
 
-        self._shared = (await self._stack.enter_async_context(share_engine(url))).engine
+        self._shared = (await self._stack.enter_async_context(shared_engines.use(url))).engine
         self._engines[url] = self._shared
 
     async def loop_engine(self, feature: str) -> AsyncEngine:

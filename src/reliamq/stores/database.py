@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Sequence
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, closing
 from weakref import WeakKeyDictionary
 
 from sqlalchemy import Connection, Engine, QueuePool, Table
@@ -16,6 +16,7 @@ from reliamq import idempotency, outbox
 from reliamq.database import create_alone, create_missing_tables, lasting_faults, open_engine, open_sync_engine
 from reliamq.database.elastic_pool import ElasticPool
 from reliamq.database.native import NativePool, NativeSource
+from reliamq.database.pools import IdleTimer
 from reliamq.database.session_engines import isolate_sessions
 from reliamq.database.session_state.hooks import SetupFailed
 from reliamq.database.sqlite import is_in_memory
@@ -34,7 +35,7 @@ CHECK_SECONDS = 10.0
 
 
 class Database:
-    """The pools for the user's transactions in one database, created on first use.
+    """The pools for the user's transactions in one database, created on first use. They shrink until `close`.
 
     Args:
         url: The database URL, or None if neither the tenant nor the settings name a database.
@@ -59,6 +60,7 @@ class Database:
         self._native_pools: dict[str, NativePool] = {}
         self._elastic_pools: list[ElasticPool] = []
         self._is_closed = False
+        self._idle_timer = self._stack.enter_context(closing(IdleTimer(self)))
         # A test client may run each request in a new event loop
         self._reservations: WeakKeyDictionary[asyncio.AbstractEventLoop, asyncio.Semaphore] = WeakKeyDictionary()
 

@@ -14,8 +14,8 @@ from reliamq.database.elastic_pool import ElasticPool
 from reliamq.database.engines import DEFAULT_POOL_SIZE, open_engine
 from reliamq.database.idle_transactions import end_idle_transactions
 from reliamq.database.planner import always_use_indexes
+from reliamq.database.pools import IdleTimer
 from reliamq.database.server_limit import WAIT_SECONDS
-from reliamq.database.shrinking import shrinking
 from reliamq.idempotency import SqlLeaseStore
 from reliamq.runtime.fair_limiter import FairLimiter
 from reliamq.settings import Settings
@@ -36,7 +36,7 @@ async def open_database_leases(url: str, settings: Settings) -> AsyncIterator[Sq
 
         pool = ElasticPool(engine.sync_engine)
         limiter = FairLimiter(DEFAULT_POOL_SIZE, subscriptions=1)
-        stack.enter_context(shrinking(pool))
+        stack.callback(IdleTimer(pool).close)
         await stack.enter_async_context(aclosing(ConnectionBudget(url, limiter, partial(pool.close_idle, keep=1))))
         yield _LimitedLeaseStore(engine, limiter, settings)
 

@@ -72,7 +72,7 @@ async def open_locks(settings: Settings) -> AsyncIterator[DistributedLock | None
     elif settings.database is not None:
         from reliamq.database.idle_transactions import end_idle_transactions
         from reliamq.database.planner import always_use_indexes
-        from reliamq.database.shrinking import open_shrinking_engine
+        from reliamq.database.pools import open_shrinking_engine
         from reliamq.stores.lock_table.locks import SqlLock
 
         async with open_shrinking_engine(settings.database) as engine:

@@ -153,14 +153,12 @@ class SingleDatabase(Databases):
 
     @asynccontextmanager
     async def _open_database(self, feature: str) -> AsyncIterator[Database]:
-        from reliamq.database.shrinking import shrinking
         from reliamq.stores.database import Database
 
         url = require_database(self.settings, feature)
         database = Database(url, pool_size=self.settings.database_pool_size, setup=self.setup)
         try:
-            with shrinking(database):
-                yield database
+            yield database
         finally:
             await database.close()
 

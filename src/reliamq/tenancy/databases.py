@@ -21,12 +21,12 @@ from reliamq.database.server_limit import retry_while_full
 from reliamq.outbox.table import outbox_tables
 from reliamq.runtime.environment import WrongEnvironment
 from reliamq.runtime.errors import summarize_error
+from reliamq.runtime.sharing import KeepAlive
 from reliamq.runtime.tasks import background_tasks
 from reliamq.settings import Settings
 from reliamq.spi import ConfigurationError, EffectGuard, Message, StoreUnavailable
 from reliamq.spi.arguments import need
 from reliamq.stores import Databases, InboxFactory, OutboxOpener, Relays, SessionSource
-from reliamq.stores.engine_cache import EngineCache
 from reliamq.stores.lock_table.environment import DatabaseMark
 from reliamq.stores.setup import TransactionSetup
 from reliamq.telemetry import otel
@@ -58,7 +58,7 @@ class TenantDatabases(Databases):
         settings: Settings,
         extra_tables: Sequence[Table] = (),
         setup: TransactionSetup | None = None,
-        cache: EngineCache | None = None,
+        cache: KeepAlive | None = None,
     ) -> None:
         super().__init__(settings, extra_tables, setup, cache)
         self._directory = TenantDirectory(tenants, settings, extra_tables, setup, cache)

@@ -12,9 +12,9 @@ import anyio
 from sqlalchemy import Table
 
 from reliamq.runtime.polling import poll
+from reliamq.runtime.sharing import KeepAlive
 from reliamq.settings import Settings, Tenant
 from reliamq.spi import ConfigurationError, ReliamqError
-from reliamq.stores.engine_cache import EngineCache
 from reliamq.stores.setup import TransactionSetup
 from reliamq.tenancy.database import TenantDatabase
 from reliamq.tenancy.listing import Tenants, list_tenants
@@ -28,8 +28,6 @@ T = TypeVar("T")
 REFRESH_INTERVAL_SECONDS = 5.0
 """How often a relay or a worker lists the tenants."""
 TENANT_TIMEOUT_SECONDS = 10.0
-IDLE_SECONDS = 10.0
-"""The next periodic refresh closes a connection that has been unused for this long."""
 
 
 class TenantDirectory:
@@ -47,7 +45,7 @@ class TenantDirectory:
         settings: Settings,
         extra_tables: Sequence[Table] = (),
         setup: TransactionSetup | None = None,
-        cache: EngineCache | None = None,
+        cache: KeepAlive | None = None,
     ) -> None:
         self._tenants = tenants
         self._settings = settings
@@ -72,12 +70,10 @@ class TenantDirectory:
             database.tenant_count = counts[database]
 
     async def refresh_periodically(self, on_refresh: Callable[[], None] = lambda: None) -> None:
-        """Refresh and close idle connections until cancelled. Errors are logged. `on_refresh` follows each attempt."""
+        """Refresh and close unused databases until cancelled. Errors are logged. `on_refresh` follows each attempt."""
 
         async def step() -> float:
-            unused = [database for database in self._databases.values() if not database.tenant_count]
-            await self._close(unused)
-            await asyncio.gather(*(database.close_idle(0) for database in unused))  # jobs may still have the engine
+            await self._close([database for database in self._databases.values() if not database.tenant_count])
 
             async with self._refresh_lock:
                 await self._try_to_refresh()
@@ -85,8 +81,6 @@ class TenantDirectory:
 
             self.first_refresh_done.set()
             on_refresh()
-
-            await asyncio.gather(*(database.close_idle(IDLE_SECONDS) for database in self._databases.values()))
             return REFRESH_INTERVAL_SECONDS
 
         await poll(step, REFRESH_INTERVAL_SECONDS)

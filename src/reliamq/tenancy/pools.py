@@ -11,9 +11,9 @@ import asyncio
 
 from sqlalchemy.ext.asyncio import AsyncEngine
 
-from reliamq.database.shared_engines import SharedEngine, close_idle_connections, share_engine
+from reliamq.database.pools import shared_engines
+from reliamq.runtime.sharing import KeepAlive
 from reliamq.stores.database import Database
-from reliamq.stores.engine_cache import EngineCache
 from reliamq.stores.setup import TransactionSetup
 
 __all__ = ["DatabasePools"]
@@ -31,34 +31,26 @@ class DatabasePools(Database):
     """
 
     def __init__(
-        self, url: str | None, *, pool_size: int, setup: TransactionSetup, cache: EngineCache | None = None
+        self, url: str | None, *, pool_size: int, setup: TransactionSetup, cache: KeepAlive | None = None
     ) -> None:
         super().__init__(url, pool_size=pool_size, setup=setup)
         self.tenant_count = 0
         self.background_slots = asyncio.Semaphore(max(1, min(MAX_BACKGROUND_TASKS, pool_size - 1)))
 
-        self._cache = cache
-        # A test client may run each request in a new event loop
-        self._shared: dict[asyncio.AbstractEventLoop, SharedEngine] = {}
+        self._idle_timer.keep_last_seconds = 0
+        self._is_for_jobs = cache is not None
+        self._keep_alive = cache or KeepAlive()
+        if cache is None:
+            self._stack.push_async_callback(self._keep_alive.aclose)
 
     async def engine(self) -> AsyncEngine:
         """Return the engine for background work. Raises the errors of `reliamq.database.open_engine`."""
         url = self._require_url()
-        cached = None if self._cache is None else await self._cache.get(url)  # keeps the shared engine between runs
 
-        # A SQLite pool has one connection, on which a waiting writer would block all readers
-        if self._is_closed or url.startswith("sqlite"):
-            return cached or await self._own_engine()
+        # On SQLite, a writer that waits for the lock would keep all readers from the shared connection
+        if not self._is_for_jobs and (self._is_closed or url.startswith("sqlite")):
+            return await self._own_engine()
 
-        loop = asyncio.get_running_loop()
-        if loop not in self._shared:
-            self._shared[loop] = await self._stack.enter_async_context(share_engine(url))
-
-        shared = self._shared[loop]
-        shared.set_soft_limit(max(1, self.tenant_count))
+        shared = await self._keep_alive.get(shared_engines.instance(url))
+        shared.serve_tenants(self.tenant_count)
         return shared.engine
-
-    async def close_idle(self, seconds: float, *, keep: int = 0) -> None:
-        await super().close_idle(seconds, keep=keep)
-        if self.url is not None and not keep:
-            await close_idle_connections(self.url, seconds)

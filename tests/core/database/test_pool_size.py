@@ -12,7 +12,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 
 from reliamq import Reliamq, Settings, Tenant, sync
 from reliamq.backends import open_backend
-from reliamq.database.shrinking import open_shrinking_engine
+from reliamq.database.pools import open_shrinking_engine
 from reliamq.logkit import Record
 from reliamq.runtime.log_throttle import LogThrottle
 from reliamq.runtime.tasks import gather_all
@@ -56,7 +56,7 @@ async def wait_until_one_is_left(url, pids):
 
 @each_kind
 async def test_a_pool_keeps_only_one_connection_after_a_burst(kind, postgresql_url, monkeypatch):
-    monkeypatch.setattr("reliamq.database.shrinking.IDLE_SECONDS", 0.1)
+    monkeypatch.setattr("reliamq.database.pools.IDLE_SECONDS", 0.1)
 
     async def are_all_waiting():
         query = "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'advisory'"
@@ -75,7 +75,7 @@ async def test_a_pool_keeps_only_one_connection_after_a_burst(kind, postgresql_u
 
 
 async def test_a_worker_keeps_only_one_connection_for_handlers_after_a_burst(postgresql_url, monkeypatch):
-    monkeypatch.setattr("reliamq.database.shrinking.IDLE_SECONDS", 0.1)
+    monkeypatch.setattr("reliamq.database.pools.IDLE_SECONDS", 0.1)
     app = new_app(postgresql_url)
     orders = app.topic("orders", Order)
     pids = set()

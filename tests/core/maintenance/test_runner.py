@@ -15,7 +15,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from reliamq import Reliamq, Settings, Tenant, outbox
 from reliamq.cli.probe import probe, write_health_file
 from reliamq.database import READING, open_engine
-from reliamq.database.shared_engines import share_engine
+from reliamq.database.pools import shared_engines
 from reliamq.maintenance import Job
 from reliamq.spi import NotPermitted
 from reliamq.telemetry.pages import health_pages
@@ -238,7 +238,7 @@ async def test_a_tenants_relay_does_not_wait_for_the_connection_of_a_job(broker,
     has_connection = asyncio.Event()
     job = holding_a_connection("acme", has_connection)
 
-    async with app, share_engine(postgresql_url) as shared, runner_of(app).running([job]):
+    async with app, shared_engines.use(postgresql_url) as shared, runner_of(app).running([job]):
         await has_connection.wait()
         await shared.pool.close_idle(0)
         await eventually(partial(has_connections, postgresql_url, 1))
@@ -252,7 +252,7 @@ async def test_a_tenants_relay_does_not_wait_for_the_connection_of_a_job(broker,
 
 @pytest.mark.full
 async def test_loops_share_the_connection_of_jobs_but_a_checkpoint_does_not_wait(postgresql_url, tmp_path, monkeypatch):
-    monkeypatch.setattr("reliamq.database.shrinking.IDLE_SECONDS", 0.5)
+    monkeypatch.setattr("reliamq.database.pools.IDLE_SECONDS", 0.5)
     monkeypatch.setattr("reliamq.durability.checkpoints.monitor.IDLE_READ_SECONDS", 3600)
     app = Reliamq(Settings(broker=f"embedded:///{tmp_path}/broker.db", database=postgresql_url))
     orders = app.topic("orders", Order)
@@ -295,6 +295,32 @@ async def test_a_job_does_not_wait_for_a_connection_that_has_long_been_in_use(ap
         await run_job(app, "other")
 
     assert waits == [pytest.approx(0, abs=0.5)]
+
+
+@pytest.mark.usefixtures("virtual_time")
+@pytest.mark.parametrize(("tenant", "kept_seconds"), [(None, 150), ("acme", 10)])
+async def test_the_connection_of_jobs_stays_open_between_runs_until_it_has_long_been_idle(
+    broker, tmp_path, tenant, kept_seconds
+):
+    url = f"sqlite:///{tmp_path}/shop.db"
+    if tenant is None:
+        app = Reliamq(Settings(broker=broker, database=url))
+    else:
+        app = Reliamq(Settings(broker=broker), tenants=lambda: [Tenant(tenant, database=url)])
+    connections = []
+
+    async def connect(run):
+        async with (await run.databases.engine(tenant)).connect() as connection:
+            connections.append((await connection.get_raw_connection()).driver_connection)
+
+    async with runner_of(app).sharing_connections(), runner_of(app).running([manual_job("connect", connect)]):
+        for pause in (0, kept_seconds - 1, kept_seconds + 6):
+            await asyncio.sleep(pause)
+            await run_job(app, "connect")
+
+    first, second, third = connections
+    assert first is second
+    assert second is not third
 
 
 async def test_a_denied_broker_identity_is_warned_of_once(app, caplog, monkeypatch):

@@ -29,7 +29,7 @@ pytestmark = pytest.mark.anyio
 @pytest.fixture(autouse=True)
 def _short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("reliamq.tenancy.directory.REFRESH_INTERVAL_SECONDS", 0.05)
-    monkeypatch.setattr("reliamq.tenancy.directory.IDLE_SECONDS", 0.2, raising=False)
+    monkeypatch.setattr("reliamq.database.pools.IDLE_SECONDS", 0.2)
 
 
 def new_app(url: str, **settings: Any) -> tuple[Reliamq, Any]:

@@ -79,9 +79,9 @@ class ServiceIdentity:
         return self._service != known
 
     async def _read_after_restart(self, url: str) -> None:
-        from reliamq.database.shared_engines import share_engine  # it loads SQLAlchemy
+        from reliamq.database.pools import shared_engines  # it loads SQLAlchemy
 
-        async with share_engine(url) as shared:
+        async with shared_engines.use(url) as shared:
             async with shared.engine.connect() as connection:
                 started_at = (await connection.exec_driver_sql("SELECT pg_postmaster_start_time()")).scalar()
 

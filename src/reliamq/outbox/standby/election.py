@@ -17,7 +17,7 @@ from typing import Any
 import anyio
 
 from reliamq.database import open_engine
-from reliamq.database.shared_engines import share_engine
+from reliamq.database.pools import shared_engines
 from reliamq.outages import is_outage
 from reliamq.outbox.standby.slots import SLOTS, BehindPooler, Slots
 from reliamq.outbox.wakeup.forwarder import Forwarder
@@ -60,7 +60,7 @@ async def run_when_elected(
         health: The relay's health.
         stop: Ends the call.
     """
-    async with share_engine(url) as shared, open_engine(url, pool_size=1) as own:
+    async with shared_engines.use(url) as shared, open_engine(url, pool_size=1) as own:
         slots = Slots(shared.engine, own, tables, deployment)
         election = _Election(slots, health)
         forwarder = Forwarder(shared.engine, url, tables, is_required=True, waits_for_jobs=True)

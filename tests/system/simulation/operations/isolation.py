@@ -18,7 +18,7 @@ import pytest
 import reliamq
 from tests.system.simulation.processes import current_process
 
-PROCESS_STATE = ("reliamq.database.shared_engines._engines", "reliamq.outbox.wakeup.local._wakeups")
+PROCESS_STATE = ("reliamq.database.pools.shared_engines._instances", "reliamq.outbox.wakeup.local._wakeups")
 UNUSED_PACKAGES = {"claim_check", "dev", "django", "proving", "testing", "ui"}
 
 
