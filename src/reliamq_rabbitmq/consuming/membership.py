@@ -12,6 +12,7 @@ from aiormq.exceptions import ChannelNotFoundEntity
 from reliamq.parts.data_loss import report_data_loss
 from reliamq.parts.pause import wait_for_event
 from reliamq.parts.presence import IDLE_SECONDS, REJOIN_SECONDS, Presence
+from reliamq.runtime.backoff import RetryDelay
 from reliamq.runtime.outage_log import OutageLog
 from reliamq.runtime.tasks import end_tasks
 from reliamq.spi import BrokerUnavailable, Foreign, return_topic
@@ -54,6 +55,8 @@ POLL_SECONDS = 0.2
 DISCOVERY_SECONDS = 0.3
 """A new worker with several groups waits this long for the others, instead of first claiming every partition."""
 LEAVE_TIMEOUT_SECONDS = 10.0
+MAX_BACKOFF_SECONDS = 5.0
+"""The longest delay before a partition is acquired again after an error."""
 ELECTION_SECONDS = 5.0
 """Time for a leader election. A consumer keeps stalled connections for this much longer than the request timeout."""
 FROZEN_HEARTBEATS = 2
@@ -96,6 +99,7 @@ class Membership(Presence):
         self.partition_count = 0
         self.partitions: dict[int, Partition] = {}
         self._tasks: dict[int, asyncio.Task[None]] = {}
+        self._backoffs: dict[int, RetryDelay] = {}
         self.delay_queues: DelayQueues | None = None
         self.probe = Probe(self.label)
         self.outage_log = OutageLog(logger)
@@ -263,6 +267,7 @@ class Membership(Presence):
     # --- one partition ---------------------------------------------------------------------------------------------
 
     async def _run_partition(self, context: ConsumerContext, partition: Partition, count: int) -> None:
+        began = time.monotonic()
         was_open = context.pair.is_open
         try:
             await self._run_partition_or_restore(context, partition, count)
@@ -277,14 +282,27 @@ class Membership(Presence):
                     "%s: lost %s, consuming from it again: %s", self.label, partition, describe_error(error)
                 )
                 self.fail(f"{partition} of {self.label}", error)
-                await asyncio.sleep(REJOIN_SECONDS)
-        except Exception:
+                await self._back_off(partition, began)
+        except Exception as error:
             logger.exception("%s: %s failed; acquiring it again", self.label, partition)
-            await asyncio.sleep(REJOIN_SECONDS)
+            self.fail(f"{partition} of {self.label} failed", error)
+            await self._back_off(partition, began)
         finally:
             del self.partitions[partition.number], self._tasks[partition.number]
             self.changed.set()
             self._wakeup.set()
+
+    async def _back_off(self, partition: Partition, began: float) -> None:
+        backoff = self._backoffs.setdefault(
+            partition.number, RetryDelay(first=REJOIN_SECONDS, ceiling=MAX_BACKOFF_SECONDS)
+        )
+        if time.monotonic() - began > MAX_BACKOFF_SECONDS:
+            backoff.reset()
+
+        left = backoff.longer()
+        while left > 0 and not partition.retiring:
+            await asyncio.sleep(min(left, POLL_SECONDS))
+            left -= POLL_SECONDS
 
     async def _run_partition_or_restore(self, context: ConsumerContext, partition: Partition, count: int) -> None:
         try:
