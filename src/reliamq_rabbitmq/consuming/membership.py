@@ -9,11 +9,10 @@ from functools import partial
 
 from aiormq.exceptions import ChannelNotFoundEntity
 
+from reliamq.parts._supervisor import PartitionSupervisor
 from reliamq.parts.data_loss import report_data_loss
 from reliamq.parts.pause import wait_for_event
-from reliamq.parts.presence import IDLE_SECONDS, REJOIN_SECONDS, Presence
-from reliamq.runtime.backoff import RetryDelay
-from reliamq.runtime.outage_log import OutageLog
+from reliamq.parts.presence import IDLE_SECONDS
 from reliamq.runtime.tasks import end_tasks
 from reliamq.spi import BrokerUnavailable, Foreign, return_topic
 from reliamq_rabbitmq.catalog.declarations import Declarations
@@ -54,9 +53,6 @@ POLL_SECONDS = 0.2
 """How often a consumer checks whether it must leave, while it is not asked for messages or the broker is late."""
 DISCOVERY_SECONDS = 0.3
 """A new worker with several groups waits this long for the others, instead of first claiming every partition."""
-LEAVE_TIMEOUT_SECONDS = 10.0
-MAX_BACKOFF_SECONDS = 5.0
-"""The longest delay before a partition is acquired again after an error."""
 ELECTION_SECONDS = 5.0
 """Time for a leader election. A consumer keeps stalled connections for this much longer than the request timeout."""
 FROZEN_HEARTBEATS = 2
@@ -65,16 +61,14 @@ handler blocked the event loop, it would do so again and stall all other handler
 """
 
 
-class Membership(Presence):
+class Membership(PartitionSupervisor[Partition]):
     """One consumer's membership in a group on one topic. It joins when it is polled, and leaves when it is idle.
 
     Attributes:
-        partitions: The partitions that this consumer owns or is waiting for, by number.
         partition_count: The group's number of partitions, or 0 until it was read.
         delay_queues: Publishes delayed retries, or None while there is no connection.
         external: The topic's format, if it is external.
         probe: Checks that the broker still serves the group.
-        outage_log: Throttles the warnings about lost partitions, which all fail together and repeatedly in an outage.
     """
 
     def __init__(
@@ -86,7 +80,7 @@ class Membership(Presence):
         worker: Worker,
         declarations: Declarations | None = None,
     ) -> None:
-        super().__init__(f"group '{group}' on '{topic}'", logger, CLIENT_ERRORS)
+        super().__init__(f"group '{group}' on '{topic}'", logger, (*CLIENT_ERRORS, LedgerWriteError))
         self._settings = settings
         self._topic = topic
         self._group = group
@@ -97,12 +91,8 @@ class Membership(Presence):
         self._needs_isolation = False
         self._wakeup = asyncio.Event()
         self.partition_count = 0
-        self.partitions: dict[int, Partition] = {}
-        self._tasks: dict[int, asyncio.Task[None]] = {}
-        self._backoffs: dict[int, RetryDelay] = {}
         self.delay_queues: DelayQueues | None = None
         self.probe = Probe(self.label)
-        self.outage_log = OutageLog(logger)
 
     def unavailable(self, operation: str, error: BaseException) -> BrokerUnavailable:
         """Wrap a broker or network error in BrokerUnavailable, naming the operation `operation`."""
@@ -118,9 +108,11 @@ class Membership(Presence):
         super().abandon()
         self._wakeup.set()
 
-    def handed(self) -> int:
-        """Return how many deliveries are not settled."""
-        return sum(window.handed for partition in self.partitions.values() if (window := partition.window) is not None)
+    def _describe(self, error: BaseException) -> str:
+        return describe_error(error)
+
+    def _handle_end(self, partition: Partition) -> None:
+        self._wakeup.set()
 
     def _partition_reports(self, with_ids: bool) -> tuple[list[PartitionReport], bool]:
         """Return a report on each owned partition, and whether this consumer has used the delay queues."""
@@ -169,7 +161,7 @@ class Membership(Presence):
             try:
                 await self._run_until_idle(context, roster, count)
             finally:
-                await self._leave()
+                await self._release_partitions()
                 self.delay_queues = None
 
     async def _count_deletions(self, connection: Connection) -> int:
@@ -241,17 +233,8 @@ class Membership(Presence):
 
     def _rebalance(self, context: ConsumerContext, roster: Roster, count: int) -> None:
         """Start acquiring newly assigned partitions and releasing revoked ones, out of the group's `count`."""
-        numbers = roster.partitions(count)
-        for number, partition in self.partitions.items():
-            if number not in numbers:
-                partition.retire()
-
-        for number in numbers - self.partitions.keys():
-            partition = Partition(context, number, self._identity.id, self)
-            self.partitions[number] = partition
-            self._tasks[number] = asyncio.create_task(
-                self._run_partition(context, partition, count), name=f"{partition} of {self.label}"
-            )
+        create = partial(Partition, context, member=self._identity.id, presence=self)
+        self._assign(roster.partitions(count), create, partial(self._hold, context, count))
 
     async def _wait_for_change(self, roster: Roster) -> None:
         """Wait briefly, or until this consumer's assignment may have changed."""
@@ -266,45 +249,18 @@ class Membership(Presence):
 
     # --- one partition ---------------------------------------------------------------------------------------------
 
-    async def _run_partition(self, context: ConsumerContext, partition: Partition, count: int) -> None:
-        began = time.monotonic()
+    async def _hold(self, context: ConsumerContext, count: int, partition: Partition) -> None:
         was_open = context.pair.is_open
         try:
-            await self._run_partition_or_restore(context, partition, count)
-        except (*CLIENT_ERRORS, LedgerWriteError) as error:
+            await self._hold_or_restore(context, partition, count)
+        except (*CLIENT_ERRORS, LedgerWriteError):
             # The broker closes the whole connection if it cannot add a consumer to a queue
             reason = context.connection.close_reason
             if reason.startswith("INTERNAL_ERROR") and not partition.has_consumed and was_open:
                 self._needs_isolation = True
+            raise
 
-            if not partition.retiring:
-                self.outage_log.warning(
-                    "%s: lost %s, consuming from it again: %s", self.label, partition, describe_error(error)
-                )
-                self.fail(f"{partition} of {self.label}", error)
-                await self._back_off(partition, began)
-        except Exception as error:
-            logger.exception("%s: %s failed; acquiring it again", self.label, partition)
-            self.fail(f"{partition} of {self.label} failed", error)
-            await self._back_off(partition, began)
-        finally:
-            del self.partitions[partition.number], self._tasks[partition.number]
-            self.changed.set()
-            self._wakeup.set()
-
-    async def _back_off(self, partition: Partition, began: float) -> None:
-        backoff = self._backoffs.setdefault(
-            partition.number, RetryDelay(first=REJOIN_SECONDS, ceiling=MAX_BACKOFF_SECONDS)
-        )
-        if time.monotonic() - began > MAX_BACKOFF_SECONDS:
-            backoff.reset()
-
-        left = backoff.longer()
-        while left > 0 and not partition.retiring:
-            await asyncio.sleep(min(left, POLL_SECONDS))
-            left -= POLL_SECONDS
-
-    async def _run_partition_or_restore(self, context: ConsumerContext, partition: Partition, count: int) -> None:
+    async def _hold_or_restore(self, context: ConsumerContext, partition: Partition, count: int) -> None:
         try:
             await partition.hold()
         except ChannelNotFoundEntity as error:
@@ -325,14 +281,3 @@ class Membership(Presence):
             else:
                 async with open_topology(connection, self._settings) as topology:
                     await topology.declare_external_group(self._topic, self._group, self.external)
-
-    async def _leave(self) -> None:
-        """Release all partitions of this consumer."""
-        for partition in self.partitions.values():
-            partition.retire()
-        tasks = list(self._tasks.values())
-        try:
-            if tasks:
-                await asyncio.wait(tasks, timeout=LEAVE_TIMEOUT_SECONDS)
-        finally:
-            await end_tasks(tasks)  # each closes its channels, so that the broker releases its partition

@@ -11,12 +11,12 @@ import asyncio
 import logging
 import time
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
+from reliamq.parts._supervisor import PartitionSupervisor
 from reliamq.parts.data_loss import report_data_loss
-from reliamq.parts.presence import Presence
 from reliamq.runtime.outage_log import OutageLog
-from reliamq.runtime.tasks import end_tasks
 from reliamq.spi import BrokerUnavailable, Foreign
 from reliamq_redis.catalog.groups import is_deleted
 from reliamq_redis.catalog.names import PartitionKeys, TopicKeys
@@ -30,7 +30,7 @@ from reliamq_redis.catalog.topics import (
 )
 from reliamq_redis.consuming.assignment import assigned_partitions
 from reliamq_redis.consuming.lease import PartitionLease, PartitionLost
-from reliamq_redis.consuming.partition import MAX_BACKOFF_SECONDS, REQUEST_FAILED, PartitionState, StreamPartition
+from reliamq_redis.consuming.partition import REQUEST_FAILED, PartitionState, StreamPartition
 from reliamq_redis.consuming.resources import ConsumerClient, SharedResources
 from reliamq_redis.consuming.ticks import EARLY_SECONDS, TICK_SECONDS, seconds_until_turn
 from reliamq_redis.scripts import script
@@ -49,19 +49,14 @@ MEMBERS_PER_HEARTBEAT = 10
 """In larger groups the heartbeat interval grows proportionally, to limit the load on the server."""
 HEARTBEAT_RETRY_SECONDS = 0.3
 IDLE_CHECK_SECONDS = 0.1
-LEAVE_TIMEOUT_SECONDS = 10.0
 STALL_FRACTION = 2 / 3
 """If a tick is late by this fraction of a lease, the lease may be lost, because renewal is due after one third."""
 MIN_LEASE_SECONDS = 3.0
 """A shorter lease would expire during a brief load spike."""
 
 
-class Membership(Presence):
-    """Acquires and releases the partitions of one consumer.
-
-    Attributes:
-        partitions: The partitions that the consumer owns or is waiting for, by number.
-    """
+class Membership(PartitionSupervisor[StreamPartition]):
+    """Acquires and releases the partitions of one consumer."""
 
     external: Foreign | None = None
 
@@ -77,8 +72,6 @@ class Membership(Presence):
         self._assigned = frozenset[int]()
         self._assigned_for: tuple[str, frozenset[bytes], int] | None = None
         self._alarm: asyncio.Future[bool] | None = None
-        self.partitions: dict[int, StreamPartition] = {}
-        self._tasks: dict[int, asyncio.Task[None]] = {}
         self._states: dict[int, PartitionState] = {}
         self._config: TopicConfig | None = None
         self._intact_declaration: Declaration | None = None
@@ -88,16 +81,11 @@ class Membership(Presence):
 
         # An outage affects all partitions at once, so each kind of warning is rate-limited for the whole group.
         self._retry_log = OutageLog(logger)
-        self._failure_log = OutageLog(logger)
         self._lease_log = OutageLog(logger)
 
     def unavailable(self, what: str, error: BaseException) -> BrokerUnavailable:
         """See `reliamq.parts.presence.Presence.unavailable`."""
         return unavailable(self._settings, what, error)
-
-    def handed(self) -> int:
-        """Return the number of this consumer's unsettled deliveries."""
-        return sum(window.handed for partition in self.partitions.values() if (window := partition.window) is not None)
 
     def abandon(self) -> None:
         """See `reliamq.parts.presence.Presence.abandon`."""
@@ -189,10 +177,7 @@ class Membership(Presence):
             self._assigned = assigned_partitions(self._member, [name.decode() for name in members], partition_count)
             self._assigned_for = self._member, members, partition_count
 
-        for number in self.partitions.keys() - self._assigned:
-            self.partitions[number].retire()
-        for number in self._assigned - self.partitions.keys():
-            self._start_partition(client, number)
+        self._assign(self._assigned, partial(self._new_partition, client), self._hold)
 
     def _current_partition_count(self, previous: int) -> int:
         """Return the number of partitions as of the last heartbeat. Raises `BrokerUnavailable` if it has fallen."""
@@ -249,60 +234,31 @@ class Membership(Presence):
 
     # --- partitions ------------------------------------------------------------------------------------------------
 
-    def _start_partition(self, client: ConsumerClient, number: int) -> None:
+    def _new_partition(self, client: ConsumerClient, number: int) -> StreamPartition:
         label = f"partition {number} of {self.label}"
         keys = PartitionKeys(self._topic, number, self._group, is_external=self.external is not None)
         state = self._states.setdefault(number, PartitionState())
         lease = PartitionLease(client.servers, keys, self._member, self._lease, label)
-        partition = StreamPartition(
+        return StreamPartition(
             lease, client.watcher, self._settings, self, state, self.external, retry_log=self._retry_log
         )
-        self.partitions[number] = partition
-        self._tasks[number] = asyncio.create_task(self._hold(partition, state, label), name=label)
 
-    async def _hold(self, partition: StreamPartition, state: PartitionState, label: str) -> None:
-        began = time.monotonic()
+    async def _hold(self, partition: StreamPartition) -> None:
         try:
             await partition.hold()
         except PartitionLost as error:
             self._lease_log.warning("%s; acquiring it again", error)
-        except (*CLIENT_ERRORS, BrokerUnavailable) as error:
-            if not partition.retiring:
-                self._failure_log.warning(
-                    "%s was lost; acquiring it again: %s", label, explain_error(self._settings, error)
-                )
-                self.fail(label, error)
-                await self._back_off(partition, state, began)
-        except Exception as error:
-            logger.exception("%s failed; acquiring it again", label)
-            self.fail(f"{label} failed", error)
-            await self._back_off(partition, state, began)
-        finally:
-            del self.partitions[partition.number], self._tasks[partition.number]
-            if partition.retiring and partition.number in self._assigned:  # assigned again while it was being revoked
-                self._wake()
-            self.changed.set()
 
-    async def _back_off(self, partition: StreamPartition, state: PartitionState, began: float) -> None:
-        """Back off after an error. The delay resets if the last attempt, which started at `began`, ran for a while."""
-        if time.monotonic() - began > MAX_BACKOFF_SECONDS:
-            state.backoff.reset()
+    def _describe(self, error: BaseException) -> str:
+        return explain_error(self._settings, error)
 
-        left = state.backoff.longer()
-        while left > 0 and not partition.retiring:
-            await asyncio.sleep(min(left, 0.2))
-            left -= 0.2
+    def _handle_end(self, partition: StreamPartition) -> None:
+        if partition.retiring and partition.number in self._assigned:  # assigned again while it was being revoked
+            self._wake()
 
     async def _leave(self, servers: Servers) -> None:
-        """Release all partitions and leave the group."""
-        for partition in self.partitions.values():
-            partition.retire()
-
-        if tasks := list(self._tasks.values()):
-            try:
-                await asyncio.wait(tasks, timeout=LEAVE_TIMEOUT_SECONDS)
-            finally:  # even on cancellation, stop renewing the leases that were not released, so that they expire
-                await end_tasks(tasks)
+        """Release all partitions and leave the group. The leases that were not released expire."""
+        await self._release_partitions()
 
         with suppress(*CLIENT_ERRORS, BrokerUnavailable):
             key = self._keys.members(self._group)

@@ -11,15 +11,14 @@ import logging
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 
 from redis.exceptions import ResponseError
 
 from reliamq.parts.data_loss import report_data_loss
 from reliamq.parts.pause import wait_for_event
-from reliamq.parts.presence import REJOIN_SECONDS, Presence
+from reliamq.parts.presence import Presence
 from reliamq.parts.shares import foreign_message
-from reliamq.runtime.backoff import RetryDelay
 from reliamq.runtime.outage_log import OutageLog
 from reliamq.runtime.read_ahead import buffer_account
 from reliamq.runtime.tasks import keep_until_it_ends
@@ -42,7 +41,7 @@ from reliamq_redis.wire.records import (
     preview_fields,
 )
 
-__all__ = ["MAX_BACKOFF_SECONDS", "REQUEST_FAILED", "PartitionState", "StreamPartition"]
+__all__ = ["REQUEST_FAILED", "PartitionState", "StreamPartition"]
 
 logger = logging.getLogger("reliamq.redis")
 
@@ -64,8 +63,6 @@ FAST_REPLY_FRACTION = 0.25
 """A reply within this fraction of the request timeout doubles the batch size."""
 MAX_FIELDS = 6_900
 """The most names plus values that an entry may have to be written again. Lua's `unpack` is limited to 8,000."""
-MAX_BACKOFF_SECONDS = 5.0
-"""The longest delay before a partition is acquired again after an error."""
 REQUEST_FAILED = "%s: a request to the broker failed; retrying: %s"
 
 
@@ -76,12 +73,10 @@ class PartitionState:
     Attributes:
         position: The group's last delivered id, as far as this consumer knows.
         batch_size: The maximum number of entries per fetch.
-        backoff: The delay before the partition is acquired again. It grows with consecutive errors.
     """
 
     position: str = "0-0"
     batch_size: int = INITIAL_BATCH
-    backoff: RetryDelay = field(default_factory=lambda: RetryDelay(first=REJOIN_SECONDS, ceiling=MAX_BACKOFF_SECONDS))
 
 
 class StreamPartition:
@@ -133,6 +128,9 @@ class StreamPartition:
         self._expects_entries = True
         self._failed_reads = 0
         self._recover_after: str | None = "0-0"  # pending entries after this id are not in the window yet
+
+    def __str__(self) -> str:
+        return f"partition {self.number}"
 
     # --- lifecycle -------------------------------------------------------------------------------------------------
 
